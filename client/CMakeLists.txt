@@ -6,6 +6,7 @@ add_library(weightmesh_client_objects OBJECT
   src/api/course_calls.cc
   src/api/course_functions.cc
   src/api/handle_table.cc
+  src/api/name_functions.cc
   src/api/outer_calls.cc
   src/api/resume_functions.cc
   src/api/transfer_functions.cc

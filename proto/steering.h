@@ -8,6 +8,7 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <string_view>
 
@@ -25,6 +26,7 @@ constexpr size_t kReportBytesMax = 4096;
 struct Request {
   uint64_t ticket = 0;  // 0: there was none
   bool stops = false;
+  bool at_next_save = false;  // the stop may wait for the script's own next checkpoint
 
   friend bool operator==(const Request&, const Request&) = default;
 };
@@ -36,12 +38,15 @@ class RequestWords {
 
   // Daemon -> trainer.
   void Put(Request request) {
+    // This word comes first, so that a trainer never takes a waiting stop for a plain one.
+    Word(kWaitingTicket).store(request.at_next_save ? request.ticket : 0);
     Word(kRequest).store((request.ticket << 1) | (request.stops ? 1 : 0));
     Word(kTakesReports).store(1);
   }
   Request Get() const {
     const uint64_t word = Word(kRequest).load();
-    return {word >> 1, (word & 1) != 0};
+    const bool stops = (word & 1) != 0;
+    return {word >> 1, stops, stops && Word(kWaitingTicket).load() == word >> 1};
   }
   bool takes_reports() const { return Word(kTakesReports).load() == 1; }
 
@@ -50,8 +55,13 @@ class RequestWords {
   bool has_report() const { return Word(kHasReport).load() == 1; }
 
  private:
-  enum Index : uint8_t { kTakesReports = 3 * control_page::kScalarsMax, kRequest, kHasReport };
-  static_assert(kHasReport < control_page::kCommandsMax);
+  enum Index : uint8_t {
+    kTakesReports = 3 * control_page::kScalarsMax,
+    kRequest,
+    kHasReport,
+    kWaitingTicket
+  };
+  static_assert(kWaitingTicket < control_page::kCommandsMax);
 
   std::atomic_ref<uint64_t> Word(Index index) const {
     return std::atomic_ref<uint64_t>(page_->commands[index].reserved);
@@ -72,6 +82,8 @@ struct Report {
   uint64_t age_ms = 0;
   std::string error = {};  // of the last write; empty: it has succeeded
   Effort effort = {};
+  // Set if `path` has only weights: the step of the script's own checkpoint, or 0 without one.
+  std::optional<uint64_t> resume_step = {};
 };
 
 inline std::string Encode(const Report& report) {
@@ -85,6 +97,8 @@ inline std::string Encode(const Report& report) {
   out.U64(report.age_ms);
   out.Text(report.error);
   out.Text({reinterpret_cast<const char*>(&report.effort), sizeof report.effort});
+  out.U32(report.resume_step.has_value() ? 1 : 0);
+  out.U64(report.resume_step.value_or(0));
   return out.Take();
 }
 
@@ -101,6 +115,11 @@ inline bool Decode(std::string_view payload, Report* report) {
   report->error = in.Text();
   // That of another release may be missing, or longer.
   if (!in.AtEnd()) in.Text().copy(reinterpret_cast<char*>(&report->effort), sizeof report->effort);
+  if (!in.AtEnd()) {
+    const bool is_set = in.U32() != 0;
+    const uint64_t step = in.U64();
+    if (is_set) report->resume_step = step;
+  }
   return in.ok();
 }
 

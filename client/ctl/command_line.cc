@@ -13,6 +13,7 @@ namespace weightmesh::ctl {
 namespace {
 
 constexpr int kUsageError = 2;
+constexpr int64_t kWaitMaxMs = 3600000;
 
 // What CLI11 writes into.
 struct Raw {
@@ -132,7 +133,7 @@ void AddSteering(CLI::App* app, CommandLine* line) {
     added
         ->add_option("--wait-ms", line->wait_ms,
                      "How long to wait for the result; the action goes on afterwards")
-        ->check(CLI::Range(int64_t{1}, int64_t{3600000}))
+        ->check(CLI::Range(int64_t{1}, kWaitMaxMs))
         ->capture_default_str();
     return added;
   };
@@ -147,9 +148,13 @@ void AddSteering(CLI::App* app, CommandLine* line) {
   AddRun(add("checkpoint", Command::kCheckpoint,
              "Make all trainers of a run write their checkpoints now"),
          line, only_run);
-  AddRun(add("stop", Command::kStop,
-             "Make all trainers of a run average their weights, save that model and end"),
-         line, only_run);
+  CLI::App* const stop = add("stop", Command::kStop,
+                             "Make all trainers of a run average their weights, save that model "
+                             "and end. The result says from which step they resume");
+  AddRun(stop, line, only_run);
+  stop->add_flag("--at-next-save", line->at_next_save,
+                 "Let a script that resumes from its own checkpoints train on until it has written "
+                 "the next one. --wait-ms is then an hour by default");
   add_machine(add("evict", Command::kEvict,
                   "Make a machine leave the job, and keep it out until it is admitted"))
       ->required();
@@ -262,6 +267,9 @@ std::variant<CommandLine, ExitCode> ParseCommandLine(int argc, const char* const
   if (line.watch && IsSteering(line.command)) {
     std::fputs("weightmeshctl: an action on a job ends by itself; leave out --watch\n", stderr);
     return ExitCode{kUsageError};
+  }
+  if (line.at_next_save && app.get_subcommand("stop")->count("--wait-ms") == 0) {
+    line.wait_ms = kWaitMaxMs;
   }
   line.json = raw.output == "json";
   if (line.command == Command::kNewCertificates && (line.watch || line.json)) {

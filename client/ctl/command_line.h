@@ -49,10 +49,11 @@ struct CommandLine {
   uint32_t segment = 0;   // schedule
   bool all_segments = false;
   absl::Duration trace_length;
-  std::string output_file;   // trace
-  uint64_t deadline_ms = 0;  // drain; 0: the daemon's default
-  std::string machine;       // drain, evict, admit, undrain
-  uint64_t wait_ms = 60000;  // the last three, checkpoint and stop
+  std::string output_file;    // trace
+  uint64_t deadline_ms = 0;   // drain; 0: the daemon's default
+  std::string machine;        // drain, evict, admit, undrain
+  uint64_t wait_ms = 60000;   // the last three, checkpoint and stop
+  bool at_next_save = false;  // stop
   NewCertificates new_certificates;
 };
 

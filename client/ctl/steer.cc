@@ -1,7 +1,9 @@
 // One call for each command, and its answer as text.
 #include "client/ctl/steer.h"
 
+#include <algorithm>
 #include <cstdint>
+#include <optional>
 #include <set>
 #include <utility>
 
@@ -43,6 +45,24 @@ absl::StatusOr<SteerOutcome> OutcomeOf(const CommandLine& line, const absl::Stat
   return SteerOutcome{*std::move(json), outcome.is_complete};
 }
 
+// Ends the summary of a stop at `step`. Only some machines may know of the script's last
+// checkpoint.
+std::string DescribeResume(const v1::SaveReply& reply, uint64_t step) {
+  std::optional<uint64_t> own;
+  for (const v1::ReplicaSave& save : reply.replicas()) {
+    if (save.is_weights_only()) own = std::max(own.value_or(0), save.resume_step());
+  }
+  if (!own.has_value()) return "; start the trainers again to resume";
+  std::string text = ". That file has only the weights: the script ";
+  text += *own == 0 ? "has written no checkpoint of its own, so it starts from the beginning"
+                    : absl::StrCat("resumes from its own checkpoint of step ", *own);
+  if (*own >= step) return text;
+  return absl::StrCat(text, ", and repeats ",
+                      *own + 1 == step ? "step " : absl::StrCat("steps ", *own + 1, " to "), step,
+                      ". `stop --at-next-save` avoids that",
+                      *own == 0 ? ", if the script writes checkpoints" : "");
+}
+
 }  // namespace
 
 bool IsSteering(Command command) {
@@ -73,7 +93,7 @@ SteerOutcome DescribeSaves(Command command, const v1::SaveReply& reply) {
   if (steps.size() > 1)
     absl::StrAppend(&summary, " steps ", *steps.begin(), " to ", *steps.rbegin());
   if (command == Command::kStop && is_complete) {
-    absl::StrAppend(&summary, "; start the trainers again to resume");
+    absl::StrAppend(&summary, DescribeResume(reply, *steps.rbegin()));
   }
   return {table.ToText() + CleanLine(summary), is_complete};
 }
@@ -98,8 +118,11 @@ absl::StatusOr<SteerOutcome> Steer(const CommandLine& line, MeshClient* client) 
     case Command::kCheckpoint:
       return OutcomeOf(line, client->Checkpoint(RequestForRun<v1::CheckpointRequest>(line)),
                        DescribeSaves);
-    case Command::kStop:
-      return OutcomeOf(line, client->Stop(RequestForRun<v1::StopRequest>(line)), DescribeSaves);
+    case Command::kStop: {
+      auto request = RequestForRun<v1::StopRequest>(line);
+      request.set_at_next_save(line.at_next_save);
+      return OutcomeOf(line, client->Stop(request), DescribeSaves);
+    }
     case Command::kEvict:
       return OutcomeOf(line, client->Evict(RequestForMachine<v1::EvictRequest>(line)),
                        DescribeMachines);

@@ -169,7 +169,8 @@ class MeshServiceImpl final : public Service {
 
   grpc::ServerUnaryReactor* Stop(grpc::CallbackServerContext*, const v1::StopRequest* request,
                                  v1::SaveReply* response) override {
-    return Steer(SteerAction::kStop, request->run_id(), request->wait_ms(), response, ToSaveReply);
+    return Steer(SteerAction::kStop, request->run_id(), request->wait_ms(), response, ToSaveReply,
+                 request->at_next_save());
   }
 
   grpc::ServerUnaryReactor* Evict(grpc::CallbackServerContext*, const v1::EvictRequest* request,
@@ -213,7 +214,8 @@ class MeshServiceImpl final : public Service {
  private:
   template <typename Response>
   grpc::ServerUnaryReactor* Steer(SteerAction action, const std::string& name, uint64_t wait_ms,
-                                  Response* response, Response (*convert)(const SteerResult&)) {
+                                  Response* response, Response (*convert)(const SteerResult&),
+                                  bool at_next_save = false) {
     const Reply<Response> reply = MakeReply(response);
     if (wait_ms > kSteerWaitMaxMs) {
       reply->Fail(absl::InvalidArgumentError(
@@ -221,7 +223,7 @@ class MeshServiceImpl final : public Service {
       return reply->reactor();
     }
     const auto wait = static_cast<int64_t>(wait_ms != 0 ? wait_ms : kSteerWaitDefaultMs);
-    source_->Steer({action, name, absl::Milliseconds(wait)},
+    source_->Steer({action, name, absl::Milliseconds(wait), at_next_save},
                    [reply, convert](const absl::StatusOr<SteerResult>& result) {
                      if (!result.ok()) return reply->Fail(result.status());
                      reply->Send(convert(*result));

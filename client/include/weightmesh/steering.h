@@ -37,6 +37,9 @@ typedef struct weightmesh_requests {
   /* 1: take part in a consensus, save that model, and end. An operator's stop also sets
    * `checkpoint`, and is withdrawn if the report has an error. */
   uint64_t stop;
+  /* 1, only beside `stop`: a script that resumes from its own checkpoints may train on, and answer
+   * when it has written the next one. A later plain stop sets this to 0. */
+  uint64_t at_next_save;
 } weightmesh_requests;
 
 /* Fills `requests`. The first call promises that the trainer follows them, so call it in every step
@@ -50,6 +53,12 @@ WEIGHTMESH_API weightmesh_status weightmesh_poll_requests(weightmesh_handle* han
 WEIGHTMESH_API weightmesh_status weightmesh_report_checkpoint(weightmesh_handle* handle,
                                                               uint64_t request, uint64_t step,
                                                               const char* path, const char* error);
+
+/* Says that the file of the next weightmesh_report_checkpoint holds only weights, and that a
+ * restart goes on from the script's own checkpoint of `step`; 0: it has written none. It holds for
+ * that one report. */
+WEIGHTMESH_API weightmesh_status weightmesh_report_resume_step(weightmesh_handle* handle,
+                                                               uint64_t step);
 
 /* What only the trainer knows of its progress. It is shown to operators, and changes nothing. */
 #define WEIGHTMESH_TELL_LOSS 1 /* `value` is the loss of a step */

@@ -19,7 +19,6 @@
 #include "client/src/api/refusal.h"
 #include "client/src/base/caller_struct.h"
 #include "client/src/base/status.h"
-#include "client/src/base/version.h"
 #include "client/src/consensus/consensus.h"
 #include "client/src/replica/attachment.h"
 #include "proto/outcome.h"
@@ -402,7 +401,10 @@ weightmesh_status weightmesh_poll_requests(weightmesh_handle* handle,
     client::ResultStruct<weightmesh_requests> result("requests", requests);
     if (!result.status().ok()) return result.status();
     client::Status status = entered->attachment.operators().Poll(result.get());
-    if (entered->course.has_value() && entered->course->should_stop()) result.get()->stop = 1;
+    if (entered->course.has_value() && entered->course->should_stop()) {
+      result.get()->stop = 1;
+      result.get()->at_next_save = 0;
+    }
     return status;
   });
 }
@@ -411,6 +413,12 @@ weightmesh_status weightmesh_report_checkpoint(weightmesh_handle* handle, uint64
                                                uint64_t step, const char* path, const char* error) {
   return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
     return attachment.operators().ReportCheckpoint(request, step, path, error);
+  });
+}
+
+weightmesh_status weightmesh_report_resume_step(weightmesh_handle* handle, uint64_t step) {
+  return Guarded(handle, kForDaemon, [&](client::Attachment& attachment) {
+    return attachment.operators().ReportResumeStep(step);
   });
 }
 
@@ -469,31 +477,3 @@ const char* weightmesh_message(const weightmesh_handle* handle) {
   }
   return shown_message.c_str();
 }
-
-const char* weightmesh_status_name(weightmesh_status status) {
-  switch (status) {
-    case WEIGHTMESH_OK:
-      return "OK";
-    case WEIGHTMESH_ALONE:
-      return "ALONE";
-    case WEIGHTMESH_INVALID:
-      return "INVALID";
-    case WEIGHTMESH_REFUSED:
-      return "REFUSED";
-    case WEIGHTMESH_START_TIMEOUT:
-      return "START_TIMEOUT";
-    case WEIGHTMESH_RESOURCES:
-      return "RESOURCES";
-    case WEIGHTMESH_DRAINED:
-      return "DRAINED";
-    case WEIGHTMESH_NO_CONSENSUS:
-      return "NO_CONSENSUS";
-    case WEIGHTMESH_INTERRUPTED:
-      return "INTERRUPTED";
-    case WEIGHTMESH_GPU_FAILED:
-      return "GPU_FAILED";
-  }
-  return "UNKNOWN";
-}
-
-const char* weightmesh_version(void) { return client::kClientVersion; }

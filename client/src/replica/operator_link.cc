@@ -35,6 +35,7 @@ Status OperatorLink::Poll(weightmesh_requests* requests) {
   const steering::Request request = steering::RequestWords(&session_.page()).Get();
   requests->checkpoint = request.ticket > report_.answered ? request.ticket : 0;
   requests->stop = IsStopped(request) ? 1 : 0;
+  requests->at_next_save = request.at_next_save ? requests->stop : 0;
   return {};
 }
 
@@ -58,9 +59,11 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
   }
   Send();  // a new attachment begins without answers
   report_.error = error == nullptr ? "" : AtMost(error, steering::kErrorBytesMax);
+  const std::optional<uint64_t> resume_step = std::exchange(next_resume_step_, std::nullopt);
   if (error == nullptr) {
     report_.path = AtMost(path, steering::kPathBytesMax);
     report_.step = step;
+    report_.resume_step = resume_step;
     saved_at_ = Clock::now();
   }
   // A higher ticket is one of an earlier daemon.
@@ -69,6 +72,14 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
   }
   has_changed_ = true;
   Send();
+  return {};
+}
+
+Status OperatorLink::ReportResumeStep(uint64_t step) {
+  if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
+    return status;
+  }
+  next_resume_step_ = step;
   return {};
 }
 

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 
 #include "client/include/weightmesh/steering.h"
 #include "client/src/entry/participation.h"
@@ -20,6 +21,7 @@ class OperatorLink {
   // The functions of weightmesh/steering.h.
   Status Poll(weightmesh_requests* requests);
   Status ReportCheckpoint(uint64_t request, uint64_t step, const char* path, const char* error);
+  Status ReportResumeStep(uint64_t step);
   Status Tell(uint32_t fact, double value);
   // Whether an operator has stopped the run, which had further steps to go after `step`.
   bool CutsRunShort(uint64_t step) const;
@@ -43,6 +45,7 @@ class OperatorLink {
   Session& session_;
   const LocalModel& model_;
   steering::Report report_;
+  std::optional<uint64_t> next_resume_step_;  // for the next ReportCheckpoint
   EffortMeter meter_;
   Clock::time_point effort_due_;
   bool follows_course_ = false;

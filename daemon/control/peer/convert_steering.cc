@@ -36,8 +36,10 @@ TrainerRow ReadTrainerRow(const v1::TrainerRow& proto) {
                  .checkpoint_path = CleanText(status.checkpoint_path(), steering::kPathBytesMax),
                  .checkpoint_step = status.checkpoint_step(),
                  .checkpoint_age = AgeFromProto(status.checkpoint_age_ms()),
-                 .checkpoint_error =
-                     CleanText(status.checkpoint_error(), steering::kErrorBytesMax)},
+                 .checkpoint_error = CleanText(status.checkpoint_error(), steering::kErrorBytesMax),
+                 .resume_step =
+                     status.is_weights_only() ? std::optional(status.resume_step()) : std::nullopt,
+                 .stops_at_next_save = status.stops_at_next_save()},
       .has_stopped = proto.has_stopped(),
       .answered = {proto.answered().begin(), proto.answered().begin() + answers}};
 }
@@ -46,12 +48,15 @@ void ReadOrders(const v1::SteeringRecord& proto, SteeringRecord* record) {
   for (const v1::Order& order : proto.orders()) {
     if (record->orders.size() == kOrdersMax) return;
     if (order.kind() < v1::ORDER_KIND_CHECKPOINT || order.kind() > v1::ORDER_KIND_UNDRAIN) continue;
-    record->orders.push_back({.id = order.id(),
-                              .kind = static_cast<OrderKind>(order.kind()),
-                              .run_id = CleanText(order.run_id(), kRunIdInSyncBytesMax),
-                              .target = {order.target_high(), order.target_low()},
-                              .origin = {order.origin_high(), order.origin_low()},
-                              .age = AgeFromProto(order.age_ms())});
+    record->orders.push_back(
+        {.id = order.id(),
+         .kind = static_cast<OrderKind>(order.kind()),
+         .run_id = CleanText(order.run_id(), kRunIdInSyncBytesMax),
+         .target = {order.target_high(), order.target_low()},
+         .origin = {order.origin_high(), order.origin_low()},
+         .age = AgeFromProto(order.age_ms()),
+         .at_next_save = order.at_next_save(),
+         .prolonged = AgeFromProto(std::min(order.prolonged_ms(), order.age_ms()))});
   }
 }
 
@@ -80,6 +85,9 @@ v1::TrainerStatus ToProto(const TrainerStatus& status) {
   proto.set_checkpoint_step(status.checkpoint_step);
   proto.set_checkpoint_age_ms(AgeToProto(status.checkpoint_age));
   proto.set_checkpoint_error(status.checkpoint_error);
+  proto.set_is_weights_only(status.resume_step.has_value());
+  proto.set_resume_step(status.resume_step.value_or(0));
+  proto.set_stops_at_next_save(status.stops_at_next_save);
   return proto;
 }
 
@@ -106,6 +114,8 @@ v1::SteeringRecord ToProto(const SteeringRecord& record) {
     row.set_origin_high(order.origin.high);
     row.set_origin_low(order.origin.low);
     row.set_age_ms(AgeToProto(order.age));
+    row.set_at_next_save(order.at_next_save);
+    row.set_prolonged_ms(AgeToProto(order.prolonged));
   }
   for (const Eviction& eviction : record.evictions) {
     v1::Eviction& row = *proto.add_evictions();
@@ -132,6 +142,8 @@ v1::SaveReply ToSaveReply(const SteerResult& result) {
     row.set_step(save.step);
     row.set_path(save.path);
     row.set_problem(save.problem);
+    row.set_is_weights_only(save.resume_step.has_value());
+    row.set_resume_step(save.resume_step.value_or(0));
   }
   return proto;
 }

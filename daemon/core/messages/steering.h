@@ -4,6 +4,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -33,6 +34,8 @@ struct TrainerStatus {
   uint64_t checkpoint_step = 0;
   absl::Duration checkpoint_age = {};
   std::string checkpoint_error = {};
+  std::optional<uint64_t> resume_step = {};  // set if the checkpoint has only weights
+  bool stops_at_next_save = false;
 
   friend bool operator==(const TrainerStatus&, const TrainerStatus&) = default;
 };
@@ -57,6 +60,8 @@ struct Order {
   NodeId target = {};
   NodeId origin = {};
   absl::Duration age = {};
+  bool at_next_save = false;
+  absl::Duration prolonged = {};
 
   friend bool operator==(const Order&, const Order&) = default;
 };
@@ -91,6 +96,7 @@ struct SteerRequest {
   SteerAction action = SteerAction::kCheckpoint;
   std::string name;  // of a run or a machine
   absl::Duration wait;
+  bool at_next_save = false;  // of a stop
 };
 
 enum class SaveState : uint8_t { kSaved = 1, kPending, kFailed, kUnable, kLost };
@@ -104,6 +110,7 @@ struct ReplicaSave {
   uint64_t step = 0;
   std::string path = {};
   std::string problem = {};
+  std::optional<uint64_t> resume_step = {};  // set if the file has only weights
 };
 
 struct SteeredNode {

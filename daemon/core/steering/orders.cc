@@ -22,28 +22,44 @@ absl::string_view WithoutShard(absl::string_view run_id) {
 }
 
 bool Orders::Add(absl::Time now, const Order& order) {
-  if (order.age >= kOrderSpreads) return false;
-  if (!entries_.emplace(order.id, Entry{order, now - order.age}).second) return false;
+  if (order.age - order.prolonged >= kOrderSpreads) return false;
+  const auto [known, is_new] = entries_.emplace(order.id, Entry{order, now - order.age});
+  known->second.order.prolonged = std::max(known->second.order.prolonged, order.prolonged);
+  if (!is_new) return false;
   if (entries_.size() > kOrdersMax) {
     entries_.erase(std::ranges::min_element(
-        entries_, {}, [](const auto& entry) { return entry.second.given_at; }));
+        entries_, {}, [](const auto& entry) { return entry.second.renewed_at(); }));
   }
   return entries_.contains(order.id);
 }
 
+void Orders::Prolong(absl::Time now, OrderId id) {
+  Entry& entry = entries_.at(id);
+  entry.order.prolonged = now - entry.given_at;
+}
+
 void Orders::ForgetOld(absl::Time now) {
   std::erase_if(entries_,
-                [now](const auto& entry) { return now > entry.second.given_at + kOrderKept; });
+                [now](const auto& entry) { return now > entry.second.renewed_at() + kOrderKept; });
 }
 
 std::vector<Order> Orders::Report(absl::Time now) const {
   std::vector<Order> orders;
   for (const auto& [id, entry] : entries_) {
-    if (now >= entry.given_at + kOrderSpreads) continue;
+    if (now >= entry.renewed_at() + kOrderSpreads) continue;
     orders.push_back(entry.order);
     orders.back().age = now - entry.given_at;
   }
   return orders;
+}
+
+bool Orders::NewestStopWaits(absl::string_view run_id) const {
+  const Entry* newest = nullptr;
+  for (const auto& [id, entry] : entries_) {
+    if (entry.order.kind != OrderKind::kStop || entry.order.run_id != run_id) continue;
+    if (newest == nullptr || entry.given_at > newest->given_at) newest = &entry;
+  }
+  return newest != nullptr && newest->order.at_next_save;
 }
 
 }  // namespace weightmesh

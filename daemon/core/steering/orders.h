@@ -25,12 +25,19 @@ class Orders {
   struct Entry {
     Order order;  // its age is that at the arrival
     absl::Time given_at;
+
+    // The times for which an order is passed on and kept count from here.
+    absl::Time renewed_at() const { return given_at + order.prolonged; }
   };
 
   // Returns whether the order is new. Of more than kOrdersMax the oldest is dropped.
   bool Add(absl::Time now, const Order& order);
+  // A trainer still waits for its script's next save, which may take hours.
+  void Prolong(absl::Time now, OrderId id);
   void ForgetOld(absl::Time now);
   std::vector<Order> Report(absl::Time now) const;
+  // Whether the newest stop of the run is one at the next save.
+  bool NewestStopWaits(absl::string_view run_id) const;
 
   const std::map<OrderId, Entry>& all() const { return entries_; }
 

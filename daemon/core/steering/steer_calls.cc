@@ -42,7 +42,7 @@ std::string DescribeUnable(const std::vector<ReplicaSave>& replicas) {
 
 void SteerCalls::On(const SteerRequested& event) {
   const SteerRequest& request = event.request;
-  Call call{request.action, context_->now() + request.wait};
+  Call call{request.action, context_->now() + request.wait, request.at_next_save};
   absl::Status begun = absl::ResourceExhaustedError(absl::StrCat(
       kSteerCallsMax, " actions wait for their results here; try again later, or elsewhere"));
   if (calls_.size() < kSteerCallsMax) {
@@ -148,7 +148,9 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
   call->result.run_id = *found;
   call->seen_at.assign(replicas.size(), context_->now());
   const OrderKind kind = stops ? OrderKind::kStop : OrderKind::kCheckpoint;
-  if (trains) call->order = steering_->Give({.kind = kind, .run_id = *found});
+  if (trains)
+    call->order =
+        steering_->Give({.kind = kind, .run_id = *found, .at_next_save = call->at_next_save});
   return absl::OkStatus();
 }
 
@@ -156,6 +158,8 @@ bool SteerCalls::UpdateSaves(Call* call) const {
   bool is_finished = true;
   for (size_t k = 0; k < call->result.replicas.size(); ++k) {
     ReplicaSave& save = call->result.replicas[k];
+    // A wait for the next save is long enough for a lost replica to come back.
+    if (call->at_next_save && save.state == SaveState::kLost) save.state = SaveState::kPending;
     if (save.state != SaveState::kPending) continue;
     Run* const run = runs_.Find(save.run_id);
     const Member* member =
@@ -169,13 +173,16 @@ bool SteerCalls::UpdateSaves(Call* call) const {
       if (save.state == SaveState::kFailed) continue;
       save.step = row->status.checkpoint_step;
       save.path = row->status.checkpoint_path;
+      save.resume_step = row->status.resume_step;
     } else if (context_->now() >= call->seen_at[k] + kReturnAwaited) {
       save.state = SaveState::kLost;
       save.problem = member != nullptr && IsLive(member->info.state)
                          ? "its daemon does not answer"
                          : "it has left the run or died, without an answer";
     } else {
-      save.problem = "it has not answered yet, and saves after its present step";
+      save.problem = row.has_value() && row->status.stops_at_next_save
+                         ? "it stops at its script's next checkpoint; a plain `stop` ends it now"
+                         : "it has not answered yet, and saves after its present step";
       is_finished = false;
     }
   }

@@ -39,6 +39,7 @@ class SteerCalls {
   struct Call {
     SteerAction action = SteerAction::kCheckpoint;
     absl::Time deadline;
+    bool at_next_save = false;
     OrderId order = 0;
     SteerResult result = {};
     std::vector<absl::Time> seen_at = {};  // of result.replicas: when each was last reachable

@@ -32,15 +32,30 @@ void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
       const bool stops = entry.order.kind == OrderKind::kStop;
       if (entry.order.run_id != WithoutShard(run.run_id()) || trainer.tickets.contains(id))
         continue;
-      if (trainer.attached_at > entry.given_at && !(stops && is_stopping(run))) continue;
-      if (!trainer.request.stops) trainer.request = {++last_ticket_, stops};
+      const bool came_later = trainer.attached_at > entry.given_at;
+      if (came_later && !(stops && is_stopping(run))) continue;
+      // A stop from before the run has resumed must not override the present one.
+      const bool waits =
+          came_later ? orders_.NewestStopWaits(entry.order.run_id) : entry.order.at_next_save;
+      if (!trainer.request.stops) trainer.request = {++last_ticket_, stops, stops && waits};
+      if (stops && !waits) trainer.request.at_next_save = false;
       trainer.tickets[id] = trainer.request.ticket;
     }
+    ProlongWaitingStop(trainer);
     replica->Ask(trainer.request);
   }
   std::erase_if(trainers_, [this](const auto& entry) {
     return replicas_.Find(entry.second.attach) == nullptr;
   });
+}
+
+void SteeredTrainers::ProlongWaitingStop(const Trainer& trainer) {
+  if (!trainer.stops() || !trainer.request.at_next_save) return;
+  for (const auto& [id, ticket] : trainer.tickets) {
+    if (ticket > trainer.answered && orders_.all().at(id).order.at_next_save) {
+      orders_.Prolong(context_->now(), id);
+    }
+  }
 }
 
 void SteeredTrainers::Take(AttachId attach, const steering::Report& report) {
@@ -53,7 +68,8 @@ void SteeredTrainers::Take(AttachId attach, const steering::Report& report) {
                     .local_steps = report.local_steps,
                     .checkpoint_path = CleanText(report.path, steering::kPathBytesMax),
                     .checkpoint_step = report.step,
-                    .checkpoint_error = CleanText(report.error, steering::kErrorBytesMax)};
+                    .checkpoint_error = CleanText(report.error, steering::kErrorBytesMax),
+                    .resume_step = report.resume_step};
   trainer.saved_at = context_->now() -
                      std::min(absl::Milliseconds(static_cast<double>(report.age_ms)), kRunAgeMax);
   if (report.answered > trainer.answered && report.answered <= trainer.request.ticket) {
@@ -73,7 +89,7 @@ void SteeredTrainers::NoteAnswer(uint64_t ticket, LocalReplica* replica, Trainer
                                   status.checkpoint_path));
   } else {
     context_->Warn(absl::StrCat(who, " could not save, and trains on: ", status.checkpoint_error));
-    if (ticket == trainer->request.ticket) trainer->request.stops = false;
+    if (ticket == trainer->request.ticket) trainer->request = {.ticket = ticket};
     replica->Ask(trainer->request);
   }
   context_->mesh().SyncSoon([this] {
@@ -86,6 +102,7 @@ void SteeredTrainers::NoteAnswer(uint64_t ticket, LocalReplica* replica, Trainer
 TrainerRow SteeredTrainers::RowOf(ReplicaId replica, const Trainer& trainer) const {
   TrainerRow row{replica, trainer.status};
   row.status.stops = trainer.stops();
+  row.status.stops_at_next_save = trainer.stops() && trainer.request.at_next_save;
   if (!row.status.checkpoint_path.empty()) {
     row.status.checkpoint_age = context_->now() - trainer.saved_at;
   }

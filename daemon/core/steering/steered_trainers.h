@@ -3,6 +3,7 @@
 //
 // A trainer sees only its newest request, which has a ticket. Its answer to a ticket is also one
 // to all earlier tickets. A stop holds until the trainer fails to save for it; it then trains on.
+// A plain stop overrides one that waits for the next save, and keeps its ticket.
 #pragma once
 
 #include <cstdint>
@@ -22,7 +23,7 @@ namespace weightmesh {
 class SteeredTrainers {
  public:
   // All must outlive this.
-  SteeredTrainers(NodeContext* context, const LocalReplicas* replicas, const Orders* orders)
+  SteeredTrainers(NodeContext* context, const LocalReplicas* replicas, Orders* orders)
       : context_(context), replicas_(*replicas), orders_(*orders) {}
 
   // Gives each trainer the orders that concern it. A stop also concerns a trainer that came later,
@@ -44,19 +45,20 @@ class SteeredTrainers {
     steering::Request request = {};
     std::map<OrderId, uint64_t> tickets = {};
     uint64_t answered = 0;
-    TrainerStatus status = {};  // without `stops` and the age
+    TrainerStatus status = {};  // without the stop and the age
     absl::Time saved_at = absl::InfinitePast();
 
     bool stops() const { return request.stops && status.is_steerable; }
   };
 
   Trainer& Adopt(const LocalReplica& replica);
+  void ProlongWaitingStop(const Trainer& trainer);
   void NoteAnswer(uint64_t ticket, LocalReplica* replica, Trainer* trainer);
   TrainerRow RowOf(ReplicaId replica, const Trainer& trainer) const;
 
   NodeContext* const context_;
   const LocalReplicas& replicas_;
-  const Orders& orders_;
+  Orders& orders_;
   std::map<ReplicaId, Trainer> trainers_;  // at most one for each of replicas_
   uint64_t last_ticket_ = 0;
 };

@@ -93,7 +93,8 @@ void Steering::Take(const Order& order) {
   const std::string who = absl::StrCat("an operator at ", Describe(order.origin));
   if (order.kind != OrderKind::kUndrain) {
     const char* const what = order.kind == OrderKind::kStop ? " to stop" : " for a checkpoint";
-    return context_->Inform(absl::StrCat(who, " asks run ", order.run_id, what));
+    return context_->Inform(absl::StrCat(who, " asks run ", order.run_id, what,
+                                         order.at_next_save ? " at its next save" : ""));
   }
   context_->Inform(absl::StrCat(who, " undrains ", Describe(order.target)));
   if (order.target != context_->self().node_id || is_evicted_) return;

@@ -203,7 +203,7 @@ class Agreement(Sized):
 class Requests(Sized):
     """weightmesh_requests"""
 
-    _fields_ = fields(("checkpoint stop", c_uint64))
+    _fields_ = fields(("checkpoint stop at_next_save", c_uint64))
 
 
 _HANDLE = c_void_p
@@ -240,6 +240,7 @@ _FUNCTIONS = {
     "weightmesh_tell": [_HANDLE, c_uint32, c_double],
     "weightmesh_poll_requests": [_HANDLE, POINTER(Requests)],
     "weightmesh_report_checkpoint": [_HANDLE, c_uint64, c_uint64, c_char_p, c_char_p],
+    "weightmesh_report_resume_step": [_HANDLE, c_uint64],
     "weightmesh_stats": [_HANDLE, POINTER(Totals)],
     "weightmesh_message": [_HANDLE],
     "weightmesh_leave": [_HANDLE],

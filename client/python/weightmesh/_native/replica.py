@@ -313,8 +313,18 @@ class Replica:
     def poll_request(self) -> Request:
         """Of this rank's daemon. The first call promises to follow such requests."""
         if self._handle is None or library().weightmesh_poll_requests(self._handle, self._requests) != _library.OK:
+            self._requests.at_next_save = 0
             return Request()
         return Request(self._requests.checkpoint, bool(self._requests.stop))
+
+    def stops_at_next_save(self) -> bool:
+        """Whether the stop of the last poll may wait for the script's own next checkpoint."""
+        return bool(self._requests.at_next_save)
+
+    def report_resume_step(self, step: int) -> None:
+        """The next reported file has only weights, and the script resumes from `step`; 0: it has no checkpoint."""
+        if self._handle is not None:
+            library().weightmesh_report_resume_step(self._handle, step)
 
     def report_checkpoint(self, ticket: int, step: int, path: str, error: str | None = None) -> None:
         """Tells operators of a write, and answers the request of `ticket` unless that is 0."""

@@ -19,7 +19,7 @@ _LOCAL_MAX = 64  # what a daemon takes by default
 # The commands that steer a job, and what each does.
 ON_RUNS = {
     "checkpoint": "Makes all trainers of the job write their checkpoints now.",
-    "stop": "Makes all trainers average, save and end. The same commands resume the job.",
+    "stop": "Makes all trainers average, save and end. The result says from which step they resume.",
 }
 ON_MACHINES = {
     "evict": "Makes a machine leave the job, and keeps it out until it is admitted.",
@@ -159,10 +159,16 @@ def _add_steering_options(command: argparse.ArgumentParser, name: str) -> None:
             "shows them" + " [this machine]" * (name == "undrain"),
         )
     add("--run", metavar="RUN_ID", help="needed only if there are several runs")
+    if name == "stop":
+        add(
+            "--at-next-save",
+            action="store_true",
+            help="let a script that resumes from its own checkpoints train on until it has written "
+            "the next one; --wait-seconds is then 3600 by default",
+        )
     add(
         "--wait-seconds",
         type=_number_up_to(3600),
-        default=60,
         metavar="S",
         help="how long to wait for the result; the action goes on afterwards [60]",
     )

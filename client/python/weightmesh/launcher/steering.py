@@ -41,7 +41,11 @@ def _choose_daemon(ctl: Path, run_id: str | None) -> DaemonClient:
 
 def steer(ctl: Path, options: argparse.Namespace) -> int:
     """Returns weightmeshctl's exit code."""
-    words = [options.action, f"--wait-ms={1000 * options.wait_seconds}"]
+    words = [options.action]
+    if options.wait_seconds is not None:
+        words.append(f"--wait-ms={1000 * options.wait_seconds}")
+    if options.action == "stop" and options.at_next_save:
+        words.append("--at-next-save")
     words += ["--output=json"] * options.json
     if options.action in ON_RUNS and options.run is not None:
         words.append(f"--run={options.run}")
