@@ -31,6 +31,8 @@ v1::Letter SampleLetter(const char* more = "") {
                                hangs: true
                                has_finished: true
                                has_left: true
+                               saved_step: 16
+                               volunteers: true
                                waits {
                                  key { count: 1 purpose: 2 step: 3 }
                                  passed_gate: 4

@@ -12,12 +12,20 @@
 namespace weightmesh::convert_steering_test {
 
 TEST(ConvertSteering, ARecordComesBackAsItWasSent) {
-  const TrainerStatus status{true, true, 1, 2, "/data/run.pt", 3, absl::Seconds(4), "no space"};
+  const TrainerStatus status{true,       true, 1,   2, "/data/run.pt", 3, absl::Seconds(4),
+                             "no space", 0,    true};
   const SteeringRecord record{"node-a",
                               Readiness::kDrained,
                               true,
                               {{{5, 6}, status, true, {7, 8}}},
-                              {{9, OrderKind::kStop, "run", {10, 11}, {12, 13}, absl::Seconds(14)}},
+                              {{9,
+                                OrderKind::kStop,
+                                "run",
+                                {10, 11},
+                                {12, 13},
+                                absl::Seconds(14),
+                                true,
+                                absl::Seconds(13)}},
                               {{{15, 16}, 17, "node-b", "10.0.0.2:7473", 18}}};
   EXPECT_EQ(FromProto(ToProto(record)), record);
 }

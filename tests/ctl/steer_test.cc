@@ -5,6 +5,7 @@
 #include <gtest/gtest.h>
 
 #include <string>
+#include <vector>
 
 #include "client/ctl/render.h"
 
@@ -13,6 +14,7 @@ namespace {
 
 using ::testing::AllOf;
 using ::testing::ContainsRegex;
+using ::testing::EndsWith;
 using ::testing::HasSubstr;
 
 v1::SaveReply WithSecondReplica(v1::SaveState state) {
@@ -41,6 +43,31 @@ TEST(Steer, AStopNamesItsStepAndPaths) {
             "b/0      b      120  /data/gpt.pt\n"
             "run gpt: 2 of 2 replicas have stopped and saved step 120; start the trainers again to "
             "resume\n");
+}
+
+TEST(Steer, AStopSaysWhichStepsAScriptRepeats) {
+  const auto text_for = [](uint64_t resume_step) {
+    v1::SaveReply reply = WithSecondReplica(v1::SAVE_STATE_SAVED);
+    for (v1::ReplicaSave& save : *reply.mutable_replicas()) save.set_is_weights_only(true);
+    reply.mutable_replicas(0)->set_resume_step(resume_step);
+    return DescribeSaves(Command::kStop, reply).text;
+  };
+  EXPECT_THAT(text_for(50), EndsWith("saved step 120. That file has only the weights: the script "
+                                     "resumes from its own checkpoint of step 50, and repeats "
+                                     "steps 51 to 120. `stop --at-next-save` avoids that\n"));
+  EXPECT_THAT(text_for(119), HasSubstr("repeats step 120."));
+  EXPECT_THAT(text_for(120), EndsWith("its own checkpoint of step 120\n"));
+  EXPECT_THAT(text_for(0), HasSubstr("from the beginning, and repeats steps 1 to 120"));
+}
+
+TEST(Steer, AStopAtTheNextSaveWaitsAnHourByDefault) {
+  const auto wait_ms = [](std::vector<const char*> words) {
+    return std::get<CommandLine>(ParseCommandLine(static_cast<int>(words.size()), words.data(), ""))
+        .wait_ms;
+  };
+  EXPECT_EQ(wait_ms({"ctl", "stop"}), 60'000U);
+  EXPECT_EQ(wait_ms({"ctl", "stop", "--at-next-save"}), 3'600'000U);
+  EXPECT_EQ(wait_ms({"ctl", "stop", "--wait-ms=5", "--at-next-save"}), 5U);
 }
 
 TEST(Steer, ACheckpointIsCompleteWhenAllThatCanHaveSaved) {

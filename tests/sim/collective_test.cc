@@ -79,6 +79,38 @@ struct Job {
       for (const auto& [key, values] : agent.results) ASSERT_EQ(values.size(), script.machines);
     }
   }
+  // As the agents do it, at different times. REQUIRES: agent k is on node k.
+  void Restart(std::vector<uint32_t> holders, uint64_t seed) {
+    CounterRng random(seed);
+    std::ranges::rotate(holders, holders.begin() + static_cast<int>(random.Below(holders.size())));
+    for (const uint32_t k : holders) {
+      agents[k].Kill();
+      sim.RunFor(absl::Milliseconds(random.Below(2) * random.Below(3000)));
+      Add(k, agents[k].place.seat);
+      sim.RunFor(absl::Milliseconds(random.Below(2) * random.Below(3000)));
+    }
+  }
+  void ExpectNewWorld() {
+    sim.RunFor(absl::Seconds(20));
+    EXPECT_EQ(std::ranges::count(agents, false, &ScriptedAgent::is_over), script.machines);
+    for (ScriptedAgent& agent : agents) {
+      if (agent.is_over) continue;
+      EXPECT_NE(agent.place.generation, agents[0].place.generation);
+      EXPECT_EQ(agent.place.ranks, script.ranks);
+      EXPECT_EQ(agent.results[{1}].size(), script.machines);
+    }
+  }
+  // A machine whose line has no --nproc-per-node.
+  ScriptedAgent& Return(uint32_t node, uint64_t saved_step, uint64_t wish = kNone) {
+    Script own = script;
+    own.ranks = 0;
+    own.saved_step = saved_step;
+    return agents.emplace_back(&sim, node, Mix64(agents.size() + 1), wish, own);
+  }
+  bool MayRestartSoon(size_t k) {
+    sim.RunFor(absl::Seconds(15));
+    return agents[k].last.may_restart;
+  }
 
   Script script;
   sim::Simulator sim;
@@ -321,6 +353,112 @@ TEST(SimCollective, MachinesThatFailTogetherBeginAnew) {
   }
   job.Finish();
   for (size_t k = 4; k < 8; ++k) EXPECT_EQ(job.agents[k].results.size(), 42);
+}
+
+constexpr Script kRestartable = {
+    .ranks = 2, .steps = 10'000, .step_time = absl::Seconds(2), .restarts = true, .saved_step = 2};
+
+TEST(SimCollective, MachinesThatReturnWaitWithoutALimitUntilAllRestart) {
+  for (const uint64_t seed : Seeds(12)) {
+    SCOPED_TRACE(seed);
+    Job job(kRestartable, seed);
+    job.sim.Disorder(absl::Milliseconds(150), 0.1);
+    job.RunTo(3);
+    job.KillMachine(2);
+    job.agents[3].Kill();
+    const ScriptedAgent& first = job.Return(4, 0);
+    EXPECT_FALSE(job.MayRestartSoon(0));
+    const ScriptedAgent& second = job.Return(3, 0, seed % 2 == 0 ? 3 : kNone);
+    job.sim.RunFor(absl::Minutes(seed % 4 == 0 ? 11 : 1));
+    EXPECT_TRUE(job.agents[0].last.may_restart && job.agents[1].last.may_restart);
+    EXPECT_FALSE(first.place.is_seated() || second.place.is_seated());
+    job.Restart({0, 1}, seed);
+    job.ExpectNewWorld();
+    EXPECT_THAT(first.notices, ElementsAre(HasSubstr("1 more of the job's 4 machines")));
+    EXPECT_THAT(second.notices, ElementsAre(HasSubstr("the script's next checkpoint")));
+  }
+}
+
+TEST(SimCollective, TheCandidateWithTheNewestCheckpointTakesSeat0UnlessAnotherAsksForIt) {
+  for (const uint64_t seed : Seeds(12)) {
+    SCOPED_TRACE(seed);
+    Job job(kRestartable, seed);
+    job.sim.Disorder(absl::Milliseconds(150), 0.1);
+    job.RunTo(3);
+    for (const size_t k : {0, 3}) job.agents[k].Kill();
+    const bool asks = seed % 2 == 0;
+    const ScriptedAgent& older = job.Return(0, 1, asks ? 0 : kNone);
+    const ScriptedAgent& newer = job.Return(3, 2);
+    EXPECT_TRUE(job.MayRestartSoon(1));
+    job.Restart({1, 2}, seed);
+    job.ExpectNewWorld();
+    EXPECT_EQ((asks ? older : newer).place.seat, 0);
+  }
+}
+
+TEST(SimCollective, NobodyRestartsWithANodeRank0ThatLacksTheCheckpoint) {
+  for (const uint64_t wish : {uint64_t{0}, kNone}) {
+    Job job(kRestartable);
+    job.RunTo(3);
+    job.agents[0].Kill();
+    job.agents[2].script.saved_step = 0;
+    ScriptedAgent& empty = job.Return(4, 0, wish);
+    EXPECT_FALSE(job.MayRestartSoon(1));
+    EXPECT_TRUE(job.agents[2].last.may_restart) << "it knows of no checkpoint";
+    EXPECT_THAT(empty.notices, ElementsAre(HasSubstr("lacks the script's checkpoint of step 2")));
+    if (wish == 0) empty.Kill();
+    const ScriptedAgent& cured = job.Return(0, 2, wish);
+    EXPECT_TRUE(job.MayRestartSoon(1));
+    if (wish != 0) empty.Kill();
+    job.Restart({1, 2, 3}, 1);
+    job.ExpectNewWorld();
+    EXPECT_EQ(cured.place.seat, 0);
+  }
+}
+
+TEST(SimCollective, AMachineThatHangsPreventsARestart) {
+  Job job({.steps = 10'000, .patience_ms = 5000, .restarts = true});
+  EXPECT_TRUE(job.MayRestartSoon(0));
+  job.agents[1].script.step_time = absl::Hours(1);
+  EXPECT_FALSE(job.MayRestartSoon(0));
+}
+
+TEST(SimCollective, ARestartableLoopRefusesOnlyMachinesThatDoNotFit) {
+  Job job(kRestartable);
+  job.RunTo(3);
+  const ScriptedAgent& spare = job.Add(4);
+  job.sim.RunFor(absl::Minutes(1));
+  EXPECT_THAT(spare.last.text, HasSubstr("no rank is free"));
+  EXPECT_THAT(spare.notices, IsEmpty());
+  job.agents[3].Kill();
+  const ScriptedAgent& rival = job.Add(4, 1);
+  EXPECT_FALSE(job.MayRestartSoon(0));
+  const ScriptedAgent& fit = job.Add(3);
+  job.sim.RunFor(absl::Minutes(1));
+  job.script.machines = 5;
+  const ScriptedAgent& unfit = job.Add(4, 0);
+  EXPECT_TRUE(job.MayRestartSoon(0));
+  EXPECT_THAT(rival.last.text, HasSubstr("has the node rank 1"));
+  EXPECT_THAT(unfit.last.text, HasSubstr("--nnodes 4"));
+  for (const size_t k : {0, 1, 2}) job.agents[k].Kill();
+  job.sim.RunFor(absl::Seconds(590));
+  EXPECT_FALSE(fit.is_over);
+  job.sim.RunFor(absl::Seconds(20));
+  EXPECT_THAT(fit.last.text, HasSubstr("within 10 minutes"));
+}
+
+TEST(SimCollective, AMachineThatFailsBeforeTheFirstStepWaitsForTheNextWorld) {
+  for (const uint32_t k : {0, 2}) {
+    Job job({.steps = 10'000, .setup_time = absl::Hours(1)});
+    job.sim.RunFor(absl::Seconds(5));
+    job.agents[k].Kill();
+    job.script.setup_time = {};
+    const ScriptedAgent& fixed = job.Return(k, 0);
+    job.sim.RunFor(absl::Minutes(11));
+    job.Restart({1, 2 - k, 3}, k);
+    job.ExpectNewWorld();
+    EXPECT_EQ(fixed.place.seat, k);
+  }
 }
 
 TEST(SimCollective, AValueBeyondTheLimitIsRefused) {

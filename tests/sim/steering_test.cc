@@ -91,6 +91,54 @@ TEST(Steering, AStopCanBeRepeatedAndSparesTheRunThatResumes) {
   }
 }
 
+TEST(Steering, OnlyALaterPlainStopOverridesOneAtTheNextSave) {
+  for (uint64_t seed = 1; seed <= 4; ++seed) {
+    SCOPED_TRACE(seed);
+    SteeredMesh mesh(seed, 3);
+    Train(&mesh, 3);
+    EXPECT_EQ(mesh.Ask(0, SteerAction::kStop)->replicas.at(1).resume_step, std::nullopt);
+    mesh.Run(kActionTime);
+    Train(&mesh, 3, /*step=*/100);
+    for (const auto& trainer : mesh.trainers()) {
+      trainer->next_save_at = absl::InfiniteDuration();
+      trainer->resume_step = 50;
+    }
+    const uint64_t call =
+        mesh.Call(0, SteerAction::kStop, "", absl::Hours(1), /*at_next_save=*/true);
+    mesh.Run(kActionTime);
+    EXPECT_EQ(Alive(mesh), 3U);
+    EXPECT_THAT(States(mesh.Ask(1, SteerAction::kStop)), AllOf(SizeIs(3), Each(kSaved)));
+    EXPECT_EQ(mesh.Await(call)->replicas.at(1).resume_step, 50U);
+  }
+}
+
+// The third launch comes after the time for which other orders are kept, and has no trainer.
+TEST(Steering, AStopAtTheNextSaveHoldsUntilThatSave) {
+  SteeredMesh mesh(1, 0, /*spare=*/3);
+  const auto launch = [&mesh](uint32_t node) {
+    mesh.sim().node(node).SetSeeds({World::AddressOf(0)});
+    mesh.sim().node(node).SetLaunch(
+        {.machine = node + 1, .opens = node == 0, .replicas = 2, .trainers = 1});
+    mesh.sim().node(node).Start();
+  };
+  launch(0);
+  launch(1);
+  Train(&mesh, 2);
+  for (const auto& trainer : mesh.trainers()) trainer->next_save_at = absl::Minutes(63);
+  const absl::StatusOr<SteerResult> result =
+      mesh.Await(mesh.Call(0, SteerAction::kStop, "", kActionTime, /*at_next_save=*/true));
+  ASSERT_THAT(States(result), ElementsAre(kPending, kPending));
+  EXPECT_THAT(result->replicas[1].problem, HasSubstr("script's next checkpoint"));
+  mesh.Run(absl::Minutes(61));
+  EXPECT_EQ(Alive(mesh), 2U);
+  launch(2);
+  mesh.Run(absl::Minutes(3));
+  EXPECT_EQ(Alive(mesh), 0U);
+  for (uint32_t k = 0; k < 3; ++k) EXPECT_TRUE(mesh.sim().node(k).job().is_stopped) << k;
+  mesh.Run(absl::Minutes(10));
+  EXPECT_TRUE(mesh.sim().node(0).core().MakeSync().steering.orders.empty());
+}
+
 TEST(Steering, AStopAlsoEndsATrainerThatJoinsMeanwhile) {
   SteeredMesh mesh(1, 4);
   Train(&mesh, 3);

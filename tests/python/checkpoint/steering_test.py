@@ -71,6 +71,25 @@ class Steering(CheckpointTest):
         self.assertEqual((raised.exception.code, asked.wait()), (STOPPED, 0))
         self.assertEqual(stored(self.path), (mesh.steps, mesh.steps))
 
+    def test_a_stop_at_the_next_save_and_a_resume_step_pass_through_the_library(self) -> None:
+        with self.start(checkpoint=None) as mesh:
+            replica = mesh._replica
+            replica.poll_request()
+            self.learn(mesh)
+            waiting = self.ask("stop", "--at-next-save")
+            self.repeat(replica.poll_request, until=lambda request: request.stops)
+            self.assertTrue(replica.stops_at_next_save())
+            plain = self.ask("stop")
+            self.repeat(replica.poll_request, until=lambda _: not replica.stops_at_next_save())
+            ticket, stops_now = replica.poll_request()
+            self.assertTrue(stops_now)
+            replica.report_resume_step(150)
+            replica.report_checkpoint(ticket, 247, "weights.pt")
+            for asked in waiting, plain:
+                self.assertIn("repeats steps 151 to 247", asked.communicate()[0])
+            replica.report_checkpoint(0, 248, "whole.pt")
+            self.assertIn("step 248; start the trainers again", self.ask("stop").communicate()[0])
+
     def stop_three(self, name, **options):
         """Replica k adds k in each step. Returns the step of the stop, and the saved weight."""
         paths = [self.folder / f"{name}-{k}.npz" for k in range(3)]

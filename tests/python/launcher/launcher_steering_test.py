@@ -39,6 +39,9 @@ class OneMachine(LauncherTest):
         self.assert_ends(launches[0], JOB_IS_OVER, "an operator has stopped the job")
         self.assertEqual(len(launches[0].events("entered")), 2)
         launches[1].events("step", len(launches[1].events("step")) + 20)
+        # These trainers ignore the option, and so stop at once.
+        self.assert_ends(self.weightmesh("stop", f"--run={names[1]}", "--at-next-save"), 0)
+        self.assert_ends(launches[1], JOB_IS_OVER, "an operator has stopped the job")
 
 
 class Stops(JobTest):

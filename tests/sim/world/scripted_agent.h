@@ -29,6 +29,9 @@ struct Script {
   uint64_t source = kNone;
   uint64_t patience_ms = 0;
   bool is_movable = false;
+  bool restarts = false;
+  uint64_t saved_step = 0;
+  absl::Duration setup_time = {};  // between the first gather and the training
   // Each collective has a block of counts, and uses the first ones for its pieces.
   uint64_t block = 1;
   uint64_t pieces = 1;
@@ -45,7 +48,7 @@ class ScriptedAgent {
         node_(sim->node(node)) {
     then_ = [this] {
       if (place.first_gate == kNone) return Join();
-      Sleep(script.load_time, [this] { Gather([this] { Begin(); }); });
+      Sleep(script.load_time, [this] { Gather([this] { SetUp(); }); });
     };
     Connect();
   }
@@ -59,7 +62,10 @@ class ScriptedAgent {
       });
     });
     is_entering_ = true;
-    Send({.place = place, .present = present, .value = absl::StrCat("host", node_.index())});
+    Send({.terms = {.saved_step = script.saved_step},
+          .place = place,
+          .present = present,
+          .value = absl::StrCat("host", node_.index())});
   }
   void Kill() {
     is_over = true;
@@ -86,6 +92,10 @@ class ScriptedAgent {
  private:
   using Then = std::function<void()>;
 
+  void SetUp() {
+    if (script.setup_time == absl::ZeroDuration()) return Begin();
+    Sleep(script.setup_time, [this] { Begin(); });
+  }
   void Begin() {
     Put({Ask::kBegin}, script.is_movable ? "memo" : "", [this] { Step(); });
   }
@@ -140,6 +150,8 @@ class ScriptedAgent {
     terms.step = step;
     terms.step_us = absl::ToInt64Microseconds(script.step_time);
     terms.patience_ms = script.patience_ms;
+    terms.restarts = script.restarts ? 1 : 0;
+    terms.saved_step = script.saved_step;
     open_.emplace_back(Request{.terms = terms, .value = std::move(value)}, std::move(then));
     Send(open_.back().first);
   }

@@ -6,6 +6,7 @@
 #include <functional>
 #include <map>
 #include <memory>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -37,7 +38,9 @@ class SteeredTrainer final : public StepTrainer {
     }
     const steering::Request request = arena_->page.request;
     if (request.ticket <= report_.answered) return;
+    if (request.at_next_save && now < next_save_at) return;
     ++saves;
+    report_.resume_step = resume_step;
     report_.answered = request.ticket;
     report_.step = model_.step;
     report_.path = name_ + ".pt";
@@ -55,6 +58,8 @@ class SteeredTrainer final : public StepTrainer {
   bool has_mismatched = false;
   std::string disk_error;
   uint32_t saves = 0;
+  absl::Duration next_save_at;  // of its script
+  std::optional<uint64_t> resume_step;
 
  private:
   AttachId reported_in_{};
@@ -95,9 +100,9 @@ class SteeredMesh final : private Observer {
 
   // Returns the number of the call, for Await.
   uint64_t Call(uint32_t node, SteerAction action, std::string name = "",
-                absl::Duration wait = absl::Seconds(10)) {
+                absl::Duration wait = absl::Seconds(10), bool at_next_save = false) {
     sim_.node(node).Post(absl::ZeroDuration(),
-                         SteerRequested{++calls_, {action, std::move(name), wait}});
+                         SteerRequested{++calls_, {action, std::move(name), wait, at_next_save}});
     return calls_;
   }
   absl::StatusOr<SteerResult> Await(uint64_t call) {
