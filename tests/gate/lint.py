@@ -19,7 +19,7 @@ GATE = Path("tests/gate")
 BUILD = Path("build/lint")
 PACKAGE = Path("client/python/weightmesh")
 FOLDERS = ("client", "cuda", "daemon", "deploy", "proto", "tests")
-NEED_CUDA = (Path("client/src/gpu"), Path("tests/gpu_double"))
+NEED_CUDA = (Path("client/src/gpu"), Path("tests/gpu_double"), Path("tests/gpu_double/nccl"))
 NEEDS_TORCH = Path("client/examples/libtorch")
 PARTLY_TYPED_LIBRARIES = ("lightning", "torch", "transformers")
 

@@ -46,7 +46,8 @@ if(has_cuda_13)
   set_target_properties(gpu_double_runtime PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${folder})
 
   add_library(gpu_double_nccl SHARED
-    nccl.cc nccl_call.cc nccl_communicator.cc nccl_queue.cc nccl_reduce.cc nccl_streams.cc)
+    nccl/nccl.cc nccl/nccl_call.cc nccl/nccl_communicator.cc nccl/nccl_queue.cc
+    nccl/nccl_reduce.cc nccl/nccl_streams.cc)
   target_include_directories(gpu_double_nccl SYSTEM PRIVATE ${WEIGHTMESH_CUDA_INCLUDE})
   target_link_libraries(gpu_double_nccl PRIVATE gpu_double_runtime gpu_double ${CMAKE_DL_LIBS})
   set_target_properties(gpu_double_nccl PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${folder})
@@ -67,7 +68,7 @@ if(NOT WEIGHTMESH_SANITIZER AND NOT WEIGHTMESH_TEST_ON_GPU)
   foreach(architecture 75 90)
     weightmesh_script_test(NAME gpu_double_ptx_${architecture}_test TIER ALL
       BUILDS gpu_kernels_tests client_gpu_coder_tests
-      COMMAND ${test_python} -B with_ptx.py --nvcc ${nvcc} --architecture ${architecture}
+      COMMAND ${test_python} -B ptx/with_ptx.py --nvcc ${nvcc} --architecture ${architecture}
               --compiler ${CMAKE_CXX_COMPILER} --include ${WEIGHTMESH_CUDA_INCLUDE}
               --objects $<JOIN:$<TARGET_OBJECTS:gpu_double>,$<COMMA>>
               $<TARGET_FILE:client_gpu_coder_tests> $<TARGET_FILE:gpu_kernels_tests>)

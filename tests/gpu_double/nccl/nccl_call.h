@@ -4,7 +4,7 @@
 #include <cstddef>
 #include <string>
 
-#include "tests/gpu_double/nccl_types.h"
+#include "tests/gpu_double/nccl/nccl_types.h"
 
 namespace weightmesh::gpu_double::nccl {
 

@@ -1,5 +1,5 @@
 // The thread that runs collectives, and the waits for it.
-#include "tests/gpu_double/nccl_queue.h"
+#include "tests/gpu_double/nccl/nccl_queue.h"
 
 #include <algorithm>
 #include <thread>

@@ -1,6 +1,6 @@
 // The protocol of the mock NCCL. Each rank sends its Call to all others. Then the ranks send their
 // inputs in turn, so that two of them never block in sending to each other.
-#include "tests/gpu_double/nccl_communicator.h"
+#include "tests/gpu_double/nccl/nccl_communicator.h"
 
 #include <cuda.h>
 #include <sys/socket.h>

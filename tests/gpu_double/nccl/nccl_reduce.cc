@@ -1,5 +1,5 @@
 // Reductions for each of NCCL's data types.
-#include "tests/gpu_double/nccl_reduce.h"
+#include "tests/gpu_double/nccl/nccl_reduce.h"
 
 #include <cuda_bf16.h>
 #include <cuda_fp16.h>

@@ -10,11 +10,11 @@
 #include <string>
 #include <utility>
 
-#include "tests/gpu_double/nccl_call.h"
-#include "tests/gpu_double/nccl_communicator.h"
-#include "tests/gpu_double/nccl_queue.h"
-#include "tests/gpu_double/nccl_reduce.h"
-#include "tests/gpu_double/nccl_types.h"
+#include "tests/gpu_double/nccl/nccl_call.h"
+#include "tests/gpu_double/nccl/nccl_communicator.h"
+#include "tests/gpu_double/nccl/nccl_queue.h"
+#include "tests/gpu_double/nccl/nccl_reduce.h"
+#include "tests/gpu_double/nccl/nccl_types.h"
 
 namespace weightmesh::gpu_double::nccl {
 namespace {

@@ -181,7 +181,7 @@ def variables(space: str, text: str) -> dict[str, int]:
 
 def translate(ptx: str) -> str:
     ptx = re.sub(r"//.*", "", ptx)
-    lines = ['#include "tests/gpu_double/ptx_machine.h"']
+    lines = ['#include "tests/gpu_double/ptx/ptx_machine.h"']
     lines += ["namespace weightmesh::gpu_double {", "using namespace ptx;"]
     for kind, name, count, values in re.findall(rf"\.const {VARIABLE} = (\{{.*?\}})", ptx):
         lines += [f"alignas(16) const {TYPES[kind]} {name}_values[{count}] = {values};"]

@@ -3,8 +3,8 @@
 
 #include <string>
 
-#include "tests/gpu_double/nccl_call.h"
-#include "tests/gpu_double/nccl_communicator.h"
+#include "tests/gpu_double/nccl/nccl_call.h"
+#include "tests/gpu_double/nccl/nccl_communicator.h"
 
 namespace weightmesh::gpu_double::nccl {
 

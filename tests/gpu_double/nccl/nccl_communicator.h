@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "tests/gpu_double/nccl_call.h"
+#include "tests/gpu_double/nccl/nccl_call.h"
 
 namespace weightmesh::gpu_double::nccl {
 

@@ -1,5 +1,5 @@
 // The size and the description of a call of the mock NCCL.
-#include "tests/gpu_double/nccl_call.h"
+#include "tests/gpu_double/nccl/nccl_call.h"
 
 #include <array>
 #include <cstdio>

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from ptx_translator import translate
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
+MOCK = Path(__file__).resolve().parents[1]
+ROOT = MOCK.parents[1]
 
 
 def build_driver(options: argparse.Namespace, folder: Path) -> None:
@@ -20,7 +20,7 @@ def build_driver(options: argparse.Namespace, folder: Path) -> None:
     subprocess.check_call([*options.nvcc.split(","), *flags, "-o", ptx, ROOT / "cuda/kernels.cu"])
     source.write_text(translate(ptx.read_text()))
     flags = ["-std=c++20", "-Og", "-w", "-fwrapv", "-fno-strict-aliasing", "-ffp-contract=off"]
-    flags += ["-shared", "-fPIC", f"-Wl,--version-script={HERE}/libcuda.map,-soname,libcuda.so.1"]
+    flags += ["-shared", "-fPIC", f"-Wl,--version-script={MOCK}/libcuda.map,-soname,libcuda.so.1"]
     flags += [f"-I{ROOT}", f"-I{options.include}", "-o", f"{folder}/libcuda.so.1"]
     objects = [name for name in options.objects.split(",") if Path(name).stem != "kernels.cc"]
     subprocess.check_call([options.compiler, *flags, source, *objects])

@@ -5,7 +5,7 @@
 
 #include <string>
 
-#include "tests/gpu_double/nccl_queue.h"
+#include "tests/gpu_double/nccl/nccl_queue.h"
 
 namespace {
 
