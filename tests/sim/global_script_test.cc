@@ -64,6 +64,54 @@ TEST(SimGlobalScript, NothingThatARollbackDiscardsComesBack) {
   }
 }
 
+// All replicas roll back at step `at`, after a spike on all of them or on one. Returns the largest
+// share of the spike that any weights hold afterwards, and the share in the final model.
+std::pair<double, double> LeftOfSpike(GlobalWorld* world, uint64_t at, bool hits_all) {
+  constexpr uint64_t kSteps = 8;
+  constexpr float kHeight = 10;
+  const auto left = [](std::span<const float> x) {
+    return std::abs(MeanOf(x) - 1) / (kSteps * kHeight);
+  };
+  std::map<PeerId, std::vector<float>> saved;
+  double most = 0;
+  world->learn = [&](PeerId id, std::vector<float>& x) {
+    if (world->step == at - kSteps) saved[id] = x;
+    if (world->step == at) {
+      std::ranges::copy(saved[id], x.begin());
+      return world->replicas.at(id).updater.NoteSet();
+    }
+    if (world->step > at) most = std::max(most, left(x));
+    const bool spikes = world->step >= at - kSteps && world->step < at && (hits_all || id == 2);
+    for (size_t k = 0; k < x.size(); k += 2) {  // only the spike moves the mean
+      const auto noise = static_cast<float>(world->Uniform() - 0.5);
+      x[k] += (spikes ? kHeight : 0) + noise;
+      x[k + 1] += (spikes ? kHeight : 0) - noise;
+    }
+  };
+  world->RunFor(55);
+  return {most, left(EndOf(world))};
+}
+
+TEST(SimGlobalScript, ASpikeThatIsOnItsWayDoesNotSurviveARollback) {
+  enum Links : uint8_t { kNarrow, kDistant, kTwoSites };
+  for (const Links links : {kNarrow, kDistant, kTwoSites}) {
+    for (uint64_t seed = 1; seed <= 4; ++seed) {
+      SCOPED_TRACE(testing::Message() << "links " << int{links} << ", seed " << seed);
+      const uint64_t site = links == kTwoSites ? 1 : 0;
+      GlobalWorld world(4, seed, 1 << 13, {site, 2 * site}, /*tensors=*/1, /*owners=*/16);
+      for (auto& [id, replica] : world.replicas) {
+        replica.delay = links == kDistant ? 0.3 * static_cast<double>(id) : 0;
+        replica.uplink_rate = links == kDistant ? INFINITY : 1500;
+      }
+      // On a narrow link a lone reset can come after the support of the others has ended.
+      const bool hits_all = seed != 4 || links == kNarrow;
+      const auto [most, last] = LeftOfSpike(&world, 130 + 3 * seed, hits_all);
+      EXPECT_LT(last, 0.01);
+      EXPECT_TRUE(!hits_all || most < 0.01) << most;
+    }
+  }
+}
+
 TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
   const auto progress = [](uint64_t every, const uint8_t* tensors) {
     GlobalWorld world(4, 1, 4096, {0}, /*tensors=*/2);

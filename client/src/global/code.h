@@ -21,6 +21,8 @@ constexpr uint8_t kExact = 2;    // it is too large to be rounded, also on the w
 constexpr uint8_t kTrusted = 4;  // it is meant, however large it is
 // The script has replaced the weights. In a step: most replicas have, so the piece begins anew.
 constexpr uint8_t kReset = 8;
+// The script has lately loaded weights that were near its own. That supports another's reset.
+constexpr uint8_t kLoaded = 16;
 
 // A view of one piece of a code.
 struct PieceCode {

@@ -16,6 +16,15 @@ constexpr double kGraceLatencies = 0.6;  // below 1, because the wait adds to th
 constexpr size_t kReplicasForOneAbroad = 5;
 // Weights that were set wait for so many exchanges, until all replicas have come to that step.
 constexpr size_t kSetDelayMax = 16;
+// A reset waits for the others as long as so many exchanges may take. They can be queued behind a
+// spike, which travels in 32 bits.
+constexpr double kResetWaits = 8;
+
+bool HasPieceWith(uint8_t flags, const Message& update, const Layout& layout) {
+  return std::ranges::any_of(
+      PiecesOf(layout.segments[update.segment], *update.code),
+      [flags](const PieceCode& piece) { return (piece.flags() & flags) != 0; });
+}
 
 }  // namespace
 
@@ -123,11 +132,51 @@ bool Gather::HasWaitedEnough(std::optional<uint64_t> site) {
   return true;
 }
 
+// A reset counts only if most replicas support it in one exchange. A replica that has not sent an
+// update since the reset's step may still do so.
+bool Gather::DelayResets(std::optional<uint64_t> site, Choice* chosen) const {
+  const GlobalModel& model = context_.model;
+  const Held* first = nullptr;
+  for (const Held* held : *chosen) {
+    const Message& update = held->update;
+    if (!update.Is(Message::kIsSet) || !HasPieceWith(kReset, update, model.layout())) continue;
+    if (first == nullptr || update.step < first->update.step) first = held;
+  }
+  if (first == nullptr) return false;
+  const auto supports = [&](const Held* held) {
+    return HasPieceWith(kReset | kLoaded, held->update, model.layout());
+  };
+  size_t supporting = 0;
+  size_t opposing = 0;
+  size_t older = 0;
+  for (const Held* held : *chosen) {
+    const bool is_older = held->update.step < first->update.step;
+    (supports(held) ? supporting : is_older ? older : opposing) += held->update.tags.size();
+  }
+  const size_t replicas = std::ranges::count_if(context_.roster.peers(), [&](const auto& each) {
+    const Peer& peer = each.second;
+    return peer.trains() && peer.member.site == site.value_or(peer.member.site);
+  });
+  // An owner drops the older updates. A delegate cannot know yet whether it may.
+  const bool has_won = 2 * supporting > replicas && (!site.has_value() || older == 0);
+  const bool has_lost = 2 * opposing >= replicas;
+  const Tempo& tempo = context_.tempo;
+  const double wait = kResetWaits * (context_.Patience() + tempo.local_steps * tempo.step_seconds);
+  const bool is_overdue =
+      context_.now >= first->since + wait ||
+      model.StepsSince(first->update.segment, first->update.version.id) >= kSetDelayMax;
+  const bool blocks_meeting =
+      std::ranges::any_of(held_, [](const auto& each) { return each.second.update.meeting != 0; });
+  if (!has_won && !has_lost && !is_overdue && !blocks_meeting) std::erase_if(*chosen, supports);
+  return true;
+}
+
 // If a script sets weights on all replicas, these updates must meet in one exchange. Otherwise each
 // would look wild, and the first ones would move the replicas that have the new weights already.
 Gather::Choice Gather::ChooseTraining(std::optional<uint64_t> site) {
   Choice chosen = Usable(0, /*takes_sums=*/!site.has_value());
   if (chosen.empty() || !HasWaitedEnough(site)) return {};
+  if (DelayResets(site, &chosen)) return chosen;
   uint64_t unset_step = UINT64_MAX;
   uint64_t set_step = UINT64_MAX;
   for (const Held* held : chosen) {

@@ -50,6 +50,8 @@ class Gather {
   std::map<PeerId, double> Arrivals() const;
   double Grace() const;
   bool HasWaitedEnough(std::optional<uint64_t> site);
+  // Takes resets that must wait out of `chosen`. Returns whether it has held any reset.
+  bool DelayResets(std::optional<uint64_t> site, Choice* chosen) const;
 
   Context& context_;
   std::map<std::pair<PeerId, Slot>, Held> held_;

@@ -43,6 +43,7 @@ struct Part {
   double spread;
   size_t update;  // its place in Reduction::updates
   double length = 0;
+  std::vector<PieceCode> undone = {};  // of a reset: the steps that have overtaken it
 
   bool Is(uint8_t flag) const { return (code.flags() & flag) != 0; }
 };
@@ -57,6 +58,7 @@ bool AreMost(const std::vector<Part>& parts, double replicas, const Test& test) 
 }
 
 bool IsReset(const Part& part) { return part.Is(kReset); }
+bool SupportsReset(const Part& part) { return part.Is(kReset | kLoaded); }
 
 // The lower one of two.
 template <typename Projection>
@@ -111,6 +113,7 @@ class PieceStep {
     double decay = 0;
     for (const Part& part : parts_) flags |= part.code.flags(), decay += share_ * part.code.note();
     if (!std::ranges::all_of(parts_, IsReset)) flags &= ~kReset;
+    if (!std::ranges::all_of(parts_, SupportsReset)) flags &= ~kLoaded;
     const size_t offset =
         AddPiece(piece_, parts_.empty() ? 0 : Bits(), flags, static_cast<float>(decay), code);
     if (!parts_.empty()) Encode(mean_, &(*code)[offset]);
@@ -173,12 +176,19 @@ class PieceStep {
            .trained = is_trained ? trained_.data() : nullptr,
            .factor = static_cast<float>(factor),
            .decay = decay});
+      for (const PieceCode& step : part.undone) Undo(step, factor * share_);
       if (!is_trained) continue;
       trained_lengths_ += factor * part.spread * (decay != 0 ? LengthOf(squares) : part.length);
       trained_steps_ += part.weight * part.steps;
       trained_decays_ += part.weight * part.code.note();
       trained_count_ += part.weight;
     }
+  }
+
+  void Undo(const PieceCode& step, double share) {
+    std::vector<float> values(piece_.size());
+    kernels_.decode(step.data, values.size(), values.data());
+    AddScaled(-share, values, mean_);
   }
 
   std::span<float> FadeMomentum(float kept) {
@@ -265,6 +275,32 @@ class PieceStep {
   double trained_count_ = 0;
 };
 
+// Makes all parts of piece `k` resets that lead from the present version to the loaded weights.
+// The newest reset stands in for a part that only supports it, or whose later steps are forgotten.
+// REQUIRES: one part is a reset.
+void AlignResets(const Reduction& reduction, size_t k, std::vector<Part>* parts) {
+  std::erase_if(*parts, std::not_fn(SupportsReset));
+  const auto since = [&](const Part& part) {
+    return IsReset(part) ? reduction.updates[part.update].since : 0;
+  };
+  const Part newest = std::ranges::max(
+      *parts, {}, [&](const Part& part) { return std::pair(IsReset(part), since(part)); });
+  const std::vector<Message>& steps = reduction.last_steps;
+  const uint64_t known_from = (steps.empty() ? reduction.step : steps.front()).version.training;
+  for (Part& part : *parts) {
+    uint64_t from = since(part);
+    if (!IsReset(part) || from < std::min(known_from, since(newest))) {
+      part.code = newest.code;
+      from = since(newest);
+    }
+    if (reduction.segment->pieces[k].is_statistic) continue;  // its codes are no differences
+    for (const Message& step : steps) {
+      if (step.version.training >= from)
+        part.undone.push_back(PiecesOf(*reduction.segment, *step.code)[k]);
+    }
+  }
+}
+
 // By piece: the parts that count.
 std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
   std::vector<std::vector<Part>> parts(reduction.pieces.size());
@@ -281,9 +317,11 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
     }
   }
   const double replicas = reduction.step.meeting != 0 ? 0 : reduction.replicas;
-  for (std::vector<Part>& each : parts) {
-    if (!reduction.step.is_sum() && AreMost(each, replicas, IsReset))
-      std::erase_if(each, std::not_fn(IsReset));
+  for (size_t k = 0; k < parts.size(); ++k) {
+    const bool is_supported = reduction.step.is_sum() ? std::ranges::all_of(parts[k], SupportsReset)
+                                                      : AreMost(parts[k], replicas, SupportsReset);
+    if (is_supported && std::ranges::any_of(parts[k], IsReset))
+      AlignResets(reduction, k, &parts[k]);
   }
   return parts;
 }

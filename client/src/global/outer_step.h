@@ -12,7 +12,8 @@
 // within τ steps: at so high a learning rate, more momentum is only more noise.
 //
 // If most replicas have *reset* a piece, as by loading a checkpoint, it gets the mean of only their
-// updates, and its momentum ends. Updates that have begun before that step are dropped.
+// updates, and its momentum ends. Updates that have begun before that step are dropped. A reset
+// is a difference from the version that its sender had, so the steps since then are taken back.
 #pragma once
 
 #include <cstdint>
@@ -43,6 +44,7 @@ struct Reduction {
 
   const Segment* segment = nullptr;
   std::vector<Message> updates;
+  std::vector<Message> last_steps;  // as GlobalModel::StepsOf, if an update may hold a reset
   // How many replicas train. An update has the same weight whether it comes with all others or not.
   uint32_t replicas = 1;
   double momentum_steps = 60;  // τ

@@ -192,6 +192,8 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   for (const Gather::Held* held : chosen) {
     Message& update = reduction.updates.emplace_back(held->update);
     if (IsUseless(update)) update.weight = 0;
+    if (update.flags != 0 && reduction.last_steps.empty())
+      reduction.last_steps = model.StepsOf(segment);
     for (const PeerId id : held->senders) {
       if (update.weight != 0 && !IsDroppedIn(update, id)) senders.insert(id);
     }

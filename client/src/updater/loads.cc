@@ -12,6 +12,9 @@ namespace {
 
 // A reset moves a tensor at least so many times as far as its typical update does.
 constexpr double kResetFactor = 2;
+// Another replica sends its reset after its open update, so it may come some exchanges later.
+// With a longer time, a load would also support resets that have nothing to do with it.
+constexpr uint8_t kRecentUpdates = 4;
 
 // Without a load, x is g before its pending steps, plus the last update if x has not given that up,
 // plus the training since. Each of these terms has a sign, and the codes of its pieces.
@@ -88,9 +91,14 @@ Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& t
 
   const bool is_meeting = protocol.meeting().state() != Meeting::State::kNone;
   for (const uint32_t segment : segments) {
+    const Record::Piece* books = protocol.context().model.RecordOf(segment).pieces.data();
     for (const Piece& piece : layout_.segments[segment].pieces) {
+      const uint64_t reset_at = books++->reset_at;
       State& state = pieces_[piece.number];
       if (!std::exchange(state.is_new, false)) continue;
+      if (state.kind == Kind::kNone) state.is_habit = state.recent_for != 0;
+      state.recent_for = kRecentUpdates;
+      state.reset_at = reset_at;
       // Statistics and untrained tensors have no typical move, and go with the trained ones.
       const bool is_reset =
           IsTrained(piece, weights) ? excess.contains(piece.tensor) : !excess.empty();
@@ -103,8 +111,18 @@ Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& t
 }
 
 void Loads::Sent(uint32_t segment) {
-  for (const Piece& piece : layout_.segments[segment].pieces)
-    pieces_[piece.number] = {.was_reset = IsReset(piece)};
+  for (const Piece& piece : layout_.segments[segment].pieces) {
+    State& state = pieces_[piece.number];
+    state = {.was_reset = IsReset(piece),
+             .recent_for = static_cast<uint8_t>(std::max(state.recent_for - 1, 0)),
+             .is_habit = state.is_habit,
+             .reset_at = state.reset_at};
+  }
+}
+
+bool Loads::SupportsReset(const Piece& piece, const Record::Piece& books) const {
+  const State& state = pieces_[piece.number];
+  return state.recent_for != 0 && !state.is_habit && state.reset_at == books.reset_at;
 }
 
 void Loads::Clear(uint32_t segment) {

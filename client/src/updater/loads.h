@@ -5,6 +5,9 @@
 // training that the script has discarded. But scripts also load a moving average in each step, or
 // the weights that they had put aside for an evaluation. Those must keep following the run. So a
 // load is a reset only if it has moved a tensor further than training does between two updates.
+//
+// A spike may not have reached all replicas when they roll back, so some see only a small load. If
+// such a load is no habit, it *supports* the reset of another replica.
 #pragma once
 
 #include <cstdint>
@@ -38,6 +41,8 @@ class Loads {
   // Whether x gets no steps until the piece's next update.
   bool Holds(const Piece& piece) const { return pieces_[piece.number].kind >= Kind::kFinal; }
   bool IsReset(const Piece& piece) const { return pieces_[piece.number].kind == Kind::kReset; }
+  // The support ends when the piece's `books` show a new reset.
+  bool SupportsReset(const Piece& piece, const Record::Piece& books) const;
   // Also true for loads that it has yet to judge.
   bool MayHoldReset() const;
 
@@ -52,6 +57,9 @@ class Loads {
     Kind kind = Kind::kNone;
     bool is_new = false;     // not judged yet
     bool was_reset = false;  // in its last update
+    uint8_t recent_for = 0;  // its last load is recent for so many more updates
+    bool is_habit = false;   // that load came while the one before was recent
+    uint64_t reset_at = 0;   // Record::Piece::reset_at at that load
   };
 
   const Layout& layout_;

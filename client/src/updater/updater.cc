@@ -11,6 +11,14 @@ constexpr size_t kMeetingWindowParts = 32;  // parameters for each byte
 constexpr size_t kMeetingWindowBytesMin = 4 << 20;
 constexpr size_t kMeetingWindowBytesMax = 32 << 20;
 constexpr size_t kMeetingWindowOfOwner = 4;
+// With 2 bits, the rounding would leave about a third of what a reset discards.
+constexpr uint32_t kResetBitsMin = 8;
+
+uint32_t BitsOfPiece(uint8_t flags, uint32_t usual) {
+  if (usual == 0) return 0;
+  if ((flags & kExact) != 0) return 32;
+  return (flags & kReset) != 0 ? std::max(usual, kResetBitsMin) : usual;
+}
 
 }  // namespace
 
@@ -94,10 +102,11 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
     const auto& [segment, change] = entry;
     if (protocol.meeting().HasResult(segment)) return false;
     Local& local = locals_[segment];
+    // Steps before the result of a reset hold discarded training, which that result takes back.
+    if (local.has_reset && protocol.updates().Find(segment) != nullptr) return false;
     local.has_merge |= change.has_merge;
     // The training since a replica's own reset is not outdated by it.
-    if (protocol.updates().Find(segment) == nullptr && std::exchange(local.has_reset, false))
-      local.since = model_.VersionOf(segment).training;
+    if (std::exchange(local.has_reset, false)) local.since = model_.VersionOf(segment).training;
     protocol.Pin(segment);
     progress->parameters += layout_.segments[segment].size;
     passes->Apply(segment, change, watch_,
@@ -130,6 +139,7 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
 Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
   const Local& local = locals_[segment];
   Draft draft = {segment, {}};
+  const Record::Piece* books = model_.RecordOf(segment).pieces.data();
   for (const Piece& piece : layout_.segments[segment].pieces) {
     const bool is_set = loads_.Holds(piece) || local.has_merge;
     const auto [low, high] = watch_.BoundsOf(piece.number);
@@ -137,7 +147,8 @@ Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
     const bool is_exact =
         (is_set && !watch_.knows()) || (is_meeting_ && (low != -INFINITY || high != INFINITY));
     draft.flags.push_back((is_set || !IsTrained(piece, weights) ? kPlain | kTrusted : 0) |
-                          (is_exact ? kExact : 0) | (loads_.IsReset(piece) ? kReset : 0));
+                          (is_exact ? kExact : 0) | (loads_.IsReset(piece) ? kReset : 0) |
+                          (loads_.SupportsReset(piece, *books++) ? kLoaded : 0));
   }
   return draft;
 }
@@ -151,7 +162,7 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
       for (const Piece& piece : layout_.segments[draft.segment].pieces) {
         const double decay =
             weights.decay != nullptr ? weights.decay[piece.tensor] - decays_[piece.number] : 0;
-        AddPiece(piece, (*flags++ & kExact) != 0 && bits_ != 0 ? 32 : bits_, 0,
+        AddPiece(piece, BitsOfPiece(*flags++, bits_), 0,
                  decay > 0 && decay <= kDecayShareMax ? static_cast<float>(decay) : 0,
                  draft.code.get());
       }
