@@ -212,3 +212,12 @@ def _forget_all() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_all)
+
+
+def local_folders() -> list[Path]:
+    """Where this machine keeps a file for the next start, the preferred folder first."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "weightmesh")
+    try:
+        return [Path.cwd(), cache]
+    except OSError:
+        return [cache]

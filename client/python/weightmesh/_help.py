@@ -29,7 +29,8 @@ ARGUMENTS_AND_ATTRIBUTES = """
       start_over: a name, such as "second-try". All replicas then begin a new job, and move their
         files of `checkpoint` aside. That happens once for each name, so a restart resumes. It is
         enough that one replica gives it. WEIGHTMESH_START_OVER overrides it.
-      checkpoint_every: the seconds between two writes by the clock. Default: 600.
+      checkpoint_every: the seconds between two writes by the clock. Default: 600, or five times
+        the length of a write if that is more.
       checkpoint_frozen: as `frozen` of `save`. False leaves the base of LoRA out of that file.
       resume: the path of a checkpoint from `save`. It gives the model, `state` and the step, unless
         the file of `checkpoint` exists. The file's learning rate replaces the script's. A missing

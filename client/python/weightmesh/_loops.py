@@ -7,8 +7,8 @@ import logging
 from time import monotonic
 from typing import Any, Generator, Iterator
 
-from ._checkpoint.no_keeper import NoKeeper
 from ._checkpoint.saver import Stop
+from ._lifecycle.no_keeper import NoKeeper
 from ._model.samples import are_equal
 from ._state.epochs import EpochSchedules
 
@@ -110,4 +110,4 @@ class Loops:
             self._keeper.at_stop(is_epoch)
         elif stop.turns or stop.step == mesh.steps:
             self._schedules.undo_repeats()
-            self._keeper.at_end(mesh._agree_to_save, total is not None)
+            self._keeper.at_end(total is not None)

@@ -11,12 +11,12 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
-from ._checkpoint.keeper import Keeper, retire_keepers
-from ._checkpoint.no_keeper import NoKeeper
 from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption, Wishes, read_start_over
-from ._checkpoint.saver import Saver
+from ._checkpoint.saver import Occasion, Saver
 from ._checkpoint.terms import check_terms
 from ._help import ARGUMENTS_AND_ATTRIBUTES
+from ._lifecycle.keeper import Keeper, retire_keepers
+from ._lifecycle.no_keeper import NoKeeper
 from ._loops import Loops
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST, LOCKSTEP
@@ -94,7 +94,7 @@ class Mesh:
         outer_momentum: float | None = None,
         outer_rate: float | None = None,
         checkpoint: str | os.PathLike | None = None,
-        checkpoint_every: float = 600,
+        checkpoint_every: float | None = None,
         checkpoint_frozen: bool | None = None,
         resume: str | os.PathLike | None = None,
         local: Sequence[str] = (),
@@ -170,7 +170,7 @@ class Mesh:
             self.leave()
             raise
         shelf = self._resumption.shelve(self._training.standing, self._training.has_dropped_checkpoint)
-        self._saver = Saver(self._weights, self._state, self._origin, self._training, self.replica_name, shelf)
+        self._saver = Saver(self._weights, self._state, self._origin, self._training, self._replica, shelf)
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {self._weights.ranks.rank} {self.steps}".encode())
         if terms is not None:
             saved = self._resumption.saved_version(self._training.standing)
@@ -378,9 +378,8 @@ class Mesh:
             agreed = bool(average) and self.status != "left" and self._agree_to_save()
             if not self._saver.spares(path, self._loops.reached if self._loops.stop is None else None):
                 with self._keeper.saving(path):
-                    self._saver.save(path, frozen, agreed, wants_own=not average)
-                if self._saver.last is not None:
-                    self._replica.report_checkpoint(0, *self._saver.last)
+                    saved = self._saver.save(path, frozen, agreed, Occasion.ASKED, wants_own=not average)
+                self._replica.report_checkpoint(0, *saved)
         return agreed
 
     def take_best(self, score: float | None) -> bool:

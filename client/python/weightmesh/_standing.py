@@ -9,16 +9,18 @@ from ._job import Job
 
 
 class ModelVersion(NamedTuple):
-    """Versions of one run compare as tuples. So steps that were taken alone count only among models
-    that have equally much of the run."""
+    """Exact versions of one run compare as tuples. So steps that were taken alone count only among
+    models that have equally much of the run."""
 
     run_id: str
     shared_step: int  # up to this step the model has the run's training
     step: int
     is_agreed: bool = False  # it is the mean of at least half of the run
+    is_quantized: bool = False  # it has the noise of an 8-bit copy, so any exact one is ahead of it
 
     def is_ahead_of(self, other: ModelVersion) -> bool:
-        return self.run_id == other.run_id and self > other
+        is_better = (other.is_quantized, self) > (self.is_quantized, other)
+        return self.run_id == other.run_id and is_better
 
     def steps_outside(self, run_id: str) -> int:
         """How many steps were not taken with that run."""

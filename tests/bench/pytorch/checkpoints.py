@@ -78,7 +78,7 @@ def keep_company(replicas, model):
 def measure_writes(replicas, size, path, found):
     model = gpt2(*size)
     optimizer = torch.optim.AdamW(model)
-    clock = replicas.enterContext(mock.patch("weightmesh._checkpoint.keeper.monotonic", Clock()))
+    clock = replicas.enterContext(mock.patch("weightmesh._lifecycle.writes.monotonic", Clock()))
     threads = replicas.enterContext(ThreadPoolExecutor())
     peer = threads.submit(keep_company, replicas, gpt2(*size))
     with replicas.mesh(model, "r", **AUTO, checkpoint=path, state={"adam": optimizer}) as mesh:
@@ -96,7 +96,7 @@ def measure_writes(replicas, size, path, found):
         with measuring(found, "the stall of a timed checkpoint"):
             clock.seconds += 600
             mesh._keeper.after_step(in_loop=False)
-        mesh._keeper._await_writer()
+        mesh._keeper.file.wait()
         saved = torch.load(path, mmap=True)["model"]
         assert not all(map(torch.equal, saved.values(), model)), "it is not the global model"
         del saved

@@ -122,7 +122,7 @@ class Urls(CheckpointTest):
             with mock.patch.object(lease.Lease, "wait", lambda *_: answers.wait(SECONDS_MAX)):
                 for _ in range(3):
                     self.learn(mesh, seconds=600)
-                self.assertFalse(mesh._keeper._election.is_over)
+                self.assertFalse(mesh._keeper.file.election.is_over)
             answers.set()
 
     def test_what_cannot_work_is_refused_at_the_start_and_shows_no_secret(self):

@@ -31,7 +31,7 @@ class CheckpointTest(MeshTest):
         super().setUp()
         self.folder = self.new_folder()
         self.path, self.model, self.runs = self.folder / "run.npz", new_model(), 0
-        self.enterContext(mock.patch("weightmesh._checkpoint.keeper.monotonic", self.clock))
+        self.enterContext(mock.patch("weightmesh._lifecycle.writes.monotonic", self.clock))
 
     def start(self, **options):
         """A new job of one replica, with a new model."""
@@ -47,7 +47,7 @@ class CheckpointTest(MeshTest):
 
 class Keeper(CheckpointTest):
     def written(self, mesh):
-        mesh._keeper._await_writer()
+        mesh._keeper.file.wait()
         return stored(self.path)[0] if self.path.exists() else None
 
     def test_it_writes_every_ten_minutes_and_at_the_end(self):

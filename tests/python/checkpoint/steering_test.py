@@ -119,7 +119,7 @@ class Steering(CheckpointTest):
 
     def test_all_stop_with_one_model_and_resume_on_the_same_daemon(self):
         # On another thread than the main one, a stop would also set this process's exit code.
-        self.enterContext(mock.patch("weightmesh._checkpoint.keeper.force_exit_code"))
+        self.enterContext(mock.patch("weightmesh._lifecycle.controller.force_exit_code"))
         kinds = {"gossip": {}, "overlap": {"mode": "overlap"}, "auto": {"local_steps": "auto"}}
         for name, options in kinds.items():
             with self.subTest(name):
@@ -165,7 +165,7 @@ class Steering(CheckpointTest):
                 schedule.step()
 
     def test_a_stop_before_an_epochs_end_that_one_replica_has_passed(self):
-        self.enterContext(mock.patch("weightmesh._checkpoint.keeper.force_exit_code"))
+        self.enterContext(mock.patch("weightmesh._lifecycle.controller.force_exit_code"))
         for loops, ahead in itertools.product((epochs, stops), (20, 22)):
             with self.subTest(loops.__name__, ahead=ahead):
                 paths = self.stop_at((18, 18, ahead), loops, f"{loops.__name__}{ahead}")

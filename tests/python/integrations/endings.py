@@ -8,7 +8,7 @@ from unittest import mock
 
 from integrations.frameworks import ScriptedMesh
 
-from weightmesh._checkpoint import interrupt
+from weightmesh._lifecycle import interrupt
 from weightmesh._native.replica import Request
 from weightmesh.integrations import _bookmark
 

@@ -177,7 +177,7 @@ class Unanswered(GlobalTest):
             terms = {"checkpoint": path, "checkpoint_every": 0, "bandwidth_mbit": 1e-9, **AUTO}
             with self.mesh(model, name, replicas_min=2, **terms) as mesh:
                 self.steps(mesh, 5, lambda _: model[0].data.add_(1))
-                mesh._keeper._await_writer()
+                mesh._keeper.file.wait()
                 timed = torch.load(path)["model"]["0"]
                 mesh._keeper.write_rest()  # as after a signal, while the other replica is there
                 last = torch.load(path)["model"]["0"]

@@ -7,6 +7,7 @@ model, so only the winner pays for that. The others watch, and take over if the 
 from __future__ import annotations
 
 import threading
+import time
 from typing import Callable
 
 from .entries import Header
@@ -19,13 +20,16 @@ _DISK_WAIT_SECONDS_MAX = 5.0
 
 
 class Election:
-    """find_recent() returns the header of another replica's write that makes this one needless."""
+    """find_news() returns the header of another replica's write with steps that are news here.
+    That makes this write needless if it is younger than `every_seconds`, or has ended meanwhile."""
 
-    def __init__(self, place: Place, find_recent: Callable[[], Header | None]) -> None:
+    def __init__(self, place: Place, find_news: Callable[[], Header | None], every_seconds: float) -> None:
         self.lease = Lease(resolved(place))
         self.is_over = False
         self.recent: Header | None = None  # once it is over; None: this replica has won
-        self._find_recent = find_recent
+        self.write_seconds = 0.0  # of `recent`, if this replica has seen its end
+        self._find_news, self._every_seconds = find_news, every_seconds
+        self._seen: set[Header | None] = set()
         self._has_looked = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         try:
@@ -49,5 +53,9 @@ class Election:
             self._has_looked.set()
 
     def _is_needless(self) -> bool:
-        self.recent = self._find_recent()
+        if (found := self._find_news()) is not None:
+            age, is_new = max(time.time() - found.saved_at, 0), self._seen and found not in self._seen
+            if is_new or age < self._every_seconds:
+                self.recent, self.write_seconds = found, age if is_new else 0
+        self._seen.add(found)
         return self.recent is not None

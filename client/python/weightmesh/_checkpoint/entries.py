@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import time
 from typing import Any, Callable, Container, Iterator, Mapping, NamedTuple
 
 from .._job import Job
+from .._secrets import without_url_secrets
 from .._standing import ModelVersion
 from .._state.extra_state import EXTRA
 from .._state.objects import Split
 from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
+from .cancellation import Cancellation
 from .places import Place
 
 FORMAT = 1
@@ -37,14 +40,28 @@ class Header(NamedTuple):
     saved_at: float  # as time.time() of the machine that has written it
 
 
+class Saved(NamedTuple):
+    """Where a write has left the model, for people."""
+
+    step: int
+    path: str
+
+    @staticmethod
+    def at(step: int, path: str) -> Saved:
+        """Of a framework's path or URL."""
+        return Saved(step, without_url_secrets(path) if "://" in path else os.path.abspath(path))
+
+
 class Replacing(NamedTuple):
     """How a write treats what is at its path."""
 
     since: float  # a later version of the run stays, if it was written after this time.time()
     make_room: Callable[[Place], None] = lambda _: None  # may move it aside
+    cancellation: Cancellation = Cancellation()
 
     def is_allowed(self, path: Place, is_superseded: bool) -> bool:
         """Makes room if it is."""
+        self.cancellation.commit()
         if not is_superseded:
             self.make_room(path)
         return not is_superseded
@@ -65,6 +82,8 @@ def make_entries(
     weights: Mapping[str, Any], rest: Checkpoint, simplifier: Simplifier
 ) -> dict[str, Any]:
     entries = {"format": FORMAT, **rest.version._asdict()}
+    if not rest.version.is_quantized:
+        del entries["is_quantized"]
     entries["model"] = simplifier.simplify(dict(weights), "model")
     entries["state"] = simplifier.simplify(rest.state, "state")
     if rest.course is not None:
@@ -112,8 +131,8 @@ def _job(entries: Mapping[str, Any]) -> tuple[Job | None, float]:
 
 
 def _version(entries: Mapping[str, Any]) -> ModelVersion:
-    step, is_agreed = entries["step"], bool(entries.get("is_agreed"))
-    return ModelVersion(entries["run_id"], int(entries.get("shared_step", step)), step, is_agreed)
+    step, flags = entries["step"], (bool(entries.get(x)) for x in ("is_agreed", "is_quantized"))
+    return ModelVersion(entries["run_id"], int(entries.get("shared_step", step)), step, *flags)
 
 
 def check_for_nan(path: Place, weights: Mapping[str, Any]) -> None:

@@ -16,6 +16,7 @@ from typing import IO, Any, Mapping, cast
 from .._standing import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import is_array
+from .cancellation import Cancellation
 from .capture import Capture, Capturer, check_room
 from .entries import (
     HEADER,
@@ -44,8 +45,8 @@ _ZIP_START = b"PK\x03\x04"
 _DOS_FOLDER = 0x10  # in the attributes of a zip file's member
 
 
-def new_draft(path: Place) -> Draft | Upload:
-    return Upload(path) if isinstance(path, Url) else Draft(path)
+def new_draft(path: Place, cancellation: Cancellation) -> Draft | Upload:
+    return Upload(path, cancellation) if isinstance(path, Url) else Draft(path)
 
 
 class ZipCheckpoint(abc.ABC):
@@ -100,8 +101,13 @@ class ZipCheckpoint(abc.ABC):
         is_superseded = functools.partial(self._is_superseded, target, version, terms.since)
         if is_superseded():
             return False
-        with contextlib.closing(new_draft(target)) as draft:
-            stream = types.SimpleNamespace(write=draft.write, flush=lambda: None)  # it cannot seek
+        with contextlib.closing(new_draft(target, terms.cancellation)) as draft:
+
+            def write(data: bytes) -> int:
+                terms.cancellation.check()
+                return draft.write(data)
+
+            stream = types.SimpleNamespace(write=write, flush=lambda: None)  # it cannot seek
             self._dump(entries, cast(IO[bytes], stream))
             return draft.commit(lambda: terms.is_allowed(target, is_superseded()))
 

@@ -9,6 +9,8 @@ these entries:
   shared_step, is_agreed
           how much of the run's training the model has: see _standing.py. They may be missing, and
           then count as `step` and False.
+  is_quantized
+          only if true: the replica has trained from an 8-bit copy of the global model.
   job     a JSON list: the number of the job (_job.py), the name by which it has started over, and
           the time of the write. Files of release 0.5 or older lack it.
   model   the model's state_dict.

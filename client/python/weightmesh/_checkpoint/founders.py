@@ -7,6 +7,7 @@ from typing import Any, Callable, NamedTuple, Sequence
 
 from .._job import number_of
 from .._native.resume import Choice, Holder, Holding, Verdict, choose_start
+from .entries import Header
 
 START_OVER = '`weightmesh run --start-over` or Mesh(start_over="a new name")'
 _LINES_MAX = 12
@@ -16,7 +17,7 @@ Broadcast = Callable[[int, int, Any], Any]
 
 
 class Report(NamedTuple):
-    """Of one replica. Most fields are as in weightmesh_holder. It travels as a list."""
+    """Of one replica. Most fields are as in weightmesh_holder."""
 
     holds: int = Holding.NOTHING
     step: int = 0
@@ -33,11 +34,17 @@ class Report(NamedTuple):
     is_first: bool = False
     replica: str = ""
     entered_step: int = 0
+    is_quantized: bool = False
+
+    def encode(self) -> list[object]:
+        """Release 0.6 does not know the last field."""
+        return list(self if self.is_quantized else self[:-1])
 
     def holder(self, run_id: str) -> Holder:
         same = "holds", "step", "shared_step", "job", "job_is_guessed", "is_first", "entered_step"
         return Holder(
             **{name: getattr(self, name) for name in same},
+            is_quantized=self.is_quantized,
             is_of_run=self.run_id == run_id,
             saved_at_ms=max(int(1000 * self.saved_at), 0),
             started_over=number_of(self.started_over),
@@ -52,6 +59,15 @@ class Report(NamedTuple):
         return f"{self.replica}: {self.path} has step {self.step} of {job}, from {when}"
 
 
+def report_of(header: Header | None, holds: Holding, path: str) -> Report:
+    if header is None:
+        return Report(holds, path=path)
+    version, job = header.version, header.job
+    known = job.number, job.is_guessed, job.start_over, version.run_id, header.saved_at
+    steps = version.step, version.shared_step
+    return Report(holds, *steps, *known, path=path, is_quantized=version.is_quantized)
+
+
 def choose(reports: Sequence[Report], run_id: str, run_step: int) -> Choice:
     return choose_start([each.holder(run_id) for each in reports], run_step)
 
@@ -61,13 +77,13 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
     objects to that of the highest step. Then it has only that one."""
     if count < 2:
         return [own]
-    reports = [Report(*broadcast(0, own.entered_step, list(own)))]
+    reports = [Report(*broadcast(0, own.entered_step, own.encode()))]
     objects = _objects(reports[0], own, run_id, step)
     while len(reports) < count:
         is_known = any(each.replica == own.replica for each in reports)
         has_news = objects if len(reports) == 1 else True
         rank = 0 if is_known else 1 + has_news
-        found, found_has_news = broadcast(len(reports), rank, [list(own), has_news])
+        found, found_has_news = broadcast(len(reports), rank, [own.encode(), has_news])
         if not found_has_news:
             break
         reports.append(Report(*found))

@@ -7,6 +7,7 @@ does that if it has more steps than the run. The library decides all this: see r
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import secrets
@@ -24,10 +25,11 @@ from .._state.parts import State
 from .._state.values import is_tensor
 from .entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
 from .format import find_header, header_reader, read_checkpoint, reading
-from .founders import Report, choose, describe_refusal, gather
+from .founders import Report, choose, describe_refusal, gather, report_of
 from .lease import UrlLock
 from .places import Place, locate, resolved
 from .shelf import Shelf
+from .spares import find_best
 from .url import Url
 
 if TYPE_CHECKING:
@@ -94,7 +96,7 @@ class Resumption:
         self._local: dict[str, Any] | None = None  # what no peer can give back, before any load
         self.has_paths = wishes.checkpoint is not None or wishes.resume is not None
         self.asks_run = False  # as a joiner it must first learn the run's job
-        self._has_yielded = False
+        self._has_yielded = self._has_read_spare = False
         self._header: Header | None = None  # of the file that it has loaded, or tried to
 
     # --- before an entry ---
@@ -118,7 +120,7 @@ class Resumption:
 
     def _read(self) -> Start:
         wishes, request = self._wishes, self._request
-        header = self._peek(wishes.checkpoint) if request else None
+        header = self._peek(self._best_file(wishes.checkpoint)) if request else None
         starts_over = bool(request) and not (
             header and header.version.step and header.job.start_over == request
         )
@@ -140,20 +142,23 @@ class Resumption:
             raise
         except (UnfitCheckpoint, OSError) as error:
             self._header = self._peek(path)
-            report = _report_of(self._header, Holding.UNUSABLE, str(path))
+            report = report_of(self._header, Holding.UNUSABLE, str(path))
             is_own_text = isinstance(error, UnfitCheckpoint)
             trouble = str(error) if is_own_text else f"cannot read the checkpoint: {error}"
             self._report = report._replace(trouble=trouble)
             return Start(_TROUBLE_STEP)
 
-    def _read_file(self, path: Place, holds: Holding) -> Start | None:
-        weights, state = self._weights, self._state
+    def _read_file(self, named: Place, holds: Holding) -> Start | None:
+        weights, state, path = self._weights, self._state, self._best_file(named)
+        if path != named and not self._has_read_spare and weights.ranks.rank == 0:
+            _log.warning("this replica reads %s, which has more training than %s", path, named)
+        self._has_read_spare = path != named
         if self._local is None:
             self._local = {name: value.clone() for name, value in self._local_tensors().items()}
         found: Checkpoint | None = weights.holders.on_first(
             lambda: read_checkpoint(path, weights.model)
         )
-        state.readers.claim(_lock_of_readers(path), weights.ranks)
+        state.readers.claim(_lock_of_readers(named), weights.ranks)
         if found is None:
             return None
         if self._origin is not None:
@@ -169,9 +174,15 @@ class Resumption:
             job = found.job or Job.of_run(found.version.run_id)
             header = Header(found.version, job, found.saved_at)
         self._header = header
-        report = _report_of(header, holds, str(path))
+        report = report_of(header, holds, str(path))
         self._report = report._replace(continues_job=not is_base)
         return Start(found.version.step, found.course, found.version)
+
+    def _best_file(self, named: Any) -> Place:
+        find = functools.partial(find_header, header_reader(self._weights.model))
+        with reading(named):
+            best: Place = self._weights.ranks.on_first(lambda: find_best(named, find))
+        return best
 
     def _peek(self, path: Any) -> Header | None:
         peek = header_reader(self._weights.model)
@@ -274,7 +285,8 @@ class Resumption:
         """The entry is over. `has_dropped`: the run has replaced weights with more steps."""
         shelf, report = Shelf(standing, header_reader(self._weights.model)), self._report
         path = self._wishes.checkpoint
-        if self._has_yielded or has_dropped or report.trouble:
+        is_outranked = report.is_quantized and report.job == standing.job.number
+        if ((self._has_yielded or has_dropped) and not is_outranked) or report.trouble:
             shelf.rejected = self._header
         shelf.loaded, self._local = self._header, None
         if self._weights.ranks.rank > 0:
@@ -297,7 +309,8 @@ class Resumption:
         """What the file of `checkpoint` holds of the run's job."""
         is_own = self._report.holds == Holding.CHECKPOINT and not self._has_yielded
         is_of_job = is_own and self._report.job == standing.job.number
-        return self._header.version if is_of_job and self._header else None
+        is_there = is_of_job and not self._has_read_spare
+        return self._header.version if is_there and self._header else None
 
     def _gather(
         self, own: Report, replica: Any, handover: Any, standing: Standing, entry: Any
@@ -364,14 +377,6 @@ def _lock_of_readers(path: Place) -> FolderLock | UrlLock:
         return UrlLock(path, "data")
     file = Path(os.path.abspath(path))
     return FolderLock(file.parent, f"{file.name}.data")
-
-
-def _report_of(header: Header | None, holds: Holding, path: str) -> Report:
-    if header is None:
-        return Report(holds, path=path)
-    (run_id, shared_step, step, _), job = header.version, header.job
-    known = job.number, job.is_guessed, job.start_over, run_id, header.saved_at
-    return Report(holds, step, shared_step, *known, path=path)
 
 
 _LOST_WEIGHTS = (

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import logging
-import time
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
-from .._news import tell_save
 from .._ranks.ranks import Ranks
-from .._standing import ModelVersion
 from .._state.parts import State
+from .cancellation import Cancellation
 from .capture import Capture
 from .election import Election
-from .entries import Checkpoint, Header, Replacing
+from .entries import Checkpoint, Header, Replacing, Saved
 from .format import find_header, header_reader, prepare_checkpoint, stored_version, writing
 from .lease import Lease
-from .places import Named, Place, beside, full_name, locate, resolved
+from .placer import Placer, PreparedModel
+from .places import Named, Place, locate, resolved
+from .retries import Retries, try_twice
 from .shelf import Shelf
+from .url import Url
 
 if TYPE_CHECKING:
     from .origin import Origin
@@ -42,6 +44,14 @@ class Stop(NamedTuple):
     is_overrun: bool  # the script itself has stepped beyond it
 
 
+class Occasion(enum.Enum):
+    """It decides how much is tried if a write fails."""
+
+    REPEATABLE = enum.auto()  # the training goes on then
+    LAST = enum.auto()
+    ASKED = enum.auto()  # the script has called Mesh.save, and gets the error
+
+
 class Saver:
     """All ranks have one, and call its methods together."""
 
@@ -51,18 +61,21 @@ class Saver:
         state: State,
         origin: Origin | None,
         training: Any,
-        replica_name: str,
+        replica: Any,
         shelf: Shelf,
     ) -> None:
         self._weights, self._state, self._origin, self._training = weights, state, origin, training
-        self._standing, self._replica_name = training.standing, replica_name
+        self._standing, self._replica = training.standing, replica
+        self.has_global_model = bool(replica.options.has_global_model)
         self._shelf = shelf
         self._find_header = functools.partial(find_header, header_reader(weights.model))
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks  # of one file
         self._misnamed: tuple[int, int, str] | None = None  # a past stop, the true step, a new file
         self._paths: set[str] = set()  # that were saved to at that stop
         self._has_told_misnamed = False
-        self.last: tuple[int, str] | None = None  # the step and the path of this rank's last write
+        name = replica.options.replica_name.decode()
+        self._placer = Placer(self._standing, name, self.writers, self._find_header)
+        self._retries = Retries()
 
     def progress(self) -> Progress:
         version = self._standing.version()
@@ -90,22 +103,22 @@ class Saver:
         path: Named,
         frozen: bool | None,
         agreed: bool,
-        is_asked: bool = True,
+        occasion: Occasion,
         wants_own: bool = False,
         in_step: bool = False,
-    ) -> None:
-        """`is_asked`: the script has called Mesh.save. Without a consensus the global model is
-        written, unless the script `wants_own` weights or has changed them."""
-        on_first = self._weights.holders.on_first
+    ) -> Saved:
+        """Without a consensus the global model is written, unless the script `wants_own` weights
+        or has changed them."""
+        holders: Ranks = self._weights.holders
         state: dict[str, Any] = {}  # in a group only that of rank 0 is complete
-        on_first(lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step)))
-        self._add_origin(state, frozen, agreed, is_asked)
+        holders.on_first(lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step)))
+        self._add_origin(state, frozen, agreed, occasion == Occasion.ASKED)
         is_global = not (agreed or wants_own) and self._training.is_untouched()
-        on_first(lambda: self._prepare(locate(path), state, is_asked, is_global)())
+        return holders.on_first(lambda: self._prepare(locate(path), state, occasion, is_global)(Cancellation()))
 
     def prepare_own(
-        self, path: Place, frozen: bool | None, in_step: bool, goes_on: bool
-    ) -> Callable[[Lease | None], None]:
+        self, path: Place, frozen: bool | None, occasion: Occasion, in_step: bool, won: Lease | None, goes_on: bool
+    ) -> Callable[[Cancellation], Saved]:
         """Returns a write that needs no other replica. Of a group only rank 0 calls this.
 
         If the training `goes_on`, it is of the global model, if there is any. Except under FSDP2 it
@@ -114,45 +127,20 @@ class Saver:
         state = self._state.for_checkpoint(self._weights.model, in_step)
         self._add_origin(state, frozen, agreed=False, is_asked=False)
         copies = goes_on and self._weights.shard is None
-        return self._prepare(path, state, is_asked=False, is_global=goes_on, copies=copies)
+        return self._prepare(path, state, occasion, goes_on, copies, won)
 
     def elect(self, path: Place, known_step: int, every_seconds: float) -> Election:
         """Only rank 0 calls this. A recent write of the run beyond `known_step` ends it."""
+        is_quantized = self._replica.is_quantized()
 
-        def find_recent() -> Header | None:
+        def find_news() -> Header | None:
             found = None if self._standing.is_apart else self._find_header(path)
-            if found is None or not self._is_of_run(found):
+            if found is None or not self._placer.is_of_run(found):
                 return None
             has_news = known_step < found.version.shared_step == found.version.step
-            return found if has_news and time.time() - found.saved_at < every_seconds else None
+            return found if has_news and found.version.is_quantized <= is_quantized else None
 
-        return Election(path, find_recent)
-
-    def note_saved(self, path: Place, step: int) -> None:
-        """This replica or another one has written that step."""
-        self.last = step, full_name(path)
-        tell_save(full_name(path), step)
-
-    def _is_of_run(self, header: Header) -> bool:
-        own = self._standing
-        return (header.version.run_id, header.job.number) == (own.run_id, own.job.number)
-
-    def _await_turn(self, lease: Lease, path: Place, version: ModelVersion) -> bool:
-        """Returns False if another replica has written this very version meanwhile. An earlier file
-        of it does not count, because the script may have changed the weights since."""
-        before = found = self._find_header(path)
-
-        def is_needless() -> bool:
-            nonlocal found
-            found = self._find_header(path)
-            if found is None or found == before:
-                return False
-            return self._is_of_run(found) and found.version >= version
-
-        if lease.wait(is_needless):
-            lease.keep()
-            return True
-        return found is None or found.version != version
+        return Election(path, find_news, every_seconds)
 
     def _add_origin(self, state: Any, frozen: bool | None, agreed: bool, is_asked: bool) -> None:
         if self._origin is not None:
@@ -163,35 +151,33 @@ class Saver:
             self._origin.warn_of_losses(state)
 
     def _prepare(
-        self, path: Place, state: Any, is_asked: bool, is_global: bool, copies: bool = False
-    ) -> Callable[..., None]:
+        self, path: Place, state: Any, occasion: Occasion, is_global: bool, copies: bool = False, won: Lease | None = None
+    ) -> Callable[[Cancellation], Saved]:
         version, course = self._standing.version(), self._training.course
+        if not version.is_agreed and self.writers.holds_on_any(self._replica.is_quantized()):
+            version = version._replace(is_quantized=True)
+        is_asked, since = occasion == Occasion.ASKED, self._standing.replaces_until()
         make_room = functools.partial(self._shelf.make_room, is_asked=is_asked)
-        terms = Replacing(self._standing.replaces_until(), make_room)
         record = course.record() if course.has_local_steps else None
         rest = Checkpoint(version, state, record, self._standing.job)
         capture = Capture(copies, self._training.global_copy() if is_global else None)
         write_to = prepare_checkpoint(path, self._weights.model, rest, capture)
+        leases = [won] if won else []
 
-        def write(won: Lease | None = None) -> None:
-            with writing(path), contextlib.closing(won or Lease(resolved(path))) as lease:
-                is_needed = self.writers.on_first(lambda: self._await_turn(lease, path, version))
-                is_written = not is_needed or write_to(path, terms)
-            self.last = version.step, full_name(path)
-            if is_written:
-                self.note_saved(path, version.step)
-            if is_written or version.is_agreed:
-                return
-            text = f"{path} stays as it is: another replica has saved a later step there"
-            if version.steps_outside(version.run_id):
-                own = beside(path, f"alone-{self._replica_name}")
-                with writing(own):
-                    write_to(own, terms)
-                self.last = version.step, full_name(own)
-                lost = f"This one has lost the run in step {version.shared_step}"
-                _log.warning("%s", f"{text}. {lost}, and saves to {own}")
-            elif is_asked:
-                _log.warning("%s", text)
+        def write(cancellation: Cancellation) -> Saved:
+            terms = Replacing(since, make_room, cancellation)
+            model = PreparedModel(version, lambda place: write_to(place, terms), is_asked)
+
+            def attempt() -> Saved:
+                lease = leases.pop() if leases else Lease(resolved(path))
+                with contextlib.closing(lease), cancellation.aborted_by(lease.close):
+                    return self._placer.place(model, path, lease)
+
+            may_be_last = occasion == Occasion.LAST or (is_asked and isinstance(path, Url))
+            if may_be_last and self._weights.shard is None:
+                return self._retries.write(path, attempt, model.write)
+            with writing(path):
+                return try_twice(attempt)
 
         return write
 

@@ -21,7 +21,7 @@ _log = logging.getLogger("weightmesh")
 
 
 class Shelf:
-    """Only the rank that writes uses it, on one thread at a time.
+    """Only the rank that writes uses it, with one thread at a time for each path.
 
     `peek` reads the header of a checkpoint, and raises UnfitCheckpoint or OSError.
     """

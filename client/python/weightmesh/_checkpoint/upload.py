@@ -8,6 +8,7 @@ import secrets
 import time
 from typing import Callable
 
+from .cancellation import Cancellation
 from .url import S3, Url
 
 # fsspec copies what it gets. Pieces that end at multiples of this size bound that memory, and give
@@ -20,30 +21,30 @@ class Upload:
     """S3 shows an upload only once it is completed. Other stores may write in place, so they get a
     draft under another name."""
 
-    def __init__(self, url: Url) -> None:
+    def __init__(self, url: Url, cancellation: Cancellation) -> None:
         self._url = self._draft = url
+        self._cancellation = cancellation
         self._is_direct = url.scheme in S3
         self._size, self._is_committed = 0, False
         if not self._is_direct:
             _remove_old_drafts(url)
             stamp = f"{int(time.time())}-{secrets.token_hex(6)}"
             self._draft = url.with_name(f".{url.name}.draft-{stamp}")
-        with self._draft.reached(writes=True) as (system, path):
+        with self._draft.reached(True, is_abortable=cancellation.is_possible) as (system, path):
+            self._is_abortable = system.async_impl
             self._file = system.open(path, "wb", autocommit=not self._is_direct)
 
     def write(self, data: bytes) -> int:
         rest, before = memoryview(data), self._size
-        with self._url.reached(writes=True):
-            while rest:
-                piece = rest[: _PIECE_BYTES - self._size % _PIECE_BYTES]
-                self._file.write(bytes(piece))
-                rest, self._size = rest[len(piece) :], self._size + len(piece)
+        while rest:
+            piece = rest[: _PIECE_BYTES - self._size % _PIECE_BYTES]
+            self._send(self._file.write, bytes(piece))
+            rest, self._size = rest[len(piece) :], self._size + len(piece)
         return self._size - before
 
     def commit(self, may_replace: Callable[[], bool]) -> bool:
         """Puts the upload in its place if may_replace(). Only a Lease keeps other writers out."""
-        with self._url.reached(writes=True):
-            self._file.close()
+        self._send(self._file.close)
         if not may_replace():
             return False
         if self._is_direct:
@@ -65,6 +66,15 @@ class Upload:
             else:
                 self._file.close()
                 self._draft.unlink()
+
+    def _send(self, call: Callable[..., object], *data: bytes) -> None:
+        """One part of an upload can take minutes."""
+        with self._cancellation.aborted_by(self._abort), self._url.reached(writes=True):
+            call(*data)
+
+    def _abort(self) -> None:
+        if self._is_abortable:
+            self._url.abort_requests()
 
 
 def _remove_old_drafts(url: Url) -> None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import importlib
 import os
 import re
 import tempfile
 import urllib.parse
-from concurrent.futures import Future, ThreadPoolExecutor
 from typing import IO, Any, Callable, Iterator, TypeVar, cast
+
+from . import connections
 
 T = TypeVar("T")
 
@@ -30,8 +30,8 @@ class StoreError(OSError):
 
 @dataclasses.dataclass(frozen=True, repr=False)
 class Url:
-    """Its methods are those of Path, where Path has them. They raise only FileNotFoundError and
-    StoreError. Neither these nor str() show the URL's user, password or query."""
+    """Its methods are those of Path, where Path has them. They raise only OSError.
+    Neither that nor str() shows the URL's user, password or query."""
 
     _text: str
     _sibling: str = ""  # the name of another object in the same folder
@@ -67,12 +67,12 @@ class Url:
             raise ValueError(f"cannot use {self}: {error}. Run pip install {needed}") from None
 
     @contextlib.contextmanager
-    def reached(self, writes: bool = False) -> Iterator[tuple[Any, str]]:
+    def reached(self, writes: bool = False, is_abortable: bool = False) -> Iterator[tuple[Any, str]]:
         """Surrounds calls of fsspec, and gives the file system and the object's path in it."""
         if writes and self.scheme in _WEB:
-            raise StoreError(f"{self.scheme} can only be read")
+            raise PermissionError(f"{self.scheme} can only be read")
         try:
-            system, path = _connect(self._text, os.getpid())
+            system, path = connections.connect(self._text, is_abortable)
             system.invalidate_cache()  # other replicas write there, too
             yield system, self._renamed(path)
         except (MemoryError, StoreError):
@@ -81,8 +81,12 @@ class Url:
             # fsspec reports any failure of a web server as a missing file.
             if isinstance(error, FileNotFoundError) and not writes and self.scheme not in _WEB:
                 raise FileNotFoundError(str(self)) from None
+            connections.forget_credentials()  # they may have expired
             cause = (error.__cause__ if self.scheme in _WEB else None) or error
             raise StoreError(self._without_secrets(f"{type(cause).__name__}: {cause}")) from None
+
+    def abort_requests(self) -> None:
+        connections.abort_requests(self._text)
 
     def exists(self) -> bool:
         return self._describe() is not None
@@ -190,26 +194,3 @@ class _Reader:
             self._file.close()
         if self._error is not None:
             raise self._error from None
-
-
-class _LastingExecutor(ThreadPoolExecutor):
-    """Python stops its executors before the write at exit, and asyncio needs one to find a host."""
-
-    def submit(self, function: Callable[..., T], /, *arguments: Any, **named: Any) -> Future[T]:
-        with contextlib.suppress(RuntimeError):
-            return super().submit(function, *arguments, **named)
-        done: Future[T] = Future()
-        try:
-            done.set_result(function(*arguments, **named))
-        except Exception as error:
-            done.set_exception(error)
-        return done
-
-
-@functools.lru_cache(maxsize=16)
-def _connect(text: str, _process: int) -> tuple[Any, str]:
-    """A fork must not use its parent's connections."""
-    system, path = importlib.import_module("fsspec.core").url_to_fs(text)
-    if system.async_impl:
-        system.loop.set_default_executor(_LastingExecutor())
-    return system, path

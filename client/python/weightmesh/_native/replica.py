@@ -109,7 +109,7 @@ class Replica:
         self._marks = (ctypes.c_uint64 * _library.MARKS)()
         self._done = _library.Round()  # the library overwrites it in each call
         self._requests = _library.Requests()  # the same
-        self._awaits_exact = ctypes.c_int()
+        self._is_quantized = ctypes.c_int()
         self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
         waits = self._in_lockstep and not options.fragments
         self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
@@ -273,11 +273,11 @@ class Replica:
             raise _error(status, _library.message(self._handle))
         return bool(is_worth.value)
 
-    def awaits_exact(self) -> bool:
-        """weightmesh_awaits_exact. After `leave` it gives the last answer."""
+    def is_quantized(self) -> bool:
+        """weightmesh_is_quantized. After `leave` it gives the last answer."""
         if self._handle is not None:
-            library().weightmesh_awaits_exact(self._handle, self._awaits_exact)
-        return bool(self._awaits_exact)
+            library().weightmesh_is_quantized(self._handle, self._is_quantized)
+        return bool(self._is_quantized)
 
     def share(self, blob: bytes) -> None:
         """Stores bytes for replicas that join."""
@@ -344,7 +344,7 @@ class Replica:
         return 0 if self._handle is None else self.look().replicas
 
     def leave(self) -> None:
-        self.awaits_exact()
+        self.is_quantized()
         self._close()
         self._handle = None
 

@@ -35,7 +35,7 @@ class Holder(Sized):
 
     _fields_ = fields(
         ("holds step shared_step job job_is_guessed is_of_run saved_at_ms", ctypes.c_uint64),
-        ("started_over starts_over is_first entered_step", ctypes.c_uint64),
+        ("started_over starts_over is_first entered_step is_quantized", ctypes.c_uint64),
     )
 
 

@@ -19,6 +19,7 @@ import torch
 
 from .._folder import FolderLock, read_note, write_note
 from .._ranks.ranks import Ranks
+from .._secrets import without_url_secrets
 
 _log = logging.getLogger("weightmesh")
 
@@ -144,7 +145,7 @@ class Bookmark:
         if self._at_start is None:
             return None
         for step, path, _ in self._intact(self._at_start)[:1]:
-            _log.info("the training was stopped, and goes on from %s", self._resolve(path))
+            _log.info("the training was stopped, and goes on from %s", without_url_secrets(path))
             return self._resolve(path) if step > after_step else None
         is_other = self._at_start["model"] != self._model
         _log.warning(
@@ -169,6 +170,7 @@ class Bookmark:
             self._file.parent.mkdir(parents=True, exist_ok=True)
             write_note(self._file, note, secrets.randbits(32))
         except OSError as error:
+            path = without_url_secrets(self._resolve(path))
             _log.error("to resume, the script must pass %s to the Trainer: %s", path, error)
 
 

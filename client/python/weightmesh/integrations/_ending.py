@@ -1,66 +1,99 @@
-"""Ending: holds SIGTERM, SIGHUP and Ctrl-C back until the framework has saved, and then ends."""
+"""Ending: the Controller's adapter for the callbacks. The framework writes the checkpoint, in a
+later hook than the one that decides on it."""
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import logging
-import signal
+import os
 import sys
-from typing import Callable, NoReturn
+from pathlib import Path
+from typing import Callable
 
-from .._checkpoint.signals import ENDING, force_exit_code, is_main_thread, signals
+from .._checkpoint.entries import Saved
+from .._checkpoint.spares import local_places
+from .._lifecycle.controller import Controller, MakeExit, end_script
+from .._lifecycle.signals import ENDING, signals
+from .._lifecycle.writes import Operator
+from .._native.saving import Boundary, SavePlan, Sequel, WriteKind
 from .._ranks.ranks import Ranks
+from .._secrets import without_url_secrets
+from . import _time_limit
 
 _log = logging.getLogger("weightmesh")
 
+RETURN_VARIABLE = "WEIGHTMESH_STOP_RETURNS"
+_RETURN_ADVICE = f". The script ends here; with {RETURN_VARIABLE}=1 the training returns to it"
+
 
 class Ending:
-    """A holder of `signals`, for one training. All ranks call `take` and `act` together."""
+    """For one training. All ranks call `decide`, `save` and `conclude` together."""
 
-    def __init__(self, ranks: Ranks) -> None:
-        self._ranks = ranks
-        # Of any rank, from the end of one step to the end of the next.
-        self.number, self.is_interrupted = 0, False
-        self.has_told_script = False  # its handler for `number` has run, and has returned
+    def __init__(self, ranks: Ranks, operator: Operator) -> None:
+        self._ranks, self._controller = ranks, Controller(ranks, operator)
+        self.plan = SavePlan()  # from the end of one step to the end of the next
         signals.hold(self, ENDING)
 
-    def look(self) -> bool:
-        """Call it in each step. Returns whether this rank has a signal."""
+    @property
+    def is_urgent(self) -> bool:
+        """SIGTERM, SIGHUP or Ctrl-C has come. These leave no time for a consensus."""
+        return self.plan.write == WriteKind.LAST and not self.plan.averages
+
+    @property
+    def has_told_script(self) -> bool:
+        """Its handler for a signal has run, and has returned."""
+        return bool(self._controller.handled_signal)
+
+    def decide(self) -> None:
         signals.hold(self, ENDING)
         signals.interrupt.note_step()
-        self.number, self.is_interrupted = 0, False
-        return bool(signals.received()) or signals.is_interrupted()
+        self.plan = self._controller.decide(Boundary.AFTER_STEP, is_time_up=_time_limit.take_signal())
+        signals.interrupt.is_saving = self.plan.sequel == Sequel.INTERRUPT
 
-    def take(self) -> None:
-        own = signals.received(), signals.is_interrupted()
-        numbers, interrupts = zip(*self._ranks.on_all(lambda: own))
-        self.number, self.is_interrupted = max(numbers), any(interrupts)
-        signals.interrupt.is_saving = self.is_interrupted
+    def save(self, folder: str, save: Callable[[str], Saved]) -> None:
+        """Calls save(folder). If that fails and the script must end, a local folder stands in."""
+
+        def save_somewhere(_: object) -> Saved:
+            try:
+                return save(folder)
+            except Exception as error:
+                if self.plan.write == WriteKind.OWN or self.plan.sequel == Sequel.STOP:
+                    raise
+                for spare in local_places(Path(without_url_secrets(folder))):
+                    with contextlib.suppress(Exception):
+                        saved, cause = save(str(spare)), without_url_secrets(str(error))
+                        _log.error("the checkpoint is on the local disk, in %s: %s", spare, cause)
+                        return saved
+                raise
+
+        self._controller.write(self.plan, save_somewhere)
+
+    def conclude(self, make_exit: MakeExit | None = None) -> bool:
+        """Call it after `save`. Returns whether the framework's loop is to end. With `make_exit`
+        the script gets no further step after its own handler."""
+        controller, sequel = self._controller, self.plan.sequel
+        signals.interrupt.is_saving = False
+        if sequel == Sequel.STOP and os.environ.get(RETURN_VARIABLE, "") not in ("", "0"):
+            sequel = Sequel.RETURN if controller.writes.error is None else sequel
+        if sequel == Sequel.CALL_HANDLER and make_exit is not None:
+            sequel = Sequel.EXIT
+        advice = _RETURN_ADVICE if sequel == Sequel.STOP else ""
+        announce = functools.partial(controller.announce_resume, advice=advice)
+        ends_loop = controller.conclude(sequel, announce, make_exit=make_exit or SystemExit)
+        if not ends_loop:
+            self.plan = SavePlan()
+        return ends_loop
 
     def is_cause(self) -> bool:
-        """Whether a signal ends the training between two looks."""
+        """Whether a signal ends the training between two steps."""
         return signals.is_cause() or isinstance(sys.exc_info()[1], KeyboardInterrupt)
 
     def may_save_at_error(self) -> bool:
         """Whether the checkpoint for such a signal is still owed, and needs no other rank."""
-        is_taken = self.number or self.is_interrupted
-        return signals.is_cause() and self._ranks.count == 1 and not is_taken
+        return signals.is_cause() and self._ranks.count == 1 and not self.is_urgent
 
-    def act(self, step: int, path: str, make_exit: Callable[[int], SystemExit] | None) -> None:
-        """The checkpoint at `path` is complete. Returns if a handler of the script does. After
-        SIGTERM the script then gets one more step, unless there is `make_exit`."""
-        signals.interrupt.is_saving = False
-        has_handler = any(self._ranks.on_all(signals.script_awaits))
-        cause = signal.Signals(self.number).name if self.number else "Ctrl-C"
-        if self._ranks.rank == 0:
-            _log.warning("%s in step %d: the next start goes on from %s", cause, step, path)
-        if not self.number:
-            return signals.pass_interrupt_on()
-        signals.tell_script()
-        self.has_told_script = has_handler
-        if make_exit is not None or not has_handler:
-            end_script((make_exit or SystemExit)(128 + self.number))
-
-    def leave_evaluation(self, make_exit: Callable[[int], SystemExit] = SystemExit) -> None:
+    def leave_evaluation(self, make_exit: MakeExit = SystemExit) -> None:
         """SIGKILL may come before the next step, so this raises after SIGTERM. The checkpoint then
         follows as after an error."""
         is_unhandled = not (signals.script_awaits() or self.has_told_script)
@@ -72,6 +105,8 @@ class Ending:
         signals.interrupt.is_saving = False
         signals.give_back(self)
 
+    # --- as a holder of signals ---
+
     def is_busy(self) -> bool:
         return True
 
@@ -80,9 +115,3 @@ class Ending:
 
     def at_exit(self) -> None:
         """The framework's hooks have saved by now."""
-
-
-def end_script(end: SystemExit) -> NoReturn:
-    if not is_main_thread() and isinstance(end.code, int):
-        force_exit_code(end.code)
-    raise end

@@ -9,7 +9,7 @@ import signal
 import sys
 from typing import Any, Callable
 
-from .._checkpoint.signals import is_main_thread
+from .._lifecycle.signals import is_main_thread
 from .._ranks.process_group import world_ranks
 from ._bookmark import Bookmark
 from ._member import Settings

@@ -41,10 +41,14 @@ class SharedSaver:
         for name in _NOTED:
             vars(self._saver).pop(name, None)
 
-    def save_as(self, path: str, trainer: Any) -> None:
+    def save_as(self, path: str, write: Callable[[], object]) -> None:
         """Writes a checkpoint that `saver` does not count among its own."""
-        kind, version = os.path.basename(path), self._version()
-        self._folder.save(kind, version, lambda: trainer.save_checkpoint(path) or {})
+
+        def write_without_notes() -> Notes:
+            write()
+            return {}
+
+        self._folder.save(os.path.basename(path), self._version(), write_without_notes)
 
     def _save(self, name: str, method: Any, trainer: Any, metrics: Any) -> None:
         saver = self._saver

@@ -17,10 +17,8 @@ from .._mesh import Mesh
 from .._native.replica import Request
 from .._ranks.ranks import Ranks
 from .._standing import ModelVersion
-from ..launcher.messages import JOB_IS_OVER
-from . import _time_limit
 from ._averages import warn_of_copies
-from ._ending import Ending, end_script
+from ._ending import Ending
 from ._order import give_own_order
 
 _log = logging.getLogger("weightmesh")
@@ -70,7 +68,7 @@ class ResumedMesh(Mesh):
     def record(self) -> Any:
         course = cast(Any, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
-        return {**record, "version": list(self.version())}
+        return {**record, "version": list(self.version()[:4])}
 
     def show_loss(self, loss: float) -> None:
         """Unlike `report`, this does not enter the loss into the course: `step` has done that."""
@@ -81,12 +79,12 @@ class ResumedMesh(Mesh):
         request: Request = cast(Any, self._replica).poll_request()
         return request
 
-    def report_checkpoint(self, ticket: int, step: int, path: str) -> None:
-        cast(Any, self._replica).report_checkpoint(ticket, step, path)
+    def report_checkpoint(self, ticket: int, step: int, path: str, error: str | None = None) -> None:
+        cast(Any, self._replica).report_checkpoint(ticket, step, path, error)
 
     def version(self) -> ModelVersion:
         version: ModelVersion = cast(Any, self._training).standing.version()
-        return version
+        return version._replace(is_quantized=cast(Any, self._replica).is_quantized())
 
 
 class Member:
@@ -123,23 +121,13 @@ class Member:
         self._run_steps = run_steps
         self.record = self.mesh.record
         self._model, self._callbacks = model, list(callbacks)
-        self._ranks = ranks
-        # These hold from the end of one step to the end of the next.
-        self.is_out_of_time = False  # SIGUSR1 or an operator's stop has come
-        self.is_asked_to_save = False  # by an operator
-        self._ticket, self._stops = 0, False  # of that request
-        self.mesh.poll_request()  # from now on operators may ask
+        self.ranks = ranks
         self._own_order = settings.own_order
         self._has_agreed: bool | None = None  # in this step; None: it has not tried
         self._agreed_at: int | None = None  # the last consensus, until an exchange follows
         self._has_asked_to_stop = False  # with several ranks, mesh.should_stop lags behind
         self.stopped_at: int | None = None  # the step at which other replicas have stopped the run
-        self.ending = Ending(ranks)
-
-    @property
-    def has_signal(self) -> bool:
-        """SIGTERM, SIGHUP or Ctrl-C has come. These leave no time for a consensus."""
-        return bool(self.ending.number or self.ending.is_interrupted)
+        self.ending = Ending(ranks, self.mesh)
 
     @property
     def steps(self) -> int:
@@ -153,9 +141,11 @@ class Member:
 
     @property
     def version(self) -> ModelVersion:
-        """Of a checkpoint that is saved now; for SharedFolder."""
-        shared_step = min(self.mesh.version().shared_step, self.steps)
-        return ModelVersion(self.mesh.run_id, shared_step, self.steps, self.has_agreed)
+        """Of a checkpoint that is saved now; for SharedFolder. All ranks read it together."""
+        own = self.mesh.version()
+        is_quantized = not self.has_agreed and self.ranks.holds_on_any(own.is_quantized)
+        steps = min(own.shared_step, self.steps), self.steps
+        return ModelVersion(self.mesh.run_id, *steps, self.has_agreed, is_quantized)
 
     @property
     def dropped_folder(self) -> str:
@@ -164,7 +154,7 @@ class Member:
 
     def tell_epochs(self, epochs: float) -> None:
         """For a run that is counted in epochs. Under DDP the machines would share each."""
-        if self._ranks.rank == 0 and (replicas := self.mesh.replicas()) > 1:
+        if self.ranks.rank == 0 and (replicas := self.mesh.replicas()) > 1:
             _once.say(
                 f"each replica makes all epochs, so these {replicas} make {replicas * epochs:g} "
                 f"passes over the data in place of {epochs:g}. For DDP's steps, divide the epochs, "
@@ -192,45 +182,13 @@ class Member:
         # A replica learns of a consensus one step early, so that it can reach the others' step.
         if self.mesh.consensus_is_due and (was_due or self.mesh.steps >= stop):
             self.agree()
-        self._take_requests()  # that consensus may have been the one of a stop
-
-    def end_if_asked(self, path: str, make_exit: Callable[[int], SystemExit] | None = None) -> None:
-        """Call it after this step's checkpoint. After a stop or a signal it raises, so that the
-        script does not go on as if the job were complete. `make_exit` is for Ending.act."""
-        if self._stops:
-            self._ranks.on_all(lambda: None)  # torchrun ends all ranks when one has ended
-            end_script(SystemExit(JOB_IS_OVER))
-        if self.has_signal:
-            self.ending.act(self.steps, path, make_exit)
+        self.ending.decide()  # that consensus may have been the one of a stop
 
     def leave(self) -> None:
         try:
             self.mesh.leave()
         finally:
             self.ending.close()
-
-    def note_checkpoint(self, path: str, step: int | None = None) -> None:
-        """Tells operators of a checkpoint. One of the present step answers their request."""
-        ticket = self._ticket if step is None else 0
-        if step is None and self._stops:  # the stop may have reached this rank's daemon later
-            ticket = self.mesh.poll_request().ticket
-        path = path if "://" in path else os.path.abspath(path)
-        self.mesh.report_checkpoint(ticket, self.steps if step is None else step, path)
-
-    def _take_requests(self) -> None:
-        """Unless there is one, the ranks exchange a single number."""
-        own = self.mesh.poll_request()
-        self.is_out_of_time = self.is_asked_to_save = self._stops = False
-        self._ticket = own.ticket
-        has_news = self.ending.look() or _time_limit.has_signal() or bool(own.ticket)
-        if not self._ranks.holds_on_any(has_news):
-            return
-        self.ending.take()
-        tickets, stops = zip(*self._ranks.on_all(lambda: own))
-        self.is_asked_to_save, self._stops = any(tickets), any(stops)
-        self.is_out_of_time = _time_limit.take_signal(self._ranks, self.mesh.steps) or self._stops
-        if self._stops and self._ranks.rank == 0:
-            _log.warning("at an operator's request this replica saves a checkpoint and stops")
 
     def agree(self) -> None:
         """Gives all replicas the common model, at most once in a step."""
@@ -255,7 +213,7 @@ class Member:
         them. A higher score is better. Returns the best score if it is higher than `score`."""
         best = self.mesh.best_score if self.mesh.take_best(score) else None
         is_better = best is not None and (score is None or best > score)
-        return self._ranks.on_first(lambda: best if is_better else None)
+        return self.ranks.on_first(lambda: best if is_better else None)
 
     def _until(self, stop: int) -> Iterator[int]:
         return self.mesh.until(stop, total=max(stop, self._run_steps()))

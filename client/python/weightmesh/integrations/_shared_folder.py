@@ -57,7 +57,7 @@ class SharedFolder:
             last = saves.get(kind)
             if last and last != self._known.get(kind) and last["version"][0] == version[0]:
                 follow(last["notes"])
-                if tuple(last["version"]) >= version:
+                if not version.is_ahead_of(ModelVersion(*last["version"])):
                     if version.steps_outside(version.run_id):
                         _log.warning(
                             "%s stays as it is: another replica has saved a later step there than "

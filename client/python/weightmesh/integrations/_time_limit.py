@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import signal
 import threading
-
-from .._ranks.ranks import Ranks
-
-_log = logging.getLogger("weightmesh")
 
 _received: list[int] = []
 
@@ -32,16 +27,8 @@ def _is_unhandled() -> bool:
     return is_main and signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, signal.SIG_IGN)
 
 
-def has_signal() -> bool:
-    """Whether this rank has received it."""
-    return bool(_received)
-
-
-def take_signal(ranks: Ranks, step: int) -> bool:
-    """Whether any rank has newly received it. All call this together, and so stop together."""
-    if not ranks.holds_on_any(bool(_received)):
-        return False
-    _received.clear()
-    if ranks.rank == 0:
-        _log.warning("SIGUSR1 in step %d: this replica saves a checkpoint and stops", step)
-    return True
+def take_signal() -> bool:
+    """Whether this rank has newly received it."""
+    if has_come := bool(_received):
+        _received.clear()
+    return has_come

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ._member import BEST_NAME, Member
+from ._saving import save_with_transformers
 from ._shared_folder import Notes, SharedFolder
 
 RECORD = "weightmesh"  # the place of Member.record in TrainerState.stateful_callbacks
@@ -30,6 +31,12 @@ class Saver:
         """Takes the place of Trainer._save_checkpoint."""
         write = functools.partial(self._write, *arguments, **named)
         self._folder.save("checkpoint", self._member.version, write, self._follow)
+
+    def save_unshared(self, *arguments: Any, **named: Any) -> None:
+        """For a folder to which no other replica writes."""
+        self._state.stateful_callbacks[RECORD] = self._member.record()
+        save = functools.partial(self._trainers_save, *arguments, **named)
+        save_with_transformers(self._trainer, self._member.ranks, save)
 
     def remove_all_but_best(self) -> None:
         """The Trainer does so at its end, and fails if another one removes the same files."""
@@ -70,15 +77,7 @@ class Saver:
         state = self._state
         if self._dropped_run is not None and self._args.should_save:
             self._move_dropped_run()
-        state.stateful_callbacks[RECORD] = self._member.record()
-        folder = Path(self._args.output_dir, f"checkpoint-{state.global_step}")
-        is_new = not folder.exists()
-        try:
-            self._trainers_save(*arguments, **named)
-        except KeyboardInterrupt:  # the Trainer would take half a checkpoint for its last one
-            if is_new and _run_of(folder) is None:
-                shutil.rmtree(folder, ignore_errors=True)
-            raise
+        self.save_unshared(*arguments, **named)
         best = state.best_model_checkpoint
         return {
             "step": state.global_step,

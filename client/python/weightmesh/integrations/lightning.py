@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Any, Mapping
 
 import torch
 
+from .._checkpoint.entries import Saved
 from .._mesh import Mesh
+from .._native.saving import WriteKind
 from .._ranks.process_group import world_ranks
 from . import _lightning_position as positions
 from . import _time_limit
@@ -25,6 +27,7 @@ from ._lightning_position import Position
 from ._lightning_resume import bookmark_for, make_exit, take_sigterm
 from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
 from ._member import NO_STOP, Member, Settings, check_options, next_multiple
+from ._saving import save_with_lightning
 
 # Lightning comes under two names, and their classes do not mix.
 if TYPE_CHECKING:
@@ -230,7 +233,7 @@ class _Training:
             path = getattr(saver, "_last_checkpoint_saved", "")
             if path and saver._last_global_step_saved > self._noted_save:
                 self._noted_save = saver._last_global_step_saved
-                self._member.note_checkpoint(path, self._noted_save)
+                self.mesh.report_checkpoint(0, *Saved.at(self._noted_save, path))
                 if self._bookmark is not None and not saver.save_weights_only:
                     self._bookmark.note_checkpoint(self._noted_save, path)
 
@@ -242,15 +245,15 @@ class _Training:
             self._show_loss(loss, position.step)
             self._note_saves()
             self._member.step(loss, self._next_stop(position))
-            if self._is_consensus_step() and not self._member.has_signal:
+            if self._is_consensus_step() and not self._member.ending.is_urgent:
                 self._member.agree()  # now, because a consensus may change the step
             self.follow_run(is_before_batch=False)
-            if self._member.is_out_of_time or self._member.has_signal:
+            if (plan := self._member.ending.plan).write == WriteKind.LAST:
                 self._place_bookmark()
-                path = self._save_for_resume(averages=self._member.is_out_of_time)
-                self._member.end_if_asked(path, functools.partial(make_exit, self._trainer))
-                self._trainer.should_stop |= self._member.is_out_of_time
-            elif self._member.is_asked_to_save:
+                self._save_for_resume(plan.averages)
+                own_exit = functools.partial(make_exit, self._trainer)
+                self._trainer.should_stop |= self._member.ending.conclude(own_exit)
+            elif plan.write:
                 self._save_for_resume(self._averages_checkpoints)
         if any(map(self._is_time_to_save, self._averaged_savers)):
             self.agree()
@@ -331,22 +334,25 @@ class _Training:
         if os.path.basename(path) == _SIGNAL_NAME and os.path.isfile(path):
             self._dropped_file = os.stat(path)
 
-    def _save_for_resume(self, averages: bool) -> str:
+    def _save_for_resume(self, averages: bool) -> None:
         if averages:
             self.agree()
             self.follow_run(is_before_batch=False)
         trainer, saver = self._trainer, next(iter(self._savers), None)
-        path = os.path.join(saver.dirpath if saver else trainer.default_root_dir, _SIGNAL_NAME)
-        if self._dropped_file and self._ranks.rank == 0:
-            move_aside(path, self._dropped_file, self._member.dropped_folder)
-        if id(saver) in self._shared:
-            self._shared[id(saver)].save_as(path, trainer)
-        else:
-            trainer.save_checkpoint(path)
-        if self._bookmark is not None:
-            self._bookmark.note_checkpoint(trainer.global_step, path)
-        self._member.note_checkpoint(path)
-        return path
+        usual = str(saver.dirpath if saver else trainer.default_root_dir)
+
+        def save(folder: str) -> Saved:
+            path = os.path.join(folder, _SIGNAL_NAME)
+            if self._dropped_file and self._ranks.rank == 0:
+                move_aside(path, self._dropped_file, self._member.dropped_folder)
+            write = functools.partial(save_with_lightning, trainer, self._ranks, path)
+            shared = self._shared.get(id(saver)) if folder == usual else None
+            shared.save_as(path, write) if shared else write()
+            if self._bookmark is not None:
+                self._bookmark.note_checkpoint(trainer.global_step, path)
+            return Saved.at(self._member.steps, path)
+
+        self._member.ending.save(usual, save)
 
     def _enter(self, settings: Settings, record: Any) -> Member:
         trainer, model = self._trainer, self._module

@@ -12,11 +12,14 @@ from typing import Any, Callable
 import transformers
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
+from .._checkpoint.entries import Saved
 from .._mesh import Mesh
+from .._native.saving import SavePlan, WriteKind
 from .._ranks.process_group import world_ranks
 from . import _time_limit
 from ._bookmark import Bookmark, first_rates, scale_rates
 from ._member import Member, Settings, check_options, next_multiple
+from ._saving import replaced
 from ._shared_folder import SharedFolder
 from ._transformers_saver import RECORD, Saver
 
@@ -124,7 +127,7 @@ class _Training(transformers.TrainerCallback):
     ) -> None:
         self._trainer = trainer = variables["self"]
         self._bookmark = bookmark
-        self._ends_at_save = False
+        self._is_cut_short = False  # by SIGUSR1, or by a stop after which `train` returns
         self._saved_step = trainer.state.global_step
         self._averages_checkpoints = settings.averages_checkpoints
         self._args, self._state = trainer.args, trainer.state
@@ -150,7 +153,7 @@ class _Training(transformers.TrainerCallback):
         self._trainers_epoch: Any = getattr(trainer, "_run_epoch", None)
         if self._trainers_epoch is not None:
             trainer._run_epoch = self._run_epoch
-            trainer._save_checkpoint = self._saver.save_checkpoint
+        trainer._save_checkpoint = self._save_checkpoint
         callbacks.append(self)
         self._set_step()
         if self.mesh.steps >= self._state.max_steps or self.mesh.should_stop:
@@ -191,7 +194,6 @@ class _Training(transformers.TrainerCallback):
                     and self._saved_step != self._state.global_step
                 ):
                     self._trainer._save_checkpoint(self._trainer.model, None)
-                    self._note_save()
         finally:
             self.leave()
 
@@ -199,8 +201,9 @@ class _Training(transformers.TrainerCallback):
         callbacks = self._trainer.callback_handler.callbacks
         if self in callbacks:
             callbacks.remove(self)
+            del self._trainer._save_checkpoint
             if self._trainers_epoch is not None:
-                del self._trainer._run_epoch, self._trainer._save_checkpoint
+                del self._trainer._run_epoch
                 vars(self._trainer).pop("_finalize_training", None)
             self._member.leave()
 
@@ -213,34 +216,29 @@ class _Training(transformers.TrainerCallback):
             self._loss_sum = self._trainer._tr_loss.clone()
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
-        control, member = self._trainer.control, self._member
-        script_ends = member.ending.has_told_script and control.should_training_stop
-        self._ends_at_save = member.is_out_of_time or (member.has_signal and not script_ends)
-        if self._ends_at_save:
+        control, ending = self._trainer.control, self._member.ending
+        if ending.is_urgent and ending.has_told_script and control.should_training_stop:
+            ending.plan = SavePlan()  # the script ends the training by itself
+        plan = ending.plan
+        if plan.write == WriteKind.LAST:
             self._place_bookmark()
-        if self._ends_at_save and not member.is_out_of_time:
-            control.should_evaluate, control.should_save = False, True
-            return
-        control.should_training_stop |= self._member.is_out_of_time
-        control.should_save |= self._member.is_asked_to_save
-        self._agree_if_needed()
-        control.should_save |= self._member.is_asked_to_save  # a consensus may have moved the step
-        if self._member.is_out_of_time:  # an evaluation may take too long, and may veto the save
+        if not ending.is_urgent:
+            control.should_save |= bool(plan.write)
+            self._agree_if_needed()
+        control.should_save |= bool(plan.write)  # a consensus may have moved the step
+        if plan.write == WriteKind.LAST:  # an evaluation may take too long, and may veto the save
             control.should_evaluate = False
-            control.should_save = control.should_training_stop = True
 
     def on_save(self, *unused: Any, **unused_too: Any) -> None:
-        path = self._note_save()
-        if self._ends_at_save:
-            self._ends_at_save = False
-            self._member.end_if_asked(path)
-        if self._member.is_out_of_time and self._args.save_total_limit == 1:
-            self._state.best_model_checkpoint = None  # or the Trainer's end removes the new one
+        if not self._is_cut_short and self._member.ending.conclude():
+            self._is_cut_short = self._trainer.control.should_training_stop = True
+            if self._args.save_total_limit == 1:
+                self._state.best_model_checkpoint = None  # or the Trainer's end removes the new one
 
     def on_epoch_end(self, *unused: Any, **unused_too: Any) -> None:
         control = self._trainer.control
         is_wanted = control.should_epoch_stop or control.should_training_stop
-        if self._member.is_out_of_time or self._has_jumped and self._epoch_steps and not is_wanted:
+        if self._is_cut_short or self._has_jumped and self._epoch_steps and not is_wanted:
             # This replica's time or data has ended in the middle of the run's epoch.
             control.should_log = control.should_evaluate = control.should_save = False
         self._agree_if_needed()
@@ -254,15 +252,28 @@ class _Training(transformers.TrainerCallback):
         if self._trainer.control.should_training_stop and not self._was_ending:
             self._member.stop_run()
 
-    def _note_save(self) -> str:
-        folder, self._saved_step = self._args.output_dir, self._state.global_step
-        path = os.path.join(folder, f"checkpoint-{self._saved_step}")
-        if not os.path.isdir(path) and os.path.isdir(folder):  # another replica's is later
-            path = transformers.trainer_utils.get_last_checkpoint(folder) or path
-        if self._bookmark is not None:
-            self._bookmark.note_checkpoint(self._saved_step, path)
-        self._member.note_checkpoint(path)
-        return path
+    def _save_checkpoint(self, *arguments: Any, **named: Any) -> None:
+        """Takes the place of the Trainer's method."""
+        ending, usual = self._member.ending, str(self._args.output_dir)
+
+        def save(folder: str) -> Saved:
+            if folder == usual and self._trainers_epoch is not None:
+                self._saver.save_checkpoint(*arguments, **named)
+            else:
+                with replaced(self._args, output_dir=folder):
+                    self._saver.save_unshared(*arguments, **named)
+            self._saved_step = self._state.global_step
+            path = os.path.join(folder, f"checkpoint-{self._saved_step}")
+            if not os.path.isdir(path) and os.path.isdir(folder):  # another replica's is better
+                path = transformers.trainer_utils.get_last_checkpoint(folder) or path
+            if self._bookmark is not None:
+                self._bookmark.note_checkpoint(self._saved_step, path)
+            return Saved.at(self._saved_step, path)
+
+        if ending.plan.write or ending.is_cause():
+            ending.save(usual, save)
+        else:
+            self.mesh.report_checkpoint(0, *save(usual))
 
     def _place_bookmark(self) -> None:
         if self._bookmark is not None:
@@ -280,6 +291,7 @@ class _Training(transformers.TrainerCallback):
     def _agree_if_needed(self) -> None:
         control = self._trainer.control
         saves_average = control.should_save and self._averages_checkpoints
+        saves_average |= self._member.ending.plan.averages
         if saves_average or control.should_evaluate or control.should_training_stop:
             self._member.agree()
             self._follow_run()
@@ -360,7 +372,7 @@ class _Training(transformers.TrainerCallback):
                     handler.on_epoch_begin(self._args, self._state, trainer.control)
             if trainer.control.should_training_stop:  # perhaps by the evaluation after the epoch
                 self._member.agree()
-                if not self._member.is_out_of_time:
+                if not self._is_cut_short:
                     self._saver.remove_all_but_best()
         except BaseException:
             self.abort()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from .. import _news, _once
 from .._job import JOB_START_OVER_VARIABLE
+from .._secrets import without_url_secrets
 from ..ddp import plan
 from . import ended_job, job_token, own_files, ports, slurm, start_over, unused_token
 from .addresses import CONTROL_PORT
@@ -200,7 +201,9 @@ class Launch:
         options += request.ddp.options() if request.ddp else []
         options += ["--ranks"] * request.ranks
         options += ["--max-restarts", str(request.restarts_max)] * (request.restarts_max > 0)
-        line = shlex.join(["weightmesh", "run", *options, *request.command])
+        command = list(map(without_url_secrets, request.command))
+        how += "; fill in the *** of the URL" * (command != list(request.command))
+        line = shlex.join(["weightmesh", "run", *options, *command])
         return f"on each other machine ({how}):\n\n    {line}\n"
 
     def _variables(self, node: Node, replicas: int) -> dict[str, str]:

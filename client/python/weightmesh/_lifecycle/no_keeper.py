@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Callable, ContextManager, Iterator
+from typing import ContextManager, Iterator
 
-from .places import Named
+from .._checkpoint.places import Named
 
 
 class NoKeeper:
@@ -24,7 +24,7 @@ class NoKeeper:
     def at_stop(self, is_epoch: bool) -> None:
         """A loop has ended, and the run goes on."""
 
-    def at_end(self, agree: Callable[[], bool], is_sure: bool) -> None:
+    def at_end(self, is_sure: bool) -> None:
         """A loop has ended. `is_sure`: the script has said that no other follows."""
 
     def after_end(self) -> None:

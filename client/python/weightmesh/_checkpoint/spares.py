@@ -1,0 +1,69 @@
+"""Spare files: where a model goes if it cannot take the place of its checkpoint, and how a resume
+finds it there.
+
+A *local copy* stands in for a last write that a bucket or a disk has refused. A *quantized file*
+lies beside an exact checkpoint that it must not replace.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from pathlib import Path
+from typing import Callable, Optional
+
+from .._folder import local_folders
+from .._native.resume import Holding
+from .entries import Header
+from .founders import choose, report_of
+from .places import Place, beside, full_name
+
+FindHeader = Callable[[Place], Optional[Header]]
+
+_NAME_LENGTH_MAX = 40
+
+
+def local_places(place: Place) -> list[Path]:
+    """Where a local copy may be, the preferred place first."""
+    digest = hashlib.sha256(os.fsencode(full_name(place))).hexdigest()[:8]
+    name = f"weightmesh-unsaved-{digest}-{place.name[-_NAME_LENGTH_MAX:]}"
+    return [folder / name for folder in local_folders()]
+
+
+def local_copies(place: Place) -> list[Path]:
+    return list(filter(os.path.isfile, local_places(place)))
+
+
+def quantized_place(place: Place) -> Place:
+    return beside(place, "quantized")
+
+
+def remove_local_copies(place: Place, job: int, step: int, find: FindHeader) -> None:
+    """`place` holds that step of that job now."""
+    for copy in local_copies(place):
+        if (found := find(copy)) and found.job.number == job and found.version.step <= step:
+            with contextlib.suppress(OSError):
+                copy.unlink()
+
+
+def find_best(place: Place, find: FindHeader) -> Place:
+    """`place` itself, or the spare file that has more of the training."""
+    best, header = place, find(place)
+    with contextlib.suppress(OSError):  # a signed URL opens only one object
+        found = header and find(quantized_place(place))
+        if header and found and found.job == header.job and _is_better(found, header):
+            best, header = quantized_place(place), found
+    for copy in local_copies(place):
+        if (found := find(copy)) and (header is None or _is_better(found, header)):
+            best, header = copy, found
+    return best
+
+
+def _is_better(spare: Header, other: Header) -> bool:
+    if spare.job.number != other.job.number:
+        return spare.saved_at > other.saved_at
+    # Among equals the library takes the first.
+    both = sorted([other, spare], key=lambda each: -each.saved_at)
+    reports = [report_of(each, Holding.CHECKPOINT, "") for each in both]
+    return both[choose(reports, run_id="", run_step=0).best] is spare

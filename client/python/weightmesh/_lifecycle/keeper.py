@@ -1,0 +1,226 @@
+"""Keeper: the Controller's adapter for `Mesh(checkpoint=)`. It lives on the Mesh's thread.
+
+A loop saves between two of its turns, where the script has stepped its schedulers, too. Unlike a
+framework's loop, the script's may also end unannounced: by a `break`, an exception, or its exit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import weakref
+from typing import Any, Callable, Iterator
+
+from .._checkpoint.places import Named, Place, locate, resolved
+from .._checkpoint.saver import Progress, Saver
+from .._checkpoint.terms import Terms
+from .._native.saving import Boundary, SavePlan, Sequel
+from .._standing import ModelVersion
+from .controller import Controller, Interval
+from .kept_file import KeptFile
+from .no_keeper import NoKeeper
+from .signals import force_exit_code, is_main_thread, signals
+from .writes import Operator
+
+_keepers: weakref.WeakSet[Keeper] = weakref.WeakSet()
+
+
+def retire_keepers(terms: Terms | None, model: Any) -> None:
+    """A new Mesh takes this file and this model, so earlier ones of this thread write no more."""
+    for keeper in tuple(_keepers):
+        keeper.yield_to(terms and terms.path, model)
+
+
+class Keeper(NoKeeper):
+    """`leave` and `agree` are methods of the Mesh. `saved` is what the file holds of this job."""
+
+    def __init__(
+        self,
+        terms: Terms,
+        saver: Saver,
+        weights: Any,
+        operator: Operator,
+        leave: Callable[[], None],
+        agree: Callable[[], bool],
+        saved: ModelVersion | None,
+    ) -> None:
+        self._path, self._saver, self._weights = terms.path, saver, weights
+        self._leave = weakref.WeakMethod(leave)  # a Mesh that is dropped leaves its run
+        self._agree = weakref.WeakMethod(agree)
+        interval = Interval(terms.every_seconds, terms.has_interval)
+        self._controller = Controller(weights.ranks, operator, interval)
+        self.writes = self._controller.writes
+        self.file = KeptFile(terms, saver, weights, self._controller, saved)
+        self._process, self._thread = os.getpid(), threading.get_ident()
+        self._ended_with: Progress | None = None  # of the write at a loop's end, until a turn
+        self._depth = 0  # of `busy`
+        self._steps_in_turn = 0
+        self._awaits_step = False  # the training goes on outside a loop
+        self._is_closed = False
+        _keepers.add(self)
+        with self.busy():  # catches the signals before a data loader forks its workers
+            pass
+
+    @contextlib.contextmanager
+    def busy(self) -> Iterator[None]:
+        self._depth += 1
+        if self._depth == 1 and self._is_open():
+            signals.hold(self)
+        try:
+            yield
+        finally:
+            self._depth -= 1
+            if self._is_open() and not (self._depth or self._awaits_step or sys.is_finalizing()):
+                self._become_idle()
+
+    def before_turn(self) -> None:
+        self._steps_in_turn, self._awaits_step = 0, False
+        is_outdated = self._ended_with not in (None, self._saver.progress())
+        self._ended_with = None
+        self._pass(Boundary.BETWEEN_STEPS, is_outdated)
+
+    def after_step(self, in_loop: bool) -> None:
+        self._steps_in_turn += 1
+        self._awaits_step, self._ended_with = not in_loop, None
+        # Ctrl-C raises here, inside the loop's body. Several ranks must have agreed on it before.
+        is_interrupted = self._weights.ranks.count == 1 and signals.is_interrupted()
+        is_interrupted |= bool(self._controller.events.is_interrupted)
+        signals.interrupt.note_step()
+        if not in_loop or self._steps_in_turn > 1 or is_interrupted:
+            self._pass(Boundary.AFTER_STEP)
+
+    def at_stop(self, is_epoch: bool) -> None:
+        self._awaits_step = not is_epoch
+        if is_epoch and self._pass(Boundary.EPOCH_END).write:
+            self.file.mark_outdated()  # the work that follows may change any state
+
+    def at_end(self, is_sure: bool) -> None:
+        self._pass(Boundary.RUN_END)
+        self._ended_with = self._saver.progress()
+        # The script is about to step that scheduler, and a resume needs the result.
+        self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
+
+    def after_end(self) -> None:
+        if not self._awaits_step:
+            self._pass(Boundary.AFTER_RUN)
+
+    @contextlib.contextmanager
+    def saving(self, path: Named) -> Iterator[None]:
+        if is_own := resolved(locate(path)) == resolved(self._path):
+            self.file.cancel()
+        yield
+        if is_own:
+            self.file.mark_saved()
+            self.writes.note(None)
+
+    def close(self) -> None:
+        if not self._is_open():
+            return
+        error = sys.exc_info()[1]
+        code = error.code if isinstance(error, SystemExit) else error is not None
+        number = self._finish(has_failed=bool(code))
+        if number and error is None and not self._controller.handled_signal:
+            raise SystemExit(128 + number)
+        if number and not code:  # the script may have more to save
+            force_exit_code(128 + number)
+        if self.writes.error is not None and error is None:
+            raise self.writes.error
+
+    def yield_to(self, path: Place | None, model: Any) -> None:
+        is_taken = path == self._path or model is self._weights.model
+        if is_taken and self._is_open() and self._thread == threading.get_ident():
+            self.file.wait()
+            self._is_closed = True
+            signals.release(self)
+
+    # --- as a holder of signals ---
+
+    def is_busy(self) -> bool:
+        return bool(self._depth or self._awaits_step) or self._weights.shard is not None
+
+    def write_rest(self) -> None:
+        self.file.write_rest()
+
+    def at_exit(self) -> None:
+        has_failed = hasattr(sys, "last_value")
+        if self._weights.shard is not None and self.file.is_behind() and not has_failed:
+            has_failed = True  # the other ranks may never come
+            self.file.warn_of_rest("under FSDP2 one rank cannot write at its exit")
+        try:
+            number = self._finish(has_failed)
+        except SystemExit:  # of the script's handler
+            number = signal.SIGTERM
+        except KeyboardInterrupt:
+            number = signal.SIGINT
+        if number or (self.writes.error is not None and not has_failed):
+            force_exit_code(128 + number if number else 1)
+
+    # --- the rest ---
+
+    def _is_open(self) -> bool:
+        return not self._is_closed and self._process == os.getpid()
+
+    def _pass(self, boundary: Boundary, is_outdated: bool = False) -> SavePlan:
+        if not self._is_open():
+            return SavePlan()
+        signals.hold(self)
+        controller, in_step = self._controller, boundary == Boundary.AFTER_STEP
+        plan = controller.decide(boundary, is_outdated)
+        if plan.averages or boundary == Boundary.RUN_END:
+            self.file.cancel()  # an upload would take the link from the average
+            agree = self._agree()
+            self.file.write_together(plan, plan.averages and agree is not None and agree(), in_step)
+        elif plan.sequel == Sequel.INTERRUPT:
+            with signals.interrupt.saving():
+                self.file.write(plan, in_step)
+        elif plan.write:
+            self.file.write(plan, in_step)
+        if plan.sequel == Sequel.EXIT:
+            self._leave_run()  # the others must not wait for the disk
+        controller.conclude(plan.sequel, controller.announce_resume, self._release)
+        return plan
+
+    def _leave_run(self) -> None:
+        was_closed, self._is_closed = self._is_closed, True
+        if not was_closed and (leave := self._leave()):
+            leave()
+
+    def _release(self) -> None:
+        try:
+            self._leave_run()
+        finally:
+            signals.give_back(self)
+
+    def _finish(self, has_failed: bool) -> int:
+        """Returns the signal that ends the script."""
+        self._depth += 1
+        is_cut = self.file.is_behind() or self._awaits_step
+        if not has_failed or (signals.is_cause() and self._weights.shard is None):
+            self.write_rest()
+        self.file.wait()
+        number = self._controller.handled_signal or signals.received() * is_cut
+        self._is_closed = True
+        try:
+            if number:
+                signals.tell_script()
+        finally:
+            signals.give_back(self)
+        return number
+
+    def _become_idle(self) -> None:
+        controller = self._controller
+        if signals.is_cause() and self.file.is_behind():
+            controller.handled_signal = signals.received()
+            if self._weights.shard is None:
+                with signals.interrupt.saving():
+                    self.write_rest()
+        has_duty = self.writes.is_running() or self.file.is_behind() or controller.handled_signal
+        if not has_duty or not is_main_thread():  # that thread may never look again
+            signals.release(self)
+        if signals.is_interrupted() and isinstance(sys.exc_info()[1], GeneratorExit):
+            signals.interrupt.hurry()  # Python ignores an exception of a loop that it closes
+        else:
+            signals.act_if_idle()

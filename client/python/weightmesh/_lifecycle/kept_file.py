@@ -1,0 +1,178 @@
+"""KeptFile: what the file of `Mesh(checkpoint=)` holds, and how each kind of write gets there.
+
+While the training goes on, a write holds a copy of the global model, if there is one. A last write
+needs no copy. It holds the replica's own weights, which also have the steps that are in no sync yet.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+from typing import Any, NoReturn
+
+from .._checkpoint.capture import NoRoom
+from .._checkpoint.election import Election
+from .._checkpoint.entries import Header, Saved
+from .._checkpoint.lease import Lease
+from .._checkpoint.places import full_name
+from .._checkpoint.saver import Occasion, Saver
+from .._checkpoint.terms import Terms
+from .._native.saving import SavePlan, Sequel, WriteKind
+from .._news import tell_save
+from .._standing import ModelVersion
+from .controller import Controller
+from .writes import Save
+
+_log = logging.getLogger("weightmesh")
+
+
+class KeptFile:
+    """`in_step` says that the script has yet to step its schedulers."""
+
+    def __init__(
+        self,
+        terms: Terms,
+        saver: Saver,
+        weights: Any,
+        controller: Controller,
+        saved: ModelVersion | None,
+    ) -> None:
+        self._terms, self._saver, self._weights = terms, saver, weights
+        self._controller, self._writes = controller, controller.writes
+        progress = saver.progress()
+        # What the file holds once the last write has succeeded.
+        self._saved = progress if progress.step == (saved.step if saved else 0) else None
+        # If the training ends without a step, the file has the final model already.
+        self._final = self._saved if saved and saved.is_agreed else None
+        self._known_step = progress.step  # of the last write, by any replica
+        self._lacks_local_steps = False  # that write was of the global model
+        self._shapes = _shapes_of(weights.model)
+        self._has_told_stall = False
+        self.election: Election | None = None
+        self._writes.saved = saved and Saved(saved.step, full_name(terms.path))
+
+    def is_behind(self) -> bool:
+        self._writes.is_running()
+        return self._writes.is_incomplete or self._saved != self._saver.progress()
+
+    def mark_saved(self) -> None:
+        self._saved, self._lacks_local_steps = self._saver.progress(), False
+        self._known_step = self._saved.step
+
+    def mark_outdated(self) -> None:
+        self._saved = None
+
+    def cancel(self) -> None:
+        self._end_election()
+        self._writes.cancel()
+
+    def wait(self) -> None:
+        self._end_election()
+        self._writes.wait()
+
+    def write(self, plan: SavePlan, in_step: bool) -> None:
+        """In a group no rank waits for another. Under FSDP2 all ranks write before this returns."""
+        if plan.write == WriteKind.LAST:
+            if not (self.is_behind() or self._lacks_local_steps):
+                self.wait()  # a running write has everything, unless it fails
+            if self.is_behind() or self._lacks_local_steps:
+                self._start(plan, in_step)
+        elif plan.write == WriteKind.OWN or self._weights.holders.rank > 0:
+            self._start(plan, in_step)
+        elif self.is_behind():
+            self._start_if_elected(plan, in_step)
+        else:
+            self._writes.note(None)
+
+    def write_together(self, plan: SavePlan, is_agreed: bool, in_step: bool) -> None:
+        """All ranks call it, and it returns when the file is complete."""
+        self.mark_saved()
+        stops = plan.sequel == Sequel.STOP
+        if stops or self._final != self._saver.progress()._replace(is_agreed=False):
+            where = self._terms.path, self._terms.frozen, is_agreed
+            occasion = Occasion.REPEATABLE if stops else Occasion.LAST
+            save = functools.partial(self._saver.save, *where, occasion, True, in_step)
+            self._controller.write(plan, lambda _: save())
+
+    def write_rest(self) -> None:
+        """Writes the steps of a loop that has not reached its end."""
+        if self.is_behind() and _shapes_of(self._weights.model) != self._shapes:
+            self.warn_of_rest("the script has changed the model's parameters since")
+        else:
+            self.write(SavePlan(write=WriteKind.LAST), in_step=False)
+        self.wait()
+
+    def warn_of_rest(self, cause: str) -> None:
+        if self._weights.ranks.rank == 0:
+            _log.warning(
+                "%s lacks the last steps: %s. Call mesh.leave() right after the training",
+                *(self._terms.path, cause),
+            )
+
+    def _end_election(self) -> None:
+        election, self.election = self.election, None
+        if election is not None:
+            election.cancel()
+
+    def _start_if_elected(self, plan: SavePlan, in_step: bool) -> None:
+        """Each step calls it, until this replica or another one has done the write that is due."""
+        path = self._terms.path
+
+        def poll() -> tuple[bool, Header | None, float]:
+            if self.election is None:
+                self.election = self._saver.elect(path, self._known_step, self._terms.every_seconds)
+            return self.election.is_over, self.election.recent, self.election.write_seconds
+
+        is_over, recent, seconds = self._saver.writers.on_first(poll)
+        if not is_over:
+            return
+        election, self.election = self.election, None
+        if recent is None:
+            return self._start(plan, in_step, election.lease if election else None)
+        self.mark_outdated()
+        self._known_step = step = recent.version.step
+        self._writes.note(Saved(step, full_name(path)), max(time.time() - recent.saved_at, 0), seconds)
+        tell_save(full_name(path), step)
+
+    def _start(self, plan: SavePlan, in_step: bool, won: Lease | None = None) -> None:
+        self._end_election()
+        self.mark_outdated()  # if a second Ctrl-C ends this
+        occasion = Occasion.LAST if plan.write == WriteKind.LAST else Occasion.REPEATABLE
+        try:
+            save, has_copy = self._prepare(occasion, in_step, won)
+        except Exception as error:  # such as NaN; a running write is then the best that there is
+            if won is not None:
+                won.close()
+            self.wait()
+            save, has_copy = functools.partial(_raise, error), False
+        # A replica that exits leaves its run meanwhile. A second Ctrl-C needs the main thread.
+        in_background = self._weights.shard is None and (has_copy or plan.sequel == Sequel.EXIT)
+        if in_background:
+            self._weights.wait()  # the thread has another CUDA stream
+        self._controller.write(plan, save, in_background)
+        self.mark_saved()
+        self._lacks_local_steps = occasion != Occasion.LAST and self._saver.has_global_model
+
+    def _prepare(self, occasion: Occasion, in_step: bool, won: Lease | None) -> tuple[Save, bool]:
+        """Returns the write, and whether the training may go on beside it."""
+        if self._weights.holders.rank > 0:
+            return lambda _: None, False
+        arguments = self._terms.path, self._terms.frozen, occasion, in_step, won
+        if occasion != Occasion.LAST:
+            try:
+                return self._saver.prepare_own(*arguments, goes_on=True), True
+            except NoRoom as error:
+                if not self._has_told_stall:
+                    _log.warning("the training waits for each checkpoint: %s. Add memory", str(error))
+                self._has_told_stall = True
+        return self._saver.prepare_own(*arguments, goes_on=False), False
+
+
+def _raise(error: Exception, *unused: object) -> NoReturn:
+    raise error
+
+
+def _shapes_of(model: Any) -> list[tuple[Any, ...]]:
+    named = model.named_parameters() if hasattr(model, "named_parameters") else model.items()
+    return [(name, value.shape, value.dtype) for name, value in named]

@@ -1,0 +1,123 @@
+"""Writes: runs a trainer's checkpoint writes one at a time, and reports their results."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from time import monotonic, perf_counter
+from typing import Callable, Optional, Protocol
+
+from .._checkpoint.cancellation import Cancellation
+from .._checkpoint.entries import Saved
+from .._native.replica import Request
+from .._secrets import without_url_secrets
+from .signals import is_main_thread
+
+_log = logging.getLogger("weightmesh")
+
+# A cancelled write gets this long to remove its draft. Otherwise a later write does that.
+_CLEAN_UP_SECONDS = 1.0
+
+Save = Callable[[Cancellation], Optional[Saved]]  # None on a rank that writes nothing
+
+
+class Operator(Protocol):
+    """A replica's side of steering.h."""
+
+    def poll_request(self) -> Request: ...
+
+    def report_checkpoint(
+        self, ticket: int, step: int, path: str, error: str | None = None
+    ) -> None: ...
+
+
+class _Write:
+    def __init__(self, ticket: int | None, may_be_cancelled: bool) -> None:
+        self.ticket, self.cancellation = ticket, Cancellation(may_be_cancelled)
+        self.thread: threading.Thread | None = None
+        self.saved: Saved | None = None
+        self.error: Exception | None = None
+        self.seconds = 0.0
+
+    def run(self, save: Save) -> None:
+        began = perf_counter()
+        try:
+            self.saved = save(self.cancellation)
+        except Exception as error:  # each framework and store has its own kinds
+            # The traceback would keep the copy of the model.
+            error.__cause__ = error.__context__ = None
+            self.error = error.with_traceback(None)
+        self.seconds = perf_counter() - began
+
+
+class Writes:
+    """It lives on the training's thread. The attributes describe the last write."""
+
+    def __init__(self, operator: Operator, logs_errors: bool) -> None:
+        self._operator, self._logs_errors = operator, logs_errors
+        self._running: _Write | None = None
+        self._began_at = monotonic()
+        self.saved: Saved | None = None
+        self.error: Exception | None = None
+        self.is_incomplete = False  # it has failed, or was cancelled or interrupted
+        self.seconds = 0.0
+
+    def age(self) -> float:
+        return max(monotonic() - self._began_at, 0)
+
+    def is_running(self) -> bool:
+        write = self._running
+        if write is not None and not (write.thread and write.thread.is_alive()):
+            self._running = None
+            self._report(write)
+        return self._running is not None
+
+    def start(self, save: Save, ticket: int | None, in_background: bool = False) -> None:
+        """It answers the request `ticket`. None stands for any that is open when it ends."""
+        assert self._running is None
+        write = _Write(ticket, in_background)
+        self._began_at, self.is_incomplete = monotonic(), True
+        if in_background:
+            # The main thread's owner waits for it at the exit, unless it was cancelled.
+            thread = threading.Thread(target=write.run, args=[save], daemon=is_main_thread())
+            try:
+                thread.start()
+            except RuntimeError:  # Python may start no thread during its exit
+                write.cancellation.is_possible = False
+            else:
+                write.thread, self._running, self.is_incomplete = thread, write, False
+                return
+        write.run(save)
+        self._report(write)
+
+    def note(self, saved: Saved | None, age: float = 0, seconds: float = 0) -> None:
+        """The checkpoint is up to date without a write. Another replica may have taken `seconds`."""
+        self._began_at, self.seconds = monotonic() - age, seconds or self.seconds
+        self.saved, self.error, self.is_incomplete = saved or self.saved, None, False
+        if saved is not None:
+            self._operator.report_checkpoint(0, *saved)
+
+    def wait(self) -> None:
+        if self._running is not None and self._running.thread is not None:
+            self._running.thread.join()
+        self.is_running()
+
+    def cancel(self) -> None:
+        write = self._running if self.is_running() else None
+        if write is not None and write.thread is not None and write.cancellation.cancel():
+            self._running, self.is_incomplete = None, True
+            write.thread.join(_CLEAN_UP_SECONDS)
+        self.wait()
+
+    def _report(self, write: _Write) -> None:
+        is_news = str(write.error) != str(self.error)
+        self.saved, self.error, self.seconds = write.saved or self.saved, write.error, write.seconds
+        self.is_incomplete = write.error is not None
+        ticket = self._operator.poll_request().ticket if write.ticket is None else write.ticket
+        if write.error is not None:
+            cause = without_url_secrets(str(write.error)) or "no memory"
+            self._operator.report_checkpoint(ticket, 0, "", cause)
+            if is_news and self._logs_errors:
+                _log.error("the checkpoint lags behind the training: %s", cause)
+        elif write.saved is not None:
+            self._operator.report_checkpoint(ticket, *write.saved)

@@ -1,0 +1,61 @@
+"""Makes a framework write a checkpoint for us, so that a failure reaches all ranks, and leaves
+nothing that a resume could take for a checkpoint. The callbacks and `--ddp` both use it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+from typing import Any, Callable, Iterator
+
+from .._ranks.ranks import Ranks
+
+
+@contextlib.contextmanager
+def replaced(owner: object, **values: object) -> Iterator[None]:
+    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
+    vars(owner).update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            del vars(owner)[name]
+        vars(owner).update(before)
+
+
+def save_with_transformers(trainer: Any, ranks: Ranks, save: Callable[[], None]) -> str:
+    """save() calls Trainer._save_checkpoint. Returns the checkpoint's path."""
+    path = os.path.join(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}")
+    save_model, is_new = trainer.save_model, not os.path.exists(path)
+
+    def save_model_together(*arguments: object, **named: object) -> None:  # a barrier follows it
+        ranks.on_all(lambda: save_model(*arguments, **named))
+
+    try:
+        with replaced(trainer, save_model=save_model_together):
+            ranks.on_all(save)
+    except BaseException:
+        if is_new and not _has_content(os.path.join(path, "trainer_state.json")):
+            shutil.rmtree(path, ignore_errors=True)
+        raise
+    return path
+
+
+def save_with_lightning(trainer: Any, ranks: Ranks, path: str) -> None:
+    strategy = trainer.strategy
+    stands_in = ranks.rank == 0 and not trainer.is_global_zero
+    write = strategy.checkpoint_io.save_checkpoint if stands_in else strategy.save_checkpoint
+
+    def write_together(*arguments: object, **named: object) -> None:  # a barrier follows it
+        if "://" in path:  # a new connection reads the credentials again
+            fsspec = sys.modules["fsspec"]
+            fsspec.get_filesystem_class(path.partition("://")[0]).clear_instance_cache()
+        ranks.on_all(lambda: write(*arguments, **named))
+
+    with replaced(strategy, save_checkpoint=write_together):
+        trainer.save_checkpoint(path)
+
+
+def _has_content(path: str) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) > 0
