@@ -25,6 +25,9 @@ weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
   NEEDS module:torch module:transformers module:accelerate)
 weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
+weightmesh_python_tests(LONG ddp_restart NEEDS module:numpy module:torch)
+weightmesh_python_tests(ALL ending_table
+  NEEDS module:lightning module:transformers module:accelerate module:s3fs module:moto)
 # CUDA tensors
 if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(needs module:torch)

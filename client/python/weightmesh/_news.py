@@ -26,6 +26,7 @@ ENTERED = "entered-"  # and the trainer's number: CLOCK_BOOTTIME when its last M
 FINISHED = "finished"  # the step of a resumed job, if a loop has found nothing left to do
 KEPT = "kept"  # where the old checkpoint is, after the job has started over
 SAVE = "save"  # [path, step]
+PREEMPTED = "preempted"  # it exists if a signal to some machine has ended a --ddp script on all
 PROGRESS = "progress"  # [step, total or 0, replicas, time.monotonic()]; the launcher must create it
 _PROGRESS_SECONDS = 0.25
 
@@ -44,6 +45,10 @@ def _tell(name: str, value: object) -> None:
 def tell_save(path: str, step: int) -> None:
     """Any thread may call it."""
     _tell(SAVE, [path, step])
+
+
+def tell_preemption() -> None:
+    _tell(PREEMPTED, True)
 
 
 def tell_kept(path: str) -> None:

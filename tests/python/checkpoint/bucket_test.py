@@ -1,6 +1,8 @@
 """Checkpoints at URLs, most of them in an S3 server on loopback."""
 
+import contextlib
 import io
+import os
 import pathlib
 import shutil
 import sys
@@ -18,7 +20,7 @@ from launcher.launcher_test import FIRST, LauncherTest, python
 from launcher.launches import eventually
 from meshes import SECONDS_MAX
 
-from weightmesh._checkpoint import lease
+from weightmesh._checkpoint import lease, retries
 
 URL = "s3://runs/run.npz"
 BUCKET = Bucket()
@@ -57,6 +59,8 @@ class Urls(CheckpointTest):
         super().setUp()
         BUCKET.clear()
         self.path = URL
+        self.enterContext(contextlib.chdir(self.folder))  # a refused model goes there
+        self.enterContext(mock.patch.multiple(retries, _OUTAGE_SECONDS_MAX=0, _PAUSE_SECONDS=0))
         self.enterContext(mock.patch.multiple(lease, _URL_POLL_SECONDS=0.01, _BEAT_SECONDS=0.1))
 
     def job(self, steps, **options):
@@ -115,6 +119,44 @@ class Urls(CheckpointTest):
             self.assertEqual([each.values["seed"] for each in loaders], [7, 2])
         self.assertEqual(BUCKET.names(), ["run.npz"])
 
+    def test_a_refused_last_write_goes_to_the_disk_and_the_next_start_uploads_it(self):
+        self.job(1)
+        failure = self.assertRaisesRegex(OSError, "AccessDenied.*weightmesh-unsaved")
+        with self.assertLogs("weightmesh"), failure, self.start() as mesh:
+            BUCKET.refuses = "."
+            for _ in mesh.until(3):
+                self.learn(mesh)
+        self.assertRaisesRegex(ValueError, "safe in .*weightmesh-unsaved", self.start)
+        BUCKET.refuses = None
+        with self.assertLogs("weightmesh"):
+            self.assertEqual(self.job(3), 3)
+        self.assertEqual((in_bucket(), list(self.folder.iterdir())), ((3, 3), []))
+
+    def test_renewed_keys_are_read(self):
+        with self.assertNoLogs("weightmesh", "WARNING"), self.start() as mesh:
+            self.learn(mesh)
+            renewed = mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="renewed")
+            with renewed, mock.patch("checkpoint.buckets.KEY", "renewed"):
+                mesh.save(URL)
+        self.assertEqual(in_bucket(), (1, 1))
+
+    def test_the_last_write_cancels_an_upload_for_which_no_epoch_has_waited(self):
+        self.addCleanup(BUCKET.release.set)
+        with self.assertNoLogs("weightmesh", "WARNING"), self.start() as mesh:
+            BUCKET.holds_once = "partNumber"
+            for epoch, steps in mesh.epochs(4, 1):
+                for _ in steps:
+                    self.learn(mesh, seconds=600)
+                if epoch == 0:
+                    upload = mesh._keeper.writes._running.thread
+                    eventually(lambda: not BUCKET.holds_once, str)
+        upload.join(SECONDS_MAX)
+        self.assertEqual((upload.is_alive(), in_bucket()), (False, (4, 4)))
+        self.assertEqual(
+            sum("partNumber" in each for each in BUCKET.requests if "/run.npz" in each), 2
+        )
+        self.assertNotIn("Uploads", BUCKET.client.list_multipart_uploads(Bucket="runs"))
+
     def test_no_step_waits_for_the_store(self):
         answers = threading.Event()
         self.addCleanup(answers.set)
@@ -169,6 +211,10 @@ class Launches(LauncherTest):
             self.assertEqual((begins["step"] > 0, begins["weight"]), (True, 7))
         self.assertEqual(BUCKET.names(), ["run.npz"])
         self.assertGreater(in_bucket()[0], begins["step"])  # written at Python's exit
+
+    def test_the_line_for_other_machines_has_no_secret(self):
+        launch = self.launch(*FIRST, "true", "--in=https://me:hid/den@host/a.pt?signature=hidden")
+        self.assertEqual(launch.line_for_others()[-1], "--in=https://***@host/a.pt?***")
 
     def test_bad_keys_fail_at_the_start(self):
         launch = self.machine(ORIGIN="1", EVERY="600", AWS_ACCESS_KEY_ID="wrong")

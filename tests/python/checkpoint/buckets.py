@@ -19,10 +19,11 @@ class Bucket:
     """Meanwhile this process and its children know no other endpoint and no other keys."""
 
     refuses = None  # a pattern for "METHOD path?query"
+    holds_once = None  # likewise; that request gets no answer until `release`
 
     def __enter__(self):
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
-        self.requests = []
+        self.requests, self.release = [], threading.Event()
         self._server = make_server("127.0.0.1", 0, self._serve, threaded=True)
         # A name, because to find its address is what fails at Python's exit.
         self.endpoint = f"http://localhost:{self._server.port}"
@@ -69,6 +70,11 @@ class Bucket:
     def _serve(self, request, respond):
         line = "{REQUEST_METHOD} {PATH_INFO}?{QUERY_STRING}".format(**request)
         self.requests.append(line)
+        if self.holds_once and re.search(self.holds_once, line):
+            self.holds_once = None
+            self.release.wait()
+            respond("500 Too late", [])
+            return []
         has_key = KEY in request.get("HTTP_AUTHORIZATION", "") + line
         if has_key and not (self.refuses and re.search(self.refuses, line)):
             return self._moto(request, respond)

@@ -10,6 +10,7 @@ import numpy
 from meshes import SECONDS_MAX, MeshTest, Scheduler
 
 from weightmesh._checkpoint.files import ArrayFile
+from weightmesh._native.replica import Replica
 
 
 def new_model():
@@ -142,6 +143,21 @@ class Keeper(CheckpointTest):
                 raise KeyError
         with self.start(state={"s": second}) as mesh:
             self.assertEqual((mesh.steps, second.last_epoch), (4, 1))
+
+    def test_quantized_weights_beat_no_file_and_never_replace_exact_ones(self):
+        def job(steps, is_quantized):
+            with mock.patch.object(
+                Replica, "is_quantized", return_value=is_quantized
+            ), self.start() as mesh:
+                began = mesh.steps
+                for _ in range(steps):
+                    self.learn(mesh)
+            return began, stored(self.path)[0]
+
+        found = [job(2, True), job(2, False), job(1, True), job(6, True)]
+        self.assertEqual(found, [(0, 2), (2, 4), (4, 4), (4, 4)])
+        with self.assertLogs("weightmesh", "WARNING"):  # the exact file lacks most of the training
+            self.assertEqual(job(1, False), (10, 11))
 
     def test_resume_serves_only_for_the_first_start(self):
         with self.start(checkpoint=self.folder / "base") as mesh:

@@ -23,7 +23,9 @@ class Election:
     """find_news() returns the header of another replica's write with steps that are news here.
     That makes this write needless if it is younger than `every_seconds`, or has ended meanwhile."""
 
-    def __init__(self, place: Place, find_news: Callable[[], Header | None], every_seconds: float) -> None:
+    def __init__(
+        self, place: Place, find_news: Callable[[], Header | None], every_seconds: float
+    ) -> None:
         self.lease = Lease(resolved(place))
         self.is_over = False
         self.recent: Header | None = None  # once it is over; None: this replica has won
@@ -54,7 +56,10 @@ class Election:
 
     def _is_needless(self) -> bool:
         if (found := self._find_news()) is not None:
-            age, is_new = max(time.time() - found.saved_at, 0), self._seen and found not in self._seen
+            age, is_new = (
+                max(time.time() - found.saved_at, 0),
+                self._seen and found not in self._seen,
+            )
             if is_new or age < self._every_seconds:
                 self.recent, self.write_seconds = found, age if is_new else 0
         self._seen.add(found)

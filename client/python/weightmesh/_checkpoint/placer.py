@@ -30,7 +30,9 @@ class PreparedModel(NamedTuple):
 class Placer:
     """All `writers` call `place` together, on the thread that writes."""
 
-    def __init__(self, standing: Standing, replica_name: str, writers: Ranks, find_header: FindHeader) -> None:
+    def __init__(
+        self, standing: Standing, replica_name: str, writers: Ranks, find_header: FindHeader
+    ) -> None:
         self._standing, self._replica_name = standing, replica_name
         self._writers, self._find_header = writers, find_header
 

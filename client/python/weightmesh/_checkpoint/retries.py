@@ -52,8 +52,8 @@ class Retries:
             if copy is None:
                 raise
             raise OSError(
-                f"{error}. The model is in {copy} instead, where the next start finds it. Keep that "
-                "disk until then"
+                f"{error}. The model is in {copy} instead, where the next start finds it. Keep "
+                "that disk until then"
             ) from None
         self._give_up_at = math.inf
         return saved

@@ -111,13 +111,23 @@ class Saver:
         or has changed them."""
         holders: Ranks = self._weights.holders
         state: dict[str, Any] = {}  # in a group only that of rank 0 is complete
-        holders.on_first(lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step)))
+        holders.on_first(
+            lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step))
+        )
         self._add_origin(state, frozen, agreed, occasion == Occasion.ASKED)
         is_global = not (agreed or wants_own) and self._training.is_untouched()
-        return holders.on_first(lambda: self._prepare(locate(path), state, occasion, is_global)(Cancellation()))
+        return holders.on_first(
+            lambda: self._prepare(locate(path), state, occasion, is_global)(Cancellation())
+        )
 
     def prepare_own(
-        self, path: Place, frozen: bool | None, occasion: Occasion, in_step: bool, won: Lease | None, goes_on: bool
+        self,
+        path: Place,
+        frozen: bool | None,
+        occasion: Occasion,
+        in_step: bool,
+        won: Lease | None,
+        goes_on: bool,
     ) -> Callable[[Cancellation], Saved]:
         """Returns a write that needs no other replica. Of a group only rank 0 calls this.
 
@@ -151,7 +161,13 @@ class Saver:
             self._origin.warn_of_losses(state)
 
     def _prepare(
-        self, path: Place, state: Any, occasion: Occasion, is_global: bool, copies: bool = False, won: Lease | None = None
+        self,
+        path: Place,
+        state: Any,
+        occasion: Occasion,
+        is_global: bool,
+        copies: bool = False,
+        won: Lease | None = None,
     ) -> Callable[[Cancellation], Saved]:
         version, course = self._standing.version(), self._training.course
         if not version.is_agreed and self.writers.holds_on_any(self._replica.is_quantized()):

@@ -67,7 +67,9 @@ class Url:
             raise ValueError(f"cannot use {self}: {error}. Run pip install {needed}") from None
 
     @contextlib.contextmanager
-    def reached(self, writes: bool = False, is_abortable: bool = False) -> Iterator[tuple[Any, str]]:
+    def reached(
+        self, writes: bool = False, is_abortable: bool = False
+    ) -> Iterator[tuple[Any, str]]:
         """Surrounds calls of fsspec, and gives the file system and the object's path in it."""
         if writes and self.scheme in _WEB:
             raise PermissionError(f"{self.scheme} can only be read")

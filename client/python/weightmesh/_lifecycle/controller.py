@@ -13,8 +13,7 @@ import math
 import signal
 from typing import Callable, NamedTuple, NoReturn
 
-from .._native.replica import Request
-from .._native.saving import Boundary, Events, SavePlan, Sequel, WriteState, plan_save
+from .._native.saving import Boundary, Events, SavePlan, Sequel, WriteKind, WriteState, plan_save
 from .._ranks.ranks import Ranks
 from ..launcher.messages import JOB_IS_OVER
 from .signals import force_exit_code, is_main_thread, signals
@@ -39,22 +38,29 @@ class Controller:
 
     def __init__(self, ranks: Ranks, operator: Operator, interval: Interval | None = None) -> None:
         self._ranks, self._operator, self._interval = ranks, operator, interval
-        self._request: Request = operator.poll_request()  # from now on operators may ask
+        operator.poll_request()  # from now on operators may ask
         self.writes = Writes(operator, logs_errors=ranks.rank == 0)
         self.events = Events()  # of all ranks, as of the last decision
         self.handled_signal = 0  # the script's own handler has run for it
 
-    def decide(self, boundary: Boundary, is_outdated: bool = False, **events: int) -> SavePlan:
+    def decide(
+        self,
+        boundary: Boundary,
+        is_outdated: bool = False,
+        at_next_save: Callable[[], bool] = bool,
+        **events: int,
+    ) -> SavePlan:
         """`events` are those Events that only the adapter knows. If there is nothing to do, the
         ranks exchange a single number."""
         state = self._describe_writes(is_outdated)  # first, because it may answer the request
-        self._request = self._operator.poll_request()
+        request = self._operator.poll_request()
         self.events = own = Events(
             signal=signals.received(),
             has_handler=signals.script_awaits() and not self.handled_signal,
             is_interrupted=signals.is_interrupted(),
-            checkpoint=bool(self._request.ticket),
-            stop=self._request.stops,
+            checkpoint=bool(request.ticket),
+            stop=request.stops,
+            at_next_save=request.stops and at_next_save(),
             **events,
         )
         plan = plan_save(boundary, own, state)
@@ -69,9 +75,10 @@ class Controller:
         alone."""
         self.writes.cancel()
         # A stop may have reached this daemon only during the average. No other write answers it.
-        ticket = 0 if self._request.stops else self._request.ticket
-        answers_all = plan.averages or plan.sequel == Sequel.STOP
-        self.writes.start(save, None if answers_all else ticket, in_background)
+        ticket, stops = self._operator.poll_request()
+        is_final = plan.averages and plan.write == WriteKind.LAST and plan.sequel != Sequel.RESTART
+        answers_all = is_final or plan.sequel == Sequel.STOP
+        self.writes.start(save, None if answers_all else ticket * (not stops), in_background)
 
     def conclude(
         self,
@@ -100,7 +107,9 @@ class Controller:
                 signals.tell_script()
             finally:
                 release()
-            end_script(make_exit(128 + self.events.signal if sequel == Sequel.EXIT else JOB_IS_OVER))
+            end_script(
+                make_exit(128 + self.events.signal if sequel == Sequel.EXIT else JOB_IS_OVER)
+            )
         return sequel == Sequel.RETURN or (sequel == Sequel.RESTART and has_saved)
 
     def announce_resume(self, cause: str, advice: str = "") -> None:

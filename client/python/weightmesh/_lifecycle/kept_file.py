@@ -1,7 +1,7 @@
 """KeptFile: what the file of `Mesh(checkpoint=)` holds, and how each kind of write gets there.
 
 While the training goes on, a write holds a copy of the global model, if there is one. A last write
-needs no copy. It holds the replica's own weights, which also have the steps that are in no sync yet.
+needs no copy. It holds the replica's own weights, which also have the steps since its last sync.
 """
 
 from __future__ import annotations
@@ -132,7 +132,9 @@ class KeptFile:
             return self._start(plan, in_step, election.lease if election else None)
         self.mark_outdated()
         self._known_step = step = recent.version.step
-        self._writes.note(Saved(step, full_name(path)), max(time.time() - recent.saved_at, 0), seconds)
+        self._writes.note(
+            Saved(step, full_name(path)), max(time.time() - recent.saved_at, 0), seconds
+        )
         tell_save(full_name(path), step)
 
     def _start(self, plan: SavePlan, in_step: bool, won: Lease | None = None) -> None:
@@ -164,7 +166,9 @@ class KeptFile:
                 return self._saver.prepare_own(*arguments, goes_on=True), True
             except NoRoom as error:
                 if not self._has_told_stall:
-                    _log.warning("the training waits for each checkpoint: %s. Add memory", str(error))
+                    _log.warning(
+                        "the training waits for each checkpoint: %s. Add memory", str(error)
+                    )
                 self._has_told_stall = True
         return self._saver.prepare_own(*arguments, goes_on=False), False
 

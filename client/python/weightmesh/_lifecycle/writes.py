@@ -91,7 +91,7 @@ class Writes:
         self._report(write)
 
     def note(self, saved: Saved | None, age: float = 0, seconds: float = 0) -> None:
-        """The checkpoint is up to date without a write. Another replica may have taken `seconds`."""
+        """The checkpoint is up to date without a write. Another replica's took `seconds`."""
         self._began_at, self.seconds = monotonic() - age, seconds or self.seconds
         self.saved, self.error, self.is_incomplete = saved or self.saved, None, False
         if saved is not None:

@@ -1,9 +1,10 @@
 """Agent: takes a node rank, starts the machine's ranks with torchrun's variables, and ends them all
-when one fails."""
+when one fails. It starts them again if a machine leaves before the first step, or a rank asks."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import select
 import signal
@@ -12,19 +13,35 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
-from typing import Sequence
+from typing import Any, Sequence
 
 from .. import _names, _news, _once
+from .._folder import read_note, write_note
+from .._native.transfer import TransferError
 from ..launcher import gpus
 from ..launcher.addresses import LOOPBACK
 from ..launcher.children import CHECKPOINT_GRACE_SECONDS, CHECKPOINT_MARK, ends_with_parent
 from ..launcher.messages import JOB_IS_OVER, Stop, describe_end, say
-from .daemon_client import NONE, POLL_SECONDS, DaemonClient, Op, Sockets
-from .hub import FOLDER_VARIABLE, Hub, NodeInfo
+from .checkpoint_copy import CheckpointCopy
+from .daemon_client import (
+    NONE,
+    POLL_SECONDS,
+    DaemonClient,
+    Op,
+    Reader,
+    Request,
+    Sockets,
+    pack_strings,
+)
+from .hub import FOLDER_VARIABLE, SIGNAL_MARK, Hub, NodeInfo, Restart
+from .keys import Key
 from .plan import Plan
+from .save_record import RESTART_REQUEST, START_INFO, StartInfo
 
 _SAME_END_SECONDS = 2  # for ranks that fail for one reason to say it
 _GRACE_SECONDS = 30  # from SIGTERM to SIGKILL, as under torchrun
+_FALSE_STARTS_MAX = 16
+_AGENT_FORMAT = b"\xff"  # the ranks of release 0.6 make the first all-gather, and refuse this byte
 # Other signals come to the whole process group.
 _PASSED_ON = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 
@@ -51,6 +68,12 @@ class Agent:
         self._ranks: list[subprocess.Popen[bytes]] = []
         self._ended: set[int] = set()
         self._signal = 0
+        self._folder = ""  # of the present start
+        self._gathers = 0  # likewise
+        self._checkpoints = CheckpointCopy(command, lambda: self._poll([], 0))
+        self._restart_count = int(os.environ.get("WEIGHTMESH_RESTART_COUNT", 0))
+        self._false_starts = 0  # in a row, that have not reached the first step
+        self._expects_resume = False  # a healthy script was ended for a machine that had returned
         # Only a rank without our hooks would use MASTER_PORT.
         self._master = socket.create_server((LOOPBACK, 0))
 
@@ -58,17 +81,47 @@ class Agent:
         """Returns the exit code."""
         for number in (*_PASSED_ON, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._take_signal)
-        parent = os.environ.get(_news.FOLDER_VARIABLE)
-        with tempfile.TemporaryDirectory(prefix="weightmesh-ddp-", dir=parent) as folder:
+        with contextlib.suppress(AttributeError, OSError):  # the script may save after SIGTERM
+            os.memfd_create(CHECKPOINT_MARK)
+        try:
+            while self._start_once():
+                self._ranks, self._ended = [], set()
+        except _Ended as ended:
+            code: int = ended.args[0]
+            return code if code >= 0 else 128 - code
+        if not self._signal:
+            self._checkpoints.mark_finished()
+        return 0
+
+    def _start_once(self) -> bool:
+        """Returns whether another start follows."""
+        parent, restarts = os.environ.get(_news.FOLDER_VARIABLE), False
+        with tempfile.TemporaryDirectory(prefix="weightmesh-ddp-", dir=parent) as self._folder:
             try:
-                self._serve(folder)
-            except _Ended as ended:
-                code: int = ended.args[0]
-                return code if code >= 0 else 128 - code
+                self._serve(self._folder)
+            except (Restart, TransferError) as cause:
+                self._count_restart(cause)
+                restarts = True
+            except _Ended:
+                if self._daemon.has_begun or self._signal or not self._checkpoints.lacks_files:
+                    raise
+                say("the script may have missed its last checkpoint, and starts again with a copy")
+                self._checkpoints.insist()
+                restarts = True
             finally:
                 self._daemon.socket.close()  # the other machines go on at once
-                self._end_ranks()
-        return 0
+                self._end_ranks(at_once=restarts)
+        return restarts
+
+    def _count_restart(self, cause: Exception) -> None:
+        if self._daemon.has_begun:
+            self._restart_count, self._false_starts = self._restart_count + 1, 0
+            self._expects_resume = True
+        elif self._false_starts < _FALSE_STARTS_MAX:
+            self._false_starts += 1
+        else:
+            cause_text = str(cause) or "a machine keeps leaving before the first step"
+            raise Stop(f"the machines cannot start together: {cause_text}. See their output")
 
     def _serve(self, folder: str) -> None:
         plan, nnodes = self._plan, _names.replicas_min()
@@ -77,16 +130,60 @@ class Agent:
                 f"the node rank is {plan.node_rank}: it must be below --nnodes {nnodes}"
             )
         wanted = plan.nproc_per_node or ("1" if plan.node_rank == 0 else "0")
-        self._daemon.enter(nnodes, _count_ranks(wanted), plan.node_rank)
+        self._daemon.enter(
+            nnodes, _count_ranks(wanted), plan.node_rank, self._checkpoints.saved_step()
+        )
         own = self._daemon.membership
+        # A restart keeps the ranks, to which files on this disk may belong.
+        self._plan = plan._replace(
+            node_rank=own.node_rank, nproc_per_node=str(own.local_world_size)
+        )
         run_info = self._daemon.run_info if own.first_step_barrier == NONE else b""
-        node = NodeInfo(plan, own.node_rank, nnodes, own.local_world_size, own.generation, run_info)
-        with contextlib.suppress(AttributeError, OSError):  # the script may save after SIGTERM
-            os.memfd_create(CHECKPOINT_MARK)
+        write_note(Path(folder, START_INFO), self._prepare_files(own.node_rank, run_info))
+        node = NodeInfo(
+            plan,
+            own.node_rank,
+            nnodes,
+            own.local_world_size,
+            own.generation,
+            run_info,
+            self._gathers,
+        )
         with contextlib.closing(Hub(folder, self._daemon, node)) as hub:
             for k in range(node.local_world_size):
                 self._start(k, self._environment(k, node, folder))
             self._await_ranks(hub)
+
+    def _prepare_files(self, node_rank: int, run_info: bytes) -> StartInfo:
+        self._gathers = 0
+        if run_info:
+            known = json.loads(run_info)[-1]
+            return self._checkpoints.without_copy(
+                known.get("job", 0), known.get("start", 0), self._restart_count
+            )
+        try:
+            info = self._checkpoints.run(
+                self._gather, node_rank, self._restart_count, self._expects_resume
+            )
+        except OSError as error:
+            raise Stop(
+                f"the script's checkpoint cannot be copied: {error}. Check the disk"
+            ) from None
+        self._restart_count = info.restart_count
+        return info
+
+    def _gather(self, value: object) -> list[Any]:
+        own = pack_strings(_AGENT_FORMAT + json.dumps(value).encode())
+        reply = self._daemon.request(
+            Request(Op.ALL_GATHER, Key.of_collective(self._gathers), value=own)
+        )
+        self._gathers += 1
+        values = [Reader(each).string() for each in reply.values.values()]
+        if len(values) < self._daemon.membership.nnodes:
+            raise Restart
+        if not all(each.startswith(_AGENT_FORMAT) for each in values):
+            raise Stop("another machine has another release of weightmesh. Install the same on all")
+        return [json.loads(each[len(_AGENT_FORMAT) :]) for each in values]
 
     def _await_ranks(self, hub: Hub) -> None:
         while len(self._ended) < len(self._ranks):
@@ -115,7 +212,7 @@ class Agent:
             "MASTER_ADDR": LOOPBACK,
             "MASTER_PORT": self._master.getsockname()[1],
             "TORCHELASTIC_RUN_ID": _names.run_id(),
-            "TORCHELASTIC_RESTART_COUNT": os.environ.get("WEIGHTMESH_RESTART_COUNT", 0),
+            "TORCHELASTIC_RESTART_COUNT": self._restart_count,
             "TORCHELASTIC_USE_AGENT_STORE": True,
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
             # Of replicas with different weights, the first by name wins.
@@ -135,11 +232,17 @@ class Agent:
     def _take_signal(self, number: int, frame: object) -> None:
         if number not in (signal.SIGUSR1, signal.SIGUSR2):
             self._signal = number
+        with contextlib.suppress(OSError):
+            if self._ranks:
+                Path(self._folder, SIGNAL_MARK).touch()
         for rank in self._ranks if number in _PASSED_ON else ():
             rank.send_signal(number)
 
-    def _poll(self, sockets: Sockets) -> Sockets:
-        ready = select.select(sockets, [], [], POLL_SECONDS)[0]
+    def _poll(self, sockets: Sockets, seconds: float = POLL_SECONDS) -> Sockets:
+        ready = select.select(sockets, [], [], seconds)[0]
+        if not ready and (needed := read_note(Path(self._folder, RESTART_REQUEST))) is not None:
+            self._checkpoints.insist(needed)
+            raise Restart
         for k, rank in enumerate(self._ranks):
             if code := rank.poll():
                 if len(self._ranks) > 1 and code != JOB_IS_OVER and not self._signal:
@@ -151,9 +254,12 @@ class Agent:
             raise _Ended(0 if self._ranks else -self._signal)
         return ready
 
-    def _end_ranks(self) -> None:
+    def _end_ranks(self, at_once: bool) -> None:
         """After a signal each rank has got it, and may be saving."""
         first = CHECKPOINT_GRACE_SECONDS if self._signal else _SAME_END_SECONDS
+        if at_once:
+            first = _SAME_END_SECONDS * self._daemon.has_begun
+            Path(self._folder, RESTART_REQUEST).unlink(missing_ok=True)
         for seconds, number in (first, signal.SIGTERM), (_GRACE_SECONDS, signal.SIGKILL):
             end = time.monotonic() + seconds
             for rank in self._ranks:

@@ -41,7 +41,13 @@ class AgentClient:
         self.rank = self.ranks_of(self.node_rank)[self.local_rank]
         self.world_size = self.nnodes * self.local_world_size
         self.present_nodes = tuple(range(self.nnodes))
-        self.collective_count = self.run_count = 0  # so far; equal on all ranks
+        self.collective_count, self.run_count = (
+            node.collective_count,
+            0,
+        )  # so far; equal on all ranks
+        self.saved_step = 0  # of rank 0's last checkpoint, as far as this rank knows
+        self.is_restartable = False  # a machine that returns waits for a restart
+        self.may_restart = False  # all lost machines wait for it
         self.timeout_ms = 0  # of init_process_group
         self.backend_timeout_ms = 0  # the shortest one of the process groups within this machine
         self.waited_seconds = 0.0  # for other ranks, until the owner resets it
@@ -64,7 +70,22 @@ class AgentClient:
     def make_request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Request:
         key = key or Key.of_collective(self.collective_count)
         step_us = int(1e6 * self.passes.step_seconds)
-        return Request(op, key, self.passes.step, NONE, step_us, self.timeout_ms, value)
+        return Request(
+            op,
+            key,
+            self.passes.step,
+            NONE,
+            step_us,
+            self.timeout_ms,
+            value,
+            saved_step=self.saved_step,
+        )
+
+    def begin_training(self, run_info: bytes, is_restartable: bool) -> None:
+        """Tells the daemon what becomes of a machine that starts from now on."""
+        self.is_restartable, self.may_restart = is_restartable, False
+        if self.local_rank == 0:
+            self.send(self.make_request(Op.BEGIN, value=run_info)._replace(restarts=is_restartable))
 
     def send(self, request: Request) -> Reply:
         """Returns the first reply, which may be an interrupt."""
@@ -81,7 +102,8 @@ class AgentClient:
             raise SystemExit(1) from None  # the agent says why
         self.is_waiting = False
         self.waited_seconds += (time.monotonic() - began) * may_block
-        self.present_nodes = reply.present or self.present_nodes
+        if reply.present:
+            self.present_nodes, self.may_restart = reply.present, reply.may_restart
         return reply
 
     def complete(self, request: Request) -> Reply:

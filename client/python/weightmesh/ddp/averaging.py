@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from typing import NamedTuple
+from typing import Callable, NamedTuple
 
 from .._native.transfer import TransferError
 from . import module_sync
@@ -23,7 +23,7 @@ from .models import Models
 from .replica import Replica
 from .reports import AVERAGE, Reports
 from .rescue import Rescue
-from .votes import AT_DIFFERENT_LINES, HAS_JUMPED, Vote, find_obstacle
+from .votes import AT_DIFFERENT_LINES, HAS_JUMPED, Proposal, Vote, find_obstacle
 from .weight_sample import WeightSample
 from .weight_watch import WeightWatch
 
@@ -82,8 +82,9 @@ class Averager:
         self._newest_votes: dict[int, Key] = {}  # by step
         # The last request without an average: its site, step and weights, and the obstacle.
         self._refused: dict[tuple[int, int, str | None], str] = {}
-        self.checkpoint_step: int | None = None  # at which all ranks save for an operator
-        self.should_stop = False  # after that checkpoint
+        # The Ending sets these two. The second gets the first step that no rank has reached.
+        self.propose: Callable[[], Proposal] = Proposal
+        self.on_proposals: Callable[[dict[int, Proposal], int | None], None] = lambda *_: None
 
     @property
     def has_averaged(self) -> bool:
@@ -128,6 +129,10 @@ class Averager:
     def average(self) -> None:
         """For this package's own saves and copies."""
         self._obtain(_Request(Access.SAVE, CallSite()), self.watch.sample())
+
+    def hold_vote(self) -> None:
+        """Without an average, to carry a proposal."""
+        self._request_once(None)
 
     def on_jump(self) -> None:
         """Holds a vote, after which the step barrier waits until all machines have reached it. So a
@@ -213,7 +218,6 @@ class Averager:
             obstacle = "has perturbed its weights within an update"
         elif watch.jump_step > key.step:
             obstacle = HAS_JUMPED
-        checkpoint, stop = self._replica.poll_request()
         vote = Vote(
             self._passes.step,
             edit_at_step=watch.accepted_edit(key.step),
@@ -227,8 +231,7 @@ class Averager:
             mesh_step=self._replica.steps,
             has_reset=self._reset_step == key.step,
             wants_buffers=self._wants_buffers,
-            wants_checkpoint=bool(checkpoint),
-            wants_stop=stop,
+            proposal=self.propose(),
         )
         if not watch.has_undone_average(now):
             vote = vote._replace(edit=watch.edit(now))
@@ -250,19 +253,15 @@ class Averager:
         self._newest_votes[key.step] = key
         obstacle = _RANKS_HAVE_GONE_ON
         if self._agent.rank in votes:
-            self._note_operator_requests(list(votes.values()))
+            goes_on = not any(each.is_final for each in votes.values())
+            next_step = max(each.step for each in votes.values()) + 1 if goes_on else None
+            self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
             obstacle = self._act_on(key, votes, request)
         if key.step == step:
             are_final = [each.is_final for each in votes.values() if each.site is not None]
             self._outcome = _Outcome(obstacle, not all(are_final))
             if any(are_final) and not obstacle:
                 self._peer_has_left_at = step
-
-    def _note_operator_requests(self, votes: list[Vote]) -> None:
-        self.should_stop |= any(each.wants_stop for each in votes)
-        is_wanted = self.should_stop or any(each.wants_checkpoint for each in votes)
-        if is_wanted and self.checkpoint_step is None:
-            self.checkpoint_step = max(each.step for each in votes) + 1
 
     def _act_on(self, key: Key, votes: dict[int, Vote], request: _Request | None) -> str:
         """Averages unless there is an obstacle, and returns that."""
@@ -302,7 +301,7 @@ class Averager:
         self.watch.after_average(key.step)
         self._averaged_step = step if is_equal and key.step == step else -1
         self._averaged_ranks, self._reset_step = len(votes), -1
-        if self._rescue.is_cheap() or self.is_at_last_step():
+        if self.is_at_last_step():
             self._rescue.stand_in_for_rank_0()
         return is_equal
 

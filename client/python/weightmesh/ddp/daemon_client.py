@@ -53,6 +53,8 @@ class Request(NamedTuple):
     timeout_ms: int = 0
     value: bytes = b""
     members: tuple[int, ...] = ()  # the ranks of a LOCAL_BARRIER; empty means the whole machine
+    restarts: bool = False
+    saved_step: int = 0
 
 
 class Reply(NamedTuple):
@@ -60,6 +62,7 @@ class Reply(NamedTuple):
     key: Key = Key()
     present: tuple[int, ...] = ()  # node ranks; empty if the hub has answered
     values: dict[int, bytes] = {}  # by node rank
+    may_restart: bool = False
 
 
 class Membership(NamedTuple):
@@ -102,6 +105,7 @@ class DaemonClient:
         self._membership = b""
         self._present: tuple[int, ...] = ()
         self._begin: Request | None = None
+        self._saved_step = 0  # of the checkpoint on this disk
         self.socket = socket.socket(socket.AF_UNIX)
         self.run_info = b""  # for a late machine; see join_state.py
 
@@ -109,11 +113,19 @@ class DaemonClient:
     def membership(self) -> Membership:
         return Membership(*_MEMBERSHIP.unpack_from(self._membership))
 
-    def enter(self, nnodes: int, local_world_size: int, node_rank: int | None) -> None:
+    @property
+    def has_begun(self) -> bool:
+        """Whether the training has begun since the last `enter`."""
+        return self._begin is not None
+
+    def enter(
+        self, nnodes: int, local_world_size: int, node_rank: int | None, saved_step: int
+    ) -> None:
         """A size of 0 takes that of the other machines, and None takes any free node rank."""
         wanted = nnodes, local_world_size, NONE if node_rank is None else node_rank
         membership = Membership(self._world, secrets.randbits(63) + 1, 0, *wanted)
         self._membership = _MEMBERSHIP.pack(*membership)
+        self._present, self._begin, self.run_info, self._saved_step = (), None, b"", saved_step
         self.connect()
 
     def request(self, request: Request) -> Reply:
@@ -147,13 +159,22 @@ class DaemonClient:
         self.socket.connect(self._path)
         counted = self.membership._replace(connections=self.membership.connections + 1)
         self._membership = _MEMBERSHIP.pack(*counted) + self._membership[_MEMBERSHIP.size :]
-        self._exchange(Request(Op.ENTER, Key(), value=self._name.encode(errors="replace")))
+        self._exchange(
+            Request(
+                Op.ENTER,
+                Key(),
+                value=self._name.encode(errors="replace"),
+                saved_step=self._saved_step,
+            )
+        )
         if self._begin is not None:
             self._exchange(self._begin)
 
     def _exchange(self, request: Request) -> Reply:
         numbers = request.step, request.source, request.step_us, request.timeout_ms
-        terms = struct.pack("<8Q", request.op, *request.key, *numbers)
+        terms = struct.pack(
+            "<10Q", request.op, *request.key, *numbers, request.restarts, request.saved_step
+        )
         present = struct.pack(f"<Q{len(self._present)}I", len(self._present), *self._present)
         payload = pack_strings(terms, self._membership) + present + pack_strings(request.value)
         header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), _VERSION, 0)
@@ -169,7 +190,7 @@ class DaemonClient:
             if kind != _NOTICE:
                 self.run_info = text or self.run_info
                 values = {reader.number(4): reader.string() for _ in range(reader.number(8))}
-                return Reply(kind == _INTERRUPT, key, self._present, values)
+                return Reply(kind == _INTERRUPT, key, self._present, values, bool(reader.number(8)))
             say(text.decode(errors="replace"))
 
     def _receive(self) -> Reader:

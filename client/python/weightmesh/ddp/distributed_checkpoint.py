@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import hashlib
+import os
 import pickle
 import sys
 from types import ModuleType
@@ -16,7 +17,7 @@ from typing import Any, Callable, Dict, Iterator, Mapping, Tuple, TypeVar
 from .group_hooks import spans_machines
 from .patching import Function, around, by_name
 from .rank import Rank
-from .save_hooks import before_save
+from .save_hooks import after_save, before_save
 
 T = TypeVar("T")
 _Path = Tuple[object, ...]  # the keys that lead to an entry
@@ -43,7 +44,14 @@ def install(rank: Rank, saver: ModuleType) -> None:
             given["planner"].dedup_save_to_lowest_rank = True
             return inner(**given)
         given.update(no_dist=True, process_group=None, coordinator_rank=0)
-        return writer.save(given.pop("state_dict"), lambda whole: inner(whole, **given))
+
+        def write(whole: _Tree) -> object:
+            result = inner(whole, **given)
+            if (folder := getattr(given["storage_writer"], "path", None)) is not None:
+                after_save(rank, whole, os.path.join(folder, ".metadata"))
+            return result
+
+        return writer.save(given.pop("state_dict"), write)
 
     def async_save(inner: Function, *arguments: object, **named: object) -> object:
         """It blocks, because collectives on another thread would have no order."""

@@ -44,7 +44,7 @@ def install() -> None:
 
 def _install_all() -> None:
     """These imports need a release of PyTorch that fits."""
-    from . import access_hooks, group_hooks, model_hooks, optimizer_hooks, save_hooks
+    from . import access_hooks, group_hooks, model_hooks, optimizer_hooks, resume_hooks, save_hooks
     from . import distributed_checkpoint as checkpoint
     from .rank import Rank
 
@@ -55,6 +55,13 @@ def _install_all() -> None:
     after_import("torch.distributed.fsdp", _refuse_sharding)
     after_import(_CHECKPOINT_SAVER, functools.partial(checkpoint.install, rank))
     after_import("safetensors.torch", functools.partial(save_hooks.install_in_safetensors, rank))
+    after_import(
+        "transformers.trainer", functools.partial(resume_hooks.install_in_transformers, rank)
+    )
+    for package in "lightning.pytorch", "pytorch_lightning":
+        after_import(
+            f"{package}.trainer.trainer", functools.partial(resume_hooks.install_in_lightning, rank)
+        )
 
 
 def _refuse_sharding(fsdp: ModuleType) -> None:

@@ -19,6 +19,7 @@ from .plan import Plan
 from .stragglers import Stragglers
 
 FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"
+SIGNAL_MARK = "signal"  # in that folder, once the agent has got a signal
 # Only local rank 0 makes these requests.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
 # If all ranks wait with different requests, the first of these gets an empty reply.
@@ -34,6 +35,11 @@ class NodeInfo(NamedTuple):
     local_world_size: int
     generation: int  # a random number that identifies this start of the job
     run_info: bytes  # empty unless the machine is late; see join_state.py
+    collective_count: int  # of the agents, before the script
+
+
+class Restart(Exception):
+    """The agent ends its ranks, and starts them again when all machines are there."""
 
 
 @contextlib.contextmanager
@@ -120,7 +126,11 @@ class Hub:
 
     def _forward(self, request: Request) -> Reply:
         self.last_forwarded = request
-        return self._daemon.request(request)
+        reply = self._daemon.request(request)
+        is_starting = not (self._daemon.has_begun or self._node.run_info)
+        if is_starting and max(len(reply.present), len(reply.values)) < self._node.nnodes:
+            raise Restart  # the job would lack that machine for good
+        return reply
 
     def _reply(self, ranks: list[int], reply: Reply) -> None:
         for rank in ranks:

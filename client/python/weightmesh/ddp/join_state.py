@@ -18,6 +18,7 @@ from .errors import refuse, refuse_other_release
 from .loops import Loop, Position
 from .matching import FORMAT
 from .replica import RunConfig
+from .save_record import StartInfo
 
 _From = TypeVar("_From")
 _To = TypeVar("_To")
@@ -35,9 +36,10 @@ def _convert(
     }
 
 
-def write_run_info(config: RunConfig, recording: Recording) -> bytes:
+def write_run_info(config: RunConfig, recording: Recording, start: StartInfo) -> bytes:
+    """The late machine's agent reads the last entry."""
     as_text = _convert(recording, lambda value: base64.b64encode(value).decode())
-    return json.dumps([FORMAT, config, as_text]).encode()
+    return json.dumps([FORMAT, config, as_text, {"job": start.job, "start": start.start}]).encode()
 
 
 def read_run_info(data: bytes) -> tuple[RunConfig, Recording]:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import struct
 import sys
 import traceback
-from typing import Any, Callable
+from typing import Any, Callable, ContextManager
 
 from torch.optim import Optimizer
 
+from .._ranks.ranks import Ranks
 from ..integrations import _lightning_position as positions
+from ..integrations._saving import replaced, save_with_lightning, save_with_transformers
 from .call_site import CallSite
 
+BOOKMARK = "_weightmesh_bookmark"  # the attribute of a Trainer that resume_hooks.py sets
 # A tree of plain values and tensors, whose form each Loop chooses.
 Position = Any
 
@@ -31,9 +35,10 @@ class Loop:
         """The last step of the training, or 0 if that is unknown."""
         return 0
 
-    def save(self) -> str:
-        """All ranks call it. Returns the path of the checkpoint; empty if there is none."""
-        return ""
+    def save(self, ranks: Ranks, is_last: bool) -> str:
+        """Only for a framework. All ranks call it, and get the path of the checkpoint or an error.
+        If it `is_last`, the next start resumes from it."""
+        raise NotImplementedError
 
     def predict_next_gather(self, site: CallSite) -> bytes:
         """The value of the gather that follows the one at `site`; empty if it is not known."""
@@ -56,6 +61,11 @@ def find_loop() -> Loop:
         if is_lightning and "self" in frame.f_locals:
             return _Lightning(frame.f_locals["self"])
     return Loop()
+
+
+def _bookmarked(trainer: Any, is_last: bool) -> ContextManager[None]:
+    bookmark = getattr(trainer, BOOKMARK, None)
+    return replaced(bookmark, is_placed=is_last) if bookmark else contextlib.nullcontext()
 
 
 def _rates(optimizers: list[Optimizer]) -> list[Any]:
@@ -81,9 +91,16 @@ class _Transformers(Loop):
     def length(self) -> int:
         return int(self._trainer.state.max_steps)
 
-    def save(self) -> str:
-        self._trainer._save_checkpoint(self._trainer.model, None)
-        return os.path.join(self._trainer.args.output_dir, f"checkpoint-{self.step()}")
+    def save(self, ranks: Ranks, is_last: bool) -> str:
+        trainer = self._trainer
+        saves_here = trainer.args.save_on_each_node or (
+            ranks.rank == 0 and not trainer.args.should_save
+        )
+        settings = replaced(trainer.args, save_only_model=False, save_on_each_node=saves_here)
+        with settings, _bookmarked(trainer, is_last):
+            return save_with_transformers(
+                trainer, ranks, lambda: trainer._save_checkpoint(trainer.model, None)
+            )
 
     def predict_next_gather(self, site: CallSite) -> bytes:
         """For each line of its log, the Trainer gathers the loss, and then its operations."""
@@ -155,11 +172,12 @@ class _Lightning(Loop):
         last = positions.last_step(self._trainer, positions.read_position(self._trainer))
         return int(last) if math.isfinite(last) else 0
 
-    def save(self) -> str:
+    def save(self, ranks: Ranks, is_last: bool) -> str:
         trainer = self._trainer
         folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
         path = os.path.join(folder, "last.ckpt")
-        trainer.save_checkpoint(path)
+        with _bookmarked(trainer, is_last):
+            save_with_lightning(trainer, ranks, path)
         return path
 
     def _parts(self) -> dict[Any, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import collections
 import contextlib
 import os
 import sys
@@ -23,14 +24,17 @@ from .averaging import STILL_DIFFERENT
 from .collectives import Collectives
 from .daemon_client import Op
 from .errors import Refusal, refuse
+from .hub import FOLDER_VARIABLE
 from .loops import Loop, Position, find_loop
 from .models import Models, share_memory
 from .passes import Forward, Passes
 from .replica import Replica, RunConfig
 from .reports import Reports, log
 from .rescue import Rescue
+from .script_files import ScriptFiles
 from .start import ResumePoint, Starter
-from .training_run import OperatorStop, TrainingRun
+from .training_run import TrainingRun
+from .world_ranks import WorldRanks
 
 _UNSAVED_STEPS_MAX = 3  # a refusal this early leaves no file, which could pass for a trained model
 
@@ -48,6 +52,8 @@ class Rank:
         self.models, self.passes, self.reports = Models(), Passes(), Reports()
         self.guards = guards.Guards(self.models, self.passes)
         self.loop = Loop()
+        self.files = ScriptFiles(os.environ[FOLDER_VARIABLE])
+        self.trained_sizes: dict[torch.Size, int] = {}  # elements by shape; they outlast the run
         self.run: TrainingRun | None = None
         self._start_folder = os.getcwd()
         self._thread = 0, 0  # the process and the thread of init_process_group
@@ -63,6 +69,9 @@ class Rank:
             if self.agent.is_late:
                 self._collectives.recording = join_state.read_run_info(self.agent.run_info)[1]
         self._thread = os.getpid(), threading.get_ident()
+
+    def world(self) -> WorldRanks:
+        return WorldRanks(self.agent, self._collectives)
 
     def is_own_thread(self) -> bool:
         return self._thread == (os.getpid(), threading.get_ident())
@@ -168,7 +177,7 @@ class Rank:
         if not is_common:
             self.on_access(Access.EVALUATION)
         elif passes.begins_step(id(wrapper)):
-            with self._in_step():
+            with self.passes.internal():
                 is_common = (self.run or self._found_run()).on_step_start()
             if is_common:
                 passes.on_step_start()
@@ -198,20 +207,10 @@ class Rank:
         if self.run is None or not self.is_in_script() or guards.is_capturing():
             return
         if self.models.is_trained_by(optimizer):
-            with self._in_step():
+            with self.passes.internal():
                 self.run.after_update()
         elif self.agent.nnodes > 1 and self.run.watch.updates == 0:
             self.guards.check_other_optimizer(optimizer)
-
-    @contextlib.contextmanager
-    def _in_step(self) -> Iterator[None]:
-        try:
-            with self.passes.internal():
-                yield
-        except OperatorStop:
-            self._is_stopped = True
-            self.end_run()
-            raise
 
     # --- the start of a run ---
 
@@ -231,15 +230,31 @@ class Rank:
             weights = module_sync.parameter_checksum(self.models.trained())
             point = ResumePoint(point.loop_step, True, highest_step(optimizers), weights)
 
+        step, may_restart = point.loop_step, int(os.environ["TORCHELASTIC_MAX_RESTARTS"]) > 0
+        if is_first and not loop.is_framework:
+            step = agent.saved_step = self.world().on_first(lambda: self._resumed_step(point))
+            if self.files.info.expected_step and not step:
+                self.world().on_first(self.files.keep_unread_checkpoint)
+                may_restart = False
+            length += step if 0 < length <= step else 0  # --steps counts only the rest
+
         def enter(run_id: str, nnodes: int) -> Replica:
-            offset = point.loop_step - self.passes.step
+            offset = step - self.passes.step
             config = RunConfig(run_id, nnodes, offset, length, loop.is_joinable and is_first)
-            return self._make_replica(config, point.loop_step)
+            return self._make_replica(config, step)
 
         run = self._open_run(self._starter.found_run(point, enter))
-        info = join_state.write_run_info(run.replica.config, self._collectives.recording)
-        self._begin_training(info if run.replica.config.is_joinable else b"")
+        config, info = run.replica.config, b""
+        if config.is_joinable:
+            info = join_state.write_run_info(config, self._collectives.recording, self.files.info)
+        self._begin_training(info, may_restart and not info and (is_first or not loop.is_framework))
         return run
+
+    def _resumed_step(self, point: ResumePoint) -> int:
+        """Of a plain loop. Weights without an optimizer's state usually begin a new job."""
+        is_resumed = point.has_optimizer_state or self.files.info.restart_count > 0
+        counted = 0 if self.agent.plan.steps else point.optimizer_step
+        return (self.files.resumed_step or counted) * is_resumed
 
     def _join_run(self) -> Position:
         """For a late machine. Returns the position of the others' loop."""
@@ -251,20 +266,23 @@ class Rank:
             data = next(filter(None, agent.values_by_rank(reply).values()))
             position = join_state.read_position(data, agent, self.loop)
             self.passes.step = reply.key.step
-            self._begin_training(agent.run_info)
+            self._begin_training(agent.run_info, is_restartable=False)
         step = config.step_offset + self.passes.step
         log(f"this machine trains as node rank {agent.node_rank}, from step {step} on")
         return position
 
     def _open_run(self, replica: Replica) -> TrainingRun:
         parts = self.agent, self._collectives, self.models, self.loop
-        self.run = TrainingRun(*parts, replica, self.reports, self._rescue)
-        self._rescue.watch(replica.model, replica.config.step_offset)
+        self.run = TrainingRun(*parts, replica, self.reports, self._rescue, self.files, self._stop)
+        self._rescue.watch(replica.model, offset := replica.config.step_offset)
+        self.files.begin_training(lambda: offset + self.passes.step)
+        self.trained_sizes = collections.Counter()
+        for each in self.run.watch.parameters:
+            self.trained_sizes[each.shape] += each.numel()
         return self.run
 
-    def _begin_training(self, run_info: bytes) -> None:
-        if self.agent.local_rank == 0:
-            self.agent.send(self.agent.make_request(Op.BEGIN, value=run_info))
+    def _begin_training(self, run_info: bytes, is_restartable: bool) -> None:
+        self.agent.begin_training(run_info, is_restartable)
         self._collectives.stop_recording()
         self.reports.on_training_start()
         atexit.unregister(self._at_exit)
@@ -290,17 +308,28 @@ class Rank:
                 self._rescue.save_before_error()
                 self.agent.request(Op.LOCAL_BARRIER)
             self._rescue.stand_in_for_rank_0()
-            self.run.replica.leave()
-            self.run = None
+            self.run.ending.at_run_end()
+            self._leave_run()
         if are_different:
             raise RuntimeError(
                 "the last average has failed, so the model may lack the training of some machines. "
                 "The warnings above give the cause"
             )
 
+    def _stop(self) -> None:
+        self._is_stopped = True
+        self._leave_run()
+
+    def _leave_run(self) -> None:
+        if self.run is not None:
+            self.run.ending.close()
+            self.run.replica.leave()
+        self.run = None
+
     def _at_exit(self) -> None:
         if self._thread[0] != os.getpid():
             return
+        self.files.flush()
         self.connect()
         try:
             self.end_run()

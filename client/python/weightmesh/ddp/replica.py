@@ -90,7 +90,6 @@ class Replica(Mesh):
         # Another rank may request an average between a forward and a backward pass.
         self._weights.allows_open_graphs = True
         self._training.run_steps = config.length
-        self.poll_request()  # from now on operators may ask for checkpoints
 
     def advance_to(self, step: int) -> None:
         """Runs the background syncs up to this Passes.step. An average or a rejoin may have moved
@@ -181,9 +180,16 @@ class Replica(Mesh):
     def poll_request(self) -> native.Request:
         return self._replica.poll_request()
 
-    def report_checkpoint(self, step: int, path: str, error: str | None) -> None:
-        ticket = self.poll_request().ticket
-        self._replica.report_checkpoint(ticket, self.config.step_offset + step, path, error)
+    def stops_at_next_save(self) -> bool:
+        return self._replica.stops_at_next_save()
+
+    def report_resume_step(self, step: int) -> None:
+        self._replica.report_resume_step(step)
+
+    def report_checkpoint(
+        self, ticket: int, step: int, path: str, error: str | None = None
+    ) -> None:
+        self._replica.report_checkpoint(ticket, step, path, error)
 
     def warn_of_rare_syncs(self) -> None:
         steps = self.steps - self._first_step

@@ -15,10 +15,11 @@ from .._state.encoding import is_plain_tensor
 from .access_patterns import Access
 from .call_site import CallSite
 from .models import share_memory
-from .patching import Function, around
+from .patching import Function, around, by_name
 from .rank import Rank
 
 _DEPTH_MAX = 8  # of nested containers; this also ends a cycle
+_FILES_OF_A_MODEL_MAX = 16
 
 
 def install(rank: Rank) -> None:
@@ -30,15 +31,40 @@ def install(rank: Rank) -> None:
                 with contextlib.suppress(OSError, ValueError):  # some file systems have no locks
                     stack.enter_context(_only_writer(Path(f)))
             inner(obj, f, *rest, **named)
+        after_save(rank, obj, f)
 
 
 def install_in_safetensors(rank: Rank, module: ModuleType) -> None:
     def save(inner: Function, tensors: object, *rest: object, **named: object) -> object:
         before_save(rank, tensors)
-        return inner(tensors, *rest, **named)
+        result = inner(tensors, *rest, **named)
+        after_save(rank, tensors, by_name(inner, (tensors, *rest), named).get("filename"))
+        return result
 
     for name in "save", "save_file":
         around(module, name)(save)
+
+    @around(module, "load_file")
+    def load(inner: Function, filename: str, *rest: object, **named: object) -> object:
+        rank.files.on_load(filename)  # it opens the file without Python
+        return inner(filename, *rest, **named)
+
+
+def after_save(rank: Rank, content: object, target: object) -> None:
+    """Records the file if it is a checkpoint, and not an output whose shape happens to fit."""
+    sizes, has_optimizer = rank.trained_sizes, _has_optimizer(content, _DEPTH_MAX)
+    saved = sum(each.numel() for each in _tensors_in(content, _DEPTH_MAX) if each.shape in sizes)
+    if has_optimizer or saved * _FILES_OF_A_MODEL_MAX > sum(sizes.values()):
+        rank.files.on_save(target, has_optimizer)
+
+
+def _has_optimizer(content: object, depth: int) -> bool:
+    if not depth or not isinstance(content, (Mapping, list, tuple)):
+        return isinstance(content, torch.optim.Optimizer)
+    if isinstance(content, Mapping) and "param_groups" in content:
+        return True
+    values = content.values() if isinstance(content, Mapping) else content
+    return any(_has_optimizer(each, depth - 1) for each in values)
 
 
 def before_save(rank: Rank, content: object) -> bool:

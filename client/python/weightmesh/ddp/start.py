@@ -74,10 +74,6 @@ class Starter:
         def try_to_enter(nnodes: int) -> None:
             with contextlib.suppress(IndexError):
                 made.pop().leave()
-            if not agent.run_count and agent.present_nodes[0] != 0:
-                raise SystemExit(
-                    "weightmesh: rank 0 has ended before the first step: see its output"
-                )
             agent.run_count += 1
             suffix = f".{agent.run_count}" if agent.run_count > 1 else ""
             made.append(enter(os.environ["TORCHELASTIC_RUN_ID"] + suffix, nnodes))
@@ -100,7 +96,8 @@ class Starter:
                 refuse(
                     f"ranks {min(points)} and {rank} have not resumed from the same "
                     f"checkpoint{detail}",
-                    "Without a shared disk, copy rank 0's checkpoint to all machines",
+                    "Without a shared disk, copy rank 0's checkpoint to all machines. weightmesh "
+                    "does that only for files that it has seen the script write",
                 )
 
     def _retry(self, nnodes: int, act: Callable[[int], None]) -> None:

@@ -9,23 +9,19 @@ before that.
 
 from __future__ import annotations
 
-import os
+from typing import Callable
 
-from ..launcher.messages import JOB_IS_OVER, say
 from .agent_client import AgentClient
 from .averaging import Averager
 from .collectives import Collectives
 from .daemon_client import Op
+from .ending import Ending
 from .loops import Loop
 from .models import Models
 from .replica import Replica
-from .reports import Reports, log
+from .reports import Reports
 from .rescue import Rescue
-from .weight_sample import WeightSample
-
-
-class OperatorStop(SystemExit):
-    """`weightmesh stop` has ended the job, and the model is saved."""
+from .script_files import ScriptFiles
 
 
 class TrainingRun:
@@ -40,11 +36,14 @@ class TrainingRun:
         replica: Replica,
         reports: Reports,
         rescue: Rescue,
+        files: ScriptFiles,
+        leave: Callable[[], None],
     ) -> None:
-        self._agent, self._collectives, self._passes = agent, collectives, agent.passes
+        self._agent, self._passes = agent, agent.passes
         self._models, self._loop, self._reports, self._rescue = models, loop, reports, rescue
         self.replica = replica
         self.averager = Averager(agent, models, replica, reports, rescue)
+        self.ending = Ending(agent, collectives, loop, replica, self.averager, rescue, files, leave)
         self.watch = self.averager.watch
         self._syncs_after_updates = False  # equal on all ranks of the machine
         self._synced_step = -1
@@ -118,15 +117,9 @@ class TrainingRun:
         return list(map(any, zip(*self._agent.values_by_rank(reply).values())))
 
     def _pass_step_barrier(self) -> bool:
-        agent, averager = self._agent, self.averager
+        agent = self._agent
         agent.is_joining = False
-        if averager.checkpoint_step is not None and self._passes.step >= averager.checkpoint_step:
-            self._save_for_operator()
-        elif averager.checkpoint_step is None and any(self.replica.poll_request()):
-            averager.average()  # the votes carry the request to all ranks
-        elif self._rescue.is_due():
-            averager.average()
-            self._rescue.stand_in_for_rank_0()
+        self.ending.at_step_barrier()
         if not agent.request(Op.STEP_BARRIER).present:
             return False
         self._reports.on_absent(agent.absent_ranks())
@@ -144,25 +137,3 @@ class TrainingRun:
             raise
         self.watch.after_sync()
         return True
-
-    def _save_for_operator(self) -> None:
-        agent, averager = self._agent, self.averager
-        averager.average()
-        path, error = self._loop.save() if agent.present_nodes[0] == 0 else "", ""
-        is_checkpoint = bool(path)
-        if not path and agent.is_lowest:
-            path, error = str(self._rescue.path), self._rescue.write()
-        path = path if "://" in path else os.path.abspath(path)
-        results = self._collectives.gather_from_nodes("an operator's checkpoint", [path, error])
-        path, error = results[min(results)]
-        self.replica.report_checkpoint(self._passes.step, path, error or None)
-        averager.checkpoint_step = None
-        if error:
-            averager.should_stop = False
-            log(error)
-        if averager.should_stop:
-            if agent.is_lowest:
-                step = self.replica.config.step_offset + self._passes.step
-                rest = "" if is_checkpoint else ". It has only the weights, as a state_dict"
-                say(f"the job stops after step {step}: see {path}{rest}")
-            raise OperatorStop(JOB_IS_OVER)

@@ -45,6 +45,17 @@ class Edit(NamedTuple):
         return self.is_jump(last_move) and self.distance > _DISTANCE_RATIO_MAX * last_edit.distance
 
 
+class Proposal(NamedTuple):
+    """What a rank knows about saving and ending. See ending.py."""
+
+    sequel: int = 0  # these two are of its SavePlan
+    write: int = 0
+    saved_step: int = 0  # these three are of the script's last checkpoint on this rank
+    saved_names: list[int] = []
+    saved_path: str = ""
+    has_signal: bool = False  # its machine has got SIGTERM or the like
+
+
 class Vote(NamedTuple):
     """The state of one rank. Machines may be some steps beyond the step of the average."""
 
@@ -62,8 +73,7 @@ class Vote(NamedTuple):
     mesh_step: int = 0
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
     wants_buffers: bool = False  # those of the lowest rank, also without an average
-    wants_checkpoint: bool = False  # an operator has asked for that
-    wants_stop: bool = False
+    proposal: Proposal = Proposal()
 
     @property
     def may_be_swapped(self) -> bool:
@@ -74,8 +84,10 @@ class Vote(NamedTuple):
 
     @staticmethod
     def decode(value: bytes) -> Vote:
-        step, edit, edit_at_step, last_edit, *rest = json.loads(value)
-        return Vote(step, Edit(*edit), Edit(*edit_at_step), Edit(*last_edit), *rest)
+        step, edit, edit_at_step, last_edit, *rest, proposal = json.loads(value)
+        return Vote(step, Edit(*edit), Edit(*edit_at_step), Edit(*last_edit), *rest)._replace(
+            proposal=Proposal(*proposal)
+        )
 
 
 def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_world_size: int) -> str:

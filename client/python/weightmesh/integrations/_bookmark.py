@@ -17,6 +17,7 @@ from typing import Any, Iterable, Sequence
 
 import torch
 
+from .._checkpoint.spares import local_places
 from .._folder import FolderLock, read_note, write_note
 from .._ranks.ranks import Ranks
 from .._secrets import without_url_secrets
@@ -36,9 +37,12 @@ class Bookmark:
     """
 
     def __init__(self, folder: str, name: str, model: torch.nn.Module, ranks: Ranks) -> None:
-        self._key = Path(folder).absolute(), name
+        self._folder = Path(folder).absolute()
+        self._key = self._folder, name
         self._label = _digest(name.encode())
-        self._file = self._key[0] / f".weightmesh-stopped-{self._label}-{_finished[self._key]}"
+        self._file = self._folder / f".weightmesh-stopped-{self._label}-{_finished[self._key]}"
+        self._files = [self._file, *local_places(self._file)]  # in case the folder refuses a write
+        self._file = next(filter(os.path.exists, reversed(self._files)), self._file)
         self._ranks, self._writes = ranks, ranks.rank == 0 and "://" not in folder
         self._model = _digest(
             repr([_describe(*each) for each in model.named_parameters()]).encode()
@@ -53,7 +57,7 @@ class Bookmark:
         """Once for each `request`, removes the bookmarks and moves the checkpoints that match
         `patterns` to a subfolder. Returns the script's checkpoint `given`, or None if that is one
         of them. All ranks call it, before `find`."""
-        folder = self._file.parent
+        folder = self._folder
         aside = folder / f"before-{_digest(request.encode())}"
 
         def act() -> bool:
@@ -100,18 +104,22 @@ class Bookmark:
         """The training has returned."""
         if not self.is_placed:
             _finished[self._key] += 1
-            if self._writes:
-                with contextlib.suppress(OSError):
-                    self._file.unlink()
+            self._remove()
+
+    def _remove(self) -> None:
+        for file in self._files if self._writes else ():
+            with contextlib.suppress(OSError):
+                file.unlink()
 
     def _move_aside(self, patterns: Sequence[str], aside: Path, request: str) -> None:
-        folder = self._file.parent
+        folder = self._folder
         file = folder / ".weightmesh-started-over"
         note = read_note(file)
         # The trainings that have started over here. The first has moved the checkpoints of all.
         labels = note.get(request, []) if isinstance(note, dict) else []
         if self._label in labels:
             return
+        self._remove()
         for path in list(folder.glob(f".weightmesh-stopped-{self._label}-*")):
             path.unlink()
         old = [path for pattern in patterns for path in folder.glob(pattern) if not labels]
@@ -134,7 +142,7 @@ class Bookmark:
         return None
 
     def _resolve(self, path: str) -> str:
-        return path if "://" in path else os.path.normpath(self._file.parent / path)
+        return path if "://" in path else os.path.normpath(self._folder / path)
 
     def _intact(self, note: Any) -> list[list[Any]]:
         """Its checkpoints as [step, path, stamp], the newest first."""
@@ -150,7 +158,7 @@ class Bookmark:
         is_other = self._at_start["model"] != self._model
         _log.warning(
             "a training in %s was stopped, but this replica cannot go on from there: %s",
-            self._file.parent,
+            self._folder,
             "the model has other parameters now" if is_other else "its checkpoint is gone",
         )
         return None
@@ -162,16 +170,20 @@ class Bookmark:
         if stamp is None or (note != self._at_start and entries and entries[0][0] > step):
             return
         if "://" not in path:  # another machine may have the folder elsewhere
-            path = os.path.relpath(path, self._file.parent)
+            path = os.path.relpath(path, self._folder)
         # The framework may remove a checkpoint before the next one is noted here.
         entries = [[step, path, stamp], *[each for each in entries if each[1] != path][-1:]]
         note = {"model": self._model, "rates": self._rates, "checkpoints": entries}
-        try:
-            self._file.parent.mkdir(parents=True, exist_ok=True)
-            write_note(self._file, note, secrets.randbits(32))
-        except OSError as error:
-            path = without_url_secrets(self._resolve(path))
-            _log.error("to resume, the script must pass %s to the Trainer: %s", path, error)
+        for file in self._files[self._files.index(self._file) :]:
+            with contextlib.suppress(OSError):
+                file.parent.mkdir(parents=True, exist_ok=True)
+                write_note(file, note, secrets.randbits(32))
+                self._file = file
+                return
+        _log.error(
+            "to resume, the script must pass %s to the Trainer",
+            without_url_secrets(self._resolve(path)),
+        )
 
 
 def scale_rates(factors: Sequence[float], optimizers: Iterable[Any], schedulers: Any) -> None:

@@ -48,7 +48,9 @@ class Ending:
     def decide(self) -> None:
         signals.hold(self, ENDING)
         signals.interrupt.note_step()
-        self.plan = self._controller.decide(Boundary.AFTER_STEP, is_time_up=_time_limit.take_signal())
+        self.plan = self._controller.decide(
+            Boundary.AFTER_STEP, is_time_up=_time_limit.take_signal()
+        )
         signals.interrupt.is_saving = self.plan.sequel == Sequel.INTERRUPT
 
     def save(self, folder: str, save: Callable[[str], Saved]) -> None:

@@ -10,14 +10,17 @@ import sys
 from typing import Any, Callable
 
 from .._lifecycle.signals import is_main_thread
-from .._ranks.process_group import world_ranks
 from ._bookmark import Bookmark
-from ._member import Settings
 
 
-def bookmark_for(trainer: Any, settings: Settings, keep: Callable[[Bookmark], None]) -> None:
-    """For the hook `setup`. No hook can change the checkpoint of a fit, so this replaces the method
-    that reads it, for one call. That call gives the fit's bookmark to keep()."""
+def use_bookmark(
+    trainer: Any,
+    make: Callable[[str, str], Bookmark | None],
+    run_id: str = "",
+    start_over: str = "",
+) -> None:
+    """Call it by the hook `setup`. No hook can change the checkpoint of a fit, so this replaces the
+    method that reads it, for one call. That call gets the bookmark from make(folder, name)."""
     if any(getattr(each, "_early_exit", False) for each in trainer.callbacks):
         return  # a Tuner's search
     connector = trainer._checkpoint_connector
@@ -27,17 +30,19 @@ def bookmark_for(trainer: Any, settings: Settings, keep: Callable[[Bookmark], No
     given = vars(trainer).setdefault("_weightmesh_dirpath", given)
     is_own = given is not None and "://" not in str(given)
     folder = str(given if is_own else trainer.default_root_dir)
-    run_id = settings.options["run_id"] or ""
     name = run_id if is_own else f"{run_id} {os.path.basename(sys.argv[0] if sys.argv else '')}"
 
     def resume_start(checkpoint_path: Any = None, *arguments: Any, **named: Any) -> None:
         del connector.resume_start
-        bookmark = Bookmark(folder, name, trainer.lightning_module, world_ranks(trainer.world_size))
-        keep(bookmark)
-        if settings.start_over:
+        bookmark = make(folder, name)
+        if bookmark and start_over:
             patterns = ["*.ckpt"] if is_own else ["last-signal.ckpt", "checkpoints/*.ckpt"]
-            checkpoint_path = bookmark.start_over(settings.start_over, patterns, checkpoint_path)
-        if not checkpoint_path and (checkpoint_path := bookmark.find(trainer.global_step)):
+            checkpoint_path = bookmark.start_over(start_over, patterns, checkpoint_path)
+        if (
+            bookmark
+            and not checkpoint_path
+            and (checkpoint_path := bookmark.find(trainer.global_step))
+        ):
             # The Trainer has written this file itself, and its hyperparameters may be any objects.
             takes_flag = "weights_only" in inspect.signature(connector.resume_start).parameters
             if takes_flag and not arguments and named.get("weights_only") is None:

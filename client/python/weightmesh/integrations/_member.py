@@ -79,7 +79,9 @@ class ResumedMesh(Mesh):
         request: Request = cast(Any, self._replica).poll_request()
         return request
 
-    def report_checkpoint(self, ticket: int, step: int, path: str, error: str | None = None) -> None:
+    def report_checkpoint(
+        self, ticket: int, step: int, path: str, error: str | None = None
+    ) -> None:
         cast(Any, self._replica).report_checkpoint(ticket, step, path, error)
 
     def version(self) -> ModelVersion:

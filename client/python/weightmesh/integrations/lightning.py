@@ -24,7 +24,7 @@ from ._averages import Average
 from ._bookmark import Bookmark, first_rates, scale_rates
 from ._lightning_best import take_best
 from ._lightning_position import Position
-from ._lightning_resume import bookmark_for, make_exit, take_sigterm
+from ._lightning_resume import make_exit, take_sigterm, use_bookmark
 from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
 from ._member import NO_STOP, Member, Settings, check_options, next_multiple
 from ._saving import save_with_lightning
@@ -89,10 +89,13 @@ class MeshCallback(pl.Callback):
         self._record = state_dict.get("record")
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        def make(folder: str, name: str) -> Bookmark:
+            self._bookmark = Bookmark(folder, name, pl_module, world_ranks(trainer.world_size))
+            return self._bookmark
+
         if stage == "fit":
-            self._bookmark = None
-            keep = functools.partial(setattr, self, "_bookmark")
-            bookmark_for(trainer, self._settings, keep)
+            self._bookmark, settings = None, self._settings
+            use_bookmark(trainer, make, settings.options["run_id"] or "", settings.start_over)
 
     def on_fit_start(self, trainer: Any, *unused: Any) -> None:
         self._rates = first_rates(trainer.optimizers)  # before a checkpoint replaces them

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
@@ -30,7 +31,7 @@ from .messages import JOB_IS_OVER, Stop, report_error, say
 from .narrator import Narrator
 from .node import Node
 from .programs import Programs
-from .progress import describe_losses, summarize
+from .progress import describe_losses, describe_survivors, summarize
 from .rendezvous import Rendezvous
 from .signals import ENDING, Signals
 from .trainers import Trainers
@@ -261,6 +262,8 @@ class Launch:
             self._node.show_repeats()
             if watch and code in (0, JOB_IS_OVER) and job.has_trained:
                 self._summary = self._summarize(self._node)
+            if watch and watch.is_interrupted:
+                self._summary += self._describe_others(self._node)
             job.update(trainers=0, has_finished=has_finished, leaves=True)
             self._await_daemon(self._node, signals)
         # Only the daemon's last state is sure to show a run that has just started.
@@ -268,7 +271,8 @@ class Launch:
             self._join_files.kept.unlink(missing_ok=True)
         is_lost = not has_finished if self._is_first else job.flag("opener_is_lost")
         was_steered = job.flag("is_stopped") or (watch is not None and watch.was_steered)
-        has_ended = job.flag("is_over") and not was_steered
+        was_preempted = self._narrator is not None and self._narrator.was_preempted
+        has_ended = job.flag("is_over") and not (was_steered or was_preempted)
         if has_ended and is_lost and self._request.token_file and not self._join_files:
             ended_job.note_end(self._request.token_file, self._token)
         has_mistake = watch is not None and (job.awaited_failure or (code and not is_stopped))
@@ -288,6 +292,14 @@ class Launch:
             return [*summarize(run), *describe_losses(run, client.ask("topology"))] if run else []
         except (RuntimeError, OSError):  # the daemon has ended meanwhile
             return []
+
+    def _describe_others(self, node: Node) -> list[str]:
+        """Ctrl-C ends only this machine, and the others may be rented by the hour."""
+        with contextlib.suppress(RuntimeError, OSError):
+            if self._client is not None and self._task is None:
+                topology = self._client._replace(address=node.inner_address).ask("topology")
+                return describe_survivors(topology, bool(self._request.ddp and self._is_first))
+        return []
 
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:
         """Says the last words, and waits until the trainers' output is written."""

@@ -83,6 +83,10 @@ class Narrator:
         if should_have_trained and not has_trained and not self._read(_news.MESH):
             say(_NO_DDP if is_ddp else _NO_MESH)
 
+    @property
+    def was_preempted(self) -> bool:
+        return bool(self._read(_news.PREEMPTED))
+
     def entered_at(self, trainer: str) -> float:
         """When the trainer of this WEIGHTMESH_LOCAL_REPLICA has last entered a run, by
         CLOCK_BOOTTIME. -inf: never. inf: trainers here tell no news."""

@@ -109,3 +109,18 @@ def describe_losses(run: Any, topology: Any) -> Iterator[str]:
             f"summary: {len(machines & present)} of {len(machines)} machines ended alone; the rest "
             "died or were cut off, and their later steps are not in this model"
         )
+
+
+def describe_survivors(topology: Any, had_rank_0: bool) -> list[str]:
+    """For a launcher that ends while other machines train on."""
+    others = {node["info"]["node_id"] for node in topology["nodes"] if node["reachable"]}
+    others &= {
+        replica["node_id"]
+        for replica in topology["replicas"]
+        if replica["info"]["state"] == "REPLICA_STATE_ACTIVE"
+    } - {topology["self"]}
+    loss = ", without rank 0 and its checkpoints" * had_rank_0
+    return [
+        f"the job trains on with {count(len(others), 'other machine')}{loss}. To end it, run "
+        "`weightmesh stop` on one of them"
+    ] * bool(others)

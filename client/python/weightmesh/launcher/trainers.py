@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import shutil
 import signal
@@ -73,6 +74,8 @@ class Trainers:
         self._ranks = request.ranks
         self._restarts_max = request.restarts_max
         self._restarts = [0] * len(self._environments)
+        self._crashes: dict[int, int] = {}  # the last return code that has caused a restart
+        self._started_at: dict[int, float] = {}
         self._unlogged: dict[str, list[int]] = {}  # failed trainers, by their message
         self._log_at = 0.0
         self.running: dict[int, subprocess.Popen[bytes]] = {}
@@ -95,10 +98,11 @@ class Trainers:
             process = self.running.pop(k)
             text = describe_end(code)
             if self.ddp and code == JOB_IS_OVER:  # the agent has said why
-                self.ended[k] = code
+                self.ended[k] = self._crashes.get(k, code) if self.is_waiting(k) else code
                 continue
             if code != 0 and self._restarts[k] < self._restarts_max and may_restart(code):
                 text += f"; restart {self._restarts[k] + 1} of {self._restarts_max}"
+                self._crashes[k] = code
                 self._restart(k, process)
             else:
                 self.ended[k] = code
@@ -115,6 +119,18 @@ class Trainers:
         pid = self.running[k].pid
         began = max(map(started_at, [pid, *torchrun.workers_of(pid)]))
         return self._narrator.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"]) < began
+
+    def is_waiting(self, k: int) -> bool:
+        """Whether it has crashed, and has not trained again since."""
+        entered = self._narrator.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"])
+        return k in self._crashes and not self._started_at[k] < entered < math.inf
+
+    def crash_code(self) -> int:
+        """As an exit code, if all that run are waiting. Otherwise 0."""
+        if not self.running or not all(map(self.is_waiting, self.running)):
+            return 0
+        code = self._crashes[min(self.running)]
+        return code if code >= 0 else 128 - code
 
     def send(self, number: int, only: Collection[int] | None = None) -> None:
         if number == signal.SIGWINCH:
@@ -149,6 +165,7 @@ class Trainers:
 
     def _start(self, k: int) -> None:
         environment = {**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])}
+        self._started_at[k] = time.clock_gettime(time.CLOCK_BOOTTIME)
         prepare = ends_with_parent(signal.SIGTERM, WARNING if self.has_torchrun else ())
         with self._console.streams(k) as (output, errors):
             try:

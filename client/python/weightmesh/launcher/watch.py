@@ -20,8 +20,11 @@ _SIGNALS_UNTIL_KILL = 3
 _WARNED_SECONDS = 300
 TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
 STOPPED = "an operator has stopped the job. The same commands resume it from its checkpoint"
-_DDP_STOPPED = "an operator has stopped the job. Resume it by the script's own means"
-_UNLESS_BEGUN = ". But if it had passed init_process_group, the job begins without it"
+_DDP_STOPPED = (
+    "an operator has stopped the job. The same commands resume transformers and Lightning at this "
+    "step, and any other script by its own means"
+)
+_NOT_BACK = "the job has ended before this machine could return after its crash"
 _EVICTED = (
     "an operator has evicted this machine. To bring it back, run `weightmesh admit` on a machine "
     "of the job, and start this line again"
@@ -70,6 +73,7 @@ class Watch:
         self._dismissed_at: dict[int, float] = {}
         self._told_failure = ""  # of another machine
         self.was_steered = False  # a trainer has ended at an operator's stop
+        self.is_interrupted = False  # by Ctrl-C
         self._exit_code = 0  # of the first trainer that has failed
         self._stop: Stop | None = None  # why the launcher has ended the trainers
         self.failure = ""  # the first trainer that has ended without finishing the job
@@ -111,6 +115,7 @@ class Watch:
     def _pass_signals_on(self) -> None:
         for number in self._signals.wait(_WATCH_SECONDS):
             self._endings += number in ENDING
+            self.is_interrupted |= number == signal.SIGINT
             if number in WARNING:
                 self._warned_at = time.monotonic()
             if not self._signals.has_reached_all(number):
@@ -133,6 +138,8 @@ class Watch:
             self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
         elif job.flag("is_stopped") or self._dismissed_at:
             self._dismiss_others()
+        elif job.flag("is_over") and awaits_ranks and (code := self._trainers.crash_code()):
+            self._end_trainers(Stop(_NOT_BACK, code))
         elif job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
         elif job.flag("has_refused"):  # the others here may still save their model
@@ -146,7 +153,7 @@ class Watch:
         elif job.awaited_failure != self._told_failure:
             self._told_failure = job.awaited_failure
             if self._told_failure:
-                say(describe_wait(self._told_failure) + _UNLESS_BEGUN * bool(self._trainers.ddp))
+                say(describe_wait(self._told_failure))
 
     def _dismiss_others(self) -> None:
         trainers, now = self._trainers, time.monotonic()

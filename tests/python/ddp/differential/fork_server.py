@@ -1,6 +1,6 @@
 """Imports PyTorch once, and forks a process for each stub.py that connects.
 
-Usage: python fork_server.py DESCRIPTOR_OF_A_LISTENING_SOCKET
+Usage: python fork_server.py DESCRIPTOR_OF_A_LISTENING_SOCKET [MODULE]...
 
 A fork is killed when its stub ends. The server ends when its standard input closes.
 """
@@ -45,6 +45,7 @@ def imitate_stub(request, streams):
     paths = environment["PYTHONPATH"].split(os.pathsep)
     sys.path[:1] = os.path.dirname(sys.argv[0]), *paths
     sys.pycache_prefix, sys.dont_write_bytecode = environment["PYTHONPYCACHEPREFIX"], False
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
     faulthandler.enable()
 
 
@@ -132,7 +133,7 @@ class Server:
 
 def main():
     gc.disable()
-    for name in PRELOADED:
+    for name in (*PRELOADED, *sys.argv[2:]):
         with contextlib.suppress(ImportError):  # Older releases lack some of them.
             importlib.import_module(name)
     gc.freeze()  # Otherwise a collection in a fork would copy most of the memory.

@@ -18,6 +18,7 @@ from daemons import BUILD, CHECKOUT, PATIENT
 from launcher.launches import PATIENCE_SECONDS, Launch, read_text
 
 from . import checks
+from .forks import start_fork_server
 
 HERE = pathlib.Path(__file__).resolve().parent
 FIRST_SEED = int(os.environ.get("WEIGHTMESH_TEST_SEED", 1))
@@ -59,19 +60,7 @@ class Runner(contextlib.ExitStack):
             "TMPDIR": str(self._folder),
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
         }
-        address = str(self._folder / "forks")
-        self._python = [sys.executable, "-I", "-S", HERE / "stub.py", address]
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-            listener.bind(address)
-            listener.listen()
-            server = subprocess.Popen(
-                [sys.executable, "-u", "-B", HERE / "fork_server.py", str(listener.fileno())],
-                env=inherited,
-                pass_fds=[listener.fileno()],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-            )
-        self.enter_context(server).stdout.readline()
+        self._python = start_fork_server(self.enter_context, self._folder, inherited)
 
     def run_all(self, scripts, jobs, reference_only=False):
         """Yields each script with its faults, which map each kind to its first explanation."""

@@ -1,0 +1,184 @@
+"""CheckpointCopy: before the scripts start, gives all machines the checkpoint that one has written.
+
+The agents compare their records, and the *source* is the machine with the last save. The others get
+its files under the same names, as if all had one disk. On a shared disk nothing differs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import secrets
+from pathlib import Path
+from typing import Any, Callable, Dict, List, NamedTuple, Sequence, Union
+
+from .._folder import local_folders
+from ..launcher.messages import say
+from .save_record import SaveRecord, ScriptSave, StartInfo, keep_files, recorded_name, stamp_of
+
+# An all-gather of the agents, through JSON. The result is by node rank.
+Gather = Callable[[object], List[Any]]
+# By name: the stamp of a file, or the target of a symbolic link.
+_Offer = Dict[str, Union[List[int], str]]
+
+
+class _Report(NamedTuple):
+    job: int
+    position: list[int]  # the start and the step of the last checkpoint; empty without a record
+    restart_count: int
+    insists: bool
+    expects_resume: bool
+
+
+class CheckpointCopy:
+    """It lives as long as the agent. poll() raises if the agent is to end."""
+
+    def __init__(self, command: Sequence[str], poll: Callable[[], object]) -> None:
+        self._command, self._poll = command, poll
+        self._folder = os.getcwd()
+        self._record_path = _record_path(command)
+        self._insists = False  # a copy is needed, although the last start has finished
+        self._needed: set[str] = set()  # files that the script has tried to read
+        self.lacks_files = False  # of the last checkpoint, which seemed unneeded
+
+    def insist(self, needed: str = "") -> None:
+        self._insists, self.lacks_files = True, False
+        self._needed.add(needed)
+
+    def saved_step(self) -> int:
+        save = SaveRecord.read(self._record_path).last_checkpoint()
+        return save.step if save and (not save.files or any(map(stamp_of, save.files))) else 0
+
+    def mark_finished(self) -> None:
+        if (record := SaveRecord.read(self._record_path)).saves:
+            record.is_finished = True
+            record.write(self._record_path)
+
+    def without_copy(self, job: int, start: int, restart_count: int) -> StartInfo:
+        return StartInfo(self._record_path, self._folder, job, start, restart_count)
+
+    def run(
+        self, gather: Gather, node_rank: int, restart_count: int, expects_resume: bool
+    ) -> StartInfo:
+        """All agents call it. Raises TransferError if a machine dies, and OSError."""
+        record = SaveRecord.read(self._record_path)
+        last = record.last_checkpoint()
+        position = [last.start, last.step] if last else []
+        own = record.job or secrets.randbits(63), position, restart_count, self._insists
+        reports = [_Report(*each) for each in gather([*own, expects_resume])]
+        job = next((each for each in reports if each.position), reports[0]).job
+        source = max(
+            range(len(reports)), key=lambda k: (reports[k].job == job, reports[k].position)
+        )
+        info = self.without_copy(job, 0, max(each.restart_count for each in reports))
+        if not reports[source].position:
+            return info
+
+        is_source, insists = node_rank == source, any(each.insists for each in reports)
+        offer, saves = gather(self._make_offer(record, insists) if is_source else None)[source]
+        chosen = [ScriptSave(*each) for each in saves]
+        # Some scripts save on each machine, which then keeps its own optimizer state.
+        has_own = last is not None and reports[node_rank][:2] == reports[source][:2]
+        kept = {x for x in last.files if x not in record.received} if last and has_own else set()
+        differing = [
+            x for x in offer if _describe(x) != offer[x] and not (x in kept and stamp_of(x))
+        ]
+        by_node = gather(differing)
+        lacking = {name for each in by_node for name in each}
+        copied = lacking.intersection(name for each in chosen for name in each.files)
+        self.lacks_files = bool(differing) and not chosen
+
+        files = {name: offer[name] for name in sorted(copied)}
+        nodes = {source, *(k for k, each in enumerate(by_node) if copied.intersection(each))}
+        if files:
+            meeting = gather(secrets.randbits(63) + 1)[source]
+            if node_rank in nodes:
+                self._copy(files, set(differing), record, (meeting, len(nodes)), chosen[-1].step)
+        if not is_source and (files or record.received):
+            self._update_record(record, job, chosen, has_offer=bool(offer))
+        start, step = reports[source].position
+        return info._replace(
+            start=start + 1,
+            expected_step=step * any(each.expects_resume for each in reports),
+            uncopied=sorted(lacking - copied) if is_source else [],
+        )
+
+    def _make_offer(self, record: SaveRecord, insists: bool) -> tuple[_Offer, list[ScriptSave]]:
+        """All recorded files, and the saves that the script is likely to read. If that guess is
+        wrong, the machines restart when the script shows it."""
+        names = {name for save in record.saves for name in save.files}
+        words = {recorded_name(x.rpartition("=")[2] or ".", self._folder) for x in self._command}
+        chosen = list(filter(None, map(record.find, self._needed | words)))
+        for word in words - {"."}:  # a folder that holds one checkpoint
+            inside = [x for x in record.saves if word in map(os.path.dirname, x.files[:1])]
+            chosen += inside if len(inside) == 1 else []
+        if insists or not record.is_finished or "resume" in " ".join(self._command):
+            chosen += filter(None, [record.last_checkpoint()])
+        offer = {name: found for name in sorted(names) if (found := _describe(name))}
+        return offer, [each for each in record.saves if each in chosen]
+
+    def _copy(
+        self,
+        files: _Offer,
+        wanted: set[str],
+        record: SaveRecord,
+        meeting: tuple[int, int],
+        step: int,
+    ) -> None:
+        """The source wants no file."""
+        from .file_transfer import FileTransfer  # most starts need neither it nor the library
+
+        stamps = {name: each for name, each in files.items() if not isinstance(each, str)}
+        with contextlib.closing(
+            FileTransfer(stamps, wanted, f"the checkpoint of step {step}")
+        ) as transfer:
+            transfer.run(*meeting, self._poll)
+            links = {k: x for k, x in files.items() if isinstance(x, str) and k in wanted}
+            # Another agent with the same disk may have been faster.
+            new = [x for x in (*transfer.drafts, *links) if _describe(x) != files[x]]
+            old = [x for x in new if os.path.lexists(x) and stamp_of(x) != record.received.get(x)]
+            if old := [x for x in old if not os.path.islink(x)]:
+                kept = keep_files(old, self._record_path, self._folder)
+                say(f"this machine's own {old[0]} has other content, and is kept in {kept}")
+            for name in new:
+                _link(name, links[name]) if name in links else transfer.commit(name)
+        for name in wanted.intersection(stamps):
+            with contextlib.suppress(OSError):
+                os.utime(name, ns=(stamps[name][1],) * 2)
+            if name in transfer.drafts:
+                record.received[name] = stamp_of(name)
+
+    def _update_record(
+        self, record: SaveRecord, job: int, chosen: list[ScriptSave], has_offer: bool
+    ) -> None:
+        record.received = {k: x for k, x in record.received.items() if stamp_of(k) == x}
+        if record.received and not has_offer:  # the user has removed the originals, to start over
+            kept = keep_files(record.received, self._record_path, self._folder)
+            say(f"the job's checkpoints are gone, so this machine's copies have moved to {kept}")
+            record.received = {}
+        for save in chosen:
+            record.add(job, save)
+        record.write(self._record_path)
+
+
+def _record_path(command: Sequence[str]) -> str:
+    """A resume may have other arguments, so only the script's name counts."""
+    script = next((x for x in command if x.endswith(".py")), command[2 * ("-m" in command[1:2])])
+    folders, key = local_folders(), os.path.basename(script)
+    if not os.access(folders[0], os.W_OK):
+        key = f"{folders.pop(0)} {key}"
+    return str(folders[0] / f".weightmesh-saves-{hashlib.sha256(os.fsencode(key)).hexdigest()[:8]}")
+
+
+def _describe(name: str) -> list[int] | str:
+    if not os.path.islink(name):
+        return stamp_of(name)
+    return os.path.relpath(os.path.realpath(name), os.path.realpath(os.path.dirname(name)))
+
+
+def _link(name: str, target: str) -> None:
+    draft = Path(f"{name}.{secrets.token_hex(6)}")
+    draft.parent.mkdir(parents=True, exist_ok=True)
+    draft.symlink_to(target)
+    draft.replace(name)

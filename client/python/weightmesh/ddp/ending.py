@@ -1,0 +1,173 @@
+"""Ending: the Controller's adapter for `--ddp`, where all machines save, stop or restart together.
+
+Each rank asks its own controller at the step barrier. A plan that concerns everybody becomes a
+proposal in a vote. If it needs a write, all carry it out at the first step that none has reached.
+Signals remain the script's own business, as under torchrun.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Callable
+
+from .. import _news
+from .._checkpoint.entries import Saved
+from .._lifecycle.controller import Controller, Interval
+from .._native.saving import Boundary, SavePlan, Sequel, WriteKind
+from .._ranks.ranks import Ranks
+from ..launcher.messages import say
+from .agent_client import AgentClient
+from .averaging import Averager
+from .collectives import Collectives
+from .daemon_client import Op
+from .hub import SIGNAL_MARK
+from .loops import Loop
+from .replica import Replica
+from .rescue import Rescue
+from .script_files import ScriptFiles
+from .votes import Proposal
+from .world_ranks import WorldRanks
+
+_RESCUE_INTERVAL = Interval(300)
+# After the script's own averages the rescue file is renewed sooner, within a tenth of the time.
+_PAUSES_PER_WRITE = 10
+
+
+class Ending:
+    """It lives as long as `replica`. leave() ends the run without a further average."""
+
+    def __init__(
+        self,
+        agent: AgentClient,
+        collectives: Collectives,
+        loop: Loop,
+        replica: Replica,
+        averager: Averager,
+        rescue: Rescue,
+        files: ScriptFiles,
+        leave: Callable[[], None],
+    ) -> None:
+        self._agent, self._collectives, self._loop = agent, collectives, loop
+        self._replica, self._averager, self._rescue = replica, averager, rescue
+        self._files, self._leave = files, leave
+        alone = Ranks()
+        alone.rank = agent.local_rank  # one line of the log for each machine
+        self._controller = Controller(alone, replica, _RESCUE_INTERVAL)
+        rescue.writes = self._controller.writes
+        averager.propose, averager.on_proposals = self._propose, self._on_proposals
+        self._own_plan = self._agreed_plan = SavePlan()
+        self._agreed_step = 0  # Passes.step
+        self._signalled_step = -1  # of the last vote in which some machine had got a signal
+
+    def at_step_barrier(self) -> None:
+        has_saved = self._files.end_step()
+        if self._files.last is not None and self._agent.rank == 0:
+            self._agent.saved_step = self._files.last.step
+        if not any(self._agreed_plan):
+            self._decide(has_saved)
+        elif self._agent.passes.step >= self._agreed_step:
+            self._averager.average()
+            plan, self._agreed_plan = self._agreed_plan, SavePlan()
+            self._carry_out(plan, lambda: self._save(plan))
+
+    def at_run_end(self) -> None:
+        """A script may catch SIGTERM, agree on it, and end with 0 on all machines."""
+        if self._signalled_step == self._agent.passes.step:
+            _news.tell_preemption()
+
+    def close(self) -> None:
+        """Also undoes the cycles of references, so that the run's memory is freed at once."""
+        self._controller.writes.wait()
+        self._rescue.writes = None
+        del self._averager.propose, self._averager.on_proposals
+
+    def _decide(self, has_saved: bool) -> None:
+        agent, controller, writes = self._agent, self._controller, self._controller.writes
+        script_saves = not self._loop.is_framework and agent.present_nodes[0] == 0
+        is_cheap = self._averager.has_averaged and writes.age() > _PAUSES_PER_WRITE * writes.seconds
+        plan = controller.decide(
+            Boundary.AFTER_STEP,
+            at_next_save=self._replica.stops_at_next_save,
+            is_outdated=self._rescue.stands_in() and (is_cheap or not self._rescue.has_stood_in),
+            script_saves=script_saves,
+            script_has_saved=script_saves and has_saved and agent.rank == 0,
+            may_restart=agent.may_restart and agent.is_lowest,
+        )
+        is_asked = controller.events.checkpoint and not controller.events.stop
+        if plan.sequel or (plan.write and is_asked):
+            self._own_plan = plan._replace(averages=bool(plan.write))
+            self._averager.hold_vote()
+            self._own_plan = SavePlan()
+        elif plan.write and self._rescue.stands_in():
+            controller.write(plan, *self._rescue.prepare_in_background())
+
+    def _propose(self) -> Proposal:
+        plan, last = self._own_plan, self._files.last
+        return Proposal(
+            plan.sequel,
+            plan.write,
+            saved_step=last.step if last else 0,
+            saved_names=self._files.last_names(),
+            saved_path=self._files.last_path() if plan.sequel else "",
+            has_signal=os.path.exists(os.path.join(self._agent.folder, SIGNAL_MARK)),
+        )
+
+    def _on_proposals(self, proposals: dict[int, Proposal], next_step: int | None) -> None:
+        """`proposals` are by rank. `next_step` is None if the script is ending anyway."""
+        if any(each.has_signal for each in proposals.values()):
+            self._signalled_step = self._agent.passes.step
+        if 0 in proposals and proposals[0].saved_step:
+            self._follow_saves(proposals)
+        first = max(proposals.values(), key=lambda x: (x.sequel == Sequel.STOP, x.sequel, x.write))
+        plan = SavePlan(bool(first.write), WriteKind(first.write), Sequel(first.sequel))
+        if next_step is None or any(self._agreed_plan):
+            return
+        if plan.write:
+            self._agreed_plan, self._agreed_step = plan, next_step
+        elif plan.sequel:
+            self._carry_out(plan, lambda: Saved(first.saved_step, first.saved_path))
+
+    def _follow_saves(self, proposals: dict[int, Proposal]) -> None:
+        """If each rank saves under a name of its own, a lost one has nothing to restart from."""
+        agent, first = self._agent, proposals[0]
+        agent.saved_step = first.saved_step
+        names = [x.saved_names for x in proposals.values() if x.saved_step == first.saved_step]
+        if agent.is_restartable and any(map(set(first.saved_names).isdisjoint, names)):
+            agent.begin_training(b"", is_restartable=False)
+
+    def _save(self, plan: SavePlan) -> Saved:
+        ranks = WorldRanks(self._agent, self._collectives)
+        if self._loop.is_framework:
+            path = self._loop.save(ranks, is_last=plan.write == WriteKind.LAST)
+            return ranks.on_first(lambda: Saved.at(self._loop.step(), path))
+        saved = ranks.on_first(self._rescue.write)
+        self._replica.report_resume_step(self._agent.saved_step)
+        return saved
+
+    def _carry_out(self, plan: SavePlan, save: Callable[[], Saved]) -> None:
+        self._controller.write(plan, lambda _: save())
+        self._files.end_step()
+        if self._controller.conclude(plan.sequel, lambda _: self._announce(plan), self._release):
+            self._release()
+            self._files.restart()
+
+    def _release(self) -> None:
+        self._leave()
+        self._agent.request(Op.LOCAL_BARRIER)  # the agent ends all ranks when the first has ended
+
+    def _announce(self, plan: SavePlan) -> None:
+        step, path = self._controller.writes.saved or Saved(0, "")
+        text = f"the job stops after step {step}"
+        if plan.sequel == Sequel.RESTART:
+            text = f"all machines are back, so the script restarts after step {step}"
+        if self._loop.is_framework or not plan.write:
+            text += f". Its checkpoint is {path}"
+        elif (resumed := self._agent.saved_step) < step:
+            text += f". {path} has those weights, as a state_dict. The script resumes by its own "
+            text += (
+                f"means, and repeats steps {resumed + 1} to {step}"
+                if 0 in self._agent.present_nodes
+                else "means, from rank 0's last checkpoint"
+            )
+        if self._agent.is_lowest or plan.sequel == Sequel.RESTART:
+            say(text)

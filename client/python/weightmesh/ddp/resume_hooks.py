@@ -1,0 +1,148 @@
+"""Lets transformers and Lightning go on from the checkpoint of a stop, with the same command."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from .._ranks.ranks import Ranks
+from .._secrets import without_url_secrets
+from ..integrations._bookmark import Bookmark, first_rates, scale_rates
+from ..integrations._lightning_resume import use_bookmark
+from ..integrations._saving import replaced
+from ..launcher.messages import say
+from .loops import BOOKMARK
+from .patching import Function, around, by_name
+from .rank import Rank
+
+
+class _JobBookmark(Bookmark):
+    """Each machine may have a disk of its own, so the lowest rank's file counts for all. A late
+    machine needs none, because it gets the others' state."""
+
+    def __init__(self, rank: Rank, folder: str, name: str, model: torch.nn.Module) -> None:
+        alone = Ranks()
+        alone.rank = rank.agent.local_rank
+        super().__init__(folder, name, model, alone)
+        self._rank, self._has_found = rank, False
+
+    def find(self, after_step: int = 0) -> str | None:
+        def find_here() -> str | None:
+            if (path := Bookmark.find(self, after_step)) is not None:
+                say(
+                    f"the job was stopped, and resumes from {without_url_secrets(path)}. To start "
+                    f"over instead, remove {self._file}"
+                )
+            return path if path is None or "://" in path else os.path.relpath(path, self._folder)
+
+        path = None if self._rank.agent.is_joining else self._rank.world().on_first(find_here)
+        self._has_found = path is not None
+        return path and self._resolve(path)
+
+    def common_rate_factors(self, rates: list[float]) -> list[float]:
+        own = self.rate_factors(rates)
+        return self._rank.world().on_first(lambda: own) if self._has_found else []
+
+    def note_checkpoint(self, step: int, path: str) -> None:
+        if self._rank.agent.is_lowest:
+            super().note_checkpoint(step, path)
+
+
+def install_in_transformers(rank: Rank, module: ModuleType) -> None:
+    @around(module.Trainer, "train")
+    def train(inner: Function, trainer: Any, *arguments: object, **named: Any) -> object:
+        given = by_name(inner, (trainer, *arguments), named)
+        if not torch.distributed.is_initialized() or given.get("trial") is not None:
+            return inner(trainer, *arguments, **named)
+        bookmark = _JobBookmark(rank, str(trainer.args.output_dir), "", trainer.model)
+        start, rest = given.get("resume_from_checkpoint"), arguments[1:]
+        named.pop("resume_from_checkpoint", None)
+        if rank.agent.is_joining:
+            start = None
+        else:
+            if rank.world().on_first(lambda: start in (None, True)):
+                start = bookmark.find() or start
+            start = _as_on_lowest_rank(rank, start, str(trainer.args.output_dir))
+        rates = first_rates(filter(None, [trainer.optimizer])) or [trainer.args.learning_rate]
+        factors, load = bookmark.common_rate_factors(rates), trainer._load_optimizer_and_scheduler
+
+        def load_and_scale(*arguments: object, **named: object) -> None:
+            load(*arguments, **named)
+            scale_rates(factors, [trainer.optimizer], [trainer.lr_scheduler])
+
+        with replaced(
+            trainer, _load_optimizer_and_scheduler=load_and_scale, **{BOOKMARK: bookmark}
+        ):
+            result = inner(trainer, start, *rest, **named)
+        bookmark.finish()
+        return result
+
+    @around(module.Trainer, "_save_checkpoint")
+    def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
+        inner(trainer, *arguments, **named)
+        step, bookmark = trainer.state.global_step, getattr(trainer, BOOKMARK, None)
+        if (
+            bookmark is not None
+            and trainer.args.should_save
+            and not getattr(trainer.args, "save_only_model", False)
+        ):
+            bookmark.note_checkpoint(
+                step, os.path.join(trainer.args.output_dir, f"checkpoint-{step}")
+            )
+
+
+def _as_on_lowest_rank(rank: Rank, start: Any, folder: str) -> Any:
+    """A machine without rank 0 has folders that hold only its random state, and the script may have
+    taken the highest of them for the last checkpoint."""
+    find_last = sys.modules["transformers.trainer_utils"].get_last_checkpoint
+    own = find_last(folder) if start is True and os.path.isdir(folder) else start
+    name = rank.world().on_first(
+        lambda: "" if own in (None, False, True, "") else os.path.relpath(own, folder)
+    )
+    return os.path.join(folder, name) if name.startswith("checkpoint-") else start
+
+
+def install_in_lightning(rank: Rank, module: ModuleType) -> None:
+    @around(module.Trainer, "_fit_impl")
+    def fit(inner: Function, trainer: Any, *arguments: object, **named: object) -> object:
+        def make_bookmark(folder: str, name: str) -> Bookmark | None:
+            if torch.distributed.is_initialized() and trainer.world_size > 1:
+                setattr(
+                    trainer, BOOKMARK, _JobBookmark(rank, folder, name, trainer.lightning_module)
+                )
+            return getattr(trainer, BOOKMARK, None)
+
+        connector = trainer._checkpoint_connector
+        use_bookmark(trainer, make_bookmark)
+        restore = functools.partial(_restore_and_scale, trainer, connector)
+        connector.restore_training_state = restore
+        with replaced(trainer, **{BOOKMARK: None}):
+            result = inner(trainer, *arguments, **named)
+            if (bookmark := getattr(trainer, BOOKMARK)) is not None:
+                bookmark.finish()
+        return result
+
+    @around(module.Trainer, "save_checkpoint")
+    def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
+        inner(trainer, *arguments, **named)
+        given, bookmark = (
+            by_name(inner, (trainer, *arguments), named),
+            getattr(trainer, BOOKMARK, None),
+        )
+        is_written = bookmark is not None and (trainer.is_global_zero or bookmark.is_placed)
+        if bookmark is not None and is_written and not given.get("weights_only"):
+            bookmark.note_checkpoint(trainer.global_step, str(given["filepath"]))
+
+
+def _restore_and_scale(trainer: Any, connector: Any) -> None:
+    del connector.restore_training_state
+    rates, bookmark = first_rates(trainer.optimizers), getattr(trainer, BOOKMARK, None)
+    connector.restore_training_state()
+    if bookmark is not None:
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        scale_rates(bookmark.common_rate_factors(rates), trainer.optimizers, schedulers)

@@ -1,0 +1,116 @@
+"""SaveRecord: which files a script's checkpoints consist of, kept in its working folder.
+
+The next start reads it, to copy the checkpoint to the machines that lack it. It is JSON with the
+fields of SaveRecord. Without it nothing is lost, but the user has to copy the files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import os
+import secrets
+import shutil
+from pathlib import Path
+from typing import Iterable, NamedTuple
+
+from .._folder import read_note, write_note
+
+KEPT_FOLDER = ".weightmesh-kept"
+_SAVES_MAX = 32
+
+
+class ScriptSave(NamedTuple):
+    """What a script has written between two steps. Paths within the working folder are relative."""
+
+    start: int  # counts the starts of the job, because a restart may go back to an earlier step
+    step: int
+    has_optimizer: bool
+    files: list[str]  # the model comes first; a file may have been renamed or removed since
+
+
+@dataclasses.dataclass
+class SaveRecord:
+    job: int = 0  # drawn by the first start, and handed on to later ones
+    is_finished: bool = False  # the script has ended with 0, so the next start is likely a new job
+    saves: list[ScriptSave] = dataclasses.field(default_factory=list)  # the oldest first
+    # The stamps of files that have come from another machine.
+    received: dict[str, list[int]] = dataclasses.field(default_factory=dict)
+
+    @staticmethod
+    def read(path: str) -> SaveRecord:
+        """An empty one if the file is missing or damaged."""
+        with contextlib.suppress(OSError, LookupError, TypeError):
+            note = read_note(Path(path))
+            saves = [ScriptSave(*each) for each in note["saves"]]
+            return SaveRecord(note["job"], note["is_finished"], saves, note["received"])
+        return SaveRecord()
+
+    def write(self, path: str) -> None:
+        with contextlib.suppress(OSError):
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+            write_note(Path(path), vars(self), secrets.randbits(32))
+
+    def add(self, job: int, save: ScriptSave) -> None:
+        """Machines with a shared disk add to one file, so saves of one step are merged."""
+        saves = self.saves if job == self.job else []
+        for same in (each for each in saves if each[:2] == save[:2]):
+            files = list(dict.fromkeys([*save.files, *same.files]))
+            save = save._replace(
+                has_optimizer=save.has_optimizer or same.has_optimizer, files=files
+            )
+        self.job, self.is_finished = job, False
+        self.saves = [*(each for each in saves if each[:2] != save[:2]), save]
+        if len(self.saves) > _SAVES_MAX:
+            del self.saves[self.saves[0] == self.last_checkpoint()]
+
+    def last_checkpoint(self) -> ScriptSave | None:
+        """A script that ever saves its optimizer does not resume from its weights alone."""
+        return max(reversed(self.saves), key=lambda each: each.has_optimizer, default=None)
+
+    def find(self, file: str) -> ScriptSave | None:
+        """The last save that has written the file."""
+        return next((each for each in reversed(self.saves) if file in each.files), None)
+
+
+class StartInfo(NamedTuple):
+    """What an agent tells its ranks. They may need it before init_process_group."""
+
+    record_path: str
+    folder: str  # the working folder, which the script may leave
+    job: int = 0
+    start: int = 0
+    restart_count: int = 0
+    expected_step: int = 0  # from which the script should resume, after a restart that we caused
+    uncopied: list[str] = []  # recorded files of this machine that another one lacks
+
+
+# These two lie in the agent's folder. A rank makes the second to have all machines restarted, and
+# may name a file in it that they all need.
+START_INFO, RESTART_REQUEST = "start", "restart"
+
+
+def recorded_name(path: str, folder: str) -> str:
+    relative = os.path.relpath(path, folder)
+    return os.path.abspath(path) if relative.split(os.sep)[0] == os.pardir else relative
+
+
+def stamp_of(path: str) -> list[int]:
+    """Size and time of a file; empty if there is none."""
+    with contextlib.suppress(OSError):
+        if os.path.isfile(path) and not os.path.islink(path):
+            return [(about := os.stat(path)).st_size, about.st_mtime_ns]
+    return []
+
+
+def keep_files(names: Iterable[str], record_path: str, folder: str, copies: bool = False) -> Path:
+    """Moves or copies them into a new folder, where the script cannot take them for checkpoints."""
+    places = (Path(record_path).with_name(KEPT_FOLDER) / str(k) for k in itertools.count(1))
+    kept = next(each for each in places if not each.exists())
+    for name in names:
+        (target := kept / name.lstrip(os.sep)).parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):  # another machine has the same disk
+            source = os.path.join(folder, name)
+            shutil.copy2(source, target) if copies else shutil.move(source, target)
+    return kept

@@ -1,0 +1,184 @@
+"""ScriptFiles: observes where a script writes its checkpoints, and from which one it resumes.
+
+The hooks of torch.save, safetensors and torch.distributed.checkpoint name the files with the model.
+Python's audit events show where those are moved, and which other files belong to them: those that
+the script writes from scratch, between the same two steps, in or next to their folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+import time
+import zlib
+from pathlib import Path
+from typing import Any, Callable, NoReturn
+
+from .._folder import read_note, write_note
+from .._secrets import without_url_secrets
+from ..launcher.messages import say
+from .save_record import (
+    RESTART_REQUEST,
+    START_INFO,
+    SaveRecord,
+    ScriptSave,
+    StartInfo,
+    keep_files,
+    recorded_name,
+    stamp_of,
+)
+
+_MOVES = "os.rename", "os.link", "os.symlink", "shutil.copyfile"
+_EVENTS = frozenset(["open", *_MOVES])
+_FILES_MAX = 256  # between two steps; an evaluation may write thousands of samples
+
+
+class ScriptFiles:
+    """Any thread may report to it. Only local rank 0 keeps the record."""
+
+    def __init__(self, agent_folder: str) -> None:
+        self._agent_folder, self._process = agent_folder, os.getpid()
+        self.info = StartInfo(*read_note(Path(agent_folder, START_INFO)))
+        self._record = SaveRecord.read(self.info.record_path)
+        self._keeps_record = os.environ.get("LOCAL_RANK") == "0"
+        self._lock, self._is_busy = threading.RLock(), False
+        self._step: Callable[[], int] | None = None  # from the first step on
+        self.resumed_step = 0  # of the checkpoint that the script has read before that
+        self.last: ScriptSave | None = None  # this rank's last checkpoint
+        self._url = ""  # of its last one in a bucket
+        # Since the last step. Dictionaries keep the order of the absolute paths.
+        self._models: dict[str, None] = {}
+        self._others: dict[str, None] = {}
+        self._buffer_sizes: set[int] = set()  # of saves into memory, which files may get later
+        self._save: ScriptSave | None = None
+        if self._keeps_record:
+            sys.addaudithook(self._audit)
+
+    def begin_training(self, step: Callable[[], int]) -> None:
+        self._step = step
+
+    def on_save(self, target: object, has_optimizer: bool) -> None:
+        """The script has written its model or its optimizer to that path, file or buffer."""
+        if self._step is None or self._process != os.getpid():
+            return
+        path = target if isinstance(target, (str, os.PathLike)) else getattr(target, "name", None)
+        is_remote = False
+        with self._lock:
+            if isinstance(path, (str, os.PathLike)):
+                self._models[os.path.abspath(path)] = None
+            elif hasattr(target, "fs"):  # of fsspec; all machines can read it there
+                self._url = without_url_secrets(str(getattr(target, "full_name", "a store")))
+                is_remote = True
+            elif hasattr(target, "tell"):
+                with contextlib.suppress(OSError):
+                    self._buffer_sizes.add(target.tell())
+            else:
+                return
+            has_optimizer |= self._save is not None and self._save.has_optimizer
+            self._save = ScriptSave(self.info.start, self._step(), has_optimizer, [])
+            self.flush(is_remote)
+
+    def on_load(self, path: str) -> None:
+        name = recorded_name(path, self.info.folder)
+        if self._step is None and (save := self._record.find(name)) is not None:
+            if name in self.info.uncopied:
+                self.restart(needed=name)
+            self.resumed_step = max(self.resumed_step, save.step)
+
+    def end_step(self) -> bool:
+        """Returns whether the script has written a checkpoint since the last call."""
+        with self._lock:
+            self.flush()
+            save, self._save = self._save, None
+            self._models, self._others, self._buffer_sizes = {}, {}, set()
+        return save is not None and save == self.last
+
+    def flush(self, is_news: bool = False) -> None:
+        """A machine may vanish at any time, so this follows each change."""
+        with self._lock:
+            if self._save is None:
+                return
+            files = [recorded_name(each, self.info.folder) for each in self._checkpoint_files()]
+            if files == self._save.files and not is_news:
+                return
+            self._save, self._is_busy = self._save._replace(files=files), True
+            if self._keeps_record:
+                self._record = SaveRecord.read(self.info.record_path)
+            self._record.add(self.info.job, self._save)
+            if self._keeps_record:
+                self._record.write(self.info.record_path)
+            self._is_busy = False
+            if self._record.last_checkpoint() == self._record.saves[-1]:
+                self.last = self._save
+
+    def last_path(self) -> str:
+        paths = [os.path.join(self.info.folder, x) for x in (self.last.files if self.last else ())]
+        return next(filter(os.path.exists, paths), self._url)
+
+    def last_names(self) -> list[int]:
+        """Hashes of the first few files of `last`."""
+        return [zlib.crc32(os.fsencode(x)) for x in (self.last.files[:8] if self.last else ())]
+
+    def keep_unread_checkpoint(self) -> None:
+        if (save := self._record.last_checkpoint()) is not None:
+            kept = keep_files(filter(stamp_of, save.files), *self.info[:2], copies=True)
+            say(
+                f"the script has not resumed from its checkpoint of step {save.step}, so it trains "
+                f"from the beginning, as after a restart by torchrun. A copy is in {kept}. Give "
+                "the script its option to resume, or omit --max-restarts"
+            )
+
+    def restart(self, needed: str = "") -> NoReturn:
+        """The agent ends this process, and the other machines then notice its absence."""
+        self.flush()
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+        write_note(Path(self._agent_folder, RESTART_REQUEST), needed, os.getpid())
+        while os.path.exists(os.path.join(self._agent_folder, RESTART_REQUEST)):
+            time.sleep(0.05)
+        os._exit(1)  # the script's own handlers would take the restart for the end of the job
+
+    def _checkpoint_files(self) -> list[str]:
+        for path in self._others if self._buffer_sizes else ():
+            if self._buffer_sizes.intersection(stamp_of(path)[:1]):
+                self._models[path] = None
+        # A draft that has been moved on says nothing about its folder.
+        folders = {os.path.dirname(each) for each in self._models if os.path.lexists(each)}
+        own_folders = tuple(each + os.sep for each in folders - {self.info.folder})
+        folders |= {os.path.dirname(each) for each in folders - {self.info.folder}}
+
+        def belongs(path: str) -> bool:
+            is_bookmark = os.path.basename(path).startswith(".weightmesh-stopped-")
+            return is_bookmark or os.path.dirname(path) in folders or path.startswith(own_folders)
+
+        return list(dict.fromkeys([*self._models, *filter(belongs, self._others)]))
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """It runs before the operation, and an exception would make that fail."""
+        if event not in _EVENTS or self._process != os.getpid():
+            return
+        with contextlib.suppress(OSError, TypeError, ValueError):
+            path = os.fsdecode(arguments[0])
+            if event in _MOVES:
+                source = "" if event == "os.symlink" else os.path.abspath(path)
+                self._on_write(os.path.abspath(os.fsdecode(arguments[1])), source)
+            elif arguments[2] & (os.O_TRUNC | os.O_EXCL):
+                self._on_write(os.path.abspath(path), "")
+            elif self._step is None and self._record.saves and not arguments[2] & os.O_ACCMODE:
+                self.on_load(path)
+
+    def _on_write(self, path: str, source: str) -> None:
+        """`source` is the file or folder that becomes `path`, or empty."""
+        with self._lock:
+            if self._is_busy or self._step is None or "__pycache__" in path:
+                return
+            for known in (self._models, self._others) if source else ():
+                moved = [each for each in known if f"{each}{os.sep}".startswith(source + os.sep)]
+                known.update(dict.fromkeys(path + each[len(source) :] for each in moved))
+            self._others[path] = None
+            if len(self._others) <= _FILES_MAX:
+                return self.flush()
+            # The files that were written nearest to the save are kept.
+            del self._others[path if self._save else next(iter(self._others))]

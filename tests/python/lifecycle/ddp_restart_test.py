@@ -1,0 +1,112 @@
+"""Machines with separate disks fail under `--ddp`, and come back."""
+
+import shutil
+import signal
+import unittest
+
+from ddp.ddp_jobs import RESCUED
+from launcher.jobs import JOB_IS_OVER
+from lifecycle.trainer_jobs import SAVE_STEPS, TrainerJobTest
+
+RESTARTS = "--max-restarts=1"
+
+
+class Restarts(TrainerJobTest):
+    def train(self, *options, steps=SAVE_STEPS + 2, **variables):
+        launches = self.begin_all(*options, **variables)
+        for k, launch in enumerate(launches):
+            self.await_step(launch, k, steps)
+        return launches
+
+    def await_start(self, launches, count=2):
+        """Returns the step from which all machines train together again."""
+        for k, launch in enumerate(launches):
+            self.await_note(launch, k, "start", count)
+            self.await_note(launch, k, "step", len(self.notes(k, "step")) + 1)
+        return self.assert_equal_on(range(self.machines), "start")[count - 1][0]
+
+    def assert_finish(self, **variables):
+        for launch in self.begin_all(**variables):
+            self.assert_ends(launch, 0)
+
+    def test_all_restart_from_the_next_save_and_a_replaced_file_is_kept(self):
+        options = RESTARTS, "--nproc-per-node=2"
+        first, second = self.train(*options)
+        (self.disk(1) / "out/own.pt").write_text("the user's")
+        (self.folder / "crash1").touch()
+        step = self.await_start([first, second])
+        self.assertGreater(step, SAVE_STEPS)
+        steps = [each[0] for each in self.notes(0, "step")]
+        self.assertEqual(steps, list(range(len(steps))))
+        self.assertEqual((self.disk(1) / ".weightmesh-kept/1/out/own.pt").read_text(), "the user's")
+        stop = self.steer("stop", "--at-next-save")
+        self.assertIn(f"saved step {self.notes(0, 'saved')[-1]};", stop.output())
+        for launch in first, second:
+            self.assert_ends(launch, JOB_IS_OVER)
+
+    def test_after_a_crash_of_rank_0_all_restart_at_once(self):
+        launches = self.train(RESTARTS)
+        (self.folder / "crash0").touch()
+        self.assertGreaterEqual(self.await_start(launches), SAVE_STEPS)
+        self.assertTrue((self.disk(1) / RESCUED).exists())
+
+    def test_rank_0_without_its_disk_does_not_undo_the_training(self):
+        first, second = self.train(RESTARTS, steps=2 * SAVE_STEPS + 12)
+        first.kill()
+        shutil.rmtree(self.disk(0))
+        self.begin(0, RESTARTS).says("lacks the script's checkpoint")
+        self.await_step(second, 1, self.step_of(1) + SAVE_STEPS)
+        self.assertEqual(len(self.notes(1, "start")), 1)
+
+    def test_a_checkpoint_that_the_script_does_not_read_is_kept(self):
+        launches = self.train(RESTARTS, HABITS="never_resumes")
+        (self.folder / "crash1").touch()
+        self.assertEqual(self.await_start(launches), 0)
+        step = launches[0].says(r"has not resumed from its checkpoint of step (\d+)")[1]
+        self.assertEqual((self.disk(0) / ".weightmesh-kept/1/out/own.json").read_text(), step)
+
+    def test_nobody_restarts_if_the_lost_rank_has_files_of_its_own(self):
+        first, second = self.train(RESTARTS, steps=2 * SAVE_STEPS + 2, HABITS="saves_by_rank")
+        (self.folder / "crash1").touch()
+        self.assert_ends(second, 7, "train on without this machine")
+        self.await_step(first, 0, self.step_of(0) + 2)
+
+    def test_a_crash_is_the_exit_code_if_the_job_ends_before_a_restart(self):
+        (self.folder / "crash1").touch()
+        first, second = self.begin_all(RESTARTS, HABITS="saves_rarely", STEPS="100")
+        self.assert_ends(first, 0)
+        self.assert_ends(second, 7)
+
+    def test_a_machine_that_fails_before_the_first_step_is_awaited(self):
+        first = self.begin(0, STEPS="5")
+        self.assert_ends(self.begin(1, HABITS="lacks_data"), 1)
+        first.says("This machine waits for it")
+        for launch in self.begin(1, STEPS="5"), first:
+            self.assert_ends(launch, 0)
+        self.assertEqual([len(self.notes(k, "step")) for k in (0, 1)], [5, 5])
+
+    def test_a_preempted_job_has_not_ended(self):
+        launches = self.train(HABITS="catches_sigterm")
+        launches[0].process.terminate()
+        for launch in launches:
+            self.assert_ends(launch, 0)
+        step = self.step_of(0) + 1
+        self.assertEqual(self.await_start(self.begin_all()), step)
+
+    def test_a_finished_jobs_files_are_copied_only_if_the_script_needs_them(self):
+        self.assert_finish(STEPS="20")
+        self.assert_finish(STEPS="20", HABITS="never_resumes")
+        self.assertEqual(list((self.disk(1) / "out").iterdir()), [])
+        self.assert_finish(STEPS="21", HABITS="must_resume")
+        shutil.rmtree(self.disk(0) / "out")  # to start over
+        self.assert_finish(STEPS="1")
+        self.assertEqual([each[0] for each in self.notes(1, "start")], [0, 0, 20, 0])
+
+    def test_ctrl_c_says_that_the_others_train_on(self):
+        first, _ = self.train(steps=2)
+        first.process.send_signal(signal.SIGINT)
+        first.says("trains on with 1 other machine, without rank 0.*weightmesh stop")
+
+
+if __name__ == "__main__":
+    unittest.main()

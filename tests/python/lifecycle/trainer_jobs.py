@@ -1,0 +1,64 @@
+"""TrainerJobTest: runs trainers.py on machines that each have a working folder of their own."""
+
+import os
+import pathlib
+import tempfile
+
+from ddp.ddp_jobs import DdpTest
+from ddp.differential.forks import start_fork_server
+from launcher.launches import eventually
+
+SCRIPT = pathlib.Path(__file__).resolve().with_name("trainers.py")
+SAVE_STEPS = 20
+
+
+class TrainerJobTest(DdpTest):
+    preloaded = ()
+    way, out, machines = "ddp-plain", "out", 2
+
+    @classmethod
+    def setUpClass(cls):
+        super().setUpClass()
+        cls.common = pathlib.Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+        cls.python = start_fork_server(
+            cls.enterClassContext, cls.common, environment, cls.preloaded
+        )
+
+    def disk(self, k):
+        (folder := self.folder / f"disk{k}").mkdir(exist_ok=True)
+        return folder
+
+    def begin(self, k, *options, **variables):
+        if "://" not in self.out:
+            (self.disk(k) / self.out).mkdir(exist_ok=True)
+        words = self.line(k, *["--ddp"] * ("ddp" in self.way), *options, replicas=self.machines)
+        variables.update(NOTES=str(self.folder), MACHINE=str(k), HOME=str(self.disk(k)))
+        variables.update(
+            PYTHONPYCACHEPREFIX=str(self.common / "bytecode"), PYTHONDONTWRITEBYTECODE=""
+        )
+        variables["WEIGHTMESH_RUN_ID"] = (
+            self.folder.name
+        )  # tests beside this one have the token, too
+        if checkout := os.environ.get("WEIGHTMESH_TEST_CHECKOUT"):
+            variables["PYTHONPATH"] = f"{checkout}/client/python"
+        return self.launch(
+            *words, *self.python, SCRIPT, self.way, self.out, cwd=self.disk(k), **variables
+        )
+
+    def begin_all(self, *options, **variables):
+        return [self.begin(k, *options, **variables) for k in range(self.machines)]
+
+    def steer(self, *words):
+        (command := self.weightmesh(*words, f"--run={self.folder.name}")).wait()
+        return command
+
+    def step_of(self, k):
+        return (self.notes(k, "step") or [[-1]])[-1][0]
+
+    def await_step(self, launch, k, step):
+        def has_come():
+            has_ended = launch.process.poll() is not None
+            return self.step_of(k) >= step or self.assertFalse(has_ended, launch)
+
+        eventually(has_come, launch.__str__)
