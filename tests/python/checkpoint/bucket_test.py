@@ -121,7 +121,7 @@ class Urls(CheckpointTest):
 
     def test_a_refused_last_write_goes_to_the_disk_and_the_next_start_uploads_it(self):
         self.job(1)
-        failure = self.assertRaisesRegex(OSError, "AccessDenied.*weightmesh-unsaved")
+        failure = self.assertRaisesRegex(OSError, "Forbidden.*weightmesh-unsaved")
         with self.assertLogs("weightmesh"), failure, self.start() as mesh:
             BUCKET.refuses = "."
             for _ in mesh.until(3):
