@@ -47,7 +47,7 @@ class AgentClient:
         )  # so far; equal on all ranks
         self.saved_step = 0  # of rank 0's last checkpoint, as far as this rank knows
         self.is_restartable = False  # a machine that returns waits for a restart
-        self.may_restart = False  # all lost machines wait for it
+        self.may_restart = False  # no machine is lost that does not wait for it
         self.timeout_ms = 0  # of init_process_group
         self.backend_timeout_ms = 0  # the shortest one of the process groups within this machine
         self.waited_seconds = 0.0  # for other ranks, until the owner resets it

@@ -91,7 +91,7 @@ class Ending:
             is_outdated=self._rescue.stands_in() and (is_cheap or not self._rescue.has_stood_in),
             script_saves=script_saves,
             script_has_saved=script_saves and has_saved and agent.rank == 0,
-            may_restart=agent.may_restart and agent.is_lowest,
+            may_restart=agent.may_restart and agent.is_lowest and bool(agent.absent_ranks()),
         )
         is_asked = controller.events.checkpoint and not controller.events.stop
         if plan.sequel or (plan.write and is_asked):
