@@ -135,7 +135,7 @@ client_room() {
 client_room base
 client_room link
 client_room weights
-client_room course '"client/include/weightmesh/course\.h"'
+client_room course '"client/include/weightmesh/(course|saving)\.h"'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
 # Each of these may include only the rooms before it, and those above.
 client_room global '"client/src/(guards|weights)/[a-z_]+\.h"'

@@ -1,5 +1,7 @@
 """TrainerJobTest: runs trainers.py on machines that each have a working folder of their own."""
 
+import contextlib
+import glob
 import os
 import pathlib
 import tempfile
@@ -25,6 +27,18 @@ class TrainerJobTest(DdpTest):
             cls.enterClassContext, cls.common, environment, cls.preloaded
         )
 
+    def setUp(self):
+        super().setUp()
+        # A fork outlives its launcher for a moment, and may still write into the folder.
+        self.addCleanup(eventually, lambda: not self.working_processes(), self.working_processes)
+
+    def working_processes(self):
+        found = []
+        for link in glob.glob("/proc/[0-9]*/cwd"):
+            with contextlib.suppress(OSError):
+                found += [link] * os.readlink(link).startswith(str(self.folder))
+        return found
+
     def disk(self, k):
         (folder := self.folder / f"disk{k}").mkdir(exist_ok=True)
         return folder
@@ -33,7 +47,9 @@ class TrainerJobTest(DdpTest):
         if "://" not in self.out:
             (self.disk(k) / self.out).mkdir(exist_ok=True)
         words = self.line(k, *["--ddp"] * ("ddp" in self.way), *options, replicas=self.machines)
-        variables.update(NOTES=str(self.folder), MACHINE=str(k), HOME=str(self.disk(k)))
+        variables.update(
+            NOTES=str(self.folder), MACHINE=str(k), OMP_NUM_THREADS="1", HOME=str(self.disk(k))
+        )
         variables.update(
             PYTHONPYCACHEPREFIX=str(self.common / "bytecode"), PYTHONDONTWRITEBYTECODE=""
         )

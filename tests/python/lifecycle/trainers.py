@@ -140,10 +140,12 @@ def with_plain(net):
         with open_checkpoint(f"{path}.json", "r") as file:
             step = json.load(file)
     except FileNotFoundError:
-        assert "must_resume" not in HABITS
+        if "must_resume" in HABITS:
+            sys.exit("no checkpoint")
     dist.init_process_group("gloo")
     note("start", [step, int(os.environ["TORCHELASTIC_RESTART_COUNT"])])
-    assert "lacks_data" not in HABITS
+    if "lacks_data" in HABITS:
+        sys.exit("no data")
     if "catches_sigterm" in HABITS:
         signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
     model, net.step, stops = torch.nn.parallel.DistributedDataParallel(net), lambda: step, False

@@ -118,7 +118,10 @@ class Url:
     def read(self, parse: Callable[[IO[bytes]], T], is_whole: bool) -> T:
         """Returns parse(file), and tries again if a writer has replaced the object meanwhile.
         `is_whole`: `parse` reads everything, so it gets a temporary copy."""
-        now = self._describe()
+        try:
+            now = self._describe()
+        except StoreError:  # the next connection may have renewed credentials
+            now = self._describe()
         for _ in range(_READ_ATTEMPTS_MAX):
             if now is None:
                 raise FileNotFoundError(str(self))

@@ -108,12 +108,14 @@ class CheckpointCopy:
         """All recorded files, and the saves that the script is likely to read. If that guess is
         wrong, the machines restart when the script shows it."""
         names = {name for save in record.saves for name in save.files}
-        words = {recorded_name(x.rpartition("=")[2] or ".", self._folder) for x in self._command}
+        is_likely = insists or not record.is_finished or "resume" in " ".join(self._command)
+        arguments = self._command if is_likely else ()
+        words = {recorded_name(x.rpartition("=")[2] or ".", self._folder) for x in arguments}
         chosen = list(filter(None, map(record.find, self._needed | words)))
         for word in words - {"."}:  # a folder that holds one checkpoint
             inside = [x for x in record.saves if word in map(os.path.dirname, x.files[:1])]
             chosen += inside if len(inside) == 1 else []
-        if insists or not record.is_finished or "resume" in " ".join(self._command):
+        if is_likely:
             chosen += filter(None, [record.last_checkpoint()])
         offer = {name: found for name in sorted(names) if (found := _describe(name))}
         return offer, [each for each in record.saves if each in chosen]

@@ -56,6 +56,8 @@ def after_save(rank: Rank, content: object, target: object) -> None:
     saved = sum(each.numel() for each in _tensors_in(content, _DEPTH_MAX) if each.shape in sizes)
     if has_optimizer or saved * _FILES_OF_A_MODEL_MAX > sum(sizes.values()):
         rank.files.on_save(target, has_optimizer)
+    elif isinstance(target, (str, os.PathLike)):
+        rank.files.on_write(os.path.abspath(target))  # it was opened without Python
 
 
 def _has_optimizer(content: object, depth: int) -> bool:

@@ -8,6 +8,7 @@ the script writes from scratch, between the same two steps, in or next to their 
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import sys
 import threading
@@ -31,7 +32,7 @@ from .save_record import (
 )
 
 _MOVES = "os.rename", "os.link", "os.symlink", "shutil.copyfile"
-_EVENTS = frozenset(["open", *_MOVES])
+_EVENTS = frozenset(["open", "os.mkdir", *_MOVES])
 _FILES_MAX = 256  # between two steps; an evaluation may write thousands of samples
 
 
@@ -146,6 +147,9 @@ class ScriptFiles:
                 self._models[path] = None
         # A draft that has been moved on says nothing about its folder.
         folders = {os.path.dirname(each) for each in self._models if os.path.lexists(each)}
+        # In a folder made for this checkpoint all counts, also what native code has written.
+        for folder in folders.intersection(self._others):
+            self._others.update(dict.fromkeys(sorted(glob.glob(f"{glob.escape(folder)}/*"))))
         own_folders = tuple(each + os.sep for each in folders - {self.info.folder})
         folders |= {os.path.dirname(each) for each in folders - {self.info.folder}}
 
@@ -163,14 +167,19 @@ class ScriptFiles:
             path = os.fsdecode(arguments[0])
             if event in _MOVES:
                 source = "" if event == "os.symlink" else os.path.abspath(path)
-                self._on_write(os.path.abspath(os.fsdecode(arguments[1])), source)
+                self.on_write(os.path.abspath(os.fsdecode(arguments[1])), source)
+            elif event == "os.mkdir":
+                if not os.path.exists(path):
+                    self.on_write(os.path.abspath(path))
             elif arguments[2] & (os.O_TRUNC | os.O_EXCL):
-                self._on_write(os.path.abspath(path), "")
+                self.on_write(os.path.abspath(path))
             elif self._step is None and self._record.saves and not arguments[2] & os.O_ACCMODE:
                 self.on_load(path)
 
-    def _on_write(self, path: str, source: str) -> None:
+    def on_write(self, path: str, source: str = "") -> None:
         """`source` is the file or folder that becomes `path`, or empty."""
+        if self._process != os.getpid():
+            return
         with self._lock:
             if self._is_busy or self._step is None or "__pycache__" in path:
                 return
