@@ -27,6 +27,7 @@ FINISHED = "finished"  # the step of a resumed job, if a loop has found nothing 
 KEPT = "kept"  # where the old checkpoint is, after the job has started over
 SAVE = "save"  # [path, step]
 PREEMPTED = "preempted"  # it exists if a signal to some machine has ended a --ddp script on all
+EVICTED = "evicted"  # the launcher makes it before it sends SIGTERM for that reason
 PROGRESS = "progress"  # [step, total or 0, replicas, time.monotonic()]; the launcher must create it
 _PROGRESS_SECONDS = 0.25
 
@@ -49,6 +50,10 @@ def tell_save(path: str, step: int) -> None:
 
 def tell_preemption() -> None:
     _tell(PREEMPTED, True)
+
+
+def is_evicted() -> bool:
+    return os.path.exists(_path(EVICTED) or "")
 
 
 def tell_kept(path: str) -> None:

@@ -102,6 +102,14 @@ class Restarts(TrainerJobTest):
         self.assert_finish(STEPS="1")
         self.assertEqual([each[0] for each in self.notes(1, "start")], [0, 0, 20, 0])
 
+    def test_the_last_machine_saves_when_it_is_evicted(self):
+        self.machines = 1
+        (launch,) = self.train(steps=5)
+        self.steer("evict", "127.0.0.1")
+        self.assert_ends(launch, JOB_IS_OVER, "evicted")
+        self.assertIn(f"state_dict of step {self.step_of(0) + 1} is in", launch.errors())
+        self.assertTrue((self.disk(0) / RESCUED).exists())
+
     def test_ctrl_c_says_that_the_others_train_on(self):
         first, _ = self.train(steps=2)
         first.process.send_signal(signal.SIGINT)

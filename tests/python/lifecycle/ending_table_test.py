@@ -8,6 +8,13 @@ from lifecycle import table
 class Table(table.TableTest):
     preloaded = "transformers.trainer", "lightning.pytorch", "s3fs"
 
+    def test_a_preempted_machine_does_not_end_the_others(self):
+        self.way = "ddp-lightning"
+        first, second = self.train()
+        second.process.terminate()
+        self.assert_ends(second, 0)
+        self.await_step(first, 0, self.step_of(0) + 45)
+
 
 table.add_cells(Table, table.all_cells())
 

@@ -150,6 +150,7 @@ class TableTest(TrainerJobTest):
         periodic = self.way == "mesh" and int(launches[0].says(r"saved the model of step (\d+)")[1])
         for launch in launches:
             launch.kill()
+        self.await_forks()
         return (periodic, self.last_steps()[1]) if periodic else self.own_last_save()
 
     def end_by_refused_stop(self):

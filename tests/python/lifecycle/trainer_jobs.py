@@ -29,8 +29,11 @@ class TrainerJobTest(DdpTest):
 
     def setUp(self):
         super().setUp()
-        # A fork outlives its launcher for a moment, and may still write into the folder.
-        self.addCleanup(eventually, lambda: not self.working_processes(), self.working_processes)
+        self.addCleanup(self.await_forks)
+
+    def await_forks(self):
+        """A fork outlives its launcher for a moment, and may still write into the folder."""
+        eventually(lambda: not self.working_processes(), self.working_processes)
 
     def working_processes(self):
         found = []

@@ -64,8 +64,8 @@ def report_of(header: Header | None, holds: Holding, path: str) -> Report:
         return Report(holds, path=path)
     version, job = header.version, header.job
     known = job.number, job.is_guessed, job.start_over, version.run_id, header.saved_at
-    steps = version.step, version.shared_step
-    return Report(holds, *steps, *known, path=path, is_quantized=version.is_quantized)
+    report = Report(holds, version.step, version.shared_step, *known, path=path)
+    return report._replace(is_quantized=version.is_quantized)
 
 
 def choose(reports: Sequence[Report], run_id: str, run_step: int) -> Choice:

@@ -33,7 +33,7 @@ from .daemon_client import (
     Sockets,
     pack_strings,
 )
-from .hub import FOLDER_VARIABLE, SIGNAL_MARK, Hub, NodeInfo, Restart
+from .hub import FOLDER_VARIABLE, SAVE_MARK, SIGNAL_MARK, Hub, NodeInfo, Restart
 from .keys import Key
 from .plan import Plan
 from .save_record import RESTART_REQUEST, START_INFO, StartInfo
@@ -68,6 +68,7 @@ class Agent:
         self._ranks: list[subprocess.Popen[bytes]] = []
         self._ended: set[int] = set()
         self._signal = 0
+        self._is_evicted = False
         self._folder = ""  # of the present start
         self._gathers = 0  # likewise
         self._checkpoints = CheckpointCopy(command, lambda: self._poll([], 0))
@@ -152,7 +153,12 @@ class Agent:
         with contextlib.closing(Hub(folder, self._daemon, node)) as hub:
             for k in range(node.local_world_size):
                 self._start(k, self._environment(k, node, folder))
-            self._await_ranks(hub)
+            try:
+                self._await_ranks(hub)
+            except Stop:
+                if self._daemon.has_begun:
+                    Path(folder, SAVE_MARK).touch()
+                raise
 
     def _prepare_files(self, node_rank: int, run_info: bytes) -> StartInfo:
         self._gathers = 0
@@ -230,6 +236,10 @@ class Agent:
         self._ranks.append(rank)
 
     def _take_signal(self, number: int, frame: object) -> None:
+        is_last = self._daemon.has_begun and len(self._daemon.present) == 1
+        if is_last and not self._is_evicted and _news.is_evicted():
+            self._is_evicted = True  # no other machine has the model
+            return
         if number not in (signal.SIGUSR1, signal.SIGUSR2):
             self._signal = number
         with contextlib.suppress(OSError):
@@ -240,6 +250,8 @@ class Agent:
 
     def _poll(self, sockets: Sockets, seconds: float = POLL_SECONDS) -> Sockets:
         ready = select.select(sockets, [], [], seconds)[0]
+        if self._is_evicted:
+            raise Stop("this was the job's last machine", JOB_IS_OVER)
         if not ready and (needed := read_note(Path(self._folder, RESTART_REQUEST))) is not None:
             self._checkpoints.insist(needed)
             raise Restart
@@ -256,7 +268,8 @@ class Agent:
 
     def _end_ranks(self, at_once: bool) -> None:
         """After a signal each rank has got it, and may be saving."""
-        first = CHECKPOINT_GRACE_SECONDS if self._signal else _SAME_END_SECONDS
+        may_save = self._signal or Path(self._folder, SAVE_MARK).exists()
+        first = CHECKPOINT_GRACE_SECONDS if may_save else _SAME_END_SECONDS
         if at_once:
             first = _SAME_END_SECONDS * self._daemon.has_begun
             Path(self._folder, RESTART_REQUEST).unlink(missing_ok=True)

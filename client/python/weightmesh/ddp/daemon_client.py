@@ -103,7 +103,7 @@ class DaemonClient:
         self._world = int(hashlib.sha256(run_id.encode(errors="replace")).hexdigest()[:16], 16)
         # A new daemon learns the state of the job from these three.
         self._membership = b""
-        self._present: tuple[int, ...] = ()
+        self.present: tuple[int, ...] = ()
         self._begin: Request | None = None
         self._saved_step = 0  # of the checkpoint on this disk
         self.socket = socket.socket(socket.AF_UNIX)
@@ -125,7 +125,7 @@ class DaemonClient:
         wanted = nnodes, local_world_size, NONE if node_rank is None else node_rank
         membership = Membership(self._world, secrets.randbits(63) + 1, 0, *wanted)
         self._membership = _MEMBERSHIP.pack(*membership)
-        self._present, self._begin, self.run_info, self._saved_step = (), None, b"", saved_step
+        self.present, self._begin, self.run_info, self._saved_step = (), None, b"", saved_step
         self.connect()
 
     def request(self, request: Request) -> Reply:
@@ -175,7 +175,7 @@ class DaemonClient:
         terms = struct.pack(
             "<10Q", request.op, *request.key, *numbers, request.restarts, request.saved_step
         )
-        present = struct.pack(f"<Q{len(self._present)}I", len(self._present), *self._present)
+        present = struct.pack(f"<Q{len(self.present)}I", len(self.present), *self.present)
         payload = pack_strings(terms, self._membership) + present + pack_strings(request.value)
         header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), _VERSION, 0)
         self.socket.sendall(header + payload)
@@ -183,14 +183,14 @@ class DaemonClient:
             reader = self._receive()
             kind, key = reader.number(8), Key(*struct.unpack_from("<3Q", reader.string()))
             self._membership = reader.string()
-            self._present = tuple(reader.number(4) for _ in range(reader.number(8)))
+            self.present = tuple(reader.number(4) for _ in range(reader.number(8)))
             text = reader.string()
             if kind >= _REFUSED:
                 raise Stop(text.decode(errors="replace"), JOB_IS_OVER if kind == _NO_PLACE else 1)
             if kind != _NOTICE:
                 self.run_info = text or self.run_info
                 values = {reader.number(4): reader.string() for _ in range(reader.number(8))}
-                return Reply(kind == _INTERRUPT, key, self._present, values, bool(reader.number(8)))
+                return Reply(kind == _INTERRUPT, key, self.present, values, bool(reader.number(8)))
             say(text.decode(errors="replace"))
 
     def _receive(self) -> Reader:

@@ -20,6 +20,7 @@ from .stragglers import Stragglers
 
 FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"
 SIGNAL_MARK = "signal"  # in that folder, once the agent has got a signal
+SAVE_MARK = "save"  # likewise, if the agent ends a healthy script, which must save its model first
 # Only local rank 0 makes these requests.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
 # If all ranks wait with different requests, the first of these gets an empty reply.

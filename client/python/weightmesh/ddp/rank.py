@@ -24,7 +24,7 @@ from .averaging import STILL_DIFFERENT
 from .collectives import Collectives
 from .daemon_client import Op
 from .errors import Refusal, refuse
-from .hub import FOLDER_VARIABLE
+from .hub import FOLDER_VARIABLE, SAVE_MARK
 from .loops import Loop, Position, find_loop
 from .models import Models, share_memory
 from .passes import Forward, Passes
@@ -307,6 +307,8 @@ class Rank:
             if are_different:
                 self._rescue.save_before_error()
                 self.agent.request(Op.LOCAL_BARRIER)
+            elif os.path.exists(os.path.join(self.agent.folder, SAVE_MARK)):
+                self._rescue.save_before_error()
             self._rescue.stand_in_for_rank_0()
             self.run.ending.at_run_end()
             self._leave_run()

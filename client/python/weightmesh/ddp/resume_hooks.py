@@ -108,6 +108,9 @@ def _as_on_lowest_rank(rank: Rank, start: Any, folder: str) -> Any:
 
 
 def install_in_lightning(rank: Rank, module: ModuleType) -> None:
+    if hasattr(handlers := getattr(module, "_SignalConnector", None), "_sigterm_notifier_fn"):
+        around(handlers, "_sigterm_notifier_fn")(_note_sigterm)
+
     @around(module.Trainer, "_fit_impl")
     def fit(inner: Function, trainer: Any, *arguments: object, **named: object) -> object:
         def make_bookmark(folder: str, name: str) -> Bookmark | None:
@@ -137,6 +140,12 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
         is_written = bookmark is not None and (trainer.is_global_zero or bookmark.is_placed)
         if bookmark is not None and is_written and not given.get("weights_only"):
             bookmark.note_checkpoint(trainer.global_step, str(given["filepath"]))
+
+
+def _note_sigterm(inner: Function, *arguments: object) -> None:
+    """Lightning's handler makes a broadcast that the machines without the signal do not expect."""
+    with replaced(torch.distributed, broadcast=lambda *unused, **unused_too: None):
+        inner(*arguments)
 
 
 def _restore_and_scale(trainer: Any, connector: Any) -> None:

@@ -47,14 +47,29 @@ def save_with_lightning(trainer: Any, ranks: Ranks, path: str) -> None:
     stands_in = ranks.rank == 0 and not trainer.is_global_zero
     write = strategy.checkpoint_io.save_checkpoint if stands_in else strategy.save_checkpoint
 
-    def write_together(*arguments: object, **named: object) -> None:  # a barrier follows it
+    is_checked = ranks.rank == 0 and type(strategy.checkpoint_io).__name__ == "TorchCheckpointIO"
+
+    def write_and_check(*arguments: object, **named: object) -> None:
         if "://" in path:  # a new connection reads the credentials again
             fsspec = sys.modules["fsspec"]
             fsspec.get_filesystem_class(path.partition("://")[0]).clear_instance_cache()
-        ranks.on_all(lambda: write(*arguments, **named))
+        before = is_checked and _describe(path)
+        write(*arguments, **named)
+        if is_checked and _describe(path) == before:  # Lightning hides a PermissionError
+            raise PermissionError(f"the write to {path} was refused. Check the keys or permissions")
+
+    def write_together(*arguments: object, **named: object) -> None:  # a barrier follows it
+        ranks.on_all(lambda: write_and_check(*arguments, **named))
 
     with replaced(strategy, save_checkpoint=write_together):
         trainer.save_checkpoint(path)
+
+
+def _describe(path: str) -> object:
+    """It changes with the file or object."""
+    system, name = sys.modules["fsspec"].core.url_to_fs(path)
+    system.invalidate_cache()
+    return system.info(name) if system.exists(name) else None
 
 
 def _has_content(path: str) -> bool:

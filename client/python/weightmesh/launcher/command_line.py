@@ -19,7 +19,7 @@ _LOCAL_MAX = 64  # what a daemon takes by default
 # The commands that steer a job, and what each does.
 ON_RUNS = {
     "checkpoint": "Makes all trainers of the job write their checkpoints now.",
-    "stop": "Makes all trainers average, save and end. The result says from which step they resume.",
+    "stop": "Makes all trainers average, save and end, and says from which step they resume.",
 }
 ON_MACHINES = {
     "evict": "Makes a machine leave the job, and keeps it out until it is admitted.",

@@ -13,6 +13,7 @@ import sys
 import time
 from typing import Callable, Collection, Mapping, Sequence
 
+from .. import _news
 from . import torchrun
 from .children import ends_with_parent, started_at
 from .command_line import Request
@@ -131,6 +132,10 @@ class Trainers:
             return 0
         code = self._crashes[min(self.running)]
         return code if code >= 0 else 128 - code
+
+    def tell_eviction(self) -> None:
+        with contextlib.suppress(OSError):
+            (self._narrator.folder / _news.EVICTED).touch()
 
     def send(self, number: int, only: Collection[int] | None = None) -> None:
         if number == signal.SIGWINCH:

@@ -135,6 +135,7 @@ class Watch:
             return
         awaits_ranks = self._trainers.ddp and self._trainers.running
         if job.flag("is_evicted"):
+            self._trainers.tell_eviction()
             self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
         elif job.flag("is_stopped") or self._dismissed_at:
             self._dismiss_others()

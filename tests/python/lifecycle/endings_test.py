@@ -1,0 +1,17 @@
+"""The cells of table.py that CI can afford."""
+
+import unittest
+
+from lifecycle import table
+
+
+class Cells(table.TableTest):
+    pass
+
+
+table.add_cells(
+    Cells, [("stop_at_next_save", "ddp-plain", "local"), ("refused_sigterm", "mesh", "shared")]
+)
+
+if __name__ == "__main__":
+    unittest.main()
