@@ -43,7 +43,7 @@ if(WEIGHTMESH_GPU_DOUBLE)
 endif()
 
 weightmesh_tests(process
-  CI attach bit_identity consensus fault hostile_peer join slow_trainer small_mesh start tls
+  CI attach bit_identity consensus fault join slow_trainer small_mesh start tls LONG hostile_peer
   LIBRARIES weightmesh_process_testing weightmesh_control weightmesh_transport_ucx ucx::ucp ucx::ucs)
 
 # A sanitizer needs /proc, descriptors and much address space itself, and slows sixteen processes down.

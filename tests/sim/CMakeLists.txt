@@ -33,9 +33,9 @@ target_precompile_headers(weightmesh_sim REUSE_FROM weightmesh_pch)
 
 # The linker takes the simulator's inline functions from the tests, so they must be optimized, too.
 weightmesh_tests(sim
-  CI async check draining exact_agreement failures first_copy founding golden job job_setbacks links lost_machines mail
+  CI async check draining exact_agreement failures first_copy founding golden job job_setbacks lost_machines mail
      overlap overload partition peers promises routes scale simulator sites steering steps streaming swarm transfer
-  LONG agreement contraction lockstep shares standstill swim
+  LONG agreement contraction links lockstep shares standstill swim
   SOURCES world/launched_machines.cc trainers/streaming_trainer.cc LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
 
 weightmesh_tests(sim_seats CI collective stalls LIBRARIES weightmesh_sim LABELS core OPTIMIZED)
