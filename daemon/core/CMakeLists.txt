@@ -20,6 +20,7 @@ add_library(weightmesh_core STATIC
   consensus/exact_agreement.cc
   consensus/exact_agreement_meeting.cc
   consensus/head_start.cc
+  consensus/overrun.cc
   consensus/standing.cc
   job/job.cc
   job/job_founding.cc

@@ -256,5 +256,74 @@ TEST(Calls, LoopsOfDifferentLengthsEndWithOneModel) {
   }
 }
 
+// Epochs of 60 steps, in loops that name no stop.
+CallScript CountingScript(uint64_t local_steps, absl::Duration step_time) {
+  CallScript script = UsualScript(60, step_time);
+  script.local_steps = local_steps;
+  script.counts_itself = true;
+  return script;
+}
+
+TEST(Calls, AJoinerThatReplaysItsEpochCatchesUpWithTheCalls) {
+  for (const uint64_t local_steps : {0, 4}) {
+    for (const uint64_t joins_at : {20, 85, 105}) {
+      CallingJob job(joins_at);
+      const CallScript script = CountingScript(local_steps, absl::Seconds(1));
+      job.Add(script);
+      job.Add(script);
+      job.Add(script, joins_at);
+      ASSERT_TRUE(job.Play());
+      SCOPED_TRACE(job.Describe());
+      ExpectOneModelForEachStep(job);
+      for (size_t k = 0; k < job.size(); ++k) {
+        EXPECT_TRUE(job.trainer(k).calls().back().has_agreed);
+        EXPECT_EQ(job.trainer(k).model().step, script.steps);
+        EXPECT_GE(job.trainer(k).model().training, 0.95 * script.steps);
+      }
+    }
+  }
+}
+
+TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
+  enum Cause : uint8_t { kLastEpoch, kFromTheStart, kUnevenEpoch, kExtraCall, kPause, kCauses };
+  for (uint64_t seed = 0; seed < uint64_t{8} * kCauses; ++seed) {
+    const uint64_t cause = seed / 8;
+    CallScript script = CountingScript(seed & 4, absl::Milliseconds(700));
+    script.writing = absl::Seconds((seed & 2) != 0 ? 20 : 0);
+    CallingJob job(seed);
+    for (uint64_t k = 0; k <= seed % 2; ++k) job.Add(script);
+    script.keeps_past_stops = cause == kFromTheStart;
+    script.skipped_turns = cause == kUnevenEpoch ? 3 : 0;
+    script.extra_call = cause == kExtraCall ? 190 : 0;
+    script.late_call = cause == kPause ? 180 : 0;
+    job.Add(script, cause == kLastEpoch ? 220 : cause < kExtraCall ? 100 : 0);
+    ASSERT_TRUE(job.Play());
+    SCOPED_TRACE(job.Describe());
+    const CallReport& last = job.trainer(0).calls().back();
+    EXPECT_GE(last.model.training, 0.9 * script.steps);
+    if (job.size() == 2 && !last.has_agreed) continue;  // there is no common model to protect
+    EXPECT_TRUE(last.has_agreed);
+    const CallingTrainer& late = job.trainer(job.size() - 1);
+    if (late.model().origin == last.model.origin) continue;
+    EXPECT_FALSE(late.calls().back().has_agreed);
+    EXPECT_LT(late.shared_step(), last.model.step);
+  }
+}
+
+// The joiner names its stops, or trains further than a late loop would.
+TEST(Calls, AJoinerThatIsNotLateCarriesTheRunOnAfterTheFoundersHaveLeft) {
+  for (const bool counts_itself : {false, true}) {
+    CallScript script = CountingScript(0, absl::Milliseconds(100));
+    script.counts_itself = counts_itself;
+    CallingJob job(1);
+    job.Add(script);
+    job.Add(script);
+    script.steps += script.epoch;
+    job.Add(script, 20);
+    ASSERT_TRUE(job.Play());
+    EXPECT_TRUE(job.trainer(2).calls().back().has_agreed) << job.Describe();
+  }
+}
+
 }  // namespace
 }  // namespace weightmesh::sim

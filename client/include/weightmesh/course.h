@@ -76,7 +76,10 @@ typedef struct weightmesh_course_options {
 typedef enum weightmesh_advice {
   WEIGHTMESH_AGREE = 1,
   WEIGHTMESH_ALREADY_EQUAL = 2, /* the run has resumed or agreed at a later step than the stop */
-  WEIGHTMESH_MISSED = 3         /* the replica has passed this stop */
+  WEIGHTMESH_MISSED = 3,        /* the replica has passed this stop */
+  /* The loop names no stop, and the run has had the consensus that it means. A call is allowed, but
+   * it waits for the run's next one. */
+  WEIGHTMESH_LOOP_LAGS = 4
 } weightmesh_advice;
 
 /* What holds now. */

@@ -10,7 +10,7 @@ from typing import Any
 from ._checkpoint.global_copy import GlobalCopy
 from ._model.samples import are_equal
 from ._native import library as _library
-from ._native.course import ALREADY_EQUAL, HAS_SHADOWS, MISSED, STEP_MAX, Course, Kind, Mark, Saved
+from ._native.course import ALREADY_EQUAL, HAS_SHADOWS, LOOP_LAGS, MISSED, STEP_MAX, Course, Kind, Mark, Saved
 from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
 from ._state.packing import fingerprint
@@ -61,6 +61,7 @@ class Training:
         self._united = None  # the result of `unite` since then
         self._counted_from = 0  # the step before the trainer's last one
         self._own_steps = 0  # of the trainer, since its shadows were those of all replicas
+        self._shared_step = 0  # of the last call
         self._shares = 0
         self._share_at = self._show_loss_at = 0.0
         options = replica.options
@@ -260,6 +261,8 @@ class Training:
         began = monotonic()
         if plan.advice == ALREADY_EQUAL:
             return True, False
+        if plan.advice == LOOP_LAGS:  # the course has logged the reason
+            return False, False
         if plan.advice == MISSED:
             if not (saves and stop < plan.step):
                 _log.warning("no consensus: the other replicas have had that of step %d already", stop)
@@ -410,8 +413,10 @@ class Training:
         standing, was_apart = self.standing, self.standing.is_apart
         if result.in_mesh or result.rejoined:
             self._replica.options.outside_steps = 0
-        if result.rejoined:
+        # The library lowers the shared step of a loop that outlasts the run's last consensus.
+        if result.rejoined or (result.in_mesh and result.is_apart and result.shared_step < self._shared_step):
             standing.note_replaced()
+        self._shared_step = result.shared_step
         standing.follow(self.course.step, min(result.shared_step, self.course.step), result.is_apart or not result.in_mesh)
         if is_entry or standing.is_apart != was_apart:
             announce(standing)

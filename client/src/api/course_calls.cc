@@ -228,6 +228,9 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
     return {WEIGHTMESH_NO_CONSENSUS, "the other replicas have had the consensus of step " +
                                          std::to_string(stop) + " already: train on"};
   }
+  if (plan_.advice == WEIGHTMESH_LOOP_LAGS)
+    return {WEIGHTMESH_NO_CONSENSUS,
+            "the other replicas have had this consensus already: train on"};
   if (status.ok()) status = Prepare();
   if (!status.ok()) return status;
   ShareRecord();

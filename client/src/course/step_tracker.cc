@@ -14,7 +14,11 @@ constexpr uint64_t kToldSurplusMin = 16;
 
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
   counts_itself_ = !has_stop;
-  if (has_stop) surplus_ = {};
+  late_calls_.CountTurn(step_);
+  if (has_stop) {
+    surplus_ = {};
+    late_calls_.BeginAt(step_ + steps);
+  }
   const uint64_t before = std::exchange(step_, surplus_.Limit(step_ + steps));
   if (step_ > before || surplus_.steps() < kToldSurplusMin ||
       std::exchange(has_told_surplus_, true))
@@ -31,12 +35,20 @@ bool StepTracker::ConsensusIsDue() const {
   return !registers_.consensus_is_over() && registers_.consensus_step() > own_consensus_;
 }
 
-void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* decision) const {
+void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* decision) {
   if (event.has_stop != 0 && event.stop < step_) {
     decision->advice = equal_step_ == step_ ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
     return;
   }
-  decision->advice = WEIGHTMESH_AGREE;
+  const std::optional<uint64_t> meant =
+      event.has_stop == 0 ? late_calls_.Call(step_) : std::nullopt;
+  decision->advice = meant.has_value() ? WEIGHTMESH_LOOP_LAGS : WEIGHTMESH_AGREE;
+  if (!meant.has_value()) return;
+  surplus_.Lag(*meant, step_);
+  decision->notice =
+      "no consensus: the other replicas have had that of step " + std::to_string(*meant) +
+      " already. This replica's loop is " + std::to_string(surplus_.steps()) +
+      " steps behind them. To keep up, loop over mesh.epochs or mesh.until; in C give the stop";
 }
 
 void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
@@ -50,6 +62,8 @@ void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
     registers_.Raise(MaxRegisters::kConsensus, before[MaxRegisters::kConsensus]);
   if (event.has_founded != 0)
     registers_.Raise(MaxRegisters::kLocalSteps, before[MaxRegisters::kLocalSteps]);
+  if (registers_.consensus_is_over() && registers_.consensus_step() > 0)
+    late_calls_.NoteEnded(registers_.consensus_step());
 }
 
 void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
@@ -79,7 +93,10 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
     if (event.rejoined == 0)
       decision->skipped = event.agreed_step - std::min(event.agreed_step, step_);
     step_ = event.agreed_step;
-    if (event.has_agreed != 0) equal_step_ = step_;
+    if (event.has_agreed != 0) {
+      equal_step_ = step_;
+      late_calls_.BeginAt(step_);
+    }
   }
   if (counts_itself_) FollowSurplus(event, step_before, round_step, steps_taken, decision);
   if (is_round) ++rounds_since_join_;

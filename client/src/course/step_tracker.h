@@ -22,6 +22,7 @@
 #include <string>
 
 #include "client/src/course/course_settings.h"
+#include "client/src/course/late_calls.h"
 #include "client/src/course/max_registers.h"
 #include "client/src/course/surplus.h"
 
@@ -66,7 +67,7 @@ class StepTracker {
   bool IsNew() const { return has_joined_ && rounds_since_join_ < 2; }
   // Whether others wait in a consensus that this replica has not been in.
   bool ConsensusIsDue() const;
-  void AdviseOnConsensus(const weightmesh_event& event, Decision* decision) const;
+  void AdviseOnConsensus(const weightmesh_event& event, Decision* decision);
 
   // Call these two after each entry, round and consensus. `round_step`: the step of the run's
   // newest round. `steps_taken`: by the trainer since its last round.
@@ -89,6 +90,7 @@ class StepTracker {
   int64_t own_consensus_ = -1;          // the step of the last consensus that this replica was in
   std::optional<uint64_t> equal_step_;  // the last at which the run had one model
   Surplus surplus_;
+  LateCalls late_calls_;
   bool counts_itself_ = false;  // the trainer's last step had no stop
   uint64_t silent_rounds_ = 0;  // in a row
   bool has_told_surplus_ = false;

@@ -31,6 +31,8 @@ class Surplus {
   void Jump(uint64_t from, uint64_t to) {
     *this = Surplus(steps_ + to - std::min(steps_ + to, from), to);
   }
+  // A late call has shown that the loop is at `counted`.
+  void Lag(uint64_t counted, uint64_t step) { steps_ = step - std::min(step, counted); }
   // The replica has met the others, so they have not stopped for good.
   void Meet(uint64_t step) { *this = Surplus(steps_, step); }
 

@@ -76,8 +76,9 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
     }
     case WEIGHTMESH_EVENT_BEFORE_CONSENSUS:
       tracker_.AdviseOnConsensus(event, &decision);
-      if (decision.advice != WEIGHTMESH_AGREE) break;
-      WarnOfFewExchanges(&decision);
+      // Trainers of earlier releases do not know WEIGHTMESH_LOOP_LAGS, and call all the same.
+      if (decision.advice != WEIGHTMESH_AGREE && decision.advice != WEIGHTMESH_LOOP_LAGS) break;
+      if (decision.advice == WEIGHTMESH_AGREE) WarnOfFewExchanges(&decision);
       offered_[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(tracker_.step());
       break;
     case WEIGHTMESH_EVENT_MEASURED:

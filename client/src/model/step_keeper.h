@@ -7,6 +7,7 @@
 #include <cstdint>
 
 #include "client/include/weightmesh/weightmesh.h"
+#include "client/src/course/max_registers.h"
 #include "proto/attach.h"
 #include "proto/census.h"
 #include "proto/control_page.h"
@@ -57,6 +58,7 @@ class StepKeeper {
     if (is_back_) census_ = {};
     is_apart_ = is_apart || JudgeModel(census_) == ModelOf::kMinority;
     if (!is_apart_ && is_back_) shared_replicas_ = replicas;
+    LimitSharedStep();
   }
   Census census() const { return census_; }
   bool is_apart() const { return is_apart_; }
@@ -64,6 +66,8 @@ class StepKeeper {
   void Take(const StepRecord& run) {
     own_ = run;
     received_step_ = 0;
+    has_skipped_ |= run.step != 0;
+    shared_step_max_ = kStepMax;
     shared_step_ = std::min(shared_step_, run.step);
   }
   // A round is mixed, for which this replica has published `published_step`.
@@ -72,13 +76,18 @@ class StepKeeper {
     const uint64_t step = own_.step;
     own_.Raise(received);
     own_.step = step;
+    LimitSharedStep();
     if (received.round == 0 || is_apart_) return;
+    rounds_beyond_ += static_cast<int64_t>(received.step) > consensus_step_ ? 1 : 0;
     generation_ = received.lineage;
     shared_step_ = published_step;
   }
 
   // A consensus has given the replica the run's model of `step`.
-  void Agreed(uint64_t step) { own_.step = shared_step_ = step; }
+  void Agreed(uint64_t step) {
+    has_skipped_ |= step > own_.step;
+    own_.step = shared_step_ = step;
+  }
 
   // Only the step and the registers are valid.
   const StepRecord& own() const { return own_; }
@@ -94,15 +103,37 @@ class StepKeeper {
     totals->heard_step = received_step_;
     std::copy(own_.marks.begin(), own_.marks.end(), totals->marks);
     totals->lineage = generation_;
-    totals->shared_step = shared_step_;
+    totals->shared_step = std::min(shared_step_, shared_step_max_);
     totals->shared_replicas = shared_replicas_;
   }
 
  private:
+  // Replicas that are late together may mix so many rounds before they learn of a consensus.
+  static constexpr uint64_t kRoundsUnaware = 8;
+
+  // A loop with its own counter may outlast the run's last consensus. While it is apart, its
+  // checkpoints must rank below that consensus, although it has shared the steps up to there.
+  void LimitSharedStep() {
+    MaxRegisters registers;
+    registers.Raise(own_.marks);
+    if (registers.consensus_step() != consensus_step_) rounds_beyond_ = 0;
+    consensus_step_ = registers.consensus_step();
+    if (!is_apart_) {
+      shared_step_max_ = kStepMax;
+    } else if (has_skipped_ && stop_ == 0 && consensus_step_ > 0 &&
+               rounds_beyond_ <= kRoundsUnaware) {
+      shared_step_max_ = std::min<uint64_t>(shared_step_max_, consensus_step_ - 1);
+    }
+  }
+
   StepRecord own_;
   uint64_t received_step_ = 0;
   uint64_t generation_ = kOwnLineage;  // in which the replica has last mixed with the run
   uint64_t shared_step_ = 0;
+  uint64_t shared_step_max_ = kStepMax;  // for checkpoints
+  int64_t consensus_step_ = -1;          // the run's newest
+  uint64_t rounds_beyond_ = 0;           // in which others have had a later step than that
+  bool has_skipped_ = false;             // steps, by a join or a consensus
   uint64_t shared_replicas_ = 0;
   bool is_back_ = false;  // in the run, since the last attach
   Census census_;         // until then

@@ -43,6 +43,17 @@ uint64_t FindMissedStep(const Run& run, uint64_t step) {
   return missed;
 }
 
+void Standing::Join(bool returns) {
+  head_start_.Join(returns);
+  overrun_.Join();
+}
+
+void Standing::Trained(uint64_t stop) {
+  head_start_.Trained(stop);
+  overrun_.Trained(stop);
+  overrun_.Update();
+}
+
 void Standing::BeginConsensus(uint64_t step, bool is_outdated) {
   knows_step_ = step != 0;
   standstill_->StepReached(step);
@@ -74,6 +85,7 @@ void Standing::Agreed(Round last, const std::optional<Meeting>& meeting) {
   }
   info.attendance.agreed_round = last;
   info.attendance.agreed_step = meeting.has_value() ? meeting->step : info.attendance.call.step;
+  overrun_.Agreed(last, info.attendance.agreed_step);
 }
 
 void Standing::StayedAlone() {
@@ -98,6 +110,7 @@ void Standing::Update(bool waits) {
   ReplicaInfo& info = own();
   if (info.record.lineage == 0 || run_->config().is_transfer) return;
   head_start_.Update();
+  overrun_.Update();
   if (waits && head_start_.must_yield()) {  // its weights lack what the run trains meanwhile
     standstill_->SetStep(head_start_.run_step());
     ConsensusCall& call = info.attendance.call;
@@ -137,8 +150,8 @@ void Standing::Update(bool waits) {
 
 Census Standing::census() const {
   if (run_->config().is_transfer) return {};
-  return is_outdated() || missed_step_ != 0 ? Census{0, std::max(run_->live_replicas(), 1U)}
-                                            : run_->survivors();
+  const bool lacks_model = is_outdated() || missed_step_ != 0 || overrun_.overruns();
+  return lacks_model ? Census{0, std::max(run_->live_replicas(), 1U)} : run_->survivors();
 }
 
 bool Standing::is_apart() const {

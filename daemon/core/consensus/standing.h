@@ -8,13 +8,15 @@
 // The replica is *apart* from its run while its weights are outdated, while its node reaches a
 // minority (core/run/quorum.h), while it trains ahead (core/consensus/head_start.h), and if it has
 // missed the training or the last consensus of replicas that are gone. That last cause ends when
-// the remaining replicas have trained further than those had.
+// the remaining replicas have trained further than those had, unless the replica only
+// finishes a loop that is late (core/consensus/overrun.h).
 #pragma once
 
 #include <cstdint>
 #include <optional>
 
 #include "daemon/core/consensus/head_start.h"
+#include "daemon/core/consensus/overrun.h"
 #include "daemon/core/round/step_context.h"
 #include "daemon/core/run/meeting.h"
 #include "daemon/core/run/run.h"
@@ -33,8 +35,12 @@ class Standing {
         run_(run),
         context_(context),
         standstill_(standstill),
-        head_start_(replica, run, context) {}
+        head_start_(replica, run, context),
+        overrun_(replica, run) {}
 
+  // These two are as in HeadStart.
+  void Join(bool returns);
+  void Trained(uint64_t stop);
   // The trainer begins a consensus. `step` is 0 if its library is too old to report it.
   void BeginConsensus(uint64_t step, bool is_outdated);
   // ConsensusCall::outdated_at. `is_within_loop`: the trainer calls before its stop.
@@ -66,6 +72,7 @@ class Standing {
   StepContext* const context_;
   StandstillWatch* const standstill_;
   HeadStart head_start_;
+  Overrun overrun_;
   bool knows_step_ = false;   // of the present consensus
   uint64_t missed_step_ = 0;  // that replicas which are gone have reached without this one; 0: none
 };

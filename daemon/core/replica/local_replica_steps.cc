@@ -11,7 +11,7 @@ namespace weightmesh {
 void LocalReplica::TakeWeightsOf(uint64_t lineage, const Newcomer& own) {
   lineage_ = lineage;
   newcomer_ = own;
-  standing_.head_start().Join(/*returns=*/own.lineage != 0);
+  standing_.Join(/*returns=*/own.lineage != 0);
 }
 
 void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
@@ -123,7 +123,11 @@ void LocalReplica::NoteStep(const Published& event) {
   if (trains || !has_published() || !own.attendance.call.is_running()) {
     standstill_.StepPublished(own.record.step, std::max(page_.heard.step, sink_->heard().step));
   }
-  if (trains) standing_.head_start().Trained(event.stop);
+  if (trains) {
+    standing_.Trained(event.stop);
+    // A fast loop that overruns its run would end before the next news of the others.
+    if (event.stop == 0 && !page_.is_apart && standing_.is_apart()) UpdateStanding();
+  }
   if (std::exchange(withholds_, event.is_withheld) || !event.is_withheld) return;
   context_->Emit(
       Log{LogLevel::kWarning,

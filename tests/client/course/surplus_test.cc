@@ -138,6 +138,23 @@ TEST_P(SurplusTest, ALoopWithoutAJumpCountsEveryStep) {
   EXPECT_EQ(notices_, "");
 }
 
+TEST_P(SurplusTest, OnlyTheCallThatTheRunHasHadIsSkippedAndARetryLoopEnds) {
+  Pause(60);
+  Turn(20);
+  weightmesh_event over = {};
+  over.marks[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(150) + 1;
+  Submit(WEIGHTMESH_EVENT_MARKS, over);
+  Turn(30);
+  for (int call = 0; call < 5; ++call) {
+    Submit(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, {});
+    EXPECT_EQ(plan_.advice, call < 4 ? WEIGHTMESH_LOOP_LAGS : WEIGHTMESH_AGREE);
+  }
+  EXPECT_PRED_FORMAT2(testing::IsSubstring, "have had that of step 150", notices_);
+  Turn(7);
+  Submit(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, {});
+  EXPECT_EQ(plan_.advice, WEIGHTMESH_AGREE);
+}
+
 INSTANTIATE_TEST_SUITE_P(Courses, SurplusTest,
                          testing::Values(Given(0, 0), Given(4, 0), Given(8, 4),
                                          Given(WEIGHTMESH_LOCAL_STEPS_AUTO, 10)));

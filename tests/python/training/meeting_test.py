@@ -1,9 +1,12 @@
 """A consensus averages those who are there, at one step, and costs no training."""
 
 import functools
+import tempfile
 import threading
 import time
 import unittest
+from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import numpy
@@ -138,6 +141,29 @@ class Meetings(MeshTest):
 
         ((result, *end),) = set(in_threads(work, *range(5)))
         self.assertEqual([*result[:2], *end], [True, 30, True, 60])
+
+    def test_a_loop_that_outlasts_the_run_leaves_its_last_file_alone(self) -> None:
+        def work(mesh: Any, model: Any) -> bool:
+            path = folder / mesh.run_id
+            for turn in range(60):
+                if turn == 20 and mesh.replica_name == "r0":
+                    self.assertTrue(mesh.consensus())  # that of step 60
+                    have_saved.wait()
+                    files[path] = path.read_bytes()
+                step(mesh, model)
+            agreed = bool(mesh.save(path))
+            if mesh.replica_name != "r0":
+                have_saved.wait()
+            return agreed
+
+        have_saved = threading.Barrier(3, timeout=SECONDS_MAX)
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        files: dict[Path, bytes] = {}
+        for run_id, options in ("gossip", {}), ("auto", {"local_steps": "auto"}):
+            results = self.train(models(3), work, run_id=run_id, **options)
+            self.assertEqual(results, [False, True, True])
+            self.assertTrue((folder / run_id).read_bytes() == files[folder / run_id])
+            self.assertTrue((folder / f"{run_id}.alone-r0").exists())
 
     def test_it_keeps_the_outer_momentum(self):
         def progress(every, **options):

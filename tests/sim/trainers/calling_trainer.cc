@@ -21,11 +21,18 @@ CallingTrainer::CallingTrainer(SimNode* node, FoundingRecord founding, const Cal
   planner_ = client::SyncPlanner(settings, 0, nullptr);
 }
 
+uint64_t CallingTrainer::shared_step() const {
+  weightmesh_totals totals = {};
+  keeper_.Describe(&totals);
+  return totals.shared_step;
+}
+
 weightmesh_event CallingTrainer::EventOf(weightmesh_event_kind kind) const {
   weightmesh_event event = {};
   event.kind = kind;
-  event.has_stop = event.in_mesh = 1;
-  event.stop = stop_;
+  event.in_mesh = 1;
+  event.has_stop = !script_.counts_itself;
+  event.stop = script_.counts_itself ? 0 : stop_;
   event.step = model_.step;
   std::ranges::copy(keeper_.own().marks, event.marks);
   return event;
@@ -44,7 +51,10 @@ void CallingTrainer::Look() {
 }
 
 void CallingTrainer::BeginTraining() {
-  weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ENTRY);
+  // The library rejoins within a round, which tells the planner that the loop has not jumped.
+  const bool is_in_loop = script_.counts_itself && stop_ != 0 && doing_ == Doing::kTraining;
+  weightmesh_event event =
+      EventOf(is_in_loop ? WEIGHTMESH_EVENT_AFTER_ROUND : WEIGHTMESH_EVENT_AFTER_ENTRY);
   (joins_ ? event.rejoined : event.has_founded) = 1;
   if (joins_)
     event.rounds_before = Value(round_) - std::min(Value(round_), arena_->page.heard.round);
@@ -81,7 +91,7 @@ void CallingTrainer::Poll(absl::Duration now) {
 
 void CallingTrainer::FollowScript() {
   const bool is_extra = script_.extra_call != 0 && model_.step >= script_.extra_call;
-  ends_loop_ = model_.step >= stop_;
+  ends_loop_ = script_.counts_itself ? turns_ >= script_.epoch : model_.step >= stop_;
   if (stop_ > script_.steps) {
     Kill();
   } else if (ends_loop_ && stop_ == script_.left_out_call) {
@@ -95,11 +105,12 @@ void CallingTrainer::FollowScript() {
     BeginCall(model_.step);
   } else if (now_ >= step_ends_at_) {
     ++steps_taken_;
+    ++turns_;
     ++model_.training;
     model_.origin += rng_.Unit();
     caller_.is_unchanged = false;
     step_ends_at_ = now_ + script_.step_time;
-    keeper_.set_stop(stop_);
+    keeper_.set_stop(script_.counts_itself ? 0 : stop_);
     Apply(EventOf(WEIGHTMESH_EVENT_STEP));
     if (plan_.is_round_due != 0) Publish();
   }
@@ -120,6 +131,7 @@ void CallingTrainer::EndRound() {
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ROUND);
   event.round = Value(round_);
   event.heard_step = arena_->page.heard.step;
+  event.replicas = replicas();
   Apply(event);
 }
 
@@ -168,6 +180,7 @@ void CallingTrainer::EndMeeting() {
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
   event.agreed_step = conclusion.step;
   event.has_agreed = caller_.is_unchanged = conclusion.status.ok();
+  if (conclusion.status.ok()) keeper_.Agreed(conclusion.step);
   Apply(event);
   report.is_half = conclusion.is_half;
   conclusion.is_early ? Meet(/*first=*/true) : EndCall(conclusion.status.ok());
@@ -177,8 +190,9 @@ void CallingTrainer::EndCall(bool has_agreed) {
   calls_.back().has_agreed = has_agreed;
   calls_.back().model = model_;
   doing_ = Doing::kTraining;
-  if (ends_loop_ && model_.step == stop_) PauseUntil(now_ + script_.writing);
-  if (ends_loop_) stop_ += script_.epoch;
+  if (ends_loop_ && (script_.counts_itself || model_.step == stop_))
+    PauseUntil(now_ + script_.writing);
+  if (ends_loop_) stop_ += script_.epoch, turns_ = 0;
   saved_at_ = now_;
   step_ends_at_ = std::max(now_, paused_until_) + script_.step_time;
 }

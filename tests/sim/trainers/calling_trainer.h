@@ -21,6 +21,9 @@ struct CallScript {
   absl::Duration writing;                            // after it
   absl::Duration period = absl::InfiniteDuration();  // of calls by the clock
   bool keeps_past_stops = false;                     // after a join
+  // The script names no stop, and takes `epoch` turns before each call, also after a join.
+  bool counts_itself = false;
+  uint64_t skipped_turns = 0;  // of its first epoch
   // Steps; 0: none.
   uint64_t extra_call = 0;
   uint64_t left_out_call = 0;
@@ -44,6 +47,8 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
 
   const std::vector<CallReport>& calls() const { return calls_; }
   uint64_t steps_taken() const { return steps_taken_; }
+  // Up to this step the weights have the run's training. It ranks the checkpoints.
+  uint64_t shared_step() const;
 
  private:
   enum class Doing : uint8_t { kTraining, kValidating, kMeeting, kAveraging };
@@ -68,7 +73,8 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   client::SyncPlanner planner_;
   weightmesh_plan plan_ = {};
   Doing doing_ = Doing::kTraining;
-  uint64_t stop_ = 0;  // of the present loop
+  uint64_t stop_ = 0;                       // of the present loop
+  uint64_t turns_ = script_.skipped_turns;  // of that loop
   uint64_t steps_taken_ = 0;
   absl::Duration saved_at_;
   std::vector<CallReport> calls_;

@@ -16,7 +16,7 @@ _log = logging.getLogger("weightmesh")
 
 AUTO = "auto"
 STEP_MAX = 2**47
-ALREADY_EQUAL, MISSED = 2, 3  # weightmesh_advice
+ALREADY_EQUAL, MISSED, LOOP_LAGS = 2, 3, 4  # weightmesh_advice
 _PREPARE, _RECORD, _NOTICE = 1, 5, 6  # weightmesh_stage
 _ON_STAGE = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.py_object)
 _MARKS = c_uint64 * _library.MARKS

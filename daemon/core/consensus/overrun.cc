@@ -1,0 +1,97 @@
+// Finds the consensus with which a run has ended.
+#include "daemon/core/consensus/overrun.h"
+
+#include <algorithm>
+#include <map>
+#include <utility>
+
+#include "daemon/core/run/standstill_watch.h"
+
+namespace weightmesh {
+namespace {
+
+bool RestsAfterConsensus(const ReplicaInfo& info) {
+  const Attendance& attendance = info.attendance;
+  return attendance.agreed_round != kNoRound && attendance.agreed_round >= info.published_round &&
+         !attendance.call.is_running();
+}
+
+}  // namespace
+
+void Overrun::Trained(uint64_t stop) {
+  const StepRecord& record = own().record;
+  if (std::exchange(is_joining_, false)) skipped_steps_ = end_step_min_ = record.step;
+  counts_itself_ = stop == 0;
+  if (counts_itself_ && skipped_steps_ != 0 && !was_off_step_) was_off_step_ = KeepsRunWaiting();
+}
+
+// A library that knows of its loop's lag trains on at the very step at which the others wait.
+bool Overrun::KeepsRunWaiting() const {
+  const StepRecord& record = own().record;
+  const uint64_t passed = record.step > record.previous_step ? record.step - 1 : record.step;
+  uint32_t present = 0;
+  uint32_t waiting = 0;
+  for (const auto& [replica, member] : run_->members()) {
+    if (!IsPresent(member)) continue;
+    const ConsensusCall& call = member.info.attendance.call;
+    ++present;
+    waiting += call.is_running() && call.step > end_step_min_ && call.step <= passed ? 1 : 0;
+  }
+  return 2 * waiting >= present;
+}
+
+void Overrun::Agreed(Round last, uint64_t step) {
+  Judge(last);
+  if (overruns_) return;
+  const uint64_t called_at = own().attendance.call.step;
+  if (std::exchange(is_joining_, false)) skipped_steps_ = called_at;
+  was_off_step_ |= called_at != step;
+  skipped_steps_ += step - std::min(step, called_at);
+  end_step_min_ = step;
+  agreed_round_ = last;
+  counts_itself_ = false;
+  left_ = {};
+}
+
+Overrun::End Overrun::FindEnd(Round before) const {
+  std::map<Round, End> ends;
+  End largest = left_;
+  for (const auto& [replica, member] : run_->members()) {
+    const Attendance& other = member.info.attendance;
+    if (replica == replica_ || member.info.record.lineage != own().record.lineage) continue;
+    if (!RestsAfterConsensus(member.info) || other.agreed_round >= before) continue;
+    if (other.agreed_step < end_step_min_) continue;
+    End& end = ends[other.agreed_round];
+    end = {other.agreed_round, other.agreed_step, end.members + 1,
+           end.have_left && !IsPresent(member)};
+    if (end.members > largest.members) largest = end;
+  }
+  return largest;
+}
+
+bool Overrun::GoesOnAfter(const End& end) const {
+  uint32_t training = 1;
+  for (const auto& [replica, member] : run_->members()) {
+    const ReplicaInfo& info = member.info;
+    if (replica == replica_ || !IsPresent(member) || info.published_round <= end.round) continue;
+    const bool is_founder = info.active_from == kNoRound;
+    if (is_founder || info.attendance.time_to_stop != absl::InfiniteDuration()) return true;
+    ++training;
+  }
+  return training > end.members;
+}
+
+void Overrun::Judge(Round before) {
+  overruns_ = false;
+  if (!counts_itself_ || skipped_steps_ == 0) return;
+  const End end = FindEnd(before);
+  if (end.members == 0 || (end.round <= agreed_round_ && !was_off_step_)) return;
+  // A joiner may skip some more steps in its first rounds.
+  const uint64_t step_max = end.step + skipped_steps_ + StandstillWatch::kRoundsMin;
+  overruns_ = own().record.step <= step_max && !GoesOnAfter(end);
+  if (!end.have_left) return;
+  left_ = overruns_ ? end : End{};
+  if (!overruns_) end_step_min_ = end.step + 1;
+}
+
+}  // namespace weightmesh
