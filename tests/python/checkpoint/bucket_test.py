@@ -21,6 +21,7 @@ from launcher.launches import eventually
 from meshes import SECONDS_MAX
 
 from weightmesh._checkpoint import lease, retries
+from weightmesh._checkpoint.upload import Upload
 
 URL = "s3://runs/run.npz"
 BUCKET = Bucket()
@@ -131,6 +132,21 @@ class Urls(CheckpointTest):
         with self.assertLogs("weightmesh"):
             self.assertEqual(self.job(3), 3)
         self.assertEqual((in_bucket(), list(self.folder.iterdir())), ((3, 3), []))
+
+    def test_the_model_is_on_the_disk_while_its_last_upload_hangs(self):
+        copies, commit = [], Upload.commit
+
+        def hang(*arguments):
+            copies.extend(
+                map(stored, eventually(lambda: list(self.folder.glob("weightmesh-*")), str))
+            )
+            return commit(*arguments)
+
+        with self.assertNoLogs("weightmesh", "WARNING"), self.start() as mesh:
+            self.enterContext(mock.patch.object(retries, "_QUICK_UPLOAD_SECONDS", 0))
+            self.enterContext(mock.patch.object(Upload, "commit", hang))
+            self.learn(mesh)
+        self.assertEqual((copies, in_bucket(), list(self.folder.iterdir())), ([(1, 1)], (1, 1), []))
 
     def test_renewed_keys_are_read(self):
         with self.assertNoLogs("weightmesh", "WARNING"), self.start() as mesh:

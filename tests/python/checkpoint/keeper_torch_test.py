@@ -12,6 +12,12 @@ from machine import needs
 from operators import Operator
 from ranks.groups import GroupsTest
 
+from weightmesh._checkpoint.cancellation import Cancellation, Cancelled
+from weightmesh._checkpoint.capture import Capture
+from weightmesh._checkpoint.entries import Checkpoint, Replacing
+from weightmesh._checkpoint.format import prepare_checkpoint
+from weightmesh._standing import ModelVersion
+
 
 def new_model():
     torch.manual_seed(0)
@@ -27,6 +33,14 @@ def shard(model):
 
 
 class KeeperWithTorch(GroupsTest):
+    def test_a_cancelled_write_ends_in_order_and_leaves_nothing(self):
+        path, cancellation = self.new_folder() / "run.pt", Cancellation(is_possible=True)
+        rest = Checkpoint(ModelVersion("run", 1, 1), {})
+        write = prepare_checkpoint(path, torch.nn.Linear(4, 4), rest, Capture())
+        cancellation.cancel()
+        self.assertRaises(Cancelled, write, path, Replacing(0, cancellation=cancellation))
+        self.assertEqual(list(path.parent.iterdir()), [])
+
     def setUp(self):
         super().setUp()
         self.path = self.new_folder() / "run.pt"

@@ -15,6 +15,7 @@ import torch
 
 from .._model.entries import with_versions
 from .._state.values import tensors_in
+from .cancellation import Cancelled
 from .contents import Contents
 from .entries import Checkpoint, foreign
 from .files import ZipCheckpoint
@@ -39,13 +40,13 @@ _TENSOR_PARTS = {
     ("torch.storage", "UntypedStorage"),
 }
 _safe_globals_lock = threading.Lock()  # PyTorch has one list for the process
-_dumping = threading.local()
+_dumping: set[int] = set()  # the threads that write a checkpoint
 _TAG_PRIORITY = -7473  # before PyTorch's own, and unlike that of any other package
 
 
 def _tag_device(_storage: Any) -> str | None:
     """torch.save fetches one tensor at a time from a GPU. Its file must open without one."""
-    return "cpu" if getattr(_dumping, "is_on", False) else None
+    return "cpu" if threading.get_ident() in _dumping else None
 
 
 with contextlib.suppress(TypeError):  # a reloaded module has the priority of its first import
@@ -72,17 +73,17 @@ class ModuleFile(ZipCheckpoint):
         return {**entries, "model": with_versions(entries["model"], self._module)}
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
+        _dumping.add(threading.get_ident())
         # A program can turn the checksums off for all of its files, from PyTorch 2.6 on.
         lacks_checksums = not getattr(torch.serialization, "get_crc32_options", lambda: True)()
         if lacks_checksums:
             torch.serialization.set_crc32_options(True)
         writer = _ErrorKeeper(file)
         try:
-            _dumping.is_on = True
             torch.save(entries, cast(IO[bytes], writer))
         finally:
-            _dumping.is_on = False
-            if lacks_checksums:
+            _dumping.discard(threading.get_ident())
+            if lacks_checksums and not _dumping:
                 torch.serialization.set_crc32_options(False)
         if writer.error is not None:
             raise writer.error
@@ -155,7 +156,7 @@ class _ErrorKeeper:
         try:
             if self.error is None:
                 self._file.write(data)
-        except (OSError, MemoryError, KeyboardInterrupt) as error:
+        except (OSError, MemoryError, KeyboardInterrupt, Cancelled) as error:
             self.error = error
         return len(data)
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import threading
 import time
 from pathlib import Path
 from typing import Callable
 
+from .cancellation import Cancellation, Cancelled
 from .entries import Saved
 from .format import writing
 from .places import Place
 from .spares import local_places
-from .url import StoreError
+from .url import StoreError, Url
 
 _log = logging.getLogger("weightmesh")
 
@@ -21,6 +23,11 @@ _log = logging.getLogger("weightmesh")
 # With more, expired keys would keep the GPUs idle for nothing.
 _OUTAGE_SECONDS_MAX = 120.0
 _PAUSE_SECONDS = 3.0
+# SIGKILL may end a last upload, and a silent store fails only after minutes. So the local copy
+# begins after this time, which is well within Kubernetes' usual grace of 30 s.
+_QUICK_UPLOAD_SECONDS = 5.0
+
+WriteCopy = Callable[[Path, Cancellation], object]
 
 
 def try_twice(write: Callable[[], Saved]) -> Saved:
@@ -37,25 +44,27 @@ class Retries:
         self._give_up_at = math.inf
 
     def write(
-        self, place: Place, write: Callable[[], Saved], write_copy: Callable[[Path], object]
+        self, place: Place, write: Callable[[], Saved], write_copy: WriteCopy, may_be_killed: bool
     ) -> Saved:
         """Raises OSError if `place` stays without the model, even if there is a local copy."""
-        copy = None
+        copy = _LocalCopy(place, write_copy, is_early=may_be_killed and isinstance(place, Url))
         try:
-            with writing(place):
+            with writing(place), contextlib.closing(copy):
                 try:
                     saved = try_twice(write)
                 except OSError as error:
-                    copy = _write_local_copy(place, write_copy)  # first, because SIGKILL may come
+                    copy.complete()
                     saved = self._await_store(place, write, error)
         except OSError as error:
-            if copy is None:
+            if copy.path is None:
                 raise
             raise OSError(
-                f"{error}. The model is in {copy} instead, where the next start finds it. Keep "
-                "that disk until then"
+                f"{error}. The model is in {copy.path} instead, where the next start finds it. "
+                "Keep that disk until then"
             ) from None
         self._give_up_at = math.inf
+        if copy.path is not None:
+            copy.path.unlink(missing_ok=True)
         return saved
 
     def _await_store(self, place: Place, write: Callable[[], Saved], error: OSError) -> Saved:
@@ -69,9 +78,35 @@ class Retries:
         raise error
 
 
-def _write_local_copy(place: Place, write_copy: Callable[[Path], object]) -> Path | None:
-    for copy in local_places(place):
-        with contextlib.suppress(OSError):
-            write_copy(copy)
-            return copy
-    return None
+class _LocalCopy:
+    """If it `is_early`, a thread begins it as soon as the upload turns out to be slow."""
+
+    def __init__(self, place: Place, write: WriteCopy, is_early: bool) -> None:
+        self._place, self._write = place, write
+        self._cancellation = Cancellation(is_possible=True)
+        self.path: Path | None = None  # once it is written
+        self._timer = threading.Timer(_QUICK_UPLOAD_SECONDS, self._try_places)
+        if is_early:
+            with contextlib.suppress(RuntimeError):  # Python may start no thread during its exit
+                self._timer.start()
+
+    def complete(self) -> None:
+        self._await_thread()
+        self._try_places()
+
+    def close(self) -> None:
+        self._cancellation.cancel()
+        self._await_thread()
+
+    def _await_thread(self) -> None:
+        self._timer.cancel()
+        if self._timer.is_alive():
+            self._timer.join()
+
+    def _try_places(self) -> None:
+        for path in local_places(self._place):
+            with contextlib.suppress(OSError, Cancelled):
+                if self.path is None:
+                    self._cancellation.check()
+                    self._write(path, self._cancellation)
+                    self.path = path

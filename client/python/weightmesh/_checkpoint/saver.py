@@ -180,9 +180,11 @@ class Saver:
         write_to = prepare_checkpoint(path, self._weights.model, rest, capture)
         leases = [won] if won else []
 
+        def write_at(place: Place, cancellation: Cancellation) -> bool:
+            return write_to(place, Replacing(since, make_room, cancellation))
+
         def write(cancellation: Cancellation) -> Saved:
-            terms = Replacing(since, make_room, cancellation)
-            model = PreparedModel(version, lambda place: write_to(place, terms), is_asked)
+            model = PreparedModel(version, lambda place: write_at(place, cancellation), is_asked)
 
             def attempt() -> Saved:
                 lease = leases.pop() if leases else Lease(resolved(path))
@@ -191,7 +193,7 @@ class Saver:
 
             may_be_last = occasion == Occasion.LAST or (is_asked and isinstance(path, Url))
             if may_be_last and self._weights.shard is None:
-                return self._retries.write(path, attempt, model.write)
+                return self._retries.write(path, attempt, write_at, may_be_killed=not is_asked)
             with writing(path):
                 return try_twice(attempt)
 

@@ -124,7 +124,8 @@ class ScriptFiles:
 
     def keep_unread_checkpoint(self) -> None:
         if (save := self._record.last_checkpoint()) is not None:
-            kept = keep_files(filter(stamp_of, save.files), *self.info[:2], copies=True)
+            names = [x for x in save.files if stamp_of(os.path.join(self.info.folder, x))]
+            kept = keep_files(names, *self.info[:2], copies=True)
             say(
                 f"the script has not resumed from its checkpoint of step {save.step}, so it trains "
                 f"from the beginning, as after a restart by torchrun. A copy is in {kept}. Give "

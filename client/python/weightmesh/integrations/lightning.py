@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import importlib.util
-import logging
 import math
 import os
 import signal
@@ -23,6 +22,7 @@ from . import _time_limit
 from ._averages import Average
 from ._bookmark import Bookmark, first_rates, scale_rates
 from ._lightning_best import take_best
+from ._lightning_deferred import Deferred
 from ._lightning_position import Position
 from ._lightning_resume import make_exit, take_sigterm, use_bookmark
 from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
@@ -40,8 +40,6 @@ else:
     import lightning.pytorch as pl
 
 __all__ = ["MeshCallback"]
-
-_log = logging.getLogger("weightmesh")
 
 _SIGNAL_NAME = "last-signal.ckpt"  # ckpt_path="last" finds such a name
 
@@ -178,7 +176,7 @@ class _Training:
         self._noted_save = 0  # the global_step of the savers' last checkpoint
         self._averaged_savers = self._savers if settings.averages_checkpoints else []
         self._stoppers = self._callbacks(pl.callbacks.EarlyStopping)
-        self._deferred: list[_Deferred] = []
+        self._deferred: list[Deferred] = []
         # `_own` is where the Trainer is. `_known` is where the schedulers are: at the same place,
         # or where the replica was whose state has arrived.
         self._own = self._known = positions.read_position(trainer)
@@ -379,13 +377,15 @@ class _Training:
         hook = type(self._module).on_train_epoch_start
         if tuners or hook is not pl.LightningModule.on_train_epoch_start:
             state.update({f"fine-tuning {k}": each for k, each in enumerate(tuners)})
-            state = {name: _Deferred(name, part) for name, part in state.items()}
+            state = {
+                name: Deferred(name, part, is_tuner=part in tuners) for name, part in state.items()
+            }
             self._deferred = list(state.values())
         for k, config in enumerate(trainer.lr_scheduler_configs):
             state[f"scheduler {k}"] = config.scheduler
         return {**state, "position": self}
 
-    def _load_at_known_position(self, parts: list[_Deferred]) -> None:
+    def _load_at_known_position(self, parts: list[Deferred]) -> None:
         """The mesh has moved the schedulers on from there already, so their rates stay."""
         optimizers = [config.scheduler.optimizer for config in self._trainer.lr_scheduler_configs]
         rates = [[group["lr"] for group in each.param_groups] for each in optimizers]
@@ -456,39 +456,6 @@ class _Training:
         seconds = time.monotonic() - saver._last_time_checked
         is_due = seconds >= saver._train_time_interval.total_seconds()
         return self._ranks.holds_on_any(is_due and self._ranks.rank == 0)
-
-
-class _Deferred:
-    """A part of `state` that is loaded only after the hooks of the skipped epochs have run. These
-    may add groups of parameters to an optimizer, and change learning rates."""
-
-    def __init__(self, name: str, part: Any) -> None:
-        self._name, self._part = name, part
-        self._waiting: Any = None
-
-    def state_dict(self) -> Any:
-        return self._part.state_dict() if self._waiting is None else self._waiting
-
-    def load_state_dict(self, state: Any) -> None:
-        self._waiting = state
-
-    @property
-    def is_waiting(self) -> bool:
-        return self._waiting is not None
-
-    def load(self, is_last_try: bool) -> None:
-        state, self._waiting = self._waiting, None
-        if state is None:
-            return
-        try:
-            self._part.load_state_dict(state)
-        except ValueError as error:  # an optimizer with other groups
-            if is_last_try:
-                _log.warning("this replica keeps its own state of %s: %s", self._name, error)
-            else:
-                self._waiting = state
-        if isinstance(self._part, pl.callbacks.BaseFinetuning):
-            self._part._restarting = False  # it has not come from a checkpoint
 
 
 def _has_triggered(stopper: Any) -> bool:
