@@ -102,6 +102,12 @@ class Restarts(TrainerJobTest):
         self.assert_finish(STEPS="1")
         self.assertEqual([each[0] for each in self.notes(1, "start")], [0, 0, 20, 0])
 
+    def test_machines_get_their_ranks_again_and_so_find_their_own_files(self):
+        self.machines = 4
+        for steps in "20", "21":
+            self.assert_finish(STEPS=steps, HABITS="saves_by_rank")
+        self.assertEqual(self.assert_equal_on(range(4), "start"), [[0, 0], [20, 0]])
+
     def test_the_last_machine_saves_when_it_is_evicted(self):
         self.machines = 1
         (launch,) = self.train(steps=5)

@@ -96,7 +96,7 @@ class CheckpointCopy:
             if node_rank in nodes:
                 self._copy(files, set(differing), record, (meeting, len(nodes)), chosen[-1].step)
         if not is_source and (files or record.received):
-            self._update_record(record, job, chosen, has_offer=bool(offer))
+            self._update_record(record, job, chosen, offer)
         start, step = reports[source].position
         return info._replace(
             start=start + 1,
@@ -152,13 +152,20 @@ class CheckpointCopy:
                 record.received[name] = stamp_of(name)
 
     def _update_record(
-        self, record: SaveRecord, job: int, chosen: list[ScriptSave], has_offer: bool
+        self, record: SaveRecord, job: int, chosen: list[ScriptSave], offer: _Offer
     ) -> None:
         record.received = {k: x for k, x in record.received.items() if stamp_of(k) == x}
-        if record.received and not has_offer:  # the user has removed the originals, to start over
+        if record.received and not offer:  # the user has removed the originals, to start over
             kept = keep_files(record.received, self._record_path, self._folder)
             say(f"the job's checkpoints are gone, so this machine's copies have moved to {kept}")
             record.received = {}
+        # The script removes its old checkpoints only on the machine that writes them.
+        has_newer = any(name in offer for save in chosen for name in save.files)
+        for name in record.received.keys() - offer.keys() if has_newer else ():
+            del record.received[name]
+            with contextlib.suppress(OSError):
+                os.unlink(name)
+                os.rmdir(os.path.dirname(name))
         for save in chosen:
             record.add(job, save)
         record.write(self._record_path)

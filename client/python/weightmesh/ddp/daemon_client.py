@@ -5,10 +5,12 @@ from __future__ import annotations
 import enum
 import hashlib
 import io
+import os
 import secrets
 import socket
 import struct
 import time
+import zlib
 from multiprocessing.connection import Connection
 from typing import Callable, List, NamedTuple, Union
 
@@ -123,7 +125,10 @@ class DaemonClient:
     ) -> None:
         """A size of 0 takes that of the other machines, and None takes any free node rank."""
         wanted = nnodes, local_world_size, NONE if node_rank is None else node_rank
-        membership = Membership(self._world, secrets.randbits(63) + 1, 0, *wanted)
+        # Free node ranks go out in the order of the ids. So each start of the same machines gives
+        # them the same ranks, and they find the files that those ranks have written.
+        order = zlib.crc32(os.fsencode(f"{socket.gethostname()} {os.getcwd()}")) >> 9
+        membership = Membership(self._world, (order << 40) + secrets.randbits(40) + 1, 0, *wanted)
         self._membership = _MEMBERSHIP.pack(*membership)
         self.present, self._begin, self.run_info, self._saved_step = (), None, b"", saved_step
         self.connect()

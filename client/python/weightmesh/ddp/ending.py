@@ -159,7 +159,7 @@ class Ending:
         step, path = self._controller.writes.saved or Saved(0, "")
         text = f"the job stops after step {step}"
         if plan.sequel == Sequel.RESTART:
-            text = f"all machines are back, so the script restarts after step {step}"
+            text = f"all machines are back, so the script ends after step {step} and starts again"
         if self._loop.is_framework or not plan.write:
             text += f". Its checkpoint is {path}"
         elif (resumed := self._agent.saved_step) < step:

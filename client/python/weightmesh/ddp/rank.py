@@ -31,6 +31,7 @@ from .passes import Forward, Passes
 from .replica import Replica, RunConfig
 from .reports import Reports, log
 from .rescue import Rescue
+from .save_record import Course
 from .script_files import ScriptFiles
 from .start import ResumePoint, Starter
 from .training_run import TrainingRun
@@ -58,6 +59,7 @@ class Rank:
         self._start_folder = os.getcwd()
         self._thread = 0, 0  # the process and the thread of init_process_group
         self._is_stopped = False
+        self._last_course: Course = {}
 
     def connect(self) -> None:
         if not hasattr(self, "agent"):
@@ -214,11 +216,13 @@ class Rank:
 
     # --- the start of a run ---
 
-    def _make_replica(self, config: RunConfig, start_step: int | None) -> Replica:
+    def _make_replica(
+        self, config: RunConfig, start_step: int | None, course: Course | None = None
+    ) -> Replica:
         def is_awaited() -> bool:
             return self.agent.send(self.agent.make_request(Op.PEEK)).is_interrupt
 
-        return Replica(self.models, config, self.mesh_group, start_step, is_awaited)
+        return Replica(self.models, config, self.mesh_group, start_step, is_awaited, course)
 
     def _found_run(self) -> TrainingRun:
         agent, loop = self.agent, self.loop
@@ -237,11 +241,14 @@ class Rank:
                 self.world().on_first(self.files.keep_unread_checkpoint)
                 may_restart = False
             length += step if 0 < length <= step else 0  # --steps counts only the rest
+        course = self.world().on_first(
+            lambda: self.files.resumed_course if step and is_first else None
+        )
 
         def enter(run_id: str, nnodes: int) -> Replica:
             offset = step - self.passes.step
             config = RunConfig(run_id, nnodes, offset, length, loop.is_joinable and is_first)
-            return self._make_replica(config, step)
+            return self._make_replica(config, step, course)
 
         run = self._open_run(self._starter.found_run(point, enter))
         config, info = run.replica.config, b""
@@ -275,11 +282,17 @@ class Rank:
         parts = self.agent, self._collectives, self.models, self.loop
         self.run = TrainingRun(*parts, replica, self.reports, self._rescue, self.files, self._stop)
         self._rescue.watch(replica.model, offset := replica.config.step_offset)
-        self.files.begin_training(lambda: offset + self.passes.step)
+        self.files.begin_training(lambda: offset + self.passes.step, self._course)
         self.trained_sizes = collections.Counter()
         for each in self.run.watch.parameters:
             self.trained_sizes[each.shape] += each.numel()
         return self.run
+
+    def _course(self) -> Course:
+        """A script may save after its run has ended, or on another thread."""
+        if self.run is not None and self.is_own_thread():
+            self._last_course = self.run.replica.course()
+        return self._last_course
 
     def _begin_training(self, run_info: bytes, is_restartable: bool) -> None:
         self.agent.begin_training(run_info, is_restartable)
@@ -324,6 +337,7 @@ class Rank:
 
     def _leave_run(self) -> None:
         if self.run is not None:
+            self._course()
             self.run.ending.close()
             self.run.replica.leave()
         self.run = None

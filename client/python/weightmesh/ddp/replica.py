@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import glob
 import logging
-from typing import TYPE_CHECKING, Any, Callable, Iterator, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, Iterator, NamedTuple, TypeVar, cast
 
 import torch
 from torch.distributed import ProcessGroup
@@ -21,6 +21,7 @@ from .._ranks.process_group import ProcessGroupRanks
 from .._training import Training
 from .models import Models
 from .reports import log
+from .save_record import Course
 
 T = TypeVar("T")
 # A run of unknown length is told if it has synced each weight less often than the first number,
@@ -60,7 +61,9 @@ class Replica(Mesh):
         group: ProcessGroup | None,
         start_step: int | None,
         is_awaited: Callable[[], bool],
+        resumed_course: Course | None = None,
     ) -> None:
+        self._resumed_course = resumed_course and {**resumed_course, "step": start_step}
         logging.getLogger("weightmesh").addFilter(_concerns_script)
         self.config, self._is_awaited = config, is_awaited
         self._lags_round = False
@@ -90,6 +93,13 @@ class Replica(Mesh):
         # Another rank may request an average between a forward and a backward pass.
         self._weights.allows_open_graphs = True
         self._training.run_steps = config.length
+
+    def _start(self, *arguments: object) -> None:
+        self._record = cast(Any, self._resumed_course)
+        super()._start(*arguments)  # type: ignore[no-untyped-call]
+
+    def course(self) -> Course:
+        return dict(self._training.course.record())
 
     def advance_to(self, step: int) -> None:
         """Runs the background syncs up to this Passes.step. An average or a rejoin may have moved

@@ -13,12 +13,14 @@ import os
 import secrets
 import shutil
 from pathlib import Path
-from typing import Iterable, NamedTuple
+from typing import Any, Dict, Iterable, NamedTuple
 
 from .._folder import read_note, write_note
 
 KEPT_FOLDER = ".weightmesh-kept"
 _SAVES_MAX = 32
+
+Course = Dict[str, Any]
 
 
 class ScriptSave(NamedTuple):
@@ -28,6 +30,9 @@ class ScriptSave(NamedTuple):
     step: int
     has_optimizer: bool
     files: list[str]  # the model comes first; a file may have been renamed or removed since
+    # What the run had learnt by then, as in a checkpoint of a Mesh. Without it, a resumed
+    # pretraining would get the outer optimizer of a fine-tuning.
+    course: Course | None = None
 
 
 @dataclasses.dataclass

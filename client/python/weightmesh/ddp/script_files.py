@@ -23,6 +23,7 @@ from ..launcher.messages import say
 from .save_record import (
     RESTART_REQUEST,
     START_INFO,
+    Course,
     SaveRecord,
     ScriptSave,
     StartInfo,
@@ -47,6 +48,8 @@ class ScriptFiles:
         self._lock, self._is_busy = threading.RLock(), False
         self._step: Callable[[], int] | None = None  # from the first step on
         self.resumed_step = 0  # of the checkpoint that the script has read before that
+        self.resumed_course: Course | None = None  # likewise
+        self._course: Callable[[], Course] = dict
         self.last: ScriptSave | None = None  # this rank's last checkpoint
         self._url = ""  # of its last one in a bucket
         # Since the last step. Dictionaries keep the order of the absolute paths.
@@ -57,8 +60,8 @@ class ScriptFiles:
         if self._keeps_record:
             sys.addaudithook(self._audit)
 
-    def begin_training(self, step: Callable[[], int]) -> None:
-        self._step = step
+    def begin_training(self, step: Callable[[], int], course: Callable[[], Course]) -> None:
+        self._step, self._course = step, course
 
     def on_save(self, target: object, has_optimizer: bool) -> None:
         """The script has written its model or its optimizer to that path, file or buffer."""
@@ -78,7 +81,9 @@ class ScriptFiles:
             else:
                 return
             has_optimizer |= self._save is not None and self._save.has_optimizer
-            self._save = ScriptSave(self.info.start, self._step(), has_optimizer, [])
+            self._save = ScriptSave(
+                self.info.start, self._step(), has_optimizer, [], self._course()
+            )
             self.flush(is_remote)
 
     def on_load(self, path: str) -> None:
@@ -86,7 +91,8 @@ class ScriptFiles:
         if self._step is None and (save := self._record.find(name)) is not None:
             if name in self.info.uncopied:
                 self.restart(needed=name)
-            self.resumed_step = max(self.resumed_step, save.step)
+            if save.step >= self.resumed_step:
+                self.resumed_step, self.resumed_course = save.step, save.course
 
     def end_step(self) -> bool:
         """Returns whether the script has written a checkpoint since the last call."""
