@@ -16,6 +16,7 @@ from weightmesh._checkpoint.cancellation import Cancellation, Cancelled
 from weightmesh._checkpoint.capture import Capture
 from weightmesh._checkpoint.entries import Checkpoint, Replacing
 from weightmesh._checkpoint.format import prepare_checkpoint
+from weightmesh._checkpoint.saver import Occasion
 from weightmesh._standing import ModelVersion
 
 
@@ -128,9 +129,11 @@ class KeeperWithTorch(GroupsTest):
     def test_a_copy_keeps_its_values_and_its_ties(self):
         model = torch.nn.Sequential(*[torch.nn.Linear(4, 4)] * 2)
         with self.mesh(model, "r") as mesh:
-            write = mesh._saver.prepare_own(self.path, None, in_step=False, goes_on=True)
+            write = mesh._saver.prepare_own(
+                self.path, None, Occasion.REPEATABLE, in_step=False, won=None, goes_on=True
+            )
             model[0].bias.data.zero_()
-            write()
+            write(Cancellation())
         found = torch.load(self.path)["model"]
         self.assertTrue(found["0.bias"].all())
         self.assertEqual(found["0.bias"].data_ptr(), found["1.bias"].data_ptr())

@@ -11,6 +11,9 @@ import torch
 
 from meshes import MeshTest, in_threads
 
+from weightmesh._checkpoint.cancellation import Cancellation
+from weightmesh._checkpoint.saver import Occasion
+
 AUTO = {"local_steps": "auto", "start_step": 0}
 HALVES = torch.bfloat16, torch.float16
 
@@ -152,7 +155,10 @@ class Unanswered(GlobalTest):
                 for value in (*model.parameters(), *masters):
                     value.data -= 2
                 before = values(model.state_dict()), [value._version for value in model]
-                mesh._saver.prepare_own(folder / name, None, in_step=False, goes_on=True)()
+                where = folder / name, None, Occasion.REPEATABLE
+                mesh._saver.prepare_own(*where, in_step=False, won=None, goes_on=True)(
+                    Cancellation()
+                )
                 barrier.wait(60)
             self.assertEqual((values(model.state_dict()), [x._version for x in model]), before)
 
