@@ -189,7 +189,7 @@ class Joins(GroupsTest):
         self.assertFalse(has_moment)
         self.assertTrue((kept == exact).all() and (last == exact).all())
 
-    def test_a_rounded_joiner_writes_no_checkpoint(self) -> None:
+    def test_a_rounded_joiner_marks_its_checkpoint(self) -> None:
         trains, has_left = (multiprocessing.get_context("fork").Event() for _ in range(2))
         folder = self.enterContext(tempfile.TemporaryDirectory())
 
@@ -207,7 +207,8 @@ class Joins(GroupsTest):
             has_left.set()
 
         self.run_groups(work, 2, workers=1)
-        self.assertEqual(os.listdir(folder), ["0.pt"])
+        found = {x: torch.load(f"{folder}/{x}").get("is_quantized") for x in os.listdir(folder)}
+        self.assertEqual(found, {"0.pt": None, "1.pt": True})
 
     def test_masters_come_from_the_weights_with_all_their_digits(self) -> None:
         def make(is_donor: bool) -> Any:
