@@ -82,7 +82,8 @@ struct Job {
   // As the agents do it, at different times. REQUIRES: agent k is on node k.
   void Restart(std::vector<uint32_t> holders, uint64_t seed) {
     CounterRng random(seed);
-    std::ranges::rotate(holders, holders.begin() + static_cast<int>(random.Below(holders.size())));
+    std::rotate(holders.begin(), holders.begin() + static_cast<int>(random.Below(holders.size())),
+                holders.end());
     for (const uint32_t k : holders) {
       agents[k].Kill();
       sim.RunFor(absl::Milliseconds(random.Below(2) * random.Below(3000)));
