@@ -7,6 +7,7 @@ import logging
 from time import monotonic
 from typing import Any
 
+from ._advice import ABOUT_MESH_CALLS
 from ._checkpoint.global_copy import GlobalCopy
 from ._model.samples import are_equal
 from ._native import library as _library
@@ -156,7 +157,7 @@ class Training:
         else:
             text += f", although its optimizer has taken {taken} steps" if taken else ", which is right for a new model"
             text += ". Give Mesh start_step, so that the most trained weights win: a checkpoint's step, or else 0"
-        _log.log(logging.INFO if is_expected else logging.WARNING, "%s", text)
+        _log.log(logging.INFO if is_expected else logging.WARNING, "%s", text, extra=ABOUT_MESH_CALLS)
 
     def _start(self, result: Result, record: Saved | None, pretrained: Pretrained | None) -> Saved | None:
         """Returns the record that belongs to the founders' weights."""

@@ -14,7 +14,7 @@ REFUSAL = "cannot run this script"
 _REFUSAL_STEPS_MAX = 3
 # A healthy job prints these lines. The last row depends on the speed of the machine.
 _HARMLESS = re.compile(
-    r"^\s*$|starts when it has|shows the mesh|to ask the daemon|training begins|Gloo\]"
+    r"^\s*$|starts when it has|shows the mesh|to ask the daemon|training (begins|goes on)|Gloo\]"
     r"|Profiler record function|^weightmesh: summary: "
     r"|% of the time|waits (for|until)|synced too rarely|sets the pace|slower than"
 )
