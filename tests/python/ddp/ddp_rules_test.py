@@ -43,6 +43,15 @@ class Keys(unittest.TestCase):
         self.assertEqual(served, others)
 
 
+class Lagging(unittest.TestCase):
+    def test_a_rank_that_has_yet_to_reach_a_swap_is_not_mixed_with_it(self):
+        live, edit = Vote(44, last_move=0.1), Edit(1, 9, 4)
+        swapped = Vote(45, edit, last_move=0.1, site=1)
+        self.assertIn("rank 1 has swapped", find_obstacle({0: live, 1: swapped}, 45, 0, 1))
+        lookahead = swapped._replace(last_edit=edit)
+        self.assertEqual(find_obstacle({0: live, 1: lookahead}, 45, 0, 1), "")
+
+
 class Matching(unittest.TestCase):
     def test_which_calls_are_one_collective(self):
         loss = Header("all_reduce", "a.py:1", step=5, site=1, is_common_site=True, has_updated=True)

@@ -100,6 +100,9 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
         for vote in votes.values()
         if vote.step >= step
     ]
+    if any(vote.may_be_swapped for vote in votes.values()):
+        # A rank that requests twice in one step can be drawn into the vote of a later step.
+        edits += [vote.edit for vote in votes.values() if vote.step < step]
     common = Edit._make(map(min, zip(*edits))) if edits else Edit()
     is_one_line = len({vote.site for vote in votes.values()}) == 1
     ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
