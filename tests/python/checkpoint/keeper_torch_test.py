@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import shutil
 import signal
 import unittest
 
@@ -107,6 +108,32 @@ class KeeperWithTorch(GroupsTest):
     @needs("module:torch.distributed.fsdp._fully_shard")
     def test_shards(self):
         self.check_ranks(shard)
+
+    @needs("module:torch.distributed.fsdp._fully_shard")
+    def test_shards_that_a_disk_refuses_go_to_the_working_folder_and_are_resumed(self):
+        disk, local = self.new_folder(), self.new_folder()
+
+        def job(run, steps, in_last_step=list):
+            shard(model := new_model())
+            with self.mesh(model, "r", run_id=run, checkpoint=disk / "run.pt") as mesh:
+                for step in mesh.until(steps):
+                    model[1].bias.data.fill_(step + 1)
+                    if step == steps - 1 and dist.get_rank() == 0:
+                        in_last_step()
+                    mesh.step()
+            return mesh.steps, model[1].bias.full_tensor().tolist()
+
+        def work(_, rank):
+            os.chdir(local)
+            with self.assertRaisesRegex(OSError, "weightmesh-unsaved"):
+                job("a", 3, lambda: shutil.rmtree(disk) or disk.touch())
+            if rank == 0:
+                disk.unlink()
+                disk.mkdir()
+            return job("b", 0), job("c", 4)
+
+        self.assertEqual(self.run_groups(work, 1), [[((3, [3] * 4), (4, [4] * 4))] * 2])
+        self.assertEqual(list(local.iterdir()), [])
 
     @needs("module:torch.distributed.fsdp._fully_shard")
     @needs("module:fsspec")

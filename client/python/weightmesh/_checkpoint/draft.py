@@ -105,6 +105,15 @@ def find_folder(path: Path) -> Path | None:
     return None
 
 
+def remove_committed(path: Path) -> None:
+    """Removes the file or folder that a Draft has put at `path`."""
+    with contextlib.suppress(OSError):  # another process was faster
+        folder = _linked_folder(path, path)
+        _remove(path)
+        if folder is not None:
+            _remove(folder)
+
+
 def _draft_name(path: Path) -> Path:
     return path.with_name(f".{path.name}.draft-{_domain(path)}-{secrets.token_hex(6)}")
 

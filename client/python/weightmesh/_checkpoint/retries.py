@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Callable
 
+from .._ranks.ranks import Ranks
 from .cancellation import Cancellation, Cancelled
 from .entries import Saved
 from .format import writing
@@ -38,16 +39,21 @@ def try_twice(write: Callable[[], Saved]) -> Saved:
 
 
 class Retries:
-    """For the last writes of one replica. They wait for one outage only once."""
+    """For the last writes of one replica. They wait for one outage only once.
 
-    def __init__(self) -> None:
+    All `writers` call `write` together, and get the same errors. There are several only under
+    FSDP2, which writes to no bucket, so their clocks decide nothing."""
+
+    def __init__(self, writers: Ranks) -> None:
+        self._writers = writers
         self._give_up_at = math.inf
 
     def write(
         self, place: Place, write: Callable[[], Saved], write_copy: WriteCopy, may_be_killed: bool
     ) -> Saved:
         """Raises OSError if `place` stays without the model, even if there is a local copy."""
-        copy = _LocalCopy(place, write_copy, is_early=may_be_killed and isinstance(place, Url))
+        paths = self._writers.on_first(lambda: local_places(place))
+        copy = _LocalCopy(paths, write_copy, is_early=may_be_killed and isinstance(place, Url))
         try:
             with writing(place), contextlib.closing(copy):
                 try:
@@ -81,8 +87,8 @@ class Retries:
 class _LocalCopy:
     """If it `is_early`, a thread begins it as soon as the upload turns out to be slow."""
 
-    def __init__(self, place: Place, write: WriteCopy, is_early: bool) -> None:
-        self._place, self._write = place, write
+    def __init__(self, paths: list[Path], write: WriteCopy, is_early: bool) -> None:
+        self._paths, self._write = paths, write
         self._cancellation = Cancellation(is_possible=True)
         self.path: Path | None = None  # once it is written
         self._timer = threading.Timer(_QUICK_UPLOAD_SECONDS, self._try_places)
@@ -104,8 +110,9 @@ class _LocalCopy:
             self._timer.join()
 
     def _try_places(self) -> None:
-        for path in local_places(self._place):
-            with contextlib.suppress(OSError, Cancelled):
+        for path in self._paths:
+            # ValueError: the shards' ranks are on several machines, which do not share this folder.
+            with contextlib.suppress(OSError, ValueError, Cancelled):
                 if self.path is None:
                     self._cancellation.check()
                     self._write(path, self._cancellation)

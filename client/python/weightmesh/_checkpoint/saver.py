@@ -75,7 +75,7 @@ class Saver:
         self._has_told_misnamed = False
         name = replica.options.replica_name.decode()
         self._placer = Placer(self._standing, name, self.writers, self._find_header)
-        self._retries = Retries()
+        self._retries = Retries(self.writers)
 
     def progress(self) -> Progress:
         version = self._standing.version()
@@ -191,8 +191,7 @@ class Saver:
                 with contextlib.closing(lease), cancellation.aborted_by(lease.close):
                     return self._placer.place(model, path, lease)
 
-            may_be_last = occasion == Occasion.LAST or (is_asked and isinstance(path, Url))
-            if may_be_last and self._weights.shard is None:
+            if occasion == Occasion.LAST or (is_asked and isinstance(path, Url)):
                 return self._retries.write(path, attempt, write_at, may_be_killed=not is_asked)
             with writing(path):
                 return try_twice(attempt)

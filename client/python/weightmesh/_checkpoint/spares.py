@@ -15,6 +15,7 @@ from typing import Callable, Optional
 
 from .._folder import local_folders
 from .._native.resume import Holding
+from .draft import remove_committed
 from .entries import Header
 from .founders import choose, report_of
 from .places import Place, beside, full_name
@@ -32,7 +33,7 @@ def local_places(place: Place) -> list[Path]:
 
 
 def local_copies(place: Place) -> list[Path]:
-    return list(filter(os.path.isfile, local_places(place)))
+    return list(filter(os.path.exists, local_places(place)))
 
 
 def quantized_place(place: Place) -> Place:
@@ -43,8 +44,7 @@ def remove_local_copies(place: Place, job: int, step: int, find: FindHeader) -> 
     """`place` holds that step of that job now."""
     for copy in local_copies(place):
         if (found := find(copy)) and found.job.number == job and found.version.step <= step:
-            with contextlib.suppress(OSError):
-                copy.unlink()
+            remove_committed(copy)
 
 
 def find_best(place: Place, find: FindHeader) -> Place:
