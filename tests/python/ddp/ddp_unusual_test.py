@@ -7,6 +7,8 @@ import torch
 from ddp.ddp_jobs import PLAIN, RESCUED, DdpTest
 from ddp.differential.installed import HAS_DISTRIBUTED_CHECKPOINT
 
+from weightmesh.ddp.module_sync import Fingerprint
+
 UNUSUAL = PLAIN.with_name("unusual_scripts.py")
 
 
@@ -21,6 +23,12 @@ class Unusual(DdpTest):
         self.assert_healthy(self.ddp("--local=3", *only_hooks, sys.executable, UNUSUAL, *names))
         self.assertEqual(self.assert_equal_on([0, 1], "ended"), names)
         self.assertEqual(list(self.folder.glob(".*.lock")), [])
+
+    def test_the_check_of_an_average_covers_float64_up_to_the_digits_of_float32(self):
+        weights = torch.linspace(-1, 1, 99, dtype=torch.float64)
+        own = Fingerprint.of([weights])
+        self.assertTrue(own.matches(Fingerprint.of([weights.float().double()])))
+        self.assertFalse(own.matches(Fingerprint.of([weights + 1e-5])))
 
     def test_a_save_without_an_average_is_reported(self):
         names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file"

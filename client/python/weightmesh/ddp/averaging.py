@@ -236,8 +236,7 @@ class Averager:
         if not watch.has_undone_average(now):
             vote = vote._replace(edit=watch.edit(now))
         if vote.may_be_swapped:
-            checksum = module_sync.parameter_checksum(watch.parameters)  # it leaves out float64
-            vote = vote._replace(checksum=f"{checksum} {now.digest}")
+            vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
         return vote
 
     def _all_gather(self, key: Key, value: bytes) -> dict[int, bytes]:
@@ -323,7 +322,7 @@ class Averager:
         """Returns whether all ranks have equal parameters. Makes their `buffers` equal."""
         agent, key = self._agent, vote_key.for_checksums()
         parameters = self.watch.parameters
-        own = module_sync.parameter_checksum(parameters), module_sync.buffer_checksum(buffers)
+        own = module_sync.Fingerprint.of(parameters), module_sync.buffer_checksum(buffers)
         values = self._all_gather(key, json.dumps(own).encode())
         if agent.rank not in values:
             return False
@@ -333,4 +332,5 @@ class Averager:
                 module_sync.copy_across_nodes(buffers, agent, len(of_nodes), key)
         if len(set(of_buffers)) > 1:
             module_sync.assign(buffers, self._replica.from_first_rank(buffers))
-        return len(set(of_parameters)) == 1
+        first, *others = map(module_sync.Fingerprint._make, of_parameters)
+        return all(map(first.matches, others))

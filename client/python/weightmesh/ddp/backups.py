@@ -7,15 +7,15 @@ To keep that edit, we need our own copy of the weights from before the average.
 
 from __future__ import annotations
 
+import contextlib
+
 import torch
 
+from .._checkpoint.capture import NoRoom, check_room
 from .replica import Replica
 from .reports import log
 from .weight_sample import WeightSample
 from .weight_watch import WeightWatch
-
-# Few scripts need the copy. A larger model gets it only after the script has needed it once.
-_PRECAUTION_BYTES_MAX = 1 << 30
 
 
 class Backups:
@@ -23,16 +23,17 @@ class Backups:
 
     def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
         self._watch, self._replica, self._has_global_model = watch, replica, local_rank == 0
-        size = sum(each.numel() * each.element_size() for each in watch.parameters)
-        self._keeps_copy = size <= _PRECAUTION_BYTES_MAX
         self._copy: dict[int, torch.Tensor] = {}  # by the id of the parameter
 
     def before_average(self, now: WeightSample) -> None:
         if self._watch.has_undone_average(now):
             self.redo_average(now)
-        elif self._keeps_copy and self._has_global_model:
+        elif self._has_global_model:
             self._copy.clear()
-            self._copy = {id(x): x.detach().to("cpu", copy=True) for x in self._watch.parameters}
+            parameters = self._watch.parameters
+            with contextlib.suppress(NoRoom):
+                check_room(2 * parameters)  # the script may be about to save a copy of its own
+                self._copy = {id(x): x.detach().to("cpu", copy=True) for x in parameters}
 
     def free(self) -> None:
         self._copy.clear()
@@ -50,10 +51,10 @@ class Backups:
             return True
         for own, averaged in self._replica.global_values(outdated):
             own.data.copy_(averaged)
-        if is_old and watch.has_other_edits(now) and not self._keeps_copy:
-            self._keeps_copy = True
+        if is_old and watch.has_other_edits(now) and self._has_global_model:
             log(
-                "the script has restored and changed a backup from before the last average, so "
-                "this machine has lost that one average. Take the backup after model.eval()"
+                "the script has restored and changed a backup from before the last average. This "
+                "machine had no memory to keep a copy, so it has lost that average. Take the "
+                "backup after model.eval()"
             )
         return is_old or bool(outdated)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from typing import Iterable, Mapping
+from typing import Iterable, Mapping, NamedTuple, Sequence
 
 import torch
 
@@ -19,8 +19,37 @@ from .daemon_client import Op
 from .keys import Key
 
 NamedTensors = Mapping[str, torch.Tensor]
-# An average leaves float64 its own digits beyond float32, so that type is not compared.
-_AS_INTEGERS = {torch.float32: torch.int32, torch.bfloat16: torch.int16, torch.half: torch.int16}
+_AS_INTEGERS = {
+    torch.float64: torch.int64,
+    torch.float32: torch.int32,
+    torch.bfloat16: torch.int16,
+    torch.float16: torch.int16,
+}
+_FLOAT64_ELEMENTS_MAX = 128
+_FLOAT64_TOLERANCE = 1e-6  # some rounding errors of float32, relative to the largest element
+
+
+class Fingerprint(NamedTuple):
+    """Shows whether an average has made parameters equal. It leaves float64 its own digits beyond
+    float32, so a sample of that type is compared with a tolerance."""
+
+    checksum: int
+    float64_sample: list[float]
+
+    @staticmethod
+    def of(parameters: Sequence[torch.Tensor]) -> Fingerprint:
+        doubles = [each for each in parameters if each.dtype == torch.float64]
+        parts = Samples(doubles).take() if doubles else []
+        sample = [value for part in parts for value in part.nan_to_num(0, 0, 0).tolist()]
+        return Fingerprint(
+            parameter_checksum(each for each in parameters if each.dtype != torch.float64),
+            sample[:: 1 + len(sample) // _FLOAT64_ELEMENTS_MAX],
+        )
+
+    def matches(self, other: Fingerprint) -> bool:
+        tolerance = _FLOAT64_TOLERANCE * max(map(abs, self.float64_sample), default=0)
+        pairs = zip(self.float64_sample, other.float64_sample)
+        return self.checksum == other.checksum and all(abs(a - b) <= tolerance for a, b in pairs)
 
 
 def parameter_checksum(parameters: Iterable[torch.Tensor]) -> int:

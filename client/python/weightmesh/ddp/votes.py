@@ -69,7 +69,7 @@ class Vote(NamedTuple):
     is_final: bool = False  # it leaves the run afterwards
     is_budgeted: bool = False  # it has requested an average that counts against the TimeBudget
     is_averaged: bool = False  # it has had an average at this step already
-    checksum: str = ""  # of its parameters, if they may be swapped
+    checksum: int = 0  # of its parameters, if they may be swapped
     mesh_step: int = 0
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
     wants_buffers: bool = False  # those of the lowest rank, also without an average
