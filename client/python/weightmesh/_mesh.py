@@ -75,6 +75,7 @@ class Mesh:
 
     __doc__ = (__doc__ or "") + ARGUMENTS_AND_ATTRIBUTES
     _read_start_over = staticmethod(read_start_over)
+    _starts_quantized = False  # the weights of start_step
 
     def __init__(
         self,
@@ -162,7 +163,7 @@ class Mesh:
 
             self._origin = Origin(self._weights)
         self._weights.equalize(has_resumed=False)
-        wishes = Wishes(terms and terms.path, resume, start_over, self._steps, init == "own", local)
+        wishes = Wishes(terms and terms.path, resume, start_over, self._steps, init == "own", local, self._starts_quantized)
         self._resumption = Resumption(wishes, self._weights, self._state, self._origin)
         try:
             self._act(lambda: self._enter(init, options, *slow_link))

@@ -99,9 +99,11 @@ class Training:
                 result, entered = self._replica.enter(entry, asks_run), entry.step
                 has_changed = fingerprint(self._weights.all(), _SAMPLES) != before
                 is_replaced |= step in (0, result.step) and has_changed
-            if options.outside_steps and result.step < step and any(self._replica.on_all(lambda: has_changed)):
-                self.has_dropped_checkpoint = True
-                self.course.drive(Kind.RESUME, step=0)
+            if step and any(self._replica.on_all(lambda: has_changed)):
+                resumption.note_replaced()
+                if options.outside_steps and result.step < step:
+                    self.has_dropped_checkpoint = True
+                    self.course.drive(Kind.RESUME, step=0)
             try:
                 if resumption.meet(self._replica, self._handover, self.standing, result, entered):
                     self.course.drive(Kind.RESUME, step=0)

@@ -21,6 +21,12 @@ uint64_t Discounted(const Holder& one, uint64_t steps) {
   return one.is_quantized != 0 ? steps / kQuantizedStepsPerExactStep : steps;
 }
 
+// Weights that a framework has loaded are gone once the daemons have chosen others. So quantized
+// ones enter with their discounted step. If they are replaced, they report that they hold nothing.
+bool HasEnteredDiscounted(const Holder& one) {
+  return one.is_quantized != 0 && one.entered_step < one.step;
+}
+
 template <typename Predicate>
 Holders Those(Holders holders, Predicate holds) {
   std::erase_if(holders, [&](const Holder* one) { return !holds(*one); });
@@ -92,7 +98,8 @@ class Chooser {
     const Holders checkpoints = Holding(all_, WEIGHTMESH_HOLDS_CHECKPOINT);
     const auto is_later = [this](const Holder* one) { return one->step > run_step_; };
     if (!loaded.empty() && std::ranges::none_of(checkpoints, is_later)) {
-      return FollowDaemons(loaded.front());
+      const Holders discounted = Those(loaded, HasEnteredDiscounted);
+      return discounted.empty() ? FollowDaemons(loaded.front()) : Resume(discounted);
     }
     const Holders unusable = Holding(all_, WEIGHTMESH_HOLDS_UNUSABLE);
     if (!checkpoints.empty()) {
@@ -139,7 +146,8 @@ class Chooser {
 
   StartChoice FollowDaemons(const Holder* best) const {
     return Make(WEIGHTMESH_RESUME, best, [this](const Holder* one) {
-      return one->holds == WEIGHTMESH_HOLDS_UNUSABLE || one->entered_step > run_step_;
+      return one->holds == WEIGHTMESH_HOLDS_UNUSABLE || one->entered_step > run_step_ ||
+             HasEnteredDiscounted(*one);
     });
   }
 

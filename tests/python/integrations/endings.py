@@ -6,10 +6,10 @@ import time
 import types
 from unittest import mock
 
-from integrations.frameworks import ScriptedMesh
+from integrations.frameworks import Latecomer, ScriptedMesh
 
 from weightmesh._lifecycle import interrupt
-from weightmesh._native.replica import Request
+from weightmesh._native.replica import Replica, Request
 from weightmesh.integrations import _bookmark
 
 NINE = {"max_steps": 9}
@@ -67,6 +67,49 @@ class Endings:
         self.assertEqual(signal.getsignal(signal.SIGTERM), signal.SIG_DFL)
         self.assert_goes_on(found.folder, 5)
         self.assert_goes_on(self.cut_short(signal.SIGINT, self.CTRL_C).folder, 5)
+
+    def preempted(self, step, run, is_quantized):
+        """In a fork. Returns the checkpoint."""
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        sender = self.before_step(step, lambda: signal.raise_signal(signal.SIGTERM))
+        options = {"run_id": run, "replicas_min": 1}
+        with mock.patch.object(Replica, "is_quantized", return_value=is_quantized):
+            found = self.fit({"max_steps": step + 2}, 0, options, [sender], ends=SystemExit)
+        return max(found.folder.glob("[!.]*"), key=lambda each: each.stat().st_mtime_ns)
+
+    def test_a_quantized_joiner_with_most_of_the_training_brings_its_true_step(self):
+        (path,) = self.run_replicas(lambda _: self.preempted(98, self.id(), True), 1)
+        latecomer, more = Latecomer(after=3), ({}, {}, {"resume": path})
+        found = self.run_replicas(
+            lambda k: self.fit({"max_steps": 130}, k, latecomer=latecomer, **more[k]), 3
+        )
+        self.assertGreater(min(found[2].steps), 98)
+        self.assert_one_model([each.weights for each in found])
+
+    def test_a_quantized_checkpoint_wins_a_resume_only_with_most_of_the_training(self):
+        def resumed(k, path, run, replicas):
+            options = {"run_id": run, "replicas_min": replicas}
+            return self.fit({"max_steps": 14}, k, options, resume=path)
+
+        steps = 12, 9, 6, 2
+        quantized, *exact = self.run_replicas(lambda k: self.preempted(steps[k], f"{k}", k == 0), 4)
+        for number, (paths, step) in enumerate(
+            [
+                ((quantized, exact[0]), 9),
+                ((exact[1], quantized), 6),  # in a tie the first name wins
+                ((quantized, exact[1]), 12),
+                ((exact[2], quantized), 12),
+                ((quantized,), 12),
+            ]
+        ):
+            with self.subTest(number):
+                found = self.run_replicas(
+                    lambda k, x=paths, run=f"new {number}": resumed(k, x[k], run, len(x)),
+                    len(paths),
+                )
+                self.assertEqual(list(found[0].steps), list(range(step + 1, 15)))
+                self.assertEqual(found[0].steps, found[-1].steps)
+                self.assert_one_model([each.weights for each in found])
 
     def test_ctrl_c_in_a_step_that_hangs_saves_the_steps_before(self):
         hang = self.before_step(5, lambda: signal.raise_signal(signal.SIGINT) or time.sleep(600))

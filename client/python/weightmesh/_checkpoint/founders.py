@@ -6,7 +6,7 @@ import time
 from typing import Any, Callable, NamedTuple, Sequence
 
 from .._job import number_of
-from .._native.resume import Choice, Holder, Holding, Verdict, choose_start
+from .._native.resume import Choice, Holder, Holding, Verdict, choose_start, count_steps
 from .entries import Header
 
 START_OVER = '`weightmesh run --start-over` or Mesh(start_over="a new name")'
@@ -66,6 +66,12 @@ def report_of(header: Header | None, holds: Holding, path: str) -> Report:
     known = job.number, job.is_guessed, job.start_over, version.run_id, header.saved_at
     report = Report(holds, version.step, version.shared_step, *known, path=path)
     return report._replace(is_quantized=version.is_quantized)
+
+
+def discounted_step(step: int) -> int:
+    """The step of exact weights that are worth as much as quantized ones of `step`."""
+    holder = Report(Holding.CHECKPOINT, step, step, is_quantized=True).holder("")
+    return max(count_steps(holder, holder), 1)
 
 
 def choose(reports: Sequence[Report], run_id: str, run_step: int) -> Choice:

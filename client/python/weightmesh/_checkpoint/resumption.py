@@ -3,6 +3,9 @@
 A replica loads its own file, and enters. Usually that is all. But the daemons know only steps. If
 they have chosen the wrong weights, the founders leave, load again, and enter once more. A joiner
 does that if it has more steps than the run. The library decides all this: see resume.h.
+
+Weights that a framework has loaded cannot be loaded again. So quantized ones first enter with a
+*discounted* step, and with their true step only if they have won all the same.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from .._state.parts import State
 from .._state.values import is_tensor
 from .entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
 from .format import find_header, header_reader, read_checkpoint, reading
-from .founders import Report, choose, describe_refusal, gather, report_of
+from .founders import Report, choose, describe_refusal, discounted_step, gather, report_of
 from .lease import UrlLock
 from .places import Place, locate, resolved
 from .shelf import Shelf
@@ -51,6 +54,7 @@ class Wishes(NamedTuple):
     start_step: int
     keeps_own: bool  # init="own"
     local: Sequence[str]
+    is_quantized: bool = False  # the weights of `start_step`
 
 
 class Start(NamedTuple):
@@ -108,8 +112,11 @@ class Resumption:
             self._weights.take_loads()  # an earlier entry watches for the script's loads
             self._weights.note_buffers()
             self.asks_run = self._start.step > 0 and self._report.holds != Holding.WEIGHTS
-            self.asks_run |= self._start.step == _START_OVER_STEP
+            self.asks_run |= self._start.step == _START_OVER_STEP or self._is_discounted()
         return self._start
+
+    def _is_discounted(self) -> bool:
+        return self._start is not None and 0 < self._start.step < self._own_start.step
 
     def outside_steps(self, run_id: str, version: ModelVersion | None) -> int:
         if self._outside_steps is not None:
@@ -130,8 +137,10 @@ class Resumption:
         if start is None:
             start = Start(wishes.start_step)
             holds = Holding.WEIGHTS if start.step else Holding.NOTHING
-            self._report = Report(holds, start.step, start.step)
+            self._report = Report(holds, start.step, start.step, is_quantized=wishes.is_quantized)
         self._own_start = start
+        if wishes.is_quantized and not wishes.keeps_own:
+            return Start(discounted_step(start.step))
         return Start(_START_OVER_STEP) if starts_over else start
 
     def _read_checkpoint(self) -> Start | None:
@@ -216,6 +225,8 @@ class Resumption:
             if runs_request != self._request and self._weights.ranks.rank == 0:
                 _log.warning("this replica joins a run that trains, instead of starting over")
             self._request, self._start = "", None
+        elif self._is_discounted():
+            self._start, self.asks_run = self._own_start, False
         elif self._report.trouble:
             self._start, self._outside_steps, self.asks_run = Start(0), 0, False
         elif self._start is not None:
@@ -224,6 +235,11 @@ class Resumption:
                 self._forget_file()
 
     # --- after an entry ---
+
+    def note_replaced(self) -> None:
+        """The entry has changed the weights."""
+        if self._is_discounted():
+            self._report = self._report._replace(holds=Holding.NOTHING)
 
     def meet(self, replica: Any, handover: Any, standing: Standing, entry: Any, step: int) -> bool:
         """The replica has come with `step`, and `entry` is the Result. Returns whether it yields.
@@ -275,6 +291,8 @@ class Resumption:
             self._start, self._outside_steps = Start(0), 0
         elif yields:
             self._start, self._outside_steps, self._needs_donor = Start(0), 0, True
+        elif self._is_discounted():
+            self._start = self._own_start
         elif own.path:
             self._start, self._outside_steps, self._needs_donor = None, 0, False
         else:

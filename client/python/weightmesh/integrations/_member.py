@@ -46,7 +46,10 @@ class ResumedMesh(Mesh):
     """A Mesh whose record of the course and of the model is in a framework's checkpoint."""
 
     def __init__(self, model: torch.nn.Module, record: Any, **arguments: Any) -> None:
-        self._given_record = record
+        self._given_record, self._given_step = record, arguments["start_step"]
+        has_version = self._given_step and "version" in (record or ())
+        self._given_version = version = ModelVersion(*record["version"]) if has_version else None
+        self._starts_quantized = version is not None and version.is_quantized
         super().__init__(model, **arguments)
         resumed, training = cast(Any, self._resumed), cast(Any, self._training)
         is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
@@ -59,16 +62,16 @@ class ResumedMesh(Mesh):
         return ""
 
     def _start(self, *arguments: Any) -> None:
-        self._record = self._given_record
-        if self.steps and "version" in (self._given_record or ()):
-            version = ModelVersion(*self._given_record["version"])
-            cast(Any, self)._resumed = version._replace(step=self.steps)
+        self._record = self._given_record if self.steps == self._given_step else None
+        if self._given_version is not None:
+            cast(Any, self)._resumed = self._given_version._replace(step=self.steps)
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
     def record(self) -> Any:
         course = cast(Any, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
-        return {**record, "version": list(self.version()[:4])}
+        version = self.version()  # release 0.6 does not know its last field
+        return {**record, "version": list(version if version.is_quantized else version[:-1])}
 
     def show_loss(self, loss: float) -> None:
         """Unlike `report`, this does not enter the loss into the course: `step` has done that."""
@@ -86,7 +89,8 @@ class ResumedMesh(Mesh):
 
     def version(self) -> ModelVersion:
         version: ModelVersion = cast(Any, self._training).standing.version()
-        return version._replace(is_quantized=cast(Any, self._replica).is_quantized())
+        is_quantized = not version.is_agreed and cast(Any, self._replica).is_quantized()
+        return version._replace(is_quantized=is_quantized)
 
 
 class Member:
