@@ -102,6 +102,15 @@ class Restarts(TrainerJobTest):
         self.assert_finish(STEPS="1")
         self.assertEqual([each[0] for each in self.notes(1, "start")], [0, 0, 20, 0])
 
+    def test_a_checkpoint_that_a_crash_has_cut_short_does_not_destroy_the_last_whole_copy(self):
+        self.assert_finish(STEPS="20")
+        self.assert_finish(STEPS="21", HABITS="must_resume")
+        whole = (path := self.disk(0) / "out/own.pt").read_bytes()
+        path.write_bytes(whole[: len(whole) // 2])
+        launches = self.begin_all(STEPS="22", HABITS="must_resume")
+        launches[1].says("own.pt .* is kept in")
+        self.assertEqual((self.disk(1) / ".weightmesh-kept/1/out/own.pt").read_bytes(), whole)
+
     def test_machines_get_their_ranks_again_and_so_find_their_own_files(self):
         self.machines = 4
         for steps in "20", "21":

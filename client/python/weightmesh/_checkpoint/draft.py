@@ -50,6 +50,9 @@ class Draft:
     def write(self, data: bytes) -> int:
         return self._file.write(data)
 
+    def flush(self) -> None:
+        self._file.flush()
+
     def commit(self, may_replace: Callable[[], bool]) -> bool:
         """Puts the draft in its place if may_replace(). No other writer acts between the two. The
         files inside a folder must have been synced."""

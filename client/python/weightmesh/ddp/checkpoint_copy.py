@@ -140,6 +140,7 @@ class CheckpointCopy:
             # Another agent with the same disk may have been faster.
             new = [x for x in (*transfer.drafts, *links) if _describe(x) != files[x]]
             old = [x for x in new if os.path.lexists(x) and stamp_of(x) != record.received.get(x)]
+            old += [x for x in transfer.drafts if x not in old and transfer.is_cut_short(x)]
             if old := [x for x in old if not os.path.islink(x)]:
                 kept = keep_files(old, self._record_path, self._folder)
                 say(f"this machine's own {old[0]} has other content, and is kept in {kept}")

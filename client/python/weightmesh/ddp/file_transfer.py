@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+import zipfile
 from pathlib import Path
 from typing import Callable, Mapping
 
@@ -55,6 +56,11 @@ class FileTransfer:
                 self._open(part, 0)
         for sink in self._sinks:
             list(sink)  # it has stopped before writing its last piece
+
+    def is_cut_short(self, name: str) -> bool:
+        """Whether a broken file would replace a whole one, as after a crash within torch.save."""
+        (draft := self.drafts[name]).flush()
+        return zipfile.is_zipfile(name) and not zipfile.is_zipfile(draft.location)
 
     def commit(self, name: str) -> None:
         draft, stamp = self.drafts[name], self._stamps[name]
