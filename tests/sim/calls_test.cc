@@ -301,9 +301,13 @@ TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
     SCOPED_TRACE(job.Describe());
     const CallReport& last = job.trainer(0).calls().back();
     EXPECT_GE(last.model.training, 0.9 * script.steps);
-    if (job.size() == 2 && !last.has_agreed) continue;  // there is no common model to protect
-    EXPECT_TRUE(last.has_agreed);
     const CallingTrainer& late = job.trainer(job.size() - 1);
+    if (job.size() == 2 && !last.has_agreed) {
+      // Each is half of the run. The later one may succeed only if it lacks no training.
+      EXPECT_TRUE(!late.calls().back().has_agreed || late.model().training >= last.model.training);
+      continue;
+    }
+    EXPECT_TRUE(last.has_agreed);
     if (late.model().origin == last.model.origin) continue;
     EXPECT_FALSE(late.calls().back().has_agreed);
     EXPECT_LT(late.shared_step(), last.model.step);
