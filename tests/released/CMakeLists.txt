@@ -1,5 +1,5 @@
 # Programs of the releases 0.1 to 0.5.0 work with this daemon and this library. The releases come from git's history.
-set(revisions 900f943 860a97f 6522e8a5 9d42c733 9dc736fb)
+set(revisions 900f943 860a97f 6522e8a5 9d42c733 9dc736fb 719d23ef)
 foreach(revision IN LISTS revisions)
   execute_process(COMMAND git -C ${CMAKE_SOURCE_DIR} cat-file -e ${revision}^{commit}
                   RESULT_VARIABLE lacks_revision OUTPUT_QUIET ERROR_QUIET)

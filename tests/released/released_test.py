@@ -103,5 +103,9 @@ class FifthRelease(FirstRelease):
     release = RELEASES / "9dc736fb"
 
 
+class SixthRelease(FirstRelease):
+    release = RELEASES / "719d23ef"
+
+
 if __name__ == "__main__":
     unittest.main()
