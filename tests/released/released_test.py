@@ -3,6 +3,7 @@
 Each trainer begins with the weights 0 to 999. Four times it adds its VALUE to them, averages with
 the other trainer, and prints them: three times by an exchange, and then by a consensus.
 """
+
 import itertools
 import os
 import pathlib
