@@ -2,11 +2,13 @@
 
 import sys
 import unittest
+from unittest import mock
 
 import torch
 from ddp.ddp_jobs import PLAIN, RESCUED, DdpTest
 from ddp.differential.installed import HAS_DISTRIBUTED_CHECKPOINT
 
+from weightmesh.ddp import backups
 from weightmesh.ddp.module_sync import Fingerprint
 
 UNUSUAL = PLAIN.with_name("unusual_scripts.py")
@@ -29,6 +31,16 @@ class Unusual(DdpTest):
         own = Fingerprint.of([weights])
         self.assertTrue(own.matches(Fingerprint.of([weights.float().double()])))
         self.assertFalse(own.matches(Fingerprint.of([weights + 1e-5])))
+
+    def test_with_little_memory_an_edited_backup_loses_only_the_first_average(self):
+        watch = mock.Mock(parameters=[torch.ones(2)], has_undone_average=lambda _: False)
+        kept = backups.Backups(watch, mock.Mock(global_values=lambda _: []), local_rank=0)
+        self.enterContext(mock.patch.object(backups, "check_room", side_effect=backups.NoRoom))
+        with mock.patch.object(backups, "log") as warn:
+            for _ in range(3):
+                kept.before_average(None)
+                kept.redo_average(None)
+        warn.assert_called_once()
 
     def test_a_save_without_an_average_is_reported(self):
         names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file"

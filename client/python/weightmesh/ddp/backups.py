@@ -23,6 +23,7 @@ class Backups:
 
     def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
         self._watch, self._replica, self._has_global_model = watch, replica, local_rank == 0
+        self._has_needed_copy = False  # until then it is a precaution, for hosts with ample memory
         self._copy: dict[int, torch.Tensor] = {}  # by the id of the parameter
 
     def before_average(self, now: WeightSample) -> None:
@@ -32,7 +33,8 @@ class Backups:
             self._copy.clear()
             parameters = self._watch.parameters
             with contextlib.suppress(NoRoom):
-                check_room(2 * parameters)  # the script may be about to save a copy of its own
+                if not self._has_needed_copy:
+                    check_room(2 * parameters)  # the script may be about to save a copy of its own
                 self._copy = {id(x): x.detach().to("cpu", copy=True) for x in parameters}
 
     def free(self) -> None:
@@ -52,9 +54,10 @@ class Backups:
         for own, averaged in self._replica.global_values(outdated):
             own.data.copy_(averaged)
         if is_old and watch.has_other_edits(now) and self._has_global_model:
+            self._has_needed_copy = True
             log(
                 "the script has restored and changed a backup from before the last average. This "
-                "machine had no memory to keep a copy, so it has lost that average. Take the "
+                "machine was short of memory, so it has lost that one average. Take the "
                 "backup after model.eval()"
             )
         return is_old or bool(outdated)
