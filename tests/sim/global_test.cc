@@ -110,6 +110,19 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
   ExpectOneModel(&world);
 }
 
+TEST(SimGlobal, ALinkThatFallsToATenthSoonLosesItsSegmentsAndNoOtherDoes) {
+  for (const uint32_t count : {3, 5}) {
+    GlobalWorld world(count, 1, 1 << 17, {0}, 1, /*owners=*/32);
+    world.parcel_bytes = 4000;
+    for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = 64000;
+    world.RunFor(30);
+    world.replicas.at(1).downlink_rate = world.replicas.at(1).uplink_rate = 6400;
+    world.RunFor(15);  // about 15 exchanges of the others
+    const std::vector<PeerId>& owners = world.replicas.at(2).protocol.context().roster.owners();
+    for (auto& [id, each] : world.replicas) EXPECT_EQ(std::ranges::count(owners, id) == 0, id == 1);
+  }
+}
+
 // An exchange takes 7 s, and answers wait in the owners' queues.
 TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
   constexpr double kRate = 16000;

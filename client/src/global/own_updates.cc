@@ -8,6 +8,7 @@ namespace {
 
 constexpr double kLatencyRate = 0.1;
 constexpr double kProbePauseMax = 30;
+constexpr uint64_t kLeadStepsMax = 8;  // by which a fast trainer may be ahead of the others
 
 }  // namespace
 
@@ -82,6 +83,15 @@ void OwnUpdates::Judge(bool is_late) {
   lateness_ += ((is_late ? 1 : 0) - lateness_) / judged_;
 }
 
+// A replica whose downlink is full makes few updates, so their fate alone would take minutes to
+// show that. One that has paused is behind the steps instead. The first updates of a run all leave
+// at once, and queue on any link.
+bool OwnUpdates::HasQueued(const Message& step) const {
+  const uint64_t local_steps = step.steps / step.tags.size();
+  return accounts_[step.segment].made > 1 && !context_.roster.Owns(step.segment) &&
+         context_.tempo.step > step.step + local_steps + kLeadStepsMax;
+}
+
 void OwnUpdates::FollowStep(const Message& step) {
   const auto found = open_.find(step.segment);
   const bool is_in = found != open_.end() && step.Has(found->second.update.tags.front());
@@ -90,6 +100,7 @@ void OwnUpdates::FollowStep(const Message& step) {
   // A slow replica sends only what its link carries, so an update that it has not made is late,
   // too.
   if (context_.is_left_out() && is_of_most && found == open_.end()) Judge(true);
+  if (!context_.is_left_out() && is_of_most && !is_in && HasQueued(step)) Judge(true);
   if (found == open_.end()) return Settle(step.segment);
   Open& open = found->second;
   const bool is_usual = open.update.meeting == 0 && open.update.flags == 0;

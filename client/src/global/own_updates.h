@@ -62,6 +62,8 @@ class OwnUpdates {
   // Closes the open update if the record has settled it, and counts the dropped ones anew.
   void Settle(uint32_t segment);
   void Judge(bool is_late);
+  // Whether the step has taken longer than a whole exchange to arrive. REQUIRES: it has tags.
+  bool HasQueued(const Message& step) const;
 
   Context& context_;
   Owner& owner_;
