@@ -196,7 +196,9 @@ def main() -> None:
     )
     parser.add_argument("--only", nargs="+", choices=TABLES, default=list(TABLES))
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--methods", nargs="*", choices=MESHES, default=["auto", "auto-slow"])
+    parser.add_argument(
+        "--methods", nargs="*", choices=[*MESHES, "muon"], default=["auto", "auto-slow"]
+    )
     parser.add_argument(
         "--replicas", nargs="+", type=int, choices=[2, 4, 8, 16], default=[2, 4, 16]
     )

@@ -16,6 +16,8 @@ from torch import nn
 CONTEXT = 8  # letters from which the model `letters` guesses the next
 STRETCH = 24  # symbols in an example of `lstm` and `lora`
 WORDS, WORDS_WIDTH = 4096, 384  # of the model `words`
+TOKENS = 50_257  # of GPT-2
+USERS = 8192  # and as many items, for the model `recommender`
 DISTILGPT2 = "distilbert/distilgpt2"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PACKAGES = "asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml"
@@ -89,11 +91,11 @@ def _draw_stretches(text: Any, count: int, chance: torch.Generator) -> tuple[Any
     return symbols[:, :-1], symbols[:, 1:]
 
 
-def _words_gpt() -> Any:
-    """5.1 million weights. Its matrices consist of several tiles of a global model."""
-    model = char_gpt.GPT(WORDS_WIDTH, layers=2, heads=6)
-    model.letters = nn.Embedding(WORDS, WORDS_WIDTH)
-    model.output = nn.Linear(WORDS_WIDTH, WORDS, bias=False)
+def _words_gpt(width: int = WORDS_WIDTH, words: int = WORDS) -> Any:
+    """By default 5.1 million weights, and matrices of several tiles of a global model."""
+    model = char_gpt.GPT(width, layers=2, heads=max(width // 64, 2))
+    model.letters = nn.Embedding(words, width)
+    model.output = nn.Linear(width, words, bias=False)
     model.output.weight = model.letters.weight
     nn.init.normal_(model.letters.weight, std=0.02)
     return model
@@ -107,6 +109,31 @@ def _words() -> tuple[Any, Any]:
     numbers = {each: k + 1 for k, (each, _) in enumerate(common)}
     learn, test = (torch.tensor([numbers.get(each, 0) for each in text]) for text in texts)
     return learn, test
+
+
+class _Recommender(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.users, self.items = nn.Embedding(USERS, 32), nn.Embedding(USERS, 32)
+        for table in self.users, self.items:
+            nn.init.normal_(table.weight, std=0.05)
+
+    def forward(self, pairs: Any) -> Any:
+        score = (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(1)
+        return torch.stack([torch.zeros_like(score), score], 1)
+
+
+def _tastes() -> tuple[Any, Any]:
+    """The hidden factors of users and items. Each batch is new, so the test can share them."""
+    factors = torch.randn(2, USERS, 8, generator=torch.Generator().manual_seed(0))
+    return factors, factors
+
+
+def _draw_clicks(factors: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
+    """Users and items follow Zipf's law, and the popular ones are spread over the table."""
+    pairs = (USERS ** torch.rand(count, 2, generator=chance)).long() * 7919 % USERS
+    liking = (factors[0, pairs[:, 0]] * factors[1, pairs[:, 1]]).sum(1).sigmoid()
+    return pairs, torch.bernoulli(liking, generator=chance).long()
 
 
 def _lora() -> Any:
@@ -200,6 +227,11 @@ TASKS = {
     ),
     "gpt": Task(*_GPT, steps=960, batch=48, rate=0.005, tested=1000),
     "words": Task(_words_gpt, _words, *_GPT[2:], steps=480, batch=8, rate=0.0015, tested=256),
+    "narrow": Task(lambda: _words_gpt(64), _words, *_GPT[2:], 2000, 16, 0.005, 256),
+    "tokens": Task(lambda: _words_gpt(32, TOKENS), _tokens, *_GPT[2:], 400, 4, 0.005, 64),
+    "recommender": Task(
+        _Recommender, _tastes, _draw_clicks, _classes_loss, 800, 1024, 0.02, 100_000, clips=False
+    ),
     "lstm": Task(_Recurrent, _texts, _draw_stretches, _classes_loss, 800, 32, 0.02, 2000),
     "lora": Task(_lora, _tokens, _draw_stretches, _tokens_loss, 80, 4, 2e-3, 128, True),
     "resnet18": Task(_resnet, _digits, _draw_rows, _classes_loss, 60, 64, 3e-3, 1191, True),

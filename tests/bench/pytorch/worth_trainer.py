@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import torch
 from worth_tasks import TASKS, Task
@@ -32,7 +33,7 @@ MESHES: dict[str, dict[str, Any]] = {
 
 class Run(NamedTuple):
     task: str
-    method: str  # one of MESHES; or "single", a process without a mesh
+    method: str  # one of MESHES; or "single" or "muon", a process without a mesh
     replicas: int  # each reads its share of `batch`; a single process reads all
     batch: int
     steps: int
@@ -49,7 +50,27 @@ def options_of(run: Run, parameters: int) -> dict[str, Any]:
     return {**MESHES[run.method], "bandwidth_mbit": mbit if run.method == "auto-slow" else None}
 
 
+class MuonWithAdamW(torch.optim.AdamW):
+    """Muon for the hidden matrices, scaled so that it can share the rate of AdamW for the rest."""
+
+    def __init__(self, model: torch.nn.Module, rate: float) -> None:
+        tables = {x.weight for x in model.modules() if isinstance(x, torch.nn.Embedding)}
+        hidden = dict.fromkeys(x for x in model.parameters() if x.dim() == 2 and x not in tables)
+        rest = [x for x in model.parameters() if x not in hidden]
+        super().__init__(rest, rate, (0.9, 0.99), 1e-8, 0.1, fused=True)
+        self._muon = torch.optim.Muon(list(hidden), rate, 0.1, adjust_lr_fn="match_rms_adamw")
+        self.register_step_post_hook(self._step_muon)
+
+    def _step_muon(self, *unused: object) -> None:
+        self._muon.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+        with mock.patch.object(torch, "bfloat16", torch.float32):  # bf16 is slow on most CPUs
+            self._muon.step()
+        self._muon.zero_grad()
+
+
 def make_optimizer(model: torch.nn.Module, run: Run, task: Task) -> torch.optim.Optimizer:
+    if run.method == "muon":
+        return MuonWithAdamW(model, run.rate)
     if run.has_sgd:
         return torch.optim.SGD(model.parameters(), run.rate, momentum=0.9, weight_decay=1e-4)
     if not run.has_decay:
