@@ -37,6 +37,7 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/start_choice.cc
   src/global/batch_watch.cc
   src/global/code.cc
+  src/global/fresh_weights.cc
   src/global/gather.cc
   src/global/global_model.cc
   src/global/joining.cc
@@ -52,6 +53,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/record.cc
   src/global/repair.cc
   src/global/roster.cc
+  src/global/table_step.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc

@@ -10,7 +10,7 @@ weightmesh_python_tests(
   NEEDS module:numpy)
 weightmesh_python_tests(
   CI checkpoint_module ddp_scripts edits encoding getting_started global_step global_torch group keeper_torch loops
-     master_weights module order outer_step_torch outside pitfalls readme replaced_weights resume_model resume_state
+     master_weights module order outer_step_torch outside pitfalls readme regime replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun undoing
   ALL chaos_accuracy libtorch
@@ -24,6 +24,7 @@ weightmesh_python_tests(CI brief checkpoint_shards shards LONG global_ranks NEED
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
   NEEDS module:torch module:transformers module:accelerate)
+weightmesh_python_tests(ALL regime_models NEEDS module:torch module:transformers)
 weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
 weightmesh_python_tests(CI endings NEEDS module:torch module:s3fs module:moto)
 weightmesh_python_tests(LONG ddp_restart NEEDS module:numpy module:torch)

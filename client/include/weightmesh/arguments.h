@@ -203,7 +203,21 @@ typedef struct weightmesh_options {
    * weightmesh_memory. WEIGHTMESH_CUDA: from a copy on the GPU. That takes 4 bytes a parameter, and
    * spares the bus as many in each exchange. Needs `memory` = WEIGHTMESH_CUDA. [the host] */
   uint64_t global_memory;
+  /* With "auto": a weightmesh_regime. One founder's pretraining or fine-tuning holds for the whole
+   * run, also against a checkpoint. A joiner takes the run's. The variable WEIGHTMESH_REGIME
+   * overrides this: "pretraining", "fine-tuning" or "adaptive". [as the checkpoint says; in a new
+   * job pretraining if the weights are freshly initialized, and otherwise adaptive] */
+  uint64_t regime;
 } weightmesh_options;
+
+/* Which outer steps of "auto" are orthogonalized. */
+typedef enum weightmesh_regime {
+  /* Those of matrices that move too far for fine-tuning. Give it to all founders if they train new
+   * layers on a pretrained base, which the library does not see. */
+  WEIGHTMESH_ADAPTIVE = 1,
+  WEIGHTMESH_PRETRAINING = 2, /* those of all matrices and tables */
+  WEIGHTMESH_FINE_TUNING = 3  /* none */
+} weightmesh_regime;
 
 /* No run is too short for so few local steps. */
 #define WEIGHTMESH_FREQUENT_STEPS_MAX 5
@@ -242,7 +256,8 @@ typedef struct weightmesh_streaming {
   /* A course with "auto" gives these. */
   uint64_t run_steps;
   double step_seconds;
-  uint64_t is_from_scratch; /* as in weightmesh_totals, before a resume */
+  uint64_t is_from_scratch; /* these two as in weightmesh_totals, before a resume */
+  uint64_t regime;
 } weightmesh_streaming;
 
 /* NOLINTEND(modernize-use-using) */

@@ -44,8 +44,8 @@ typedef struct weightmesh_record {
   /* The options under which the marks were made. With others a resume leaves the marks out. */
   uint64_t local_steps;
   uint64_t fragments;
-  /* The last step in which the learning rate rose. With "auto": weightmesh_totals.is_from_scratch.
-   */
+  /* The last step in which the learning rate rose. With "auto": weightmesh_totals.regime, or
+   * its is_from_scratch if the regime is adaptive. */
   uint64_t warm_up_steps;
   /* The training loss: its first mean, and its means over stretches of `loss_stretch` losses. */
   double first_loss;
@@ -213,8 +213,9 @@ typedef struct weightmesh_event {
   /* For AFTER_CONSENSUS: weightmesh_agreement.step, and whether the call has succeeded. */
   uint64_t agreed_step;
   uint64_t has_agreed;
-  uint64_t local_steps; /* these two for MEASURED, as in weightmesh_totals */
+  uint64_t local_steps; /* these three for MEASURED, as in weightmesh_totals */
   uint64_t is_from_scratch;
+  uint64_t regime;
 } weightmesh_event;
 
 /* Begins a course at options->start_step, and completes `options` for the entry, as

@@ -102,6 +102,7 @@ struct Options {
   bool requires_daemon = false;
   // WEIGHTMESH_CUDA: the GPU keeps a copy of the global model, as in weightmesh_options.
   weightmesh_memory global_memory = WEIGHTMESH_HOST;
+  weightmesh_regime regime = {};
 };
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.

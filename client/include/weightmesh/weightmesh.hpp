@@ -361,6 +361,7 @@ class Replica {
     raw->bandwidth_mbit = options.bandwidth_mbit;
     raw->requires_daemon = options.requires_daemon ? 1 : 0;
     if (options.global_memory != WEIGHTMESH_HOST) raw->global_memory = options.global_memory;
+    raw->regime = options.regime;
   }
 
   // The result is valid until the next call of Point.

@@ -78,6 +78,8 @@ ARGUMENTS_AND_ATTRIBUTES = """
       slots: how many published rounds stay in memory, 2 to 8. Default: 3.
       snapshot_memory: where they are: "host" (default), or "cuda" for GPUDirect RDMA.
       bandwidth_mbit: the rate that the exchanges of "auto" may take in each direction.
+      regime: "pretraining", "fine-tuning" or "adaptive", for the outer step of "auto". By default
+        freshly initialized weights mean pretraining.
       global_memory: where a GPU reads the global model of "auto": "host" (default), or "cuda",
         which spares the bus and takes 4 bytes per parameter on the GPU.
       share_moments: with "auto", also average Adam's second moments. It helps where the replicas

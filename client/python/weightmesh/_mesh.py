@@ -21,7 +21,7 @@ from ._loops import Loops
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST, LOCKSTEP
 from ._news import News
-from ._options import find_names, library_options, make_options, place_global_model
+from ._options import find_names, library_options, make_options, place_global_model, respect_frozen_base
 from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
@@ -123,6 +123,7 @@ class Mesh:
         share_moments: bool = False,
         start_over: str | None = None,
         global_memory: str | None = None,
+        regime: str | None = None,
     ):
         options = library_options(locals())
         self._knows_step = any(each is not None for each in (start_step, resume, checkpoint))
@@ -204,6 +205,7 @@ class Mesh:
         options.outside_steps = self._resumption.outside_steps(options.run_id.decode(), self._resumed)
         course = Course(options, local_steps, begin, rate, momentum)
         place_global_model(options, self._weights)
+        respect_frozen_base(options, self._weights)
         # With fragments the library has the outer optimizer.
         outer = None if local_steps is None or options.fragments else OuterOptimizer(momentum, rate, int(local_steps))
         may_stay_in_flight = outer is None and options.mode not in (0, LOCKSTEP)

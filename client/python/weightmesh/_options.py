@@ -7,7 +7,7 @@ import logging
 from ._model.weights import Weights
 from ._native import library as _library
 from ._state.packing import PARTS
-from . import _names, _unlaunched
+from . import _names, _regime, _unlaunched
 
 _log = logging.getLogger("weightmesh")
 
@@ -18,6 +18,7 @@ _NUMBERS = {
     "schedule": {"hash_cycle": 1, "derangement": 2, "exponential": 3},
     "snapshot_memory": {"host": 1, "cuda": 2},
     "global_memory": {"host": 1, "cuda": 2},
+    "regime": _regime.NUMBERS,
 }
 _TEXTS = {"socket_path", "run_id", "replica_name"}
 _FIELDS = dict(_library.Options._fields_)
@@ -59,6 +60,11 @@ def make_options(given: dict, memory: int, waiting) -> _library.Options:
     if "replicas_min" not in given:
         options.replicas_min = _names.replicas_min()
     return options
+
+
+def respect_frozen_base(options: _library.Options, weights: Weights) -> None:
+    if options.has_global_model and not options.regime and _regime.has_frozen_base(weights.model):
+        options.regime = _regime.NUMBERS["adaptive"]
 
 
 def place_global_model(options: _library.Options, weights: Weights) -> None:

@@ -7,6 +7,7 @@ import logging
 from time import monotonic
 from typing import Any
 
+from . import _regime
 from ._advice import ABOUT_MESH_CALLS
 from ._checkpoint.global_copy import GlobalCopy
 from ._model.samples import are_equal
@@ -64,6 +65,7 @@ class Training:
         self._own_steps = 0  # of the trainer, since its shadows were those of all replicas
         self._shared_step = 0  # of the last call
         self._shares = 0
+        self._logged_regime = 0
         self._share_at = self._show_loss_at = 0.0
         options = replica.options
         self._by_touch = bool(options.touch)
@@ -116,7 +118,9 @@ class Training:
                     raise RuntimeError(f"the replicas could not copy their state: {error}") from None
         most_taken = (record or {}).get(TAKEN, 0)
         if most_taken:
-            result, record, self._is_replaced = result._replace(step=0), None, True
+            result, record = result._replace(step=0), None
+            # To replace a global model costs an exchange in 32 bits, as much as 16 usual ones.
+            self._is_replaced = not self.course.is_auto or any(self._replica.on_all(lambda: self._handover.has_set_weights))
             is_replaced = pretrained is None or bool(pretrained.replaced())
         if is_replaced:
             self._log_replaced(step, result.step, taken, most_taken, is_expected=knows_step and (not step or self.has_own_file))
@@ -433,12 +437,16 @@ class Training:
                 "last_round": totals.last_round,
                 "local_steps": totals.local_steps,
                 "is_from_scratch": totals.is_from_scratch,
+                "regime": totals.regime,
                 "is_warming_up": self._state.is_warming_up(),
                 "has_arrived": bool(result.arrived),
                 "transfer_seconds": result.transfer_seconds,
                 "train_seconds": train_seconds,
             }
             self.course.describe(**self._replica.on_all(lambda: measured)[0])
+            if totals.regime and totals.updates and totals.regime != self._logged_regime and self._weights.ranks.rank == 0:
+                self._logged_regime = totals.regime
+                _log.info("%s", _regime.describe(totals.regime))
 
     def _go_on_from(self, result: Result) -> None:
         """The replica has the weights of the run, by its entry or by a consensus, or it is alone."""

@@ -266,6 +266,7 @@ void CourseCalls::Describe(const Status& status, weightmesh_event* event) {
   event->last_round = totals.last_round;
   event->local_steps = totals.local_steps;
   event->is_from_scratch = totals.is_from_scratch;
+  event->regime = totals.regime;
   event->record = record_.has_value() ? &*record_ : nullptr;
 }
 

@@ -23,6 +23,9 @@ struct StepCalls {
   // weightmesh_totals.is_from_scratch, at present and in the checkpoint.
   bool is_from_scratch = false;
   bool was_from_scratch = false;
+  // The same for weightmesh_totals.regime. They are 0 in the place of WEIGHTMESH_ADAPTIVE.
+  uint64_t regime = 0;
+  uint64_t resumed_regime = 0;
   // Of the last steps. The processes of a replica may differ in these.
   std::array<double, 3> step_seconds = {};
 };

@@ -111,6 +111,7 @@ bool SyncPlanner::FollowCalls(weightmesh_event* event) {
   }
   if (event->local_steps != 0) calls_.local_steps = event->local_steps;
   calls_.is_from_scratch |= event->is_from_scratch != 0;
+  if (event->regime > WEIGHTMESH_ADAPTIVE) calls_.regime = event->regime;
   calls_.seconds = calls_.keeps_round ? event->train_seconds : 0;
   calls_.is_due = false;
   return std::exchange(calls_.keeps_round, false);
@@ -137,6 +138,7 @@ weightmesh_streaming SyncPlanner::Streaming() const {
     streaming.chosen = (calls_.keeps_round ? WEIGHTMESH_KEEP_ROUND : 0) |
                        (calls_.is_due ? WEIGHTMESH_COUNT_STEP : 0);
     streaming.is_from_scratch = calls_.was_from_scratch ? 1 : 0;
+    streaming.regime = calls_.resumed_regime;
     streaming.run_steps = run_steps_;
     streaming.step_seconds = calls_.StepSeconds();
   }
@@ -155,8 +157,9 @@ weightmesh_record SyncPlanner::Record() const {
   std::ranges::copy(RegistersToSend().values(), record.marks);
   record.local_steps = settings_.local_steps;
   record.fragments = settings_.fragments;
-  record.warm_up_steps =
-      settings_.is_auto() ? uint64_t{calls_.is_from_scratch} : fragments_.last_rise();
+  record.warm_up_steps = settings_.is_auto()
+                             ? std::max(calls_.regime, uint64_t{calls_.is_from_scratch})
+                             : fragments_.last_rise();
   whole_model_.curve().Save(&record);
   return record;
 }
@@ -177,6 +180,8 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
   tracker_.registers()[MaxRegisters::kLocalSteps] =
       fits && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
   calls_.is_from_scratch = calls_.was_from_scratch = fits && known.warm_up_steps == 1;
+  calls_.regime = calls_.resumed_regime =
+      fits && known.warm_up_steps > WEIGHTMESH_ADAPTIVE ? known.warm_up_steps : 0;
   // A run with local_steps_from or without fragments has not watched the learning rate.
   fragments_.Load(known.warm_up_steps, step > 0 && known.warm_up_steps == 0 && !fits);
 }

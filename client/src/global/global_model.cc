@@ -53,6 +53,7 @@ void GlobalModel::EditRecord(uint32_t segment, const Edit& edit) {
   Count(segment, -1);
   edit(segments_[segment].record);
   Count(segment, 1);
+  ProposeRegime(RegimeOf(RecordOf(segment).pieces.front().peak));
   if (!has_moved_[segment]) moved_.push_back(segment);
   has_moved_[segment] = true;
 }
@@ -102,6 +103,7 @@ void GlobalModel::Yield() {
   }
   changes_.clear();
   is_followed_ = false;
+  regime_ = Regime::kAdaptive;
 }
 
 void GlobalModel::BeginFollowing() {

@@ -5,6 +5,7 @@
 // Two replicas whose segments have the same Version::id have the same bits, unless one is_rounded.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <map>
 #include <set>
@@ -12,6 +13,7 @@
 #include <vector>
 
 #include "client/src/global/message.h"
+#include "client/src/global/regime.h"
 
 namespace weightmesh::client::global {
 
@@ -51,6 +53,9 @@ class GlobalModel {
   uint32_t missing() const { return missing_; }
   // Whether most weights of the matrices have moved too far for fine-tuning.
   bool is_from_scratch() const { return scratch_surplus_ > 0; }
+  Regime regime() const { return regime_; }
+  // The higher one holds.
+  void ProposeRegime(Regime regime) { regime_ = std::max(regime_, regime); }
   // The segments that have got another version since the last call.
   std::vector<uint32_t> TakeMoved();
   // The last few, the newest last.
@@ -101,6 +106,7 @@ class GlobalModel {
   std::set<uint32_t> rounded_;
   uint32_t missing_ = 0;
   int64_t scratch_surplus_ = 0;  // weights
+  Regime regime_ = Regime::kAdaptive;
   std::vector<uint32_t> moved_;
   std::vector<bool> has_moved_;  // by segment
 };

@@ -57,6 +57,9 @@ std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
                         .columns = static_cast<uint32_t>(std::min(width, columns - left)),
                         .is_matrix = is_matrix && !tensor.is_table,
                         .is_statistic = tensor.is_statistic});
+      if (tensor.is_table && shorter >= kMatrixExtentMin)
+        pieces.back().table_columns =
+            is_matrix ? pieces.back().columns : tensor.parameters / tensor.rows;
     }
   }
   return pieces;
@@ -72,6 +75,14 @@ uint64_t BusiestOwnersBytes(const Layout& layout, uint64_t replicas) {
 }
 
 }  // namespace
+
+Piece::Rows Piece::Grid() const {
+  if (is_matrix || table_columns == columns) return {0, rows, columns};
+  if (table_columns == 0) return {};
+  const uint64_t skipped = PartsOf(offset, table_columns) * table_columns - offset;
+  const auto begin = static_cast<uint32_t>(std::min<uint64_t>(skipped, columns));
+  return {begin, (columns - begin) / table_columns, table_columns};
+}
 
 uint32_t Piece::BitsFor(uint32_t bits) const {
   const bool is_tiny = size() * sizeof(float) <= update_code::BlockBytes(4);

@@ -31,7 +31,18 @@ struct Piece {
   uint32_t first = 0;      // among the values of its segment
   bool is_matrix = false;  // its owner may orthogonalize it
   bool is_statistic = false;
+  uint32_t table_columns = 0;  // the length of a table's rows within the piece; 0: it is no table
 
+  // A row-major matrix among the values of a piece.
+  struct Rows {
+    uint32_t first = 0;
+    uint32_t count = 0;
+    uint32_t columns = 0;
+
+    uint32_t size() const { return count * columns; }
+  };
+  // All of a tile, or the whole rows in a stretch of a long table. Empty for other pieces.
+  Rows Grid() const;
   uint32_t size() const { return rows * columns; }
   // From its first value in the tensor to its last.
   uint64_t span() const { return (rows - 1) * stride + columns; }

@@ -7,6 +7,7 @@
 #include <span>
 
 #include "client/src/global/orthogonalize.h"
+#include "client/src/global/table_step.h"
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::global {
@@ -223,20 +224,32 @@ class PieceStep {
     const std::span<float> momentum = FadeMomentum(static_cast<float>(1 - rate));
     AddScaled(rate / trained_steps_, trained_, momentum);
 
+    const double move = length / trained_count_ * std::sqrt(std::min(kPeakSteps / steps, 1.0));
+    if (RegimeOf(peak_) == Regime::kAdaptive)
+      peak_ = std::max(peak_, static_cast<float>(std::min(move / (Length(global_) + 1e-30), 1.0)));
+    const double turned = std::min(10 * (noise - 1), 1.0) * PretrainingWeight();
+    const bool turns_table = turned > 1e-3 && !piece_.is_matrix;
+    const std::vector<size_t> rows =
+        turns_table ? FindTrainedRows(mean_, global_, piece_.Grid()) : std::vector<size_t>();
+
     AddScaled(-share_, trained_, full);
     const std::span<float> push = trained_;
     Combine(std::sqrt(noise), trained_, MomentumWeight(steps) * (noise - 1) * trained_steps_,
             momentum, push);
-    const double move = length / trained_count_ * std::sqrt(std::min(kPeakSteps / steps, 1.0));
-    peak_ = std::max(peak_, static_cast<float>(std::min(move / (Length(global_) + 1e-30), 1.0)));
-    const double turned =
-        !piece_.is_matrix
-            ? 0
-            : std::min(10 * (noise - 1), 1.0) *
-                  std::clamp((peak_ - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
     if (turned < 1) AddScaled(share_ * (1 - turned), push, full);
-    if (turned > 1e-3) Orthogonalize(push, piece_.rows, piece_.columns, &scratch_);
+    if (turns_table) {
+      PreconditionRows(push, rows, piece_.table_columns, &scratch_);
+    } else if (turned > 1e-3) {
+      Orthogonalize(push, piece_.rows, piece_.columns, &scratch_);
+    }
     if (turned > 0) AddScaled(share_ * turned, push, full);
+  }
+
+  // The peak of a table says little, because a new output layer moves far in fine-tuning, too.
+  double PretrainingWeight() const {
+    if (piece_.table_columns != 0) return IsPretraining(RegimeOf(peak_)) ? 1 : 0;
+    if (!piece_.is_matrix) return 0;
+    return std::clamp((peak_ - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
   }
 
   // Weights that no replica has moved stay as they are, whatever is owed.

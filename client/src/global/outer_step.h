@@ -7,9 +7,10 @@
 //   m += min(H/τ, 1/4)·(a - m);    p = √r·a + 1.5·b·(r - 1)·m
 //   s = Q(d + w·O(p) + (1 - w)·p + the last rounding error)
 //
-// O orthogonalizes a matrix. w is 0 without noise and in fine-tuning, and otherwise 1. So replicas
-// that agree get their plain mean. b is about 1, and falls if the decay takes much of a weight
-// within τ steps: at so high a learning rate, more momentum is only more noise.
+// O orthogonalizes a matrix, or the trained rows of a table. w is 0 without noise and in
+// fine-tuning, and otherwise 1. So replicas that agree get their plain mean. b is about 1, and
+// falls if the decay takes much of a weight within τ steps: at so high a learning rate, more
+// momentum is only more noise.
 //
 // If most replicas have *reset* a piece, as by loading a checkpoint, it gets the mean of only their
 // updates, and its momentum ends. Updates that have begun before that step are dropped. A reset
@@ -50,7 +51,8 @@ struct Reduction {
   double momentum_steps = 60;  // τ
   std::optional<GivenStep> given;
   std::vector<float> global;
-  // A piece's *peak* is its largest move so far, beside its weights. That tells fine-tuning apart.
+  // A piece's *peak* is its largest move so far, beside its weights. That tells fine-tuning apart,
+  // unless the run has another Regime.
   std::vector<Record::Piece> pieces;
   OuterState state;
   // With a `meeting` it is the plain mean, and the rest of the outer step is owed. Or it is a

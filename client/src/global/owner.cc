@@ -208,8 +208,10 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   const Record& record = model.RecordOf(segment);
   reduction.pieces = record.pieces;
-  for (Record::Piece& piece : reduction.pieces)
-    piece.peak = context_.tempo.is_from_scratch ? 1 : piece.peak;
+  for (Record::Piece& piece : reduction.pieces) {
+    if (context_.tempo.is_from_scratch) piece.peak = 1;
+    if (model.regime() != Regime::kAdaptive) piece.peak = PeakOf(model.regime());
+  }
   // A reset that another replica has decided makes this one's state stale, too.
   if (exchange.reset_at == record.LastReset()) reduction.state = std::move(exchange.state);
   exchange.state = {};

@@ -120,12 +120,27 @@ Status PlanRejoin(const weightmesh_options& options, AttachPlan* plan) {
                 kRejoinTimeoutDefaultMs, &plan->rejoin_timeout_ms);
 }
 
+Status PlanRegime(const weightmesh_options& options, AttachPlan* plan) {
+  constexpr std::string_view kNames[] = {"", "adaptive", "pretraining", "fine-tuning"};
+  if (options.regime >= std::size(kNames)) {
+    return Invalid("options.regime is " + std::to_string(options.regime) +
+                   ": give 0 or a weightmesh_regime");
+  }
+  if (!plan->has_global_model)
+    return options.regime == 0 ? Status() : Invalid(R"(regime needs local_steps="auto")");
+  const std::string name = Variable("WEIGHTMESH_REGIME");
+  plan->regime = name.empty() ? options.regime : std::ranges::find(kNames, name) - kNames;
+  if (plan->regime < std::size(kNames)) return {};
+  return Invalid("WEIGHTMESH_REGIME is " + name + ": give pretraining, fine-tuning or adaptive");
+}
+
 Status PlanGlobalModel(const weightmesh_options& options, AttachPlan* plan) {
   plan->has_global_model = NamesGlobalModel(Text(options.settings)) && options.fragments != 0;
   plan->bytes_a_second_max = options.bandwidth_mbit * 1e6 / 8;
   plan->requires_daemon = options.requires_daemon != 0;
   if (options.bandwidth_mbit != 0 && !(options.bandwidth_mbit > 0 && plan->has_global_model))
     return Invalid("bandwidth_mbit must be positive, and needs local_steps=\"auto\"");
+  if (Status status = PlanRegime(options, plan); !status.ok()) return status;
   if (options.global_memory > WEIGHTMESH_CUDA) {
     return Invalid("options.global_memory is " + std::to_string(options.global_memory) +
                    ": give WEIGHTMESH_HOST or WEIGHTMESH_CUDA");

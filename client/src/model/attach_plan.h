@@ -59,6 +59,7 @@ struct AttachPlan {
   weightmesh_memory global_memory = WEIGHTMESH_HOST;
   uint32_t update_bits = 0;  // 0: as the link allows
   double bytes_a_second_max = 0;
+  uint64_t regime = 0;  // as in weightmesh_options
   bool requires_daemon = false;
 
   bool streams() const { return Streams(request.wire, request.fragments); }

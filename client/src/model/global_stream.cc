@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "client/src/global/fresh_weights.h"
 #include "client/src/weights/outer_rule.h"
 
 namespace weightmesh::client {
@@ -65,8 +66,27 @@ std::span<float> GlobalStream::stage() {
   return model_.values();
 }
 
+Status GlobalStream::Found(const Weights& weights, uint64_t step) {
+  if (Status status = updater_->Found(weights, step); !status.ok()) return status;
+  if (plan_.regime == WEIGHTMESH_PRETRAINING)
+    model_.ProposeRegime(global::Regime::kGivenPretraining);
+  if (plan_.regime == WEIGHTMESH_FINE_TUNING)
+    model_.ProposeRegime(global::Regime::kGivenFineTuning);
+  is_fresh_ = plan_.regime == 0 && step == 0 && global::AreWeightsFresh(layout_, model_.values());
+  return {};
+}
+
+void GlobalStream::ChooseRegime(uint64_t resumed) {
+  if (!std::exchange(chooses_regime_, false)) return;
+  const auto lock = worker_->Lock();
+  if (is_fresh_ || resumed == WEIGHTMESH_PRETRAINING)
+    model_.ProposeRegime(global::Regime::kPretraining);
+  if (resumed == WEIGHTMESH_FINE_TUNING) model_.ProposeRegime(global::Regime::kFineTuning);
+}
+
 Status GlobalStream::Open(GlobalWorker::Options options) {
   Close();
+  chooses_regime_ = !options.joins;
   if (options.joins) model_.Yield();
   options.socket_path = plan_.socket_path;
   options.reducers = plan_.mix_threads > 1 ? plan_.mix_threads : Reducers::CountFor(layout_);
@@ -295,6 +315,9 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   totals->bytes_sent = worker_->traffic().bytes_sent;
   totals->bytes_received = worker_->traffic().bytes_received;
   totals->is_from_scratch = model_.is_from_scratch() ? 1 : 0;
+  totals->regime = model_.regime() == global::Regime::kAdaptive ? WEIGHTMESH_ADAPTIVE
+                   : IsPretraining(model_.regime())             ? WEIGHTMESH_PRETRAINING
+                                                                : WEIGHTMESH_FINE_TUNING;
   totals->updates = report.updates;
   totals->late_updates = report.late_updates;
   totals->dropped_updates = worker_->protocol().context().counts.dropped_updates;
@@ -316,6 +339,7 @@ void GlobalStream::Describe(steering::Effort* effort) {
 void GlobalStream::NoteSet(const uint8_t* tensors) {
   constexpr uint32_t kQuietSteps = 32;
   updater_->NoteSet(tensors);
+  is_fresh_ = false;
   if (tensors != nullptr && std::all_of(tensors, tensors + plan_.request.tensors.size(),
                                         [](uint8_t is_named) { return is_named == 0; }))
     quiet_steps_ = kQuietSteps;

@@ -32,7 +32,7 @@ class GlobalStream {
 
   // These two REQUIRE that it is closed. The first gives room for the flattened model.
   std::span<float> stage();
-  Status Found(const Weights& weights, uint64_t step) { return updater_->Found(weights, step); }
+  Status Found(const Weights& weights, uint64_t step);
 
   // For one session. It completes `options`.
   Status Open(GlobalWorker::Options options);
@@ -48,6 +48,9 @@ class GlobalStream {
   Status Fetch(WaitLimit* limit, ProgressCaller* progress);
   Status TakeGlobal(const Weights& weights, uint64_t step);
 
+  // Call it before Step, with the weightmesh_regime of the checkpoint or 0. Only a founder's first
+  // call counts. Until then its script may still load pretrained weights.
+  void ChooseRegime(uint64_t resumed);
   // After each step of the trainer. Adds to `result`. `is_behind`: another replica is at a later
   // round.
   Status Step(const Weights& weights, global::StepTerms terms,
@@ -104,6 +107,8 @@ class GlobalStream {
   std::unique_ptr<global::Updater> updater_;
   std::vector<float> hidden_;  // x, while g is shown
 
+  bool chooses_regime_ = false;
+  bool is_fresh_ = false;  // the run began with new weights, and the script has not set them since
   std::optional<global::GivenStep> given_;
   Clock::time_point stepped_at_;
   // The time of all steps, as the course has measured it, and as this clock has.

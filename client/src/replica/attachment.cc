@@ -171,6 +171,7 @@ Status Attachment::StepGlobal(const Weights& weights, const weightmesh_streaming
                               weightmesh_round* result) {
   const EffortMeter::Call call(&operators_.meter(), result);
   global::Progress found;
+  model_.global->ChooseRegime(terms.regime);
   Status status = model_.global->Step(
       weights,
       {.step = model_.steps.own().step,

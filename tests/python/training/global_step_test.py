@@ -79,13 +79,40 @@ class OuterStep(MeshTest):
 
         table = torch.nn.Embedding(16, 24)
         self.enterContext(mock.patch("weightmesh._model.tables._ROWS_MIN", 16))
-        for size, layer, is_level in (0.01, None, True), (10, None, False), (0.009, table, False):
-            before, after = self.trained(learn, size, layer)
+        for size, layer, regime, is_level in (
+            (0.01, None, "adaptive", True),
+            (10, None, "adaptive", False),
+            (0.009, table, "adaptive", False),
+            (11, None, None, True),
+            (12, table, None, True),
+            (0.008, None, "fine-tuning", False),
+        ):
+            before, after = self.trained(learn, size, layer, regime=regime)
             moved = after.weight - before.weight
             gain = float(moved.norm() / move.norm()) / STEPS
             self.assertAlmostEqual(gain, 2**0.5 + 1.5, delta=0.3)
             values = singular_values(moved)
             self.assertEqual(values[0] / values[-1] < 4, is_level)  # 10 if not orthogonalized
+
+    def test_rows_of_a_table_that_nobody_trains_only_decay(self) -> None:
+        def work(mesh: Any, table: Any) -> Any:
+            optimizer = torch.optim.AdamW(table.parameters(), 1e-3, weight_decay=decay)
+            for _ in mesh.until(STEPS):
+                table.weight.grad = torch.randn_like(before) * is_trained[:, None]
+                optimizer.step()
+                self.clock.seconds += 1000
+                mesh.step()
+            self.assertTrue(mesh.consensus())
+            return table.weight.detach()[~is_trained] / before[~is_trained]
+
+        first, is_trained = torch.nn.Embedding(1000, 24), torch.arange(1000) % 50 != 0
+        before, options = first.weight.detach(), {"local_steps": "auto", "wire": "fp32"}
+        for decay in 0, 0.2:
+            kept = self.train(
+                list(map(copy.deepcopy, [first] * 4)), work, run_id=str(decay), **options
+            )[0]
+            lost = 1e-3 * STEPS * decay  # the gain adds about half to that
+            self.assertTrue(((1 - 1.7 * lost <= kept) & (kept <= 1 - 0.9 * lost)).all(), kept)
 
     def test_a_resumed_run_knows_that_it_trains_from_scratch(self) -> None:
         def is_from_scratch(name: str, stop: int, move: float) -> list[int]:
@@ -96,7 +123,7 @@ class OuterStep(MeshTest):
                     mesh.step()
                 return mesh._replica.look().is_from_scratch
 
-            options = {"checkpoint": folder / name, "run_id": f"{name}{stop}"}
+            options = {"checkpoint": folder / name, "run_id": f"{name}{stop}", "regime": "adaptive"}
             return self.train(layers(2), work, local_steps="auto", **options)
 
         folder = self.new_folder()
@@ -111,7 +138,7 @@ class OuterStep(MeshTest):
                 optimizer = torch.optim.AdamW([module.weight], rate, weight_decay=0.1, **more)
                 yield from (optimizer.step() for _ in range(count))
 
-        before, after = self.trained(learn, 1)
+        before, after = self.trained(learn, 1, regime="adaptive")
         gain = float((before.weight.norm() / after.weight.norm()).log()) / 0.12
         self.assertAlmostEqual(gain, 0.75 + 0.25 * (2**0.5 + 1.5), delta=0.15)
 

@@ -82,7 +82,7 @@ Event = _struct(
     ("transfer_seconds train_seconds pass_seconds", c_double),
     ("has_loss", c_uint64),
     ("orthogonalize_seconds", c_double),
-    ("run_steps agreed_step has_agreed local_steps is_from_scratch", c_uint64),
+    ("run_steps agreed_step has_agreed local_steps is_from_scratch regime", c_uint64),
 )
 Drive = _struct(
     "weightmesh_drive",

@@ -125,7 +125,7 @@ class Options(Sized):
         ("outside_steps shared_replicas state_parts", c_uint64),
         ("open_state", OPEN_STATE),
         ("bandwidth_mbit", c_double),
-        ("requires_daemon global_memory", c_uint64),
+        ("requires_daemon global_memory regime", c_uint64),
     )
 
     has_global_model = False  # a Course sets it
@@ -138,7 +138,7 @@ class Streaming(Sized):
         ("outer_rate outer_momentum", c_double),
         ("peers local_steps chosen replicas momentum_steps orthogonalizes run_steps", c_uint64),
         ("step_seconds", c_double),
-        ("is_from_scratch", c_uint64),
+        ("is_from_scratch regime", c_uint64),
     )
 
 
@@ -172,7 +172,7 @@ class Totals(Sized):
         ("marks", c_uint64 * MARKS),
         ("id invitation lineage shared_step is_awaited is_apart shared_replicas", c_uint64),
         ("local_steps bits owned_parameters updates late_updates repairs bytes_sent bytes_received", c_uint64),
-        ("is_from_scratch dropped_updates", c_uint64),
+        ("is_from_scratch dropped_updates regime", c_uint64),
     )
 
 

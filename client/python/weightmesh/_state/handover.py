@@ -45,6 +45,7 @@ class Handover:
         self._fetched: Packed | None = None  # in a join
         self._needs_transfer = False
         self._fetch_error: Exception | None = None
+        self.has_set_weights = False  # `start` has replaced those that the entry gave to all
         self._for_blob = Tries(RetryReason.NO_BLOB)
         self._has_moving_frozen = False  # such as a teacher that averages its student
         self.best_score: float | None = None  # the winner's in the last `take_best`
@@ -165,10 +166,13 @@ class Handover:
         the record `course`. Returns the record that belongs to the weights."""
         rank, offered = own_step, {}
         if pretrained is not None and step == SIGNAL_STEP:
-            rank, course = step + pretrained.taken, {"step": 0, TAKEN: pretrained.taken}
             offered = self._weights.holders.on_first(pretrained.replaced)
+            # Among equal counts, the weights that all have already need not travel.
+            rank = step + 2 * pretrained.taken + (not offered)
+            course = {"step": 0, TAKEN: pretrained.taken}
         if replicas < 2 or not (self._weights.has_unmixed or step):
             self._weights.take(offered, is_expected=True)
+            self.has_set_weights = bool(offered)
             return course
         values = {**self._weights.unmixed(), **offered}
         if step:
@@ -183,6 +187,7 @@ class Handover:
             won = {name: received.pop(name, offered.get(name)) for name in mixed}
             with self._weights.masters_follow():
                 self._weights.take({k: x for k, x in won.items() if x is not None}, True, True)
+            self.has_set_weights = any(each is not None for each in won.values())
             step = 0
         self._weights.take(received, may_differ)
         if own_step < step:

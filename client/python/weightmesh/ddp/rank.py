@@ -15,6 +15,7 @@ from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from .. import _regime
 from .._model.optimizers import highest_step
 from ..launcher.messages import say
 from . import guards, join_state, keys, module_sync
@@ -244,6 +245,11 @@ class Rank:
         course = self.world().on_first(
             lambda: self.files.resumed_course if step and is_first else None
         )
+        if step and is_first and not (course or agent.rank or os.environ.get(_regime.VARIABLE)):
+            say(
+                "weightmesh has no record of the checkpoint that the script resumes. If that job "
+                "trains from scratch, give --regime pretraining, with which it learns faster"
+            )
 
         def enter(run_id: str, nnodes: int) -> Replica:
             offset = step - self.passes.step

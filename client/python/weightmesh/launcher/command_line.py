@@ -61,6 +61,7 @@ class Request:
     daemon_options: list[str]
     log_file: str | None
     starts_over: bool
+    regime: str | None
     ddp: plan.Plan | None = None
     socket: str | None = None
 
@@ -130,6 +131,11 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         "--start-over",
         action="store_true",
         help="begin a new job on all machines, and move their old checkpoints aside",
+    )
+    add(
+        "--regime",
+        choices=["pretraining", "fine-tuning"],
+        help="what the outer optimizer assumes, on all machines [judged by the initial weights]",
     )
     add(
         "--ranks",
@@ -293,6 +299,7 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         daemon_options=[f"--site={options.site}"] * bool(options.site) + options.daemon_option,
         log_file=options.log_file,
         starts_over=options.start_over,
+        regime=options.regime,
         ddp=_read_ddp(options, command, environment),
         socket=options.socket,
     )

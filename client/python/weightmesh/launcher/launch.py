@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 from .. import _news, _once
+from .. import _regime
 from .._job import JOB_START_OVER_VARIABLE
 from .._secrets import without_url_secrets
 from ..ddp import plan
@@ -214,6 +215,7 @@ class Launch:
             "WEIGHTMESH_REPLICAS_MIN": str(replicas),
             "WEIGHTMESH_MUST_JOIN": str(int(self._request.is_open)),
             **self._start_over,
+            **({_regime.VARIABLE: self._request.regime} if self._request.regime else {}),
         }
 
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:
