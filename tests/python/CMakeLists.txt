@@ -9,8 +9,8 @@ weightmesh_python_tests(
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI checkpoint_module ddp_scripts edits encoding getting_started global_step global_torch group keeper_torch loops
-     master_weights module order outer_step_torch outside pitfalls readme regime replaced_weights resume_model resume_state
+  CI checkpoint_module ddp_edits ddp_scripts edits encoding getting_started global_step global_torch group keeper_torch
+     loops master_weights module order outer_step_torch outside pitfalls readme regime replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun undoing
   ALL chaos_accuracy libtorch

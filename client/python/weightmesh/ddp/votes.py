@@ -2,7 +2,8 @@
 reach the same verdict.
 
 Weights that one rank has swapped in must not be mixed with the live weights of others. But an edit
-that all ranks make, such as the move of Lookahead, is no obstacle. So edits are compared.
+that all ranks make, such as the move of Lookahead, is no obstacle. So edits are compared. A swap
+may go no further than that move, but its direction differs, which shows in its residual.
 """
 
 from __future__ import annotations
@@ -30,6 +31,9 @@ class Edit(NamedTuple):
     share: float = 0  # of the elements
     distance: float = 0
     writes: int = 0  # the parameters with a new address, plus those with a new version counter
+    # The same as the first two, for the elements that neither Lookahead nor weight decay explains.
+    residual_share: float = 0
+    residual_distance: float = 0
 
     @property
     def is_rewrite(self) -> bool:
@@ -38,10 +42,21 @@ class Edit(NamedTuple):
     def is_jump(self, last_move: float) -> bool:
         return self.distance > _JUMP_UPDATES_MIN * last_move
 
+    def exceeds(self, usual: Edit, ratio: float, last_move: float) -> bool:
+        """Whether it changes more than the code that made `usual` could have."""
+        return (
+            self.share > usual.share + _REWRITE_SHARE_MIN
+            or self.residual_share > usual.residual_share + _REWRITE_SHARE_MIN
+            or self.distance > ratio * usual.distance + last_move
+            or self.residual_distance > ratio * usual.residual_distance + last_move
+        )
+
     def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
         """False for the kind of edit that the script is known to keep."""
         if not last_edit.is_rewrite:
             return self.is_rewrite or self.is_jump(last_move)
+        if self.residual_share > last_edit.residual_share + _REWRITE_SHARE_MIN:
+            return True
         return self.is_jump(last_move) and self.distance > _DISTANCE_RATIO_MAX * last_edit.distance
 
 
@@ -110,8 +125,7 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
         edit, usual = vote.edit, common if vote.step == step else vote.last_edit
         neighbour = votes.get(rank - rank % local_world_size, vote).edit
         if (
-            edit.share > usual.share + _REWRITE_SHARE_MIN
-            or edit.distance > ratio * usual.distance + vote.last_move
+            edit.exceeds(usual, ratio, vote.last_move)
             # After the first attempt, more writes may also mean a swap that was undone.
             or (edit.is_rewrite and edit.writes > usual.writes and attempt == 0 and not is_one_line)
         ):

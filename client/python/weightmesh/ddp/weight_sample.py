@@ -6,6 +6,7 @@ Only values show every change, because a write through `.data` leaves no other t
 from __future__ import annotations
 
 import functools
+import math
 import operator
 from typing import Sequence
 
@@ -14,6 +15,14 @@ import torch
 from .._model.samples import Samples
 from .._state.packing import checksum
 from .votes import Edit
+
+# Lookahead usually goes half of the way back. To go all the way is to swap in its slow weights.
+_PULL_MAX = 0.9
+_PULL_TOLERANCE = 0.02  # of an element's change, besides the rounding of its type
+
+
+def _determinants(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
+    return first * second.roll(1) - first.roll(1) * second
 
 
 class WeightSample:
@@ -45,6 +54,35 @@ class WeightSample:
         difference = self._difference(earlier)
         writes = sum(map(operator.ne, self._traces, earlier._traces))
         return Edit(float(difference.ne(0).double().mean()), float(difference.norm()), writes)
+
+    def explain_edit(self, earlier: WeightSample, slow_weights: WeightSample) -> Edit:
+        """As `edit_since`, with the residual after a decay and a pull towards `slow_weights`."""
+        edit = self.edit_since(earlier)
+        if not edit.share or len({len(x._values) for x in (self, earlier, slow_weights)}) > 1:
+            return edit
+        residual = self._residual(earlier, slow_weights._difference(earlier))
+        return edit._replace(
+            residual_share=len(residual) / len(self._values),
+            residual_distance=float(residual.norm()),
+        )
+
+    def _residual(self, earlier: WeightSample, way: torch.Tensor) -> torch.Tensor:
+        """The changes that are not `pull * way + decay * old`. Each two neighbours determine these
+        factors, and the medians ignore the elements that a clamp or a mask has touched."""
+        change = self._difference(earlier)
+        change, way, old = torch.stack([change, way, earlier._values])[:, change != 0]
+        pull = (_determinants(change, old) / _determinants(way, old)).nanmedian()
+        rest = change - pull.nan_to_num(0).clamp(0, _PULL_MAX) * way
+        rest -= (rest / old).nanmedian() * old
+        rounding = max(torch.finfo(each.dtype).eps for each in self._parts) * old.abs()
+        return change[~(rest.abs() <= _PULL_TOLERANCE * change.abs() + rounding)]
+
+    def distance_beyond_decay(self, earlier: WeightSample) -> float:
+        """An estimate that ignores a clamp, too. The samples must differ."""
+        change = self._difference(earlier)
+        change, new = torch.stack([change, self._values])[:, change != 0]
+        rest = change - (change / new).median().nan_to_num(0, 0, 0) * new
+        return float(rest.abs().median()) * math.sqrt(len(rest))
 
     def undone_share(self, before: WeightSample, after: WeightSample) -> float:
         """Of the elements that are not equal in all three, the share with the value of `before`.

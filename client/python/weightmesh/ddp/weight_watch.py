@@ -9,6 +9,7 @@ training, like a clamp, the move of Lookahead or a reset.
 from __future__ import annotations
 
 import collections
+import enum
 import math
 from typing import Callable
 
@@ -25,7 +26,17 @@ _FIRST_DEFERRED_STEPS_MAX, _DEFERRED_STEPS_MAX = 2, 64
 # An edit replaces a parameter if it moves it so many times as far as the last update has. The
 # library then treats it like load_state_dict. Lookahead moves back by about 3 updates.
 _REPLACEMENT_FACTOR = 8
+# Relative to an update. A smaller edit is only the rounding that SAM leaves behind.
+_LOOKAHEAD_MOVE_MIN = 0.1
 _REMEMBERED_EDITS = 256  # more than the steps by which one machine can lead another
+
+
+class _Kind(enum.IntEnum):
+    """Of an edit."""
+
+    CLAMP = 0  # it changes few elements
+    DECAY = 1  # it scales or rounds most
+    MOVE = 2
 
 
 class WeightWatch:
@@ -43,6 +54,7 @@ class WeightWatch:
         # The weights as an optimizer or the library has left them, and the step of that moment.
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
         self._at_forward = self._baseline  # at the start of this step, before its sync
+        self._slow_weights = self._baseline  # where Lookahead would go: the last move's result
         self._at_deferred_forward: WeightSample | None = None  # the same, if it had no sync
         self._last_move: tuple[WeightSample, WeightSample] | None = None  # by a sync and an update
         self._before_average: WeightSample | None = None
@@ -57,6 +69,7 @@ class WeightWatch:
         self.updates = 0
         self.jump_step = -1  # of the last accepted edit that was a jump
         self.last_edit = Edit()  # that was accepted as a usual part of a step
+        self._last_kind = _Kind.CLAMP
         self.is_averaged = False  # the baseline is the result of an average
         # The script has changed its weights between a forward pass and the update, as with weight
         # noise. So only the moment after an update is safe for a sync.
@@ -66,7 +79,7 @@ class WeightWatch:
         return self._sampler.take()
 
     def edit(self, now: WeightSample) -> Edit:
-        return now.edit_since(self._baseline)
+        return now.explain_edit(self._baseline, self._slow_weights)
 
     def is_perturbed(self, now: WeightSample) -> bool:
         """Whether the weights are edited between a backward pass and its update."""
@@ -169,7 +182,8 @@ class WeightWatch:
         if self.has_undone_average(now):
             return  # the script may restore the same backup again
         if (edit := self.edit(now)).share:
-            self._accepted.append((self._passes.step, edit))  # slower machines have yet to make it
+            # Slower machines have yet to make this edit.
+            self._remember(self._passes.step, edit, self._baseline, now)
             self._report(edit, self._baseline, now)
         self._before_average = now
 
@@ -179,16 +193,26 @@ class WeightWatch:
         self.after_sync()
         self._at_forward, self.is_averaged = self._baseline, True
 
+    def _remember(self, step: int, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
+        self._accepted.append((step, edit))
+        if not edit.is_rewrite:
+            return _Kind.CLAMP
+        if after.distance_beyond_decay(before) <= _LOOKAHEAD_MOVE_MIN * self.last_move():
+            return _Kind.DECAY
+        self._slow_weights = after
+        return _Kind.MOVE
+
     def _accept(self, before: WeightSample, after: WeightSample, step: int) -> bool:
-        self._accepted.append((step, edit := after.edit_since(before)))
+        edit = after.explain_edit(before, self._slow_weights)
+        kind = self._remember(step, edit, before, after)
         move = self.last_move() if self._last_move else math.inf
         is_jump = edit.is_jump(move) and edit.may_be_swap(self.last_edit, move)
         if is_jump:
             self.jump_step = step
         is_usual = edit.distance <= _REPLACEMENT_FACTOR * move
-        # A clamp in every step must not hide the move of Lookahead in every fifth.
-        if is_usual and (edit.is_rewrite or not self.last_edit.is_rewrite):
-            self.last_edit = edit
+        # A clamp or a decay in every step must not hide the move of Lookahead in every fifth.
+        if is_usual and kind >= self._last_kind:
+            self.last_edit, self._last_kind = edit, kind
         self._report(edit, before, after)
         return is_jump
 

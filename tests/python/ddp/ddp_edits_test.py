@@ -1,0 +1,74 @@
+"""Tells a swapped-in moving average from the edits that all ranks make, however near it is."""
+
+import itertools
+import types
+import unittest
+
+import meshes  # noqa: F401
+import torch
+
+from weightmesh.ddp.votes import Vote, find_obstacle
+from weightmesh.ddp.weight_watch import WeightWatch
+
+
+class Trainer:
+    """Its updates and syncs are random, and each rank has its own."""
+
+    def __init__(self, habits, steps):
+        self.weights = 0.1 * torch.randn(8, 32)
+        self.slow, self.ema = self.weights.clone(), self.weights.clone()
+        self.passes = types.SimpleNamespace(step=0, awaits_update=False)
+        self.watch = WeightWatch(list(self.weights.data), self.passes, True, lambda _: None)
+        for step in range(1, steps + 1):
+            self.watch.on_sync_point(self.watch.sample())
+            self.weights += 1e-3 * torch.randn(8, 32)
+            self.watch.after_sync()
+            self.weights += 1e-3 * torch.randn(8, 32)
+            self.passes.step = step
+            self.watch.after_update()
+            if "decay" in habits:
+                self.weights *= 0.995
+            if "Lookahead" in habits and step % 5 == 0:
+                self.weights.copy_(self.slow.lerp_(self.weights, 0.5))
+            if "clamp" in habits:
+                self.weights.clamp_(-0.15, 0.15)
+            self.ema.lerp_(self.weights, 0.3)
+
+    def vote(self, step):
+        watch = self.watch
+        edits = watch.edit(watch.sample()), watch.accepted_edit(step), watch.last_edit
+        return Vote(self.passes.step, *edits, watch.last_move())
+
+
+def obstacle(trainers, step):
+    return find_obstacle({k: each.vote(step) for k, each in enumerate(trainers)}, step, 0, 1)
+
+
+class Edits(unittest.TestCase):
+    def setUp(self):
+        torch.manual_seed(0)
+
+    def test_only_the_swap_is_an_obstacle(self):
+        habits = "Lookahead", "decay", "Lookahead, clamp", "Lookahead, decay"
+        for case in itertools.product(habits, (5, 18, 20), (0, 2, 5), (0, 1)):
+            habit, step, lead, rank = case
+            with self.subTest(case):
+                trainers = Trainer(habit, step), Trainer(habit, step + lead)
+                self.assertEqual(obstacle(trainers, step), "")
+                trainers[rank].weights.copy_(trainers[rank].ema)
+                self.assertIn("has swapped", obstacle(trainers, step))
+
+    def test_the_slow_weights_of_lookahead_are_a_swap_too(self):
+        trainers = Trainer("Lookahead", 20), Trainer("Lookahead", 22)
+        trainers[1].weights.copy_(trainers[1].slow)
+        self.assertIn("rank 1 has swapped", obstacle(trainers, 20))
+
+    def test_a_swap_on_all_ranks_stays_out_of_the_global_model(self):
+        trainer = Trainer("Lookahead", 20)
+        self.assertFalse(trainer.vote(20).may_be_swapped)
+        trainer.weights.copy_(trainer.ema)
+        self.assertTrue(trainer.vote(20).may_be_swapped)
+
+
+if __name__ == "__main__":
+    unittest.main()
