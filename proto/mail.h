@@ -70,6 +70,7 @@ struct Report {
   uint32_t local_steps = 0;
   uint16_t bits = 0;
   uint16_t is_left_out = 0;
+  uint64_t regime = 0;
 
   friend bool operator==(const Report&, const Report&) = default;
 };

@@ -8,6 +8,8 @@
 
 #include <cstdint>
 
+#include "weightmesh/weightmesh.h"
+
 namespace weightmesh::client::global {
 
 enum class Regime : uint8_t {
@@ -20,6 +22,11 @@ enum class Regime : uint8_t {
 
 constexpr bool IsPretraining(Regime regime) {
   return regime == Regime::kPretraining || regime == Regime::kGivenPretraining;
+}
+
+constexpr weightmesh_regime ToPublic(Regime regime) {
+  if (regime == Regime::kAdaptive) return WEIGHTMESH_ADAPTIVE;
+  return IsPretraining(regime) ? WEIGHTMESH_PRETRAINING : WEIGHTMESH_FINE_TUNING;
 }
 
 // Measured peaks lie between 0 and 1. REQUIRES: it is not kAdaptive.

@@ -315,9 +315,7 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   totals->bytes_sent = worker_->traffic().bytes_sent;
   totals->bytes_received = worker_->traffic().bytes_received;
   totals->is_from_scratch = model_.is_from_scratch() ? 1 : 0;
-  totals->regime = model_.regime() == global::Regime::kAdaptive ? WEIGHTMESH_ADAPTIVE
-                   : IsPretraining(model_.regime())             ? WEIGHTMESH_PRETRAINING
-                                                                : WEIGHTMESH_FINE_TUNING;
+  totals->regime = ToPublic(model_.regime());
   totals->updates = report.updates;
   totals->late_updates = report.late_updates;
   totals->dropped_updates = worker_->protocol().context().counts.dropped_updates;

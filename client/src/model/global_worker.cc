@@ -245,7 +245,10 @@ mail::Report GlobalWorker::Describe() {
                          .repairs = context.counts.repairs,
                          .bits = static_cast<uint16_t>(bits_),
                          .is_left_out = context.is_left_out()};
-  if (bits_ != 0) report.local_steps = std::lround(context.tempo.local_steps);
+  if (bits_ != 0) {
+    report.local_steps = std::lround(context.tempo.local_steps);
+    report.regime = ToPublic(context.model.regime());
+  }
   return report;
 }
 

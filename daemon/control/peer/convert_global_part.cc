@@ -13,6 +13,7 @@ v1::GlobalPart ToProto(const mail::Report& part) {
   proto.set_local_steps(part.local_steps);
   proto.set_bits(part.bits);
   proto.set_is_left_out(part.is_left_out != 0);
+  proto.set_regime(static_cast<v1::Regime>(part.regime));
   return proto;
 }
 
@@ -24,7 +25,8 @@ mail::Report FromProto(const v1::GlobalPart& proto) {
           .repairs = proto.repairs(),
           .local_steps = proto.local_steps(),
           .bits = static_cast<uint16_t>(proto.bits()),
-          .is_left_out = proto.is_left_out()};
+          .is_left_out = proto.is_left_out(),
+          .regime = static_cast<uint64_t>(proto.regime())};
 }
 
 }  // namespace weightmesh

@@ -31,18 +31,23 @@ class Faults(DdpTest):
         self.assert_saves_and_fails(["--exact-collectives", PLAIN, "lasts"], "lacks rank 0")
         self.assertEqual(set(self.notes(1, "sum")), {11})
 
+    def status(self):
+        (asked := self.weightmesh("status")).wait()
+        return asked.output()
+
+    def test_the_launchers_regime_shows_in_the_status(self):
+        launch = self.ddp("--local=2", "--regime=fine-tuning", PLAIN, "lasts")
+        eventually(lambda: "regime is fine-tuning" in self.status(), self.status)
+        (self.folder / "end").touch()
+        self.assert_ends(launch, 0)
+
     def test_a_job_outlives_its_daemon_is_stopped_and_resumes(self):
         launch = self.ddp("--local=2", "--steps=99999", PLAIN, "lasts")
         self.await_note(launch, 0, "sum")
         launch.daemon_may_end = True
         os.kill(launch.daemon(), signal.SIGKILL)
         launch.says("is back in its run")
-
-        def status():
-            (asked := self.weightmesh("status")).wait()
-            return asked.output()
-
-        eventually(lambda: "of 99999" in status(), status)
+        eventually(lambda: "of 99999" in self.status(), self.status)
         self.assertIn(RESCUED, self.stop(launch))
         self.assert_ends(launch, JOB_IS_OVER, "the job stops after step")
         self.assertEqual(set(self.assert_equal_on([0, 1], "sum")), {11})

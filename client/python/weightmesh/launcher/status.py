@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, Iterator
 
+from .. import _regime
 from .addresses import CONTROL_PORT, Address, parse_address
 from .ctl import USER_CERTIFICATE, DaemonClient
 from .ports import Hosts
@@ -75,8 +76,18 @@ def _describe_run(run: Any, progress: Any, topology: Any, stats: Any) -> Iterato
         if "loss" in progress and not any(each.startswith("  loss ") for each in reports):
             yield f"  loss {float(progress['loss']):.5g}"
     yield from reports
+    yield from _describe_regime(topology, name)
     yield from _describe_checkpoints(trainers)
     yield from _describe_shares(topology, name)
+
+
+def _describe_regime(topology: Any, run_id: str) -> Iterator[str]:
+    """The replicas differ only until their first syncs."""
+    own = [each for each in topology["replicas"] if each["run_id"] == run_id and each["reachable"]]
+    reported = {each["info"].get("global_part", {}).get("regime") for each in own}
+    for name, number in _regime.NUMBERS.items():
+        if f"REGIME_{name.upper().replace('-', '_')}" in reported:
+            yield f"  {_regime.describe(number)}"
 
 
 def _describe_checkpoints(trainers: list[Any]) -> Iterator[str]:
