@@ -95,7 +95,7 @@ std::pair<double, double> LeftOfSpike(GlobalWorld* world, uint64_t at, bool hits
 TEST(SimGlobalScript, ASpikeThatIsOnItsWayDoesNotSurviveARollback) {
   enum Links : uint8_t { kNarrow, kDistant, kTwoSites };
   for (const Links links : {kNarrow, kDistant, kTwoSites}) {
-    for (uint64_t seed = 1; seed <= 4; ++seed) {
+    for (uint64_t seed = 1; seed <= 7; ++seed) {
       SCOPED_TRACE(testing::Message() << "links " << int{links} << ", seed " << seed);
       const uint64_t site = links == kTwoSites ? 1 : 0;
       GlobalWorld world(4, seed, 1 << 13, {site, 2 * site}, /*tensors=*/1, /*owners=*/16);
@@ -103,11 +103,10 @@ TEST(SimGlobalScript, ASpikeThatIsOnItsWayDoesNotSurviveARollback) {
         replica.delay = links == kDistant ? 0.3 * static_cast<double>(id) : 0;
         replica.uplink_rate = links == kDistant ? INFINITY : 1500;
       }
-      // On a narrow link a lone reset can come after the support of the others has ended.
-      const bool hits_all = seed != 4 || links == kNarrow;
+      const bool hits_all = seed <= 3;
       const auto [most, last] = LeftOfSpike(&world, 130 + 3 * seed, hits_all);
       EXPECT_LT(last, 0.01);
-      EXPECT_TRUE(!hits_all || most < 0.01) << most;
+      EXPECT_LT(most, 0.01);
     }
   }
 }

@@ -23,6 +23,8 @@ constexpr uint8_t kTrusted = 4;  // it is meant, however large it is
 constexpr uint8_t kReset = 8;
 // The script has lately loaded weights that were near its own. That supports another's reset.
 constexpr uint8_t kLoaded = 16;
+// In a step or a sum: it holds an update far beyond the usual ones, which a rollback may discard.
+constexpr uint8_t kSpike = 32;
 
 // A view of one piece of a code.
 struct PieceCode {

@@ -158,7 +158,12 @@ void GlobalModel::AddStep(const Message& step, bool is_owner) {
   while (kept != state.steps.begin() && (room -= static_cast<double>(kept[-1].code->size())) >= 0)
     --kept;
   state.steps.erase(state.steps.begin(), kept);
-  if (is_followed_) Owe(step.segment, step.code);
+  if (!is_followed_) return;
+  Owe(step.segment, step.code);
+  for (size_t k = 0; k < codes.size(); ++k) {
+    if ((codes[k].flags() & kSpike) != 0)
+      changes_[step.segment].spikes.emplace(segment.pieces[k].number, step.detail);
+  }
 }
 
 void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool moves_weights) {

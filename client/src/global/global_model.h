@@ -23,6 +23,8 @@ struct Change {
   SharedCode own;
   bool is_exact = true;    // g has moved by these very steps, so a copy of g can follow them
   bool has_merge = false;  // x - g now holds what another branch has trained
+  // By Piece::number: the Message::detail of the first of the steps that has kSpike there.
+  std::map<uint32_t, uint64_t> spikes = {};
 };
 
 class GlobalModel {

@@ -56,7 +56,8 @@ struct Message {
   uint64_t steps = 0;    // kUpdate, kStep: how many of a replica are in it, summed over `tags`.
                          // kTell, kCopy: the sender's Context::latency, in milliseconds
   uint64_t meeting = 0;  // the consensus that it belongs to; 0: none
-  uint64_t detail = 0;   // kUpdate: how many replicas the meeting has
+  uint64_t detail = 0;   // kUpdate: how many replicas the meeting has. In a step or a sum with
+                         // kSpike: the `since` of the oldest update that has a spike
   uint64_t since = 0;    // kUpdate, kAsk: the Version::training at which the update has begun
   float reach = 0;       // kUpdate: the largest usual move of any piece, as a root mean square
   SharedCode code = {};

@@ -15,6 +15,9 @@ namespace {
 
 constexpr float kDecayShare = 0.75;
 constexpr double kLengthFactorMax = 4;
+// Relative to the largest usual move of any piece, which healthy training hardly exceeds.
+constexpr double kSpikeFactor = 2;
+constexpr uint64_t kNoSpike = UINT64_MAX;
 constexpr double kSpreadMax = 1e3;
 constexpr double kMomentumRateMax = 0.25;
 constexpr double kMomentumWeight = 1.5;
@@ -101,8 +104,8 @@ class PieceStep {
     if (is_final_) std::ranges::copy(mean_, full.begin());
     if (trained_count_ > 1)
       reduction_.given.has_value() ? AddGivenStep(*reduction_.given, full) : AddOuterStep(full);
-    const size_t offset =
-        AddPiece(piece_, parts_.empty() ? 2 : Bits(), is_reset ? kReset : 0, peak_, code);
+    const uint8_t flags = is_reset ? kReset : SpikeFlag();
+    const size_t offset = AddPiece(piece_, parts_.empty() ? 2 : Bits(), flags, peak_, code);
     Encode(full, &(*code)[offset]);
   }
 
@@ -113,6 +116,7 @@ class PieceStep {
     uint8_t flags = trained_count_ < static_cast<double>(parts_.size()) ? kPlain : 0;
     double decay = 0;
     for (const Part& part : parts_) flags |= part.code.flags(), decay += share_ * part.code.note();
+    flags |= SpikeFlag();
     if (!std::ranges::all_of(parts_, IsReset)) flags &= ~kReset;
     if (!std::ranges::all_of(parts_, SupportsReset)) flags &= ~kLoaded;
     const size_t offset =
@@ -121,6 +125,8 @@ class PieceStep {
     const double length = Length(trained_);
     return length > 0 ? static_cast<float>(std::min(trained_lengths_ / length, kSpreadMax)) : 1;
   }
+
+  uint64_t spike_since() const { return spike_since_; }
 
  private:
   uint32_t Bits() const {
@@ -155,11 +161,13 @@ class PieceStep {
     pruned_.assign(piece_.size(), !piece_.is_statistic && count * share_ > 0.5 ? 1 : 0);
     // A piece that only one replica has trained, such as a rare expert, is within the others'
     // reach.
-    const double usual_length = std::max(Median(parts_, &Part::length), UsualReach(parts_));
+    const double reach = UsualReach(parts_);
+    const double usual_length = std::max(Median(parts_, &Part::length), reach);
     const double usual_steps = std::max(Median(parts_, &Part::steps), 1.0);
     for (const Part& part : parts_) {
-      const double limit =
-          kLengthFactorMax * usual_length * std::max(part.steps / usual_steps, 1.0);
+      const double duration = std::max(part.steps / usual_steps, 1.0);
+      const double limit = kLengthFactorMax * usual_length * duration;
+      LookForSpike(part, reach * duration);
       const bool is_cut =
           part.length > limit && (part.code.flags() & kTrusted) == 0 && !piece_.is_statistic;
       const double factor = part.weight * (is_cut ? limit / part.length : 1);
@@ -185,6 +193,14 @@ class PieceStep {
       trained_count_ += part.weight;
     }
   }
+
+  void LookForSpike(const Part& part, double reach) {
+    const bool is_far = reach > 0 && part.length > kSpikeFactor * reach && !piece_.is_statistic;
+    if (is_final_ || (!part.Is(kSpike) && (!is_far || part.Is(kTrusted)))) return;
+    const Message& update = reduction_.updates[part.update];
+    spike_since_ = std::min(spike_since_, part.Is(kSpike) ? update.detail : update.since);
+  }
+  uint8_t SpikeFlag() const { return spike_since_ != kNoSpike ? kSpike : 0; }
 
   void Undo(const PieceCode& step, double share) {
     std::vector<float> values(piece_.size());
@@ -279,6 +295,7 @@ class PieceStep {
   // What is sent. Outside a consensus the outer step is added to it.
   const std::span<float> mean_ = scratch_.Take(piece_.size());
   bool has_moved_ = false;
+  uint64_t spike_since_ = kNoSpike;
   std::vector<uint8_t> pruned_ = std::vector<uint8_t>(piece_.size());
   // Sums over the parts that an optimizer has made: of v, and of its lengths, steps and decays.
   const std::span<float> trained_ = scratch_.Take(piece_.size());
@@ -356,13 +373,16 @@ void Reduction::Compute(Scratch* scratch) {
     step.weight = std::ranges::count(is_used, true);
     step.reach = static_cast<float>(UsualReach(parts[0]));
   }
+  uint64_t spike_since = kNoSpike;
   auto code = std::make_shared<Code>();
   for (size_t k = 0; k < parts.size(); ++k) {
     scratch->Reset();
     PieceStep piece(this, k, std::move(parts[k]), scratch);
     step.is_sum() ? step.spreads.push_back(piece.AppendSum(code.get()))
                   : piece.AppendStep(code.get());
+    spike_since = std::min(spike_since, piece.spike_since());
   }
+  if (spike_since != kNoSpike) step.detail = spike_since;
   step.code = std::move(code);
 }
 

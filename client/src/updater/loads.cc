@@ -99,6 +99,7 @@ Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& t
       if (state.kind == Kind::kNone) state.is_habit = state.recent_for != 0;
       state.recent_for = kRecentUpdates;
       state.reset_at = reset_at;
+      state.loaded_at = protocol.context().model.VersionOf(segment).training;
       // Statistics and untrained tensors have no typical move, and go with the trained ones.
       const bool is_reset =
           IsTrained(piece, weights) ? excess.contains(piece.tensor) : !excess.empty();
@@ -110,13 +111,25 @@ Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& t
   return {};
 }
 
+void Loads::KeepOutSpikes(uint32_t segment, const Change& change, const Record& record) {
+  const Record::Piece* books = record.pieces.data();
+  for (const Piece& piece : layout_.segments[segment].pieces) {
+    State& state = pieces_[piece.number];
+    const bool is_open = state.reset_at == books++->reset_at && !state.is_habit;
+    const auto spike = change.spikes.find(piece.number);
+    if (is_open && spike != change.spikes.end() && spike->second <= state.loaded_at)
+      state.kind = Kind::kReset;
+  }
+}
+
 void Loads::Sent(uint32_t segment) {
   for (const Piece& piece : layout_.segments[segment].pieces) {
     State& state = pieces_[piece.number];
     state = {.was_reset = IsReset(piece),
              .recent_for = static_cast<uint8_t>(std::max(state.recent_for - 1, 0)),
              .is_habit = state.is_habit,
-             .reset_at = state.reset_at};
+             .reset_at = state.reset_at,
+             .loaded_at = state.loaded_at};
   }
 }
 

@@ -7,11 +7,13 @@
 // load is a reset only if it has moved a tensor further than training does between two updates.
 //
 // A spike may not have reached all replicas when they roll back, so some see only a small load. If
-// such a load is no habit, it *supports* the reset of another replica.
+// such a load is no habit, it *supports* the reset of another replica. It becomes a reset itself
+// when a step brings a spike from before the load, however late that is.
 #pragma once
 
 #include <cstdint>
 #include <functional>
+#include <optional>
 #include <set>
 #include <vector>
 
@@ -32,6 +34,8 @@ class Loads {
   void Note(const uint8_t* tensors);
   // Call it before x gets any Change. REQUIRES: `passes` has no work.
   Status Judge(Protocol& protocol, const Weights& weights, const Typical& typical, Passes* passes);
+  // Call it before x gets this Change.
+  void KeepOutSpikes(uint32_t segment, const Change& change, const Record& record);
   // The segment's update has taken its loads along.
   void Sent(uint32_t segment);
   // The global model has replaced the segment.
@@ -55,11 +59,12 @@ class Loads {
   };
   struct State {
     Kind kind = Kind::kNone;
-    bool is_new = false;     // not judged yet
-    bool was_reset = false;  // in its last update
-    uint8_t recent_for = 0;  // its last load is recent for so many more updates
-    bool is_habit = false;   // that load came while the one before was recent
-    uint64_t reset_at = 0;   // Record::Piece::reset_at at that load
+    bool is_new = false;                     // not judged yet
+    bool was_reset = false;                  // in its last update
+    uint8_t recent_for = 0;                  // its last load is recent for so many more updates
+    bool is_habit = false;                   // that load came while the one before was recent
+    uint64_t reset_at = 0;                   // Record::Piece::reset_at at that load
+    std::optional<uint64_t> loaded_at = {};  // Version::training at that load
   };
 
   const Layout& layout_;

@@ -109,6 +109,7 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
     if (std::exchange(local.has_reset, false)) local.since = model_.VersionOf(segment).training;
     protocol.Pin(segment);
     progress->parameters += layout_.segments[segment].size;
+    loads_.KeepOutSpikes(segment, change, model_.RecordOf(segment));
     passes->Apply(segment, change, watch_,
                   [this](const Piece& piece) { return loads_.Holds(piece); });
     return true;
