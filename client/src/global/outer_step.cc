@@ -27,6 +27,10 @@ constexpr double kHalvingDecay = 0.25;
 constexpr double kDecayMemorySteps = 3000;
 // Exchanges of more local steps move a matrix further, which does not count for its peak.
 constexpr double kPeakSteps = 20;
+// A matrix that has ever advanced by this share of its length in a step needs no gain. A GPT does
+// so at about twice DDP's best rate, where the full gain raises its loss.
+constexpr double kSufficientPace = 0.003;
+constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
 
 void Combine(double a, std::span<const float> x, double b, std::span<const float> y,
              std::span<float> sum) {
@@ -253,12 +257,33 @@ class PieceStep {
     Combine(std::sqrt(noise), trained_, MomentumWeight(steps) * (noise - 1) * trained_steps_,
             momentum, push);
     if (turned < 1) AddScaled(share_ * (1 - turned), push, full);
-    if (turns_table) {
-      PreconditionRows(push, rows, piece_.table_columns, &scratch_);
-    } else if (turned > 1e-3) {
-      Orthogonalize(push, piece_.rows, piece_.columns, &scratch_);
-    }
+    if (turned > 1e-3) Precondition(push, rows, length / trained_steps_);
     if (turned > 0) AddScaled(share_ * turned, push, full);
+  }
+
+  // Of a table it changes only `rows`.
+  void Precondition(std::span<float> step, std::span<const size_t> rows, double move_a_step) {
+    if (!IsPretraining(RegimeOf(peak_)))
+      return Orthogonalize(step, piece_.rows, piece_.columns, &scratch_);
+    const std::span<float> plain = scratch_.Take(step.size());
+    std::ranges::copy(step, plain.begin());
+    piece_.is_matrix ? Orthogonalize(step, piece_.rows, piece_.columns, &scratch_)
+                     : PreconditionRows(step, rows, piece_.table_columns, &scratch_);
+    const auto gain = static_cast<float>(Gain(plain, step, move_a_step));
+    if (piece_.is_matrix) kernels_.scale(gain, 0, step.data(), step.size());
+    for (const size_t row : rows) kernels_.scale(gain, 0, &step[row], piece_.table_columns);
+  }
+
+  // An orthogonalized step advances less in the direction of the plain one, by their cosine. That
+  // does a high learning rate good, but a low one needs the progress back. Overwrites `plain`.
+  double Gain(std::span<float> plain, std::span<const float> orthogonal, double move_a_step) {
+    AddScaled(-1, orthogonal, plain);
+    const double cosine = 1 - std::pow(Length(plain) / Length(orthogonal), 2) / 2;
+    if (!(cosine > 0)) return 1;
+    reduction_.state.paces.resize(reduction_.segment->pieces.size());
+    double& pace = reduction_.state.paces[number_];
+    pace = std::max(pace, cosine * move_a_step / (Length(global_) + 1e-30));
+    return std::clamp(kSufficientPace / pace, 1.0, std::min(1 / cosine, kGainMax));
   }
 
   // The peak of a table says little, because a new output layer moves far in fine-tuning, too.

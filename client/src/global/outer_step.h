@@ -10,7 +10,8 @@
 // O orthogonalizes a matrix, or the trained rows of a table. w is 0 without noise and in
 // fine-tuning, and otherwise 1. So replicas that agree get their plain mean. b is about 1, and
 // falls if the decay takes much of a weight within τ steps: at so high a learning rate, more
-// momentum is only more noise.
+// momentum is only more noise. In pretraining at a low learning rate, O also lengthens p, until it
+// advances at most as far as p in the direction of p.
 //
 // If most replicas have *reset* a piece, as by loading a checkpoint, it gets the mean of only their
 // updates, and its momentum ends. Updates that have begun before that step are dropped. A reset
@@ -36,6 +37,7 @@ struct OuterState {
   std::vector<float> momentum;  // for one local step
   std::vector<uint16_t> owed;   // what earlier steps have not carried, in bf16
   std::vector<double> decays;   // by piece: the largest of a recent local step
+  std::vector<double> paces;    // by piece: the largest relative advance in a local step
 };
 
 // It holds all that it needs, so any thread can compute it.

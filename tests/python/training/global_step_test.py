@@ -83,6 +83,7 @@ class OuterStep(MeshTest):
             (0.01, None, "adaptive", True),
             (10, None, "adaptive", False),
             (0.009, table, "adaptive", False),
+            (0.007, None, None, True),
             (11, None, None, True),
             (12, table, None, True),
             (0.008, None, "fine-tuning", False),
@@ -90,6 +91,8 @@ class OuterStep(MeshTest):
             before, after = self.trained(learn, size, layer, regime=regime)
             moved = after.weight - before.weight
             gain = float(moved.norm() / move.norm()) / STEPS
+            if size > 10:  # in pretraining, so slow a move keeps its progress and not its length
+                gain = float((moved * move).sum() / move.square().sum()) / STEPS
             self.assertAlmostEqual(gain, 2**0.5 + 1.5, delta=0.3)
             values = singular_values(moved)
             self.assertEqual(values[0] / values[-1] < 4, is_level)  # 10 if not orthogonalized
