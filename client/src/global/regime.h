@@ -8,7 +8,7 @@
 
 #include <cstdint>
 
-#include "weightmesh/weightmesh.h"
+#include "client/include/weightmesh/weightmesh.h"
 
 namespace weightmesh::client::global {
 
