@@ -173,6 +173,20 @@ TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
   }
 }
 
+TEST(SimGlobal, AReplicaKnowsOfAConsensusAtItsStepUntilItTrainsOn) {
+  GlobalWorld world(3, 1);
+  world.RunFor(3);
+  Protocol& caller = world.replicas.at(1).protocol;
+  const Context& other = world.replicas.at(2).protocol.context();
+  EXPECT_FALSE(other.is_awaited());
+  caller.context().tempo.step += 10;
+  caller.Rest();
+  world.RunFor(1);
+  EXPECT_TRUE(other.is_awaited());
+  world.RunFor(2);
+  EXPECT_FALSE(other.is_awaited());
+}
+
 TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSize) {
   for (const std::vector<uint64_t>& sites : {std::vector<uint64_t>{1, 2}, {1, 2, 2, 2}}) {
     GlobalWorld world(16, 1, 1 << 14, sites);

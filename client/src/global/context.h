@@ -59,10 +59,13 @@ struct Context {
   // A replica whose last exchange is more steps ago does not train.
   uint64_t StepsOfPause() const { return 8 + static_cast<uint64_t>(4 * tempo.local_steps); }
   bool is_left_out() const { return roster.own() != nullptr && roster.IsLeftOut(*roster.own()); }
+  // Whether another replica has called a consensus, which waits only so long for this one.
+  bool is_awaited() const { return tempo.step <= consensus_step; }
   // A replica that is ahead of a run that waits must not move its model.
   bool may_update() const { return roster.own() != nullptr && roster.own()->trains(); }
 
   GlobalModel& model;
+  uint64_t consensus_step = 0;  // at which another replica has last called one
   Roster roster;
   Outbox outbox{64 + size_t{32} * model.layout().count()};
   double now = 0;

@@ -52,7 +52,7 @@ struct Message {
   uint32_t segment = 0;
   Version version = {};
   std::vector<Tag> tags = {};
-  uint64_t step = 0;     // kUpdate, kStep: of the run
+  uint64_t step = 0;     // kUpdate, kStep: of the run. kHello: its sender calls a consensus there
   uint64_t steps = 0;    // kUpdate, kStep: how many of a replica are in it, summed over `tags`.
                          // kTell, kCopy: the sender's Context::latency, in milliseconds
   uint64_t meeting = 0;  // the consensus that it belongs to; 0: none

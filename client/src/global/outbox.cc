@@ -12,6 +12,13 @@ void Outbox::Post(PeerId to, Message message) {
   queue.messages.emplace_back(posted_bytes_, std::move(message));
 }
 
+void Outbox::PostFirst(PeerId to, Message message) {
+  Queue& queue = queues_[to];
+  if (queue.messages.size() >= queued_max_) return;
+  queue.bytes += BytesMax(message);
+  queue.messages.emplace_front(0, std::move(message));
+}
+
 void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_void) {
   const auto found = queues_.find(to);
   if (found == queues_.end()) return;

@@ -192,6 +192,7 @@ void Protocol::Receive(PeerId from, const Message& message) {
   }
   switch (message.kind) {
     case Message::Kind::kHello:
+      if (message.step != 0) context_.consensus_step = message.step;
       if (message.Is(Message::kRests)) {
         context_.roster.Find(from)->is_absent = true;
         owner_.Tick();
@@ -273,7 +274,10 @@ void Protocol::Finish(Reduction* reduction) {
 
 void Protocol::Rest() {
   const Message hello = {.flags = Message::kRests | Message::kIsAnswer};
-  for (const PeerId id : context_.roster.Others()) context_.outbox.Post(id, hello);
+  for (const PeerId id : context_.roster.Others()) {
+    context_.outbox.PostFirst(id, {.flags = Message::kIsAnswer, .step = context_.tempo.step});
+    context_.outbox.Post(id, hello);  // after its last update
+  }
   if (context_.roster.own() != nullptr) Receive(context_.roster.self(), hello);
 }
 

@@ -209,7 +209,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
     if (now >= patience_ends) waited_in_vain_at_ = updates;
     // The others' next updates may need this replica's next round, so patience limits each wait.
     if (!context.may_update() || context.is_left_out() || waited_in_vain_at_ == updates) break;
-    goes_on = schedule.IsOverdue(is_behind())
+    goes_on = schedule.IsOverdue(is_behind() || context.is_awaited())
                   ? Await(lock, Clock::time_point::max(), ends_wait)
                   : is_wait_cheap && schedule.IsLate() &&
                         Await(lock, After(begun, spare_seconds_), ends_wait);
