@@ -24,6 +24,8 @@ class Trainer:
             self.weights += 1e-3 * torch.randn(8, 32)
             self.watch.after_sync()
             self.weights += 1e-3 * torch.randn(8, 32)
+            if "outlier" in habits and step == 15:
+                self.weights[0, 0] += 1
             self.passes.step = step
             self.watch.after_update()
             if "decay" in habits:
@@ -64,10 +66,18 @@ class Edits(unittest.TestCase):
         self.assertIn("rank 1 has swapped", obstacle(trainers, 20))
 
     def test_a_swap_on_all_ranks_stays_out_of_the_global_model(self):
-        trainer = Trainer("Lookahead", 20)
-        self.assertFalse(trainer.vote(20).may_be_swapped)
-        trainer.weights.copy_(trainer.ema)
-        self.assertTrue(trainer.vote(20).may_be_swapped)
+        for habit, step in ("Lookahead", 5), ("Lookahead", 20), ("Lookahead, outlier", 20):
+            with self.subTest((habit, step)):
+                trainer = Trainer(habit, step)
+                self.assertFalse(trainer.vote(step).may_be_swapped)
+                trainer.weights.copy_(trainer.ema)
+                self.assertTrue(trainer.vote(step).may_be_swapped)
+
+    def test_a_swap_in_the_last_digit_of_bfloat16_is_no_decay(self):
+        weights = torch.randn(8, 32).bfloat16()
+        watch = WeightWatch(list(weights), types.SimpleNamespace(step=0), True, lambda _: None)
+        weights.view(torch.int16).add_(torch.randint(-1, 2, weights.shape))
+        self.assertTrue(watch.edit(watch.sample()).may_be_swap(watch.last_edit, last_move=1))
 
 
 if __name__ == "__main__":

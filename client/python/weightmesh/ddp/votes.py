@@ -15,6 +15,7 @@ from typing import Mapping, NamedTuple
 # An edit of a larger share of the elements rewrites the weights. A clamp usually touches fewer,
 # and a swap more, even where bfloat16 rounds a moving average to the live values.
 _REWRITE_SHARE_MIN = 0.4
+_RESIDUAL_PART_MAX = 0.25  # of a rewrite. Rounding alone can explain up to half of a near swap.
 # The same code moves the weights of two machines about equally far. Their data differs, so there
 # is some tolerance, and more if all ranks want the average at the same line.
 _DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
@@ -52,9 +53,10 @@ class Edit(NamedTuple):
         )
 
     def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
-        """False for the kind of edit that the script is known to keep."""
+        """False for Lookahead, a decay, and any other edit that the script is known to keep."""
         if not last_edit.is_rewrite:
-            return self.is_rewrite or self.is_jump(last_move)
+            is_explained = self.residual_share < _RESIDUAL_PART_MAX * self.share
+            return (self.is_rewrite and not is_explained) or self.is_jump(last_move)
         if self.residual_share > last_edit.residual_share + _REWRITE_SHARE_MIN:
             return True
         return self.is_jump(last_move) and self.distance > _DISTANCE_RATIO_MAX * last_edit.distance

@@ -6,7 +6,6 @@ Only values show every change, because a write through `.data` leaves no other t
 from __future__ import annotations
 
 import functools
-import math
 import operator
 from typing import Sequence
 
@@ -75,14 +74,16 @@ class WeightSample:
         rest = change - pull.nan_to_num(0).clamp(0, _PULL_MAX) * way
         rest -= (rest / old).nanmedian() * old
         rounding = max(torch.finfo(each.dtype).eps for each in self._parts) * old.abs()
+        rounding = rounding.minimum(change.abs() / 2)
         return change[~(rest.abs() <= _PULL_TOLERANCE * change.abs() + rounding)]
 
-    def distance_beyond_decay(self, earlier: WeightSample) -> float:
-        """An estimate that ignores a clamp, too. The samples must differ."""
-        change = self._difference(earlier)
+    def change_beyond_decay(self, earlier: WeightSample) -> float:
+        """The median of the changed elements, so it ignores a clamp, too."""
+        if not (change := self._difference(earlier)).any():
+            return 0
         change, new = torch.stack([change, self._values])[:, change != 0]
         rest = change - (change / new).median().nan_to_num(0, 0, 0) * new
-        return float(rest.abs().median()) * math.sqrt(len(rest))
+        return float(rest.abs().median())
 
     def undone_share(self, before: WeightSample, after: WeightSample) -> float:
         """Of the elements that are not equal in all three, the share with the value of `before`.

@@ -197,7 +197,8 @@ class WeightWatch:
         self._accepted.append((step, edit))
         if not edit.is_rewrite:
             return _Kind.CLAMP
-        if after.distance_beyond_decay(before) <= _LOOKAHEAD_MOVE_MIN * self.last_move():
+        usual = WeightSample.change_beyond_decay(*self._last_move) if self._last_move else 0
+        if after.change_beyond_decay(before) <= _LOOKAHEAD_MOVE_MIN * usual:
             return _Kind.DECAY
         self._slow_weights = after
         return _Kind.MOVE
