@@ -75,7 +75,8 @@ class WeightSample:
         rest -= (rest / old).nanmedian() * old
         rounding = max(torch.finfo(each.dtype).eps for each in self._parts) * old.abs()
         rounding = rounding.minimum(change.abs() / 2)
-        return change[~(rest.abs() <= _PULL_TOLERANCE * change.abs() + rounding)]
+        is_explained = rest.abs() <= _PULL_TOLERANCE * change.abs() + rounding
+        return torch.masked_select(change, ~is_explained)
 
     def change_beyond_decay(self, earlier: WeightSample) -> float:
         """The median of the changed elements, so it ignores a clamp, too."""
