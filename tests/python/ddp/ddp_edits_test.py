@@ -14,7 +14,7 @@ from weightmesh.ddp.weight_watch import WeightWatch
 class Trainer:
     """Its updates and syncs are random, and each rank has its own."""
 
-    def __init__(self, habits, steps):
+    def __init__(self, habits, steps, noise=0, decay=0.7):
         self.weights = 0.1 * torch.randn(8, 32)
         self.slow, self.ema = self.weights.clone(), self.weights.clone()
         self.passes = types.SimpleNamespace(step=0, awaits_update=False)
@@ -32,9 +32,11 @@ class Trainer:
                 self.weights *= 0.995
             if "Lookahead" in habits and step % 5 == 0:
                 self.weights.copy_(self.slow.lerp_(self.weights, 0.5))
+            if noise:
+                self.weights += noise * torch.randn(8, 32)
             if "clamp" in habits:
                 self.weights.clamp_(-0.15, 0.15)
-            self.ema.lerp_(self.weights, 0.3)
+            self.ema.lerp_(self.weights, 1 - decay)
 
     def vote(self, step):
         watch = self.watch
@@ -59,6 +61,22 @@ class Edits(unittest.TestCase):
                 self.assertEqual(obstacle(trainers, step), "")
                 trainers[rank].weights.copy_(trainers[rank].ema)
                 self.assertIn("has swapped", obstacle(trainers, step))
+
+    def test_lasting_noise_hides_no_swap(self):
+        habits = "", "decay", "clamp", "Lookahead"
+        for case in itertools.product(habits, (3e-4, 1e-3, 4e-3), (0.7, 0.99)):
+            habit, noise, decay = case
+            trainers = [Trainer(habit, steps, noise, decay) for steps in (20, 22)]
+            for trainer in trainers:
+                with self.subTest((*case, trainer.passes.step)):
+                    self.assertEqual(obstacle(trainers, 20), "")
+                    self.assertFalse(trainer.vote(20).may_be_swapped)
+                    live = trainer.weights.clone()
+                    trainer.weights.copy_(trainer.ema)
+                    found, vote = obstacle(trainers, 20), trainer.vote(20)
+                    trainer.weights.copy_(live)
+                    self.assertIn("has swapped", found)
+                    self.assertTrue(vote.may_be_swapped)
 
     def test_the_slow_weights_of_lookahead_are_a_swap_too(self):
         trainers = Trainer("Lookahead", 20), Trainer("Lookahead", 22)

@@ -3,7 +3,8 @@ reach the same verdict.
 
 Weights that one rank has swapped in must not be mixed with the live weights of others. But an edit
 that all ranks make, such as the move of Lookahead, is no obstacle. So edits are compared. A swap
-may go no further than that move, but its direction differs, which shows in its residual.
+may go no further than that move, but its direction differs, which shows in its residual. Noise is
+all residual, too, but only a swap leads back to earlier weights.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from typing import Mapping, NamedTuple
 # and a swap more, even where bfloat16 rounds a moving average to the live values.
 _REWRITE_SHARE_MIN = 0.4
 _RESIDUAL_PART_MAX = 0.25  # of a rewrite. Rounding alone can explain up to half of a near swap.
+# Noise has about 0, and a moving average with a decay of 0.7 or more has over 0.5.
+_BACKWARD_SHARE_MIN = 0.3
 # The same code moves the weights of two machines about equally far. Their data differs, so there
 # is some tolerance, and more if all ranks want the average at the same line.
 _DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
@@ -35,10 +38,19 @@ class Edit(NamedTuple):
     # The same as the first two, for the elements that neither Lookahead nor weight decay explains.
     residual_share: float = 0
     residual_distance: float = 0
+    backward_share: float = 0  # the part of `residual_share` that leads to earlier weights
 
     @property
     def is_rewrite(self) -> bool:
         return self.share > _REWRITE_SHARE_MIN
+
+    @property
+    def is_explained(self) -> bool:
+        return self.residual_share < _RESIDUAL_PART_MAX * self.share
+
+    @property
+    def leads_back(self) -> bool:
+        return self.backward_share > _BACKWARD_SHARE_MIN
 
     def is_jump(self, last_move: float) -> bool:
         return self.distance > _JUMP_UPDATES_MIN * last_move
@@ -47,7 +59,7 @@ class Edit(NamedTuple):
         """Whether it changes more than the code that made `usual` could have."""
         return (
             self.share > usual.share + _REWRITE_SHARE_MIN
-            or self.residual_share > usual.residual_share + _REWRITE_SHARE_MIN
+            or self._has_other_direction(usual)
             or self.distance > ratio * usual.distance + last_move
             or self.residual_distance > ratio * usual.residual_distance + last_move
         )
@@ -55,11 +67,16 @@ class Edit(NamedTuple):
     def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
         """False for Lookahead, a decay, and any other edit that the script is known to keep."""
         if not last_edit.is_rewrite:
-            is_explained = self.residual_share < _RESIDUAL_PART_MAX * self.share
-            return (self.is_rewrite and not is_explained) or self.is_jump(last_move)
-        if self.residual_share > last_edit.residual_share + _REWRITE_SHARE_MIN:
+            return (self.is_rewrite and not self.is_explained) or self.is_jump(last_move)
+        if self._has_other_direction(last_edit):
             return True
         return self.is_jump(last_move) and self.distance > _DISTANCE_RATIO_MAX * last_edit.distance
+
+    def _has_other_direction(self, usual: Edit) -> bool:
+        return (
+            self.residual_share > usual.residual_share + _REWRITE_SHARE_MIN
+            or 1 - self.backward_share < (1 - _BACKWARD_SHARE_MIN) * (1 - usual.backward_share)
+        )
 
 
 class Proposal(NamedTuple):

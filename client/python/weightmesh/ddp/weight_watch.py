@@ -17,6 +17,7 @@ import torch
 
 from .passes import Passes
 from .votes import Edit
+from .weight_history import WeightHistory
 from .weight_sample import WeightSample, WeightSampler
 
 # Optimizers run no hooks under torch.compile or in a CUDA graph, so their updates look like edits.
@@ -36,7 +37,8 @@ class _Kind(enum.IntEnum):
 
     CLAMP = 0  # it changes few elements
     DECAY = 1  # it scales or rounds most
-    MOVE = 2
+    NOISE = 2
+    MOVE = 3
 
 
 class WeightWatch:
@@ -49,12 +51,12 @@ class WeightWatch:
         has_optimizer: bool,
         on_large_edit: Callable[[list[torch.Tensor]], None],
     ) -> None:
-        self.parameters, self._passes, self._on_large_edit = parameters, passes, on_large_edit
+        self.parameters, self._passes, self._on_large_edit = (parameters, passes, on_large_edit)
         self._sampler = WeightSampler(parameters)
         # The weights as an optimizer or the library has left them, and the step of that moment.
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
         self._at_forward = self._baseline  # at the start of this step, before its sync
-        self._slow_weights = self._baseline  # where Lookahead would go: the last move's result
+        self._history = WeightHistory(self._baseline)
         self._at_deferred_forward: WeightSample | None = None  # the same, if it had no sync
         self._last_move: tuple[WeightSample, WeightSample] | None = None  # by a sync and an update
         self._before_average: WeightSample | None = None
@@ -70,6 +72,7 @@ class WeightWatch:
         self.jump_step = -1  # of the last accepted edit that was a jump
         self.last_edit = Edit()  # that was accepted as a usual part of a step
         self._last_kind = _Kind.CLAMP
+        self._has_rewritten = False
         self.is_averaged = False  # the baseline is the result of an average
         # The script has changed its weights between a forward pass and the update, as with weight
         # noise. So only the moment after an update is safe for a sync.
@@ -79,7 +82,7 @@ class WeightWatch:
         return self._sampler.take()
 
     def edit(self, now: WeightSample) -> Edit:
-        return now.explain_edit(self._baseline, self._slow_weights)
+        return self._history.explain(self._baseline, now)
 
     def is_perturbed(self, now: WeightSample) -> bool:
         """Whether the weights are edited between a backward pass and its update."""
@@ -146,6 +149,8 @@ class WeightWatch:
                 self.updates += 1
                 self._last_move = self._baseline, now
             self.is_averaged = False
+        if self._has_rewritten:  # other scripts need no history, because any rewrite is a swap
+            self._history.add(now)
         self._baseline = self._at_forward = now
         self._at_deferred_forward = None
         return has_jumped
@@ -197,25 +202,35 @@ class WeightWatch:
         self._accepted.append((step, edit))
         if not edit.is_rewrite:
             return _Kind.CLAMP
+        self._has_rewritten = True
         usual = WeightSample.change_beyond_decay(*self._last_move) if self._last_move else 0
         if after.change_beyond_decay(before) <= _LOOKAHEAD_MOVE_MIN * usual:
             return _Kind.DECAY
-        self._slow_weights = after
+        is_reset = self._is_jump(edit)
+        if not (edit.is_explained or is_reset) and self._history.is_noise(before, after):
+            return _Kind.NOISE
+        self._history.slow_weights = after
+        self._history.has_lookahead |= edit.is_explained or edit.leads_back
         return _Kind.MOVE
 
     def _accept(self, before: WeightSample, after: WeightSample, step: int) -> bool:
-        edit = after.explain_edit(before, self._slow_weights)
+        edit, had_lookahead = (self._history.explain(before, after), self._history.has_lookahead)
         kind = self._remember(step, edit, before, after)
-        move = self.last_move() if self._last_move else math.inf
-        is_jump = edit.is_jump(move) and edit.may_be_swap(self.last_edit, move)
+        is_jump = self._is_jump(edit)
         if is_jump:
             self.jump_step = step
-        is_usual = edit.distance <= _REPLACEMENT_FACTOR * move
-        # A clamp or a decay in every step must not hide the move of Lookahead in every fifth.
+        is_usual = not self._last_move or edit.distance <= _REPLACEMENT_FACTOR * self.last_move()
+        # A lesser edit in every step must not hide the move of Lookahead in every fifth.
         if is_usual and kind >= self._last_kind:
             self.last_edit, self._last_kind = edit, kind
+        if self._history.has_lookahead != had_lookahead:  # its moves are explained from now on
+            self.last_edit = self.last_edit._replace(backward_share=0)
         self._report(edit, before, after)
         return is_jump
+
+    def _is_jump(self, edit: Edit) -> bool:
+        move = self.last_move() if self._last_move else math.inf
+        return edit.is_jump(move) and edit.may_be_swap(self.last_edit, move)
 
     def _report(self, edit: Edit, before: WeightSample, after: WeightSample) -> None:
         if self._last_move is not None:
