@@ -1,6 +1,11 @@
 """FrameworkTest: runs framework_scripts.py by `weightmesh run --ddp`."""
 
+import contextlib
+import http.client
+import json
+
 from ddp.ddp_jobs import FRAMEWORKS, DdpTest
+from launcher.launches import eventually
 
 STEPS, EPOCH_STEPS = 320, 40
 
@@ -11,6 +16,16 @@ class FrameworkTest(DdpTest):
         self.assertEqual(step, STEPS)
         self.assertLess(loss, 0.01)
 
+    def await_shown_loss(self, launch):
+        page = launch.says(r"http://(\S+) shows")[1]
+
+        def find():
+            with contextlib.closing(http.client.HTTPConnection(page)) as connection:
+                connection.request("GET", "/api/status")
+                return any(run.get("loss") for run in json.load(connection.getresponse())["runs"])
+
+        eventually(find, launch.__str__)
+
     def comes_back(self, framework, lost):
         """Returns the samples of both ranks, by the steps since the return."""
         launches = [self.machine(k, FRAMEWORKS, framework, count=2) for k in range(2)]
@@ -19,9 +34,11 @@ class FrameworkTest(DdpTest):
         before = len(self.notes(lost, "step"))
         launches[lost] = self.machine(lost, FRAMEWORKS, framework, count=2)
         step = int(launches[lost].says(rf"as node rank {lost}, from step (\d+) on")[1])
+        self.await_shown_loss(launches[1 - lost])
         (self.folder / "hurry").touch()
         for launch in launches:
             self.assert_ends(launch, 0)
+            self.assertNotIn("differs from", launch.errors())
         self.assert_has_learned()
         own, others = self.notes(lost, "step")[before:], self.notes(1 - lost, "step")
         self.assertEqual([each[0] for each in others], list(range(STEPS)))

@@ -76,7 +76,8 @@ def with_lightning(checkpoint=None):
 
         def training_step(self, batch):
             note_step(self.global_step, self.optimizers(), batch["number"])
-            return self.loss(batch)
+            self.log("train_loss", loss := self.loss(batch))
+            return loss
 
         def validation_step(self, batch):
             self.log("loss", self.loss(batch), sync_dist=True, batch_size=4)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
+import re
 import struct
 import sys
 import traceback
@@ -18,6 +20,7 @@ from ..integrations._saving import replaced, save_with_lightning, save_with_tran
 from .call_site import CallSite
 
 BOOKMARK = "_weightmesh_bookmark"  # the attribute of a Trainer that resume_hooks.py sets
+_TRAINING_LOSS = re.compile(r"(train(ing)?.)?loss(.train)?(_step)?", re.IGNORECASE)
 # A tree of plain values and tensors, whose form each Loop chooses.
 Position = Any
 
@@ -34,6 +37,10 @@ class Loop:
     def length(self) -> int:
         """The last step of the training, or 0 if that is unknown."""
         return 0
+
+    def logged_loss(self) -> float | None:
+        """The newest training loss, if it is time to show one."""
+        return None
 
     def save(self, ranks: Ranks, is_last: bool) -> str:
         """Only for a framework. All ranks call it, and get the path of the checkpoint or an error.
@@ -90,6 +97,11 @@ class _Transformers(Loop):
 
     def length(self) -> int:
         return int(self._trainer.state.max_steps)
+
+    def logged_loss(self) -> float | None:
+        history = reversed(self._trainer.state.log_history)
+        entries = itertools.takewhile(lambda each: each.get("step") == self.step(), history)
+        return next((float(each["loss"]) for each in entries if "loss" in each), None)
 
     def save(self, ranks: Ranks, is_last: bool) -> str:
         trainer = self._trainer
@@ -171,6 +183,14 @@ class _Lightning(Loop):
     def length(self) -> int:
         last = positions.last_step(self._trainer, positions.read_position(self._trainer))
         return int(last) if math.isfinite(last) else 0
+
+    def logged_loss(self) -> float | None:
+        """The public `callback_metrics` would compute the metrics anew, perhaps in a collective."""
+        if self.step() % (self._trainer.log_every_n_steps or 1):
+            return None
+        metrics = getattr(self._trainer._logger_connector, "_callback_metrics", {})
+        names = sorted(filter(_TRAINING_LOSS.fullmatch, metrics), key=len)
+        return float(metrics[names[-1]]) if names else None
 
     def save(self, ranks: Ranks, is_last: bool) -> str:
         trainer = self._trainer

@@ -16,7 +16,7 @@ from .._checkpoint.global_copy import GlobalCopy
 from .._mesh import Mesh
 from .._model.module import ModuleWeights, unwrap
 from .._native import replica as native
-from .._native.library import TELL_COLLECTIVE
+from .._native.library import TELL_COLLECTIVE, TELL_LOSS
 from .._ranks.process_group import ProcessGroupRanks
 from .._training import Training
 from .models import Models
@@ -186,6 +186,9 @@ class Replica(Mesh):
 
     def report_wait(self, seconds: float) -> None:
         self._replica.tell(TELL_COLLECTIVE, seconds)
+
+    def show_loss(self, loss: float) -> None:
+        self._replica.tell(TELL_LOSS, loss)
 
     def poll_request(self) -> native.Request:
         return self._replica.poll_request()

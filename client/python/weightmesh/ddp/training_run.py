@@ -125,6 +125,8 @@ class TrainingRun:
         self._reports.on_absent(agent.absent_ranks())
         self.replica.report_wait(agent.waited_seconds)
         agent.waited_seconds = 0
+        if (loss := self._loop.logged_loss()) is not None:
+            self.replica.show_loss(loss)
         return True
 
     def _sync(self) -> bool:
