@@ -6,12 +6,11 @@ Data of any size travels in pieces, and each piece is one all-gather of the daem
 from __future__ import annotations
 
 import json
-import re
 import time
 import zlib
 from typing import Callable, Dict, Iterator, List, Mapping, NamedTuple, NoReturn, TypeVar, Union
 
-from . import matching
+from . import known_callers, matching
 from .agent_client import AgentClient
 from .call_site import CallSite
 from .daemon_client import NONE, Op
@@ -32,9 +31,6 @@ Selector = Callable[[bytes], slice]
 _PIECES_BYTES = 8 << 20
 _ELEMENT_BYTES_MAX = 16  # no element of a tensor is split between pieces
 _RECORDED_BYTES_MAX = 32 << 10  # it must fit collective::kMemoBytesMax as base64
-# In each step transformers counts tokens to scale its gradients, and Lightning looks for SIGTERM.
-# Both concern only the ranks that average gradients.
-_MACHINE_LOCAL_CALLERS = {"_get_num_items_in_batch", "_broadcast_sigterm_tensor"}
 # The caller whose value Loop.predict_next_gather knows. That value travels with the gather before.
 _PREDICTED_CALLER = "store_flos"
 
@@ -47,17 +43,11 @@ def select_nothing(first_piece: bytes) -> slice:
     return slice(0)
 
 
-def _any_rank_can_be_source(site: CallSite) -> bool:
-    """In these broadcasts of accelerate and Lightning, each rank has a usable value."""
-    if site.functions[:1] == ["broadcast"] and len(site.frames) > 1:
-        return bool(re.search(r"(lightning/pytorch|pytorch_lightning)/", site.frames[1].file))
-    return "synchronize_rng_state" in site.functions
-
-
 class _Call(NamedTuple):
     description: str  # equal on all ranks; its first word is the collective's name
     site: CallSite
     source: int | None = None  # the only rank that has data
+    is_metric: bool = False  # of the training log, for which this machine's values will do
 
     @property
     def place(self) -> str:
@@ -65,7 +55,7 @@ class _Call(NamedTuple):
 
     @property
     def is_machine_local(self) -> bool:
-        return not _MACHINE_LOCAL_CALLERS.isdisjoint(self.site.functions)
+        return self.is_metric or known_callers.concerns_one_machine(self.site)
 
 
 class _Pieces(NamedTuple):
@@ -93,6 +83,10 @@ class Collectives:
     def all_gather(self, name: str, data: Buffer, select: Selector = _select_all) -> list[Buffer]:
         """Returns the selected bytes of each rank."""
         call = _Call(name, CallSite())
+        may_estimate = self._agent.nnodes > 1 and not self._agent.plan.is_exact
+        if may_estimate and known_callers.feeds_training_log(call.site):
+            call = call._replace(is_metric=True)
+            self._reports.on_local_metric()
         predicted, self._predicted = self._predicted, {}
         is_predictable = _PREDICTED_CALLER in call.site.functions
         if is_predictable and (key := (self._agent.collective_count, bytes(data))) in predicted:
@@ -121,7 +115,8 @@ class Collectives:
         agent, call = self._agent, _Call(f"{name} from rank {source}", CallSite())
         if not 0 <= source < agent.world_size:
             raise ValueError(f"{call.description}: the world has {agent.world_size} ranks")
-        if call.is_machine_local or (source == 0 and _any_rank_can_be_source(call.site)):
+        has_any_source = source == 0 and known_callers.any_rank_can_be_source(call.site)
+        if call.is_machine_local or has_any_source:
             values = self._assemble(call, b"" if agent.local_rank else read(), select)
             return values[min(values)]
         data = read() if agent.rank == source else b""

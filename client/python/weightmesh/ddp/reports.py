@@ -57,6 +57,18 @@ class Reports:
                 "this an error"
             )
 
+    def on_local_metric(self) -> None:
+        self.say_once(
+            "TRL's training metrics are estimated from this machine's batches, so that no step "
+            "waits for the link. The loss and all evaluations are exact, and with "
+            "--exact-collectives the metrics are too"
+        )
+
+    def say_once(self, text: str) -> None:
+        if text not in self._named:
+            self._named.add(text)
+            log(text)
+
     def on_missed_average(self, place: str, reason: str) -> None:
         text = f"{place} uses this machine's own weights instead of the average, because {reason}"
         if text not in self._named:

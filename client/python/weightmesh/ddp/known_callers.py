@@ -1,0 +1,40 @@
+"""The collectives of frameworks whose purpose is known, so that they need not be exact."""
+
+from __future__ import annotations
+
+import itertools
+import re
+
+from .call_site import CallSite
+
+# In each step transformers counts tokens to scale its gradients, and Lightning looks for SIGTERM.
+_OF_ONE_MACHINE = {"_get_num_items_in_batch", "_broadcast_sigterm_tensor"}
+# All that these functions of TRL gather goes into the log. That is not so for KTO and GRPO.
+_LOGGING_TRAINERS = re.compile(r"/trl/trainer/(sft|dpo|reward)_trainer\.py$")
+_LOGGING_FUNCTIONS = "compute_loss", "_compute_loss", "get_batch_loss_metrics"
+
+
+def concerns_one_machine(site: CallSite) -> bool:
+    """Whether the result matters only among the ranks that average gradients."""
+    return not _OF_ONE_MACHINE.isdisjoint(site.functions)
+
+
+def feeds_training_log(site: CallSite) -> bool:
+    """Only where TRL itself calls accelerate. The user's model or loss may gather, too."""
+    callers = itertools.dropwhile(lambda each: "/accelerate/" not in each.file, site.frames)
+    caller = next((each for each in callers if "/accelerate/" not in each.file), None)
+    if caller is None or not _LOGGING_TRAINERS.search(caller.file):
+        return False
+    called = site.frames[site.frames.index(caller) - 1]
+    return (
+        caller.function in _LOGGING_FUNCTIONS
+        and called.function in ("gather", "gather_for_metrics")
+        and "training_step" in site.functions
+    )
+
+
+def any_rank_can_be_source(site: CallSite) -> bool:
+    """In these broadcasts of accelerate and Lightning, each rank has a usable value."""
+    if site.functions[:1] == ["broadcast"] and len(site.frames) > 1:
+        return bool(re.search(r"(lightning/pytorch|pytorch_lightning)/", site.frames[1].file))
+    return "synchronize_rng_state" in site.functions
