@@ -10,7 +10,8 @@ from ddp.ddp_jobs import PLAIN, DdpTest
 from ddp.plain_scripts import digest
 from launcher.launcher_test import python
 
-from weightmesh.ddp import reports
+from weightmesh.ddp import known_callers, reports
+from weightmesh.ddp.call_site import CallSite, Frame
 from weightmesh.ddp.replica import Replica, RunConfig
 
 
@@ -127,11 +128,29 @@ class Starts(DdpTest):
     def test_wrong_usage(self):
         for words, text in (
             (["--nproc-per-node=2", sys.executable], "add --ddp"),
-            (["--ddp", "torchrun", "train.py"], "takes the place of torchrun"),
+            (["--master_addr=a", sys.executable], "add --ddp"),
             (["--ddp", "--nnodes=2", "--node-rank=1", sys.executable], "need --join"),
             (["--ddp", "--socket=x", sys.executable], "--socket needs --nnodes"),
         ):
             self.assert_ends(self.launch(*words), 2, text)
+
+
+class KnownCallers(unittest.TestCase):
+    def test_only_the_training_metrics_of_trl_are_estimated(self):
+        gather, step = "accelerate/accelerator:gather", "transformers/trainer:training_step"
+        sft = "trl/trainer/sft_trainer:compute_loss"
+        for stack, is_estimated in (
+            ([gather, sft, step], True),
+            ([gather, "trl/trainer/dpo_trainer:_compute_loss", step], True),
+            ([gather, sft, "transformers/trainer:prediction_step"], False),
+            ([gather, "train:compute_loss", sft, step], False),
+            (["train:forward", "accelerate/utils/operations:forward", sft, step], False),
+            ([gather, "trl/trainer/kto_trainer:_compute_loss", step], False),
+            ([gather, "trl/trainer/grpo_trainer:_calculate_rewards", step], False),
+        ):
+            site, places = CallSite(), (each.split(":") for each in stack)
+            site.frames = tuple(Frame(f"/lib/{file}.py", 1, name) for file, name in places)
+            self.assertEqual(known_callers.feeds_training_log(site), is_estimated, stack)
 
 
 class Reports(unittest.TestCase):

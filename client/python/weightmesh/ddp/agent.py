@@ -13,12 +13,12 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
-from typing import Any, Sequence
+from typing import Any, Mapping, Sequence
 
 from .. import _names, _news, _once
 from .._folder import read_note, write_note
 from .._native.transfer import TransferError
-from ..launcher import gpus
+from ..launcher import gpus, torchrun
 from ..launcher.addresses import LOOPBACK
 from ..launcher.children import CHECKPOINT_GRACE_SECONDS, CHECKPOINT_MARK, ends_with_parent
 from ..launcher.messages import JOB_IS_OVER, Stop, describe_end, say
@@ -34,6 +34,7 @@ from .daemon_client import (
     pack_strings,
 )
 from .hub import FOLDER_VARIABLE, SAVE_MARK, SIGNAL_MARK, Hub, NodeInfo, Restart
+from .inner_launch import Handover, Workers
 from .keys import Key
 from .plan import Plan
 from .save_record import RESTART_REQUEST, START_INFO, StartInfo
@@ -59,6 +60,13 @@ def _count_ranks(text: str) -> int:
     return count or len(os.sched_getaffinity(0))
 
 
+def _end_command(handover: Handover, command: subprocess.Popen[bytes]) -> None:
+    handover.close()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        command.wait(_GRACE_SECONDS)
+    command.kill()
+
+
 class Agent:
     def __init__(self, plan: Plan, command: Sequence[str]) -> None:
         self._plan, self._command = plan, command
@@ -67,6 +75,7 @@ class Agent:
         self._daemon = DaemonClient(path, _names.run_id(), self._name, self._poll)
         self._ranks: list[subprocess.Popen[bytes]] = []
         self._ended: set[int] = set()
+        self._after_ranks = contextlib.ExitStack()
         self._signal = 0
         self._is_evicted = False
         self._folder = ""  # of the present start
@@ -112,6 +121,7 @@ class Agent:
             finally:
                 self._daemon.socket.close()  # the other machines go on at once
                 self._end_ranks(at_once=restarts)
+                self._after_ranks.close()
         return restarts
 
     def _count_restart(self, cause: Exception) -> None:
@@ -150,9 +160,42 @@ class Agent:
             run_info,
             self._gathers,
         )
+        size = 1 if torchrun.is_in(self._command[:3]) else node.local_world_size
+        try:
+            return self._run_ranks(Workers(self._command, os.environ, size), node)
+        except Handover as caught:
+            handover = caught
+        self._take_over(handover, node)
+
+    def _take_over(self, handover: Handover, node: NodeInfo) -> None:
+        """Starts the ranks in the place of the command's own torchrun."""
+        workers, (command, *copies) = handover.workers, self._ranks
+        for each in copies:
+            each.kill()
+            each.wait()
+        self._ranks, self._ended = [], set()
+        # The command may delete files when it ends, which the ranks still need to save.
+        self._after_ranks.callback(_end_command, handover, command)
+        try:
+            if 1 not in workers.nnodes and node.nnodes not in workers.nnodes:
+                raise Stop(
+                    f"the command expects {workers.nnodes[-1]} machines, and the job has "
+                    f"{node.nnodes}. Give that number to `weightmesh run` as --nnodes, too"
+                )
+            self._run_ranks(workers, node._replace(local_world_size=workers.size))
+            handover.close(has_succeeded=True)
+        except Handover:
+            raise Stop("each rank starts torchrun again. Give torchrun the script itself") from None
+        self._daemon.socket.close()  # the other machines need not wait for the command's rest
+        self._ranks, self._ended = [command], set()
+        while not self._ended:
+            self._poll([])
+
+    def _run_ranks(self, workers: Workers, node: NodeInfo) -> None:
+        folder = self._folder
         with contextlib.closing(Hub(folder, self._daemon, node)) as hub:
-            for k in range(node.local_world_size):
-                self._start(k, self._environment(k, node, folder))
+            for k in range(workers.size):
+                self._start(k, workers, self._environment(k, node, workers.environment))
             try:
                 self._await_ranks(hub)
             except Stop:
@@ -203,9 +246,9 @@ class Agent:
         if last is not None and last.op != Op.FINISH and not self._signal:
             self._daemon.request(last._replace(op=Op.FINISH, value=b""))
 
-    def _environment(self, k: int, node: NodeInfo, folder: str) -> dict[str, str]:
+    def _environment(self, k: int, node: NodeInfo, given: Mapping[str, str]) -> dict[str, str]:
         rank, size = node.node_rank * node.local_world_size + k, node.nnodes * node.local_world_size
-        paths = str(Path(__file__).with_name("boot")), os.environ.get("PYTHONPATH")
+        paths = str(Path(__file__).with_name("boot")), given.get("PYTHONPATH")
         digits = len(str(node.nnodes - 1))
         own = {
             **dict.fromkeys(["RANK", "ROLE_RANK"], rank),
@@ -223,16 +266,24 @@ class Agent:
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
             # Of replicas with different weights, the first by name wins.
             "WEIGHTMESH_REPLICA_PREFIX": f"{node.node_rank:0{digits}}-{self._name}",
-            FOLDER_VARIABLE: folder,
+            FOLDER_VARIABLE: self._folder,
         }
         usual = {"GLOO_SOCKET_IFNAME": "lo", "PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
         if node.local_world_size > 1:
-            usual.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: folder})
-        return {name: str(value) for name, value in {**usual, **os.environ, **own}.items()}
+            usual.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: self._folder})
+        return {name: str(value) for name, value in {**usual, **given, **own}.items()}
 
-    def _start(self, k: int, environment: dict[str, str]) -> None:
-        stdin, prepare = subprocess.DEVNULL if k else None, ends_with_parent(signal.SIGKILL)
-        rank = subprocess.Popen(self._command, env=environment, stdin=stdin, preexec_fn=prepare)
+    def _start(self, k: int, workers: Workers, environment: dict[str, str]) -> None:
+        stdin, stdout, stderr = workers.streams
+        rank = subprocess.Popen(
+            workers.command_of(k),
+            cwd=workers.folder,
+            env=environment,
+            stdin=subprocess.DEVNULL if k else stdin,
+            stdout=stdout,
+            stderr=stderr,
+            preexec_fn=ends_with_parent(signal.SIGKILL),
+        )
         self._ranks.append(rank)
 
     def _take_signal(self, number: int, frame: object) -> None:

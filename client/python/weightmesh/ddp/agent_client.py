@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-import socket
 import time
-from multiprocessing.connection import Connection
 from typing import Callable
 
 from .daemon_client import NONE, Op, Reader, Reply, Request
-from .hub import FOLDER_VARIABLE, NodeInfo, address_in
+from .hub import FOLDER_VARIABLE, NodeInfo, connect_to_hub
 from .keys import Key
 from .passes import Passes
 
@@ -29,10 +27,7 @@ class AgentClient:
         self.passes, self._on_interrupt, self._on_idle = passes, on_interrupt, on_idle
         self.folder = os.environ.pop(FOLDER_VARIABLE)  # the script's children are no ranks
         self.local_rank = int(os.environ["LOCAL_RANK"])
-        with socket.socket(socket.AF_UNIX) as plain, address_in(self.folder) as address:
-            plain.setblocking(True)
-            plain.connect(address)
-            self._connection = Connection(plain.detach())
+        self._connection = connect_to_hub(self.folder)
         self._connection.send(self.local_rank)
         node: NodeInfo = self._connection.recv()
         self.plan, self.generation, self.run_info = node.plan, node.generation, node.run_info
@@ -45,6 +40,7 @@ class AgentClient:
             node.collective_count,
             0,
         )  # so far; equal on all ranks
+        self.hosts: dict[int, str] = {}  # by node rank, as they were at init_process_group
         self.saved_step = 0  # of rank 0's last checkpoint, as far as this rank knows
         self.is_restartable = False  # a machine that returns waits for a restart
         self.may_restart = False  # no machine is lost that does not wait for it

@@ -86,7 +86,8 @@ def _hook_world(rank: Rank, unfit: Callable[[object], SystemExit]) -> None:
             if given.get(name, -1) not in (-1, value):
                 refuse(
                     f"it gives init_process_group the {name} {given[name]} in place of {value}",
-                    "Take RANK and WORLD_SIZE from the environment, as for torchrun",
+                    "Take RANK and WORLD_SIZE from the environment, as for torchrun. In place of "
+                    "mp.spawn, let --nproc-per-node start the ranks",
                 )
         agent.timeout_ms = int(1e3 * (given.get("timeout") or _DEFAULT_TIMEOUT).total_seconds())
         agent.backend_timeout_ms = _backend_timeout_ms(given.get("timeout"), backend)
@@ -96,7 +97,7 @@ def _hook_world(rank: Rank, unfit: Callable[[object], SystemExit]) -> None:
             _show_backend(dist.group.WORLD, backend)
             if not spans_machines(None):
                 raise TypeError("it does not take a process group that is written in Python")
-            dist.barrier()
+            rank.meet_machines()
         except (AttributeError, TypeError, NotImplementedError) as error:
             raise unfit(error) from None
         options = {name: given.get(name) for name in ("timeout", "pg_options", "device_id")}

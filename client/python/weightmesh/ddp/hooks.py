@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import functools
 import importlib
+import os
+import signal
 from types import ModuleType
 
 import torch
@@ -12,6 +14,7 @@ import torch
 from .imports import after_import
 
 _CHECKPOINT_SAVER = "torch.distributed.checkpoint.state_dict_saver"
+_TORCHRUN = "torch.distributed.launcher.api"
 _RELEASE_MIN = 1, 13
 _NEEDED = (
     "distributed.Backend.register_backend",
@@ -46,12 +49,14 @@ def _install_all() -> None:
     """These imports need a release of PyTorch that fits."""
     from . import access_hooks, group_hooks, model_hooks, optimizer_hooks, resume_hooks, save_hooks
     from . import distributed_checkpoint as checkpoint
+    from .hub import FOLDER_VARIABLE
     from .rank import Rank
 
     rank = Rank()
     group_hooks.install(rank, unfit)
     for each in model_hooks, access_hooks, optimizer_hooks, save_hooks:
         each.install(rank)
+    after_import(_TORCHRUN, functools.partial(_hook_torchrun, os.environ[FOLDER_VARIABLE]))
     after_import("torch.distributed.fsdp", _refuse_sharding)
     after_import(_CHECKPOINT_SAVER, functools.partial(checkpoint.install, rank))
     after_import("safetensors.torch", functools.partial(save_hooks.install_in_safetensors, rank))
@@ -62,6 +67,23 @@ def _install_all() -> None:
         after_import(
             f"{package}.trainer.trainer", functools.partial(resume_hooks.install_in_lightning, rank)
         )
+
+
+def _hook_torchrun(folder: str, launcher: ModuleType) -> None:
+    from .hub import connect_to_hub
+    from .inner_launch import hand_over
+    from .patching import around
+
+    is_copy = os.environ.get("LOCAL_RANK", "0") != "0"
+
+    @around(launcher, "launch_agent")
+    def launch_agent(
+        inner: object, config: object, entrypoint: object, args: list[object], **unused: object
+    ) -> dict[int, object]:
+        while is_copy:  # --nproc-per-node has started it, and the agent keeps only the first
+            signal.pause()
+        hand_over(connect_to_hub(folder), config, entrypoint, args)
+        return {}
 
 
 def _refuse_sharding(fsdp: ModuleType) -> None:

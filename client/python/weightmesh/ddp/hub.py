@@ -11,16 +11,19 @@ import os
 import socket
 import time
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Iterator, NamedTuple
 
 from ..launcher.messages import Stop, say
-from .daemon_client import DaemonClient, Op, Poll, Reply, Request, pack_strings
+from .daemon_client import DaemonClient, Op, Poll, Reader, Reply, Request, pack_strings
+from .inner_launch import Handover, Workers
 from .plan import Plan
 from .stragglers import Stragglers
 
 FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"
 SIGNAL_MARK = "signal"  # in that folder, once the agent has got a signal
 SAVE_MARK = "save"  # likewise, if the agent ends a healthy script, which must save its model first
+_SOCKET = "hub"
 # Only local rank 0 makes these requests.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
 # If all ranks wait with different requests, the first of these gets an empty reply.
@@ -44,22 +47,35 @@ class Restart(Exception):
 
 
 @contextlib.contextmanager
-def address_in(folder: str) -> Iterator[str]:
+def _address_in(folder: str) -> Iterator[str]:
     """The hub's address. The folder's own path may be too long for a socket."""
     descriptor = os.open(folder, os.O_PATH)
     try:
-        yield f"/proc/self/fd/{descriptor}/hub"
+        yield f"/proc/self/fd/{descriptor}/{_SOCKET}"
     finally:
         os.close(descriptor)
+
+
+def connect_to_hub(folder: str) -> Connection:
+    with socket.socket(socket.AF_UNIX) as plain, _address_in(folder) as address:
+        plain.setblocking(True)
+        try:
+            plain.connect(address)
+        except (FileNotFoundError, ConnectionError):
+            raise SystemExit(
+                "weightmesh: the ranks of this job have ended. Launch each script by itself"
+            ) from None
+        return Connection(plain.detach())
 
 
 class Hub:
     """Messages are pickled, so only this user may enter `folder`. All ranks are local ranks."""
 
     def __init__(self, folder: str, daemon: DaemonClient, node: NodeInfo) -> None:
-        self._daemon, self._node = daemon, node
+        self._folder, self._daemon, self._node = folder, daemon, node
+        self._has_checked_sizes = False
         self._listener = socket.socket(socket.AF_UNIX)
-        with address_in(folder) as address:
+        with _address_in(folder) as address:
             self._listener.bind(address)
         self._listener.listen(node.local_world_size)
         self._connections: dict[int, Connection] = {}
@@ -95,6 +111,7 @@ class Hub:
     def close(self) -> None:
         """Makes the ranks that wait here exit."""
         self._listener.close()
+        Path(self._folder, _SOCKET).unlink(missing_ok=True)
         for connection in self._connections.values():
             connection.close()
 
@@ -102,7 +119,9 @@ class Hub:
         connection = Connection(self._listener.accept()[0].detach())
         with contextlib.suppress(EOFError, OSError):
             rank = connection.recv()
-            if rank in self._requested_at:
+            if isinstance(rank, Workers) and not self.is_used:
+                raise Handover(connection, rank)
+            if isinstance(rank, Workers) or rank in self._requested_at:
                 raise Stop(
                     "a second process of one rank calls init_process_group. Let --nproc-per-node "
                     "start the ranks, and launch each script by itself"
@@ -131,7 +150,23 @@ class Hub:
         is_starting = not (self._daemon.has_begun or self._node.run_info)
         if is_starting and max(len(reply.present), len(reply.values)) < self._node.nnodes:
             raise Restart  # the job would lack that machine for good
+        if not self._has_checked_sizes and any(reply.values.values()):
+            self._check_sizes(reply)
         return reply
+
+    def _check_sizes(self, reply: Reply) -> None:
+        """The daemons do not know how many ranks a command has started by itself."""
+        self._has_checked_sizes, own = True, self._node.local_world_size
+        for node_rank, value in reply.values.items():
+            reader, size = Reader(value), 0
+            while reader.tell() < len(value):
+                reader.string()
+                size += 1
+            if size not in (0, own):
+                raise Stop(
+                    f"the number of ranks is {own} on this machine, and {size} on node rank "
+                    f"{node_rank}. Start equally many on all machines"
+                )
 
     def _reply(self, ranks: list[int], reply: Reply) -> None:
         for rank in ranks:

@@ -14,6 +14,7 @@ MACHINES_MAX = 1024
 _RANKS_MAX = 256
 _BY_DEVICES = "auto", "gpu", "cpu"
 _DDP_WORDS = re.compile(rb"DistributedDataParallel|init_process_group|Accelerator\(|Trainer\(")
+_OTHER_FLAGS = "torchrun's other flags work too, such as --master-addr and --rdzv-endpoint."
 FLAG_ADVICE = "A torchrun script runs unchanged with `weightmesh run --ddp`"
 
 
@@ -36,7 +37,7 @@ class Plan(NamedTuple):
 def add_options(
     run: argparse.ArgumentParser, number_up_to: Callable[[int, int], Callable[[str], int]]
 ) -> None:
-    add = run.add_argument_group("torchrun scripts").add_argument
+    add = run.add_argument_group("torchrun scripts", _OTHER_FLAGS).add_argument
     add("--ddp", action="store_true", help="run a DistributedDataParallel script unchanged")
     add(
         "--nproc-per-node",
@@ -61,7 +62,7 @@ def add_options(
     add(
         "--exact-collectives",
         action="store_true",
-        help="make a collective without some rank an error instead of an estimate",
+        help="never estimate a collective: fail without some rank, and gather all metrics",
     )
     add(
         "--socket",

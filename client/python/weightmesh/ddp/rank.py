@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from .. import _regime
 from .._model.optimizers import highest_step
 from ..launcher.messages import say
-from . import guards, join_state, keys, module_sync
+from . import differences, guards, join_state, keys, module_sync
 from .access_patterns import Access
 from .agent_client import AgentClient
 from .averaging import STILL_DIFFERENT
@@ -72,6 +72,12 @@ class Rank:
             if self.agent.is_late:
                 self._collectives.recording = join_state.read_run_info(self.agent.run_info)[1]
         self._thread = os.getpid(), threading.get_ident()
+
+    def meet_machines(self) -> None:
+        if self.agent.hosts:
+            torch.distributed.barrier()
+        else:
+            self.agent.hosts = differences.compare_machines(self.agent, self._collectives)
 
     def world(self) -> WorldRanks:
         return WorldRanks(self.agent, self._collectives)

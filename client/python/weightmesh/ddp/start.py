@@ -52,8 +52,10 @@ class Starter:
         for node, (other_shapes, weights) in models.items():
             if other_shapes != first_shapes:
                 ranks = [self._agent.ranks_of(each)[0] for each in (node, min(models))]
+                hosts = [self._agent.hosts.get(x, "a late machine") for x in (node, min(models))]
                 refuse(
-                    f"rank {ranks[0]} has another model than rank {ranks[1]}",
+                    f"rank {ranks[0]} has another model than rank {ranks[1]}. They run on "
+                    f"{hosts[0]} and {hosts[1]}",
                     "Give all machines the same script, arguments and versions",
                 )
             if weights != first_weights:

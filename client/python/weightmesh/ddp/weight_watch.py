@@ -51,7 +51,7 @@ class WeightWatch:
         has_optimizer: bool,
         on_large_edit: Callable[[list[torch.Tensor]], None],
     ) -> None:
-        self.parameters, self._passes, self._on_large_edit = (parameters, passes, on_large_edit)
+        self.parameters, self._passes, self._on_large_edit = parameters, passes, on_large_edit
         self._sampler = WeightSampler(parameters)
         # The weights as an optimizer or the library has left them, and the step of that moment.
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
@@ -214,7 +214,7 @@ class WeightWatch:
         return _Kind.MOVE
 
     def _accept(self, before: WeightSample, after: WeightSample, step: int) -> bool:
-        edit, had_lookahead = (self._history.explain(before, after), self._history.has_lookahead)
+        edit, had_lookahead = self._history.explain(before, after), self._history.has_lookahead
         kind = self._remember(step, edit, before, after)
         is_jump = self._is_jump(edit)
         if is_jump:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import functools
 import os
 import re
 from typing import Callable, Mapping, Sequence
 
 from ..ddp import plan
-from . import job_token, torchrun
+from . import job_token, torchrun_flags
 from .addresses import CONTROL_PORT, Address, parse_address
 from .job_token import Token
+from .messages import say
 from .slurm import SlurmTask
 
 _REPLICAS_MAX = 4096
@@ -75,6 +77,17 @@ def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
     return read
 
 
+@functools.lru_cache(None)  # a line may be parsed twice
+def _read_replicas(text: str) -> int:
+    """torchrun also takes MIN:MAX."""
+    counts = list(map(_number_up_to(_REPLICAS_MAX), text.split(":", 1)))
+    if counts[0] > counts[-1]:
+        raise argparse.ArgumentTypeError("in MIN:MAX the smaller number comes first")
+    if counts[0] < counts[-1]:
+        say(f"--nnodes {text} waits for {counts[-1]} machines, and goes on with any that are left")
+    return counts[-1]
+
+
 def _add_run_options(run: argparse.ArgumentParser) -> None:
     add = run.add_argument
     add(
@@ -84,15 +97,14 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         metavar="N",
         help="start the command N times on this machine [1]",
     )
-    role = run.add_mutually_exclusive_group()
-    role.add_argument(
+    add(
         "--replicas",
         "--nnodes",
-        type=_number_up_to(_REPLICAS_MAX),
+        type=_read_replicas,
         metavar="N",
         help="let other machines join; training starts when there are N replicas in all",
     )
-    role.add_argument(
+    add(
         "--join",
         metavar="[TOKEN@]HOST:PORT",
         help="join the job through any of its machines; commas separate several",
@@ -122,6 +134,7 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     )
     add(
         "--max-restarts",
+        "--max_restarts",
         type=_number_up_to(10**6, least=0),
         default=0,
         metavar="N",
@@ -151,7 +164,8 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     )
     add("--log-file", metavar="FILE", help="keep the daemon's log there")
     plan.add_options(run, _number_up_to)
-    add("-m", dest="module", nargs=argparse.REMAINDER, help="a Python module, with arguments")
+    torchrun_flags.add_options(run)
+    add("-m", "--module", nargs=argparse.REMAINDER, help="a Python module, with arguments")
     add("command", nargs=argparse.REMAINDER, help="a Python script or any program, with arguments")
 
 
@@ -204,7 +218,18 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     status.add_argument("--watch", action="store_true", help="show it anew until Ctrl-C")
     for name, about in {**ON_RUNS, **ON_MACHINES}.items():
         _add_steering_options(actions.add_parser(name, help=about, description=about), name)
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    if options.action == "run" and options.ddp:  # the launcher's own flags come last, and so win
+        inner = torchrun_flags.of_inner_launcher(_read_command(options), bool(options.join))
+        return parser.parse_args(["run", *inner, *arguments[1:]])
+    return options
+
+
+def _read_command(options: argparse.Namespace) -> list[str]:
+    if options.module is not None:
+        # argparse ends the module's arguments at "--".
+        return ["-m", *options.module, *options.command] if options.module else []
+    return list(options.command[1:] if options.command[:1] == ["--"] else options.command)
 
 
 def _address(option: str, text: str, default_port: int) -> Address:
@@ -225,19 +250,18 @@ def _find_token(in_join: str, file: str | None, environment: Mapping[str, str]) 
     return Token(text, job_token.VARIABLE) if text else None
 
 
-def _read_ddp(
-    options: argparse.Namespace, command: Sequence[str], environment: Mapping[str, str]
-) -> plan.Plan | None:
+def _read_ddp(options: argparse.Namespace, environment: Mapping[str, str]) -> plan.Plan | None:
     ddp = plan.read_plan(options)
     if ddp is None:
         return None
-    if torchrun.is_in(command[:3]):
-        raise ValueError("--ddp takes the place of torchrun: give it the script itself")
     task = SlurmTask.find(environment)
     node_rank = task.number * options.local if task else 0
     if options.socket is None:
         if options.join is None and ddp.node_rank not in (None, node_rank):
-            raise ValueError(f"this launch has node rank {node_rank}: other machines need --join")
+            raise ValueError(
+                f"this launch has node rank {node_rank}: other machines need --join, "
+                "--master-addr or --rdzv-endpoint"
+            )
         return ddp if options.join is not None else ddp._replace(node_rank=node_rank)
     index = environment.get("JOB_COMPLETION_INDEX", str(node_rank) if task else "")
     if ddp.node_rank is None and index.isdecimal():
@@ -253,16 +277,22 @@ def _read_ddp(
 
 def make_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
     """ValueError says what is wrong, and the fix."""
-    command = options.command[1:] if options.command[:1] == ["--"] else options.command
-    if options.module is not None:
-        # argparse ends the module's arguments at "--".
-        command = ["-m", *options.module, *options.command] if options.module else []
+    command = _read_command(options)
     if not command:
         raise ValueError("the command is missing, as in: weightmesh run --local 4 train.py")
+    task, has_join = SlurmTask.find(environment), options.join is not None
+    if has_join and options.replicas is not None and not options.ddp:
+        raise ValueError("--replicas is for the first machine, and --join for the others: omit one")
+    torchrun_flags.translate(options, has_scheduler=task is not None)
     joins = options.join is not None
     in_join, _, hosts = job_token.unquoted(options.join or "").rpartition("@")
     members = [_address("--join", each, CONTROL_PORT) for each in hosts.split(",") if joins]
     token = _find_token(in_join, options.token_file, environment)
+    if joins and token is None and not has_join:
+        raise ValueError(
+            "all machines need the job's token. Make one with `weightmesh token`, and give it to "
+            f"each in {job_token.VARIABLE} or with --token-file"
+        )
     if joins and token is None:
         raise ValueError(
             "--join needs the job's token: write TOKEN@HOST:PORT as the first machine has printed "
@@ -275,7 +305,6 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
             f"--replicas {options.replicas} is less than --local {options.local}: it counts the "
             "replicas of all machines"
         )
-    task = SlurmTask.find(environment)
     slurm = None if joins else task
     is_open = joins or slurm is not None or options.replicas is not None
     if options.address is not None and not is_open:
@@ -283,7 +312,7 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
     return Request(
         command=command,
         local=options.local,
-        replicas=options.replicas or (slurm.count * options.local if slurm else None),
+        replicas=None if joins else options.replicas or (slurm and slurm.count * options.local),
         members=members,
         token=token,
         token_file=options.token_file and os.path.abspath(options.token_file),
@@ -300,6 +329,6 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         log_file=options.log_file,
         starts_over=options.start_over,
         regime=options.regime,
-        ddp=_read_ddp(options, command, environment),
+        ddp=_read_ddp(options, environment),
         socket=options.socket,
     )

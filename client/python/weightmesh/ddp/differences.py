@@ -1,0 +1,93 @@
+"""Warns when a machine runs another script, other arguments or another PyTorch than the first.
+
+Arguments may hold secrets. So only short salted hashes travel, and only names are printed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import re
+import socket
+import sys
+from pathlib import Path
+from typing import NamedTuple, Sequence
+
+import torch
+
+from .. import _once
+from .agent_client import AgentClient
+from .collectives import Collectives
+
+_ARGUMENTS_MAX = 512  # their hashes must fit into the recording for late machines
+_NAMED_MAX = 8
+_OPTION = re.compile(r"(--[a-z][a-z0-9_.-]{0,47}|-[a-zA-Z])(?:=(.*))?", re.DOTALL)
+_OVERRIDE = re.compile(r"(\+{0,2}[a-z][a-z0-9_.]{0,47})=([^=].*)", re.DOTALL)  # as for Hydra
+_OF_ONE_MACHINE = re.compile(r"--((node|machine|local)[-_])?rank")
+
+
+class Summary(NamedTuple):
+    script: str  # a hash
+    pytorch: str
+    arguments: list[str]  # a hash of each name with its values
+
+
+def group_arguments(words: Sequence[str]) -> dict[str, list[str]]:
+    """The values by a name that may be printed. The order of options does not matter."""
+    groups: dict[str, list[str]] = {}
+    option, positions = "", 0
+    for word in words:
+        is_value = bool(option) and not groups[option]
+        if found := _OPTION.fullmatch(word) or (not is_value and _OVERRIDE.fullmatch(word)):
+            groups.setdefault(option := found[1], []).extend(filter(None, [found[2]]))
+        else:
+            positions += not option
+            groups.setdefault(option or f"argument {positions}", []).append(word)
+    names = sorted(name for name in groups if not _OF_ONE_MACHINE.fullmatch(name))
+    return {name: groups[name] for name in names[:_ARGUMENTS_MAX]}
+
+
+class Invocation:
+    """`argv` is this machine's. `salt` is equal on all machines."""
+
+    def __init__(self, argv: Sequence[str], pytorch: str, salt: int) -> None:
+        def digest(value: object) -> str:
+            return hashlib.sha256(ascii((salt, value)).encode()).hexdigest()[:6]
+
+        lines = []
+        with contextlib.suppress(OSError, IndexError):
+            lines = Path(argv[0]).read_bytes().splitlines()
+        # The first line of an installed command has the path of its environment.
+        script = digest([each for each in lines if not each.startswith(b"#!")])
+        self._names = {digest(item): item[0] for item in group_arguments(argv[1:]).items()}
+        self.summary = Summary(script, pytorch.partition("+")[0], list(self._names))
+
+    def differences_from(self, first: Summary) -> list[str]:
+        own = self.summary
+        found = ["the text of the script"] * (own.script != first.script)
+        found += [x for key, x in self._names.items() if key not in first.arguments][:_NAMED_MAX]
+        if len(own.arguments) < len(first.arguments):
+            found.append("arguments that it lacks")
+        if own.pytorch != first.pytorch:
+            found.append(f"PyTorch ({own.pytorch} instead of {first.pytorch})")
+        return found
+
+
+def compare_machines(agent: AgentClient, collectives: Collectives) -> dict[int, str]:
+    """All ranks call it. Returns the host names by node rank. A late machine warns only itself."""
+    own, host = Invocation(sys.argv, torch.__version__, agent.generation), socket.gethostname()
+    is_reference = agent.rank == 0 and not agent.is_late
+    data = json.dumps([host, *own.summary]).encode() if is_reference else b""
+    data = bytes(collectives.all_gather("init_process_group", data)[0])
+    first_host, *first = json.loads(data) if data else [host, *own.summary]
+    found = own.differences_from(Summary(*first))
+    machines = collectives.gather_from_nodes("init_process_group", (host, found))
+    for node_rank, (name, differences) in machines.items():
+        if differences and agent.local_rank == 0 and agent.node_rank in (0, node_rank):
+            _once.say_exactly(
+                f"{name} (node rank {node_rank}) differs from {first_host} (node rank 0) in "
+                f"{', '.join(differences)}. If that changes what it learns, it harms the model of "
+                "all machines: then stop the job, and start all in the same way"
+            )
+    return {node_rank: name for node_rank, (name, _) in machines.items()}

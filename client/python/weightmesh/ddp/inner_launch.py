@@ -1,0 +1,72 @@
+"""Lets a command start its own ranks through torchrun, as `accelerate launch` does.
+
+The agent first runs such a command like any script. Where torchrun would start its workers, a hook
+hands their command line over to the agent, and waits. The command goes on when they have succeeded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+from multiprocessing import reduction
+from multiprocessing.connection import Connection
+from typing import Any, Mapping, NamedTuple, Sequence
+
+_STANDARD_STREAMS = [0, 1, 2]
+_LOCAL_RANK_MACRO = "${local_rank}"
+
+
+class Workers(NamedTuple):
+    """How to start the ranks of one machine."""
+
+    command: Sequence[str]
+    environment: Mapping[str, str]
+    size: int
+    folder: str | None = None
+    streams: Sequence[int | None] = (None, None, None)
+    nnodes: range = range(1, 2)  # that the command expects; 1 fits any job
+
+    def command_of(self, local_rank: int) -> list[str]:
+        if self.folder is None:  # the user's own words, which torchrun has not seen
+            return list(self.command)
+        return [word.replace(_LOCAL_RANK_MACRO, str(local_rank)) for word in self.command]
+
+
+class Handover(Exception):
+    """The agent's side. The command waits until `close`."""
+
+    def __init__(self, connection: Connection, workers: Workers) -> None:
+        self._connection = connection
+        with socket.socket(fileno=os.dup(connection.fileno())) as plain:
+            self._streams = reduction.recvfds(plain, len(_STANDARD_STREAMS))
+        self.workers = workers._replace(streams=self._streams)
+
+    def close(self, has_succeeded: bool = False) -> None:
+        while self._streams:
+            os.close(self._streams.pop())
+        with contextlib.suppress(OSError), self._connection:
+            self._connection.send(has_succeeded)
+
+
+def hand_over(
+    hub: Connection, config: Any, entrypoint: object, arguments: Sequence[object]
+) -> None:
+    """The command's side. It takes the arguments of torchrun's `launch_agent`."""
+    if getattr(entrypoint, "__name__", "") == "run_script_path":
+        entrypoint = sys.executable
+    if not isinstance(entrypoint, str):
+        raise SystemExit(
+            "weightmesh: --ddp cannot start the ranks with a Python function. Call that function "
+            "from a script, and let --nproc-per-node start the ranks"
+        )
+    command = [entrypoint, *map(str, arguments)]
+    nnodes = range(config.min_nodes, config.max_nodes + 1)
+    with hub, socket.socket(fileno=os.dup(hub.fileno())) as plain:
+        hub.send(Workers(command, dict(os.environ), config.nproc_per_node, os.getcwd(), (), nnodes))
+        with contextlib.suppress(EOFError, OSError):
+            reduction.sendfds(plain, _STANDARD_STREAMS)
+            if hub.recv():
+                return
+    raise SystemExit(1)  # the agent says why

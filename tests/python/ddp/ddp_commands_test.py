@@ -1,0 +1,119 @@
+"""The command lines that people already use, with `weightmesh run --ddp` before them."""
+
+import json
+import shlex
+import socket
+import sys
+import unittest
+from unittest import mock
+
+from ddp.ddp_jobs import PLAIN, DdpTest
+from launcher.launcher_test import TOKEN
+from torch.distributed.run import get_args_parser
+
+from weightmesh.ddp.differences import Invocation
+from weightmesh.launcher import command_line
+
+TORCHRUN = sys.executable, "-m", "torch.distributed.run"
+
+
+class Flags(unittest.TestCase):
+    def request(self, line, token=TOKEN, **variables):
+        with mock.patch("weightmesh.launcher.torchrun_flags.say") as self.said:
+            options = command_line.parse(["run", "--ddp", *line.split()], "1")
+            return command_line.make_request(options, {"WEIGHTMESH_TOKEN": token, **variables})
+
+    def test_each_flag_of_torchrun_is_taken_with_at_most_one_line(self):
+        for action in get_args_parser()._actions:
+            value = "" if action.nargs == 0 else "0" if action.dest == "node_rank" else "1"
+            for flag in action.option_strings * (action.dest not in ("help", "print_completion")):
+                with self.subTest(flag):
+                    command = self.request(f"{flag} {value} train --tee 3").command
+                    self.assertEqual(command[action.dest == "module" :], ["train", "--tee", "3"])
+                    self.assertLessEqual(self.said.call_count, 1)
+        self.request("--tee 3 --log_dir logs a.py")
+        self.assertIn("ignoring --log-dir, --tee, because", self.said.call_args[0][0])
+
+    def test_the_machines_meet_where_torchrun_would(self):
+        for line in (
+            "--nnodes 3 --node_rank {} --master_addr 127.0.0.9 --master_port 29 a.py",
+            "--nnodes=2:3 --node-rank={} --rdzv-endpoint=127.0.0.9:29 a.py",
+            "/bin/torchrun --nnodes 3 --node-rank {} --rdzv_endpoint 127.0.0.9:29 a.py --nnodes 5",
+            "accelerate launch --multi_gpu --num_machines 3 --machine_rank={} "
+            "--main_process_ip 127.0.0.9 --main_process_port 29 a.py",
+        ):
+            with self.subTest(line):
+                first, last = (self.request(line.format(k)) for k in (0, 2))
+                self.assertEqual((first.replicas, first.port, first.members), (3, 29, []))
+                self.assertEqual((last.ddp.node_rank, last.members), (2, [first.address]))
+                with self.assertRaisesRegex(ValueError, "weightmesh token"):
+                    self.request(line.format(2), token="")
+
+    def test_the_printed_line_does_not_repeat_the_first_machines_rank(self):
+        joiner = self.request("--join a torchrun --nnodes 3 --node-rank 0 a.py")
+        self.assertEqual((joiner.replicas, joiner.ddp.node_rank), (None, None))
+
+    def test_a_command_for_one_machine_does_not_move_the_daemon(self):
+        first = self.request("--nnodes 2 torchrun --master_addr localhost --master_port 29 a.py")
+        self.assertEqual((first.replicas, first.address, first.port), (2, None, None))
+
+    def test_the_tasks_of_slurm_need_no_token(self):
+        task = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3"}
+        request = self.request("--nnodes 4 --rdzv_endpoint head:29500 a.py", token="", **task)
+        self.assertEqual((request.members, request.ddp.node_rank), ([], 3))
+
+
+class Differences(unittest.TestCase):
+    def test_they_are_named_without_values(self):
+        def invocation(line, script=__file__, pytorch="2.9.0+cu128"):
+            return Invocation([script, *line.split()], pytorch, salt=1)
+
+        line = "secret --lr 1 --key secret=a -v --node_rank 0 hub.token=secret"
+        first = invocation(line).summary
+        self.assertNotIn("secret", json.dumps(first))
+        for other, wanted in (
+            (invocation("secret --key=secret=a -v --lr=1 --node_rank 3 hub.token=secret"), []),
+            (invocation(line, pytorch="2.9.0+cu130"), []),
+            (invocation(line.replace("secret", "other")), ["--key", "argument 1", "hub.token"]),
+            (invocation(line.replace("-v", "")), ["arguments that it lacks"]),
+            (invocation(line, PLAIN), ["the text of the script"]),
+            (invocation(line, pytorch="2.8.0"), ["PyTorch (2.8.0 instead of 2.9.0)"]),
+        ):
+            self.assertEqual(other.differences_from(first), wanted)
+
+
+class Jobs(DdpTest):
+    def test_one_endpoint_for_all_machines_of_which_one_has_other_arguments(self):
+        script = self.folder / "train.py"
+        script.write_text("import torch.distributed as d; d.init_process_group('gloo')")
+        line = "--nnodes=2", "--rdzv_backend=c10d", f"--rdzv_endpoint=127.0.0.1:{self.port}", script
+        launches = [self.ddp(*line, f"--lr={k}", "--seed=1", WEIGHTMESH_TOKEN=TOKEN) for k in "12"]
+        host = socket.gethostname()
+        for launch in launches:
+            self.assert_ends(launch, 0, f"1) differs from {host} (node rank 0) in --lr.")
+
+    def test_a_command_starts_its_own_ranks_and_goes_on_afterwards(self):
+        inner = shlex.join([*TORCHRUN, "--nproc_per_node=2", str(PLAIN), "evaluates"])
+        (self.folder / "in").mkdir()
+        (self.folder / "run.sh").write_text(f"cd in && MY_RANK=x {inner} && echo $RANK >>after")
+        self.assert_ends(self.ddp("--local=2", "sh", "run.sh"), 0)
+        names = "RANK", "LOCAL_RANK", "WORLD_SIZE", "MY_RANK"
+        self.assertEqual([self.notes(3, "variables")[0][name] for name in names], list("314x"))
+        self.assertLess(self.notes(0, "loss")[0], 0.01)
+        self.assertEqual(self.assert_equal_on(range(4), "last"), [self.saved("in/last.pt")])
+        self.assertEqual(sorted((self.folder / "in/after").read_text().split()), ["0", "1"])
+
+    def test_the_command_gets_the_output_and_the_failure_of_its_ranks(self):
+        rank = "sh", "-c", "echo $RANK; sleep 1; exit 7"
+        inner = shlex.join([*TORCHRUN, "--nproc_per_node=2", "--no_python", *rank])
+        (self.folder / "run.sh").write_text(f"{inner} >>log || echo failed >>log")
+        self.assert_ends(self.ddp("--nproc-per-node=2", "sh", "run.sh"), 7)
+        self.assertEqual(sorted((self.folder / "log").read_text().split()), ["0", "1", "failed"])
+
+    def test_commands_that_start_different_numbers_of_ranks_are_refused(self):
+        inner = f"{shlex.join(TORCHRUN)} --nproc_per_node=$((RANK + 1)) {PLAIN} evaluates"
+        self.assert_ends(self.ddp("--local=2", "sh", "-c", inner), 1, "Start equally many")
+
+
+if __name__ == "__main__":
+    unittest.main()
