@@ -9,6 +9,7 @@ from unittest import mock
 
 from ddp.ddp_jobs import PLAIN, DdpTest
 from launcher.launcher_test import TOKEN
+from machine import needs
 from torch.distributed.run import get_args_parser
 
 from weightmesh.ddp.differences import Invocation
@@ -91,6 +92,21 @@ class Jobs(DdpTest):
         host = socket.gethostname()
         for launch in launches:
             self.assert_ends(launch, 0, f"1) differs from {host} (node rank 0) in --lr.")
+
+    @needs("module:accelerate")
+    def test_the_line_of_accelerate_needs_only_a_token(self):
+        barrier = "echo >>begun; until [ $(wc -l <begun) = 4 ]; do sleep 0.1; done"
+        (self.folder / "rank.sh").write_text(f'echo "$RANK of $WORLD_SIZE"; {barrier}')
+        line = (
+            "-m accelerate.commands.launch --multi_gpu --num_processes 4 --num_machines 2 "
+            f"--main_process_ip 127.0.0.1 --main_process_port {self.port} --machine_rank {{}} "
+            "--no_python sh rank.sh"
+        )
+        launches = [self.ddp(*line.format(k).split(), WEIGHTMESH_TOKEN=TOKEN) for k in range(2)]
+        for k, launch in enumerate(launches):
+            self.assert_ends(launch, 0)
+            wanted = [f"{2 * k + local} of 4" for local in range(2)]
+            self.assertEqual(sorted(launch.output().splitlines()), wanted)
 
     def test_a_command_starts_its_own_ranks_and_goes_on_afterwards(self):
         inner = shlex.join([*TORCHRUN, "--nproc_per_node=2", str(PLAIN), "evaluates"])

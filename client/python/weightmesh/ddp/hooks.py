@@ -57,6 +57,7 @@ def _install_all() -> None:
     for each in model_hooks, access_hooks, optimizer_hooks, save_hooks:
         each.install(rank)
     after_import(_TORCHRUN, functools.partial(_hook_torchrun, os.environ[FOLDER_VARIABLE]))
+    after_import("accelerate.utils.launch", _skip_port_check)
     after_import("torch.distributed.fsdp", _refuse_sharding)
     after_import(_CHECKPOINT_SAVER, functools.partial(checkpoint.install, rank))
     after_import("safetensors.torch", functools.partial(save_hooks.install_in_safetensors, rank))
@@ -84,6 +85,11 @@ def _hook_torchrun(folder: str, launcher: ModuleType) -> None:
             signal.pause()
         hand_over(connect_to_hub(folder), config, entrypoint, args)
         return {}
+
+
+def _skip_port_check(launch: ModuleType) -> None:
+    """accelerate wants a free port for torchrun's store, but the daemon has taken its place."""
+    vars(launch)["is_port_in_use"] = lambda port=None: False
 
 
 def _refuse_sharding(fsdp: ModuleType) -> None:
