@@ -148,6 +148,13 @@ class Patterns(unittest.TestCase):
         self.assertEqual(self.averaged(Access.HINT, saves, saves), saves)
         self.assertEqual(self.averaged(Access.HINT, range(30), saves), [0, 1])
 
+    def test_a_budget_that_recovers_within_a_step_waits_for_the_next(self):
+        budget = TimeBudget()
+        budget.spend(0, 6)
+        self.assertFalse(budget.allows(step=7, now=14))
+        self.assertFalse(budget.allows(step=7, now=16))
+        self.assertTrue(budget.allows(step=8, now=16))
+
     def test_averages_in_every_step_take_a_tenth_of_the_time_unless_they_are_cheap(self):
         for seconds, wanted in (0.15, 1000), (10.1, 11):  # 100 s, and the first on credit
             budget, now, count = TimeBudget(), 0, 0

@@ -68,6 +68,14 @@ class TimeBudget:
 
     def __init__(self) -> None:
         self._seconds, self._counted_at = self._CAPACITY_SECONDS, 0.0
+        self._refused_step = -1
+
+    def allows(self, step: int, now: float) -> bool:
+        """A refusal holds for its whole step. Each rank has its own clock, so a later request of
+        this rank, perhaps with swapped weights, would meet another rank's earlier one."""
+        if self.remaining(now) < 0:
+            self._refused_step = step
+        return step != self._refused_step
 
     def remaining(self, now: float) -> float:
         return min(self._seconds + self._SHARE * (now - self._counted_at), self._CAPACITY_SECONDS)

@@ -164,7 +164,7 @@ class Averager:
             return ""
         if self._peer_has_left_at == self._passes.step:
             return _RANKS_HAVE_GONE_ON
-        if request.is_budgeted and self._budget.remaining(time.monotonic()) < 0:
+        if request.is_budgeted and not self._budget.allows(self._passes.step, time.monotonic()):
             return _TOO_EXPENSIVE
         asked = request.site.id, self._passes.step, now.digest
         if asked in self._refused:  # such as the next batch of an evaluation
