@@ -306,13 +306,14 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
             "replicas of all machines"
         )
     slurm = None if joins else task
+    of_slurm = None if slurm is None else slurm.count * options.local
     is_open = joins or slurm is not None or options.replicas is not None
     if options.address is not None and not is_open:
         raise ValueError("--address is for a job that other machines join: add --replicas N")
     return Request(
         command=command,
         local=options.local,
-        replicas=None if joins else options.replicas or (slurm and slurm.count * options.local),
+        replicas=None if joins else options.replicas or of_slurm,
         members=members,
         token=token,
         token_file=options.token_file and os.path.abspath(options.token_file),
