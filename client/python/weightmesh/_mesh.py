@@ -141,7 +141,7 @@ class Mesh:
         self._made_at = time.time()
         self._steps = int(start_step)
         self._keeper = NoKeeper()
-        self._weights = _read_weights(model, frozen, group, master_weights, local, share_moments)
+        self._weights = self._read_weights(model, frozen, group, master_weights, local, share_moments)
         if share_moments and (local_steps != "auto" or self._weights.moments is None):
             raise ValueError('share_moments needs local_steps="auto", and a PyTorch module without FSDP2')
         self._news = News(self._weights.ranks.rank)
@@ -180,6 +180,9 @@ class Mesh:
             self._keeper = Keeper(terms, *parts, saved)
         self._loops = Loops(self._keeper, self._state.epochs)
         self._news.tell_start(self.steps, self.replicas, may_be_finished=terms is not None)
+
+    def _read_weights(self, *arguments):
+        return _read_weights(*arguments)
 
     def _enter(self, *arguments):
         for _ in range(ENTRIES_MAX):

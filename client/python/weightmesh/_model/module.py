@@ -12,7 +12,7 @@ import torch
 from .._native import library as _library
 from .._state.values import local_part
 from .copies import Copies, check_types
-from .devices import choose_device, wait_for
+from .devices import HOST, choose_device, wait_for
 from .layout import memory_order
 from .loads import Loads
 from .mapped import move_mapped
@@ -32,6 +32,7 @@ _log = logging.getLogger("weightmesh")
 
 # What normalization layers call their running statistics.
 _STATISTICS = ("running_mean", "running_var")
+_GPU_COPIES_MAX = 2**21  # elements; with their scratch space they take about 50 MB
 _NEW_MESH = "make a new Mesh, with another run_id"
 
 
@@ -76,6 +77,13 @@ class ModuleWeights(Weights):
         self.has_unmixed = bool(self.unmixed())
         if self._device.type == "cuda":
             self.memory = _library.CUDA
+
+    def keep_copies_on_host(self):
+        """Spares the GPU the float32 copies of weights of other types, unless they are small. All ranks
+        call it, before the first `load`."""
+        count = sum(value.numel() for value in self._values if value.dtype != torch.float32)
+        if self.ranks.holds_on_any(self.memory == _library.CUDA and count > _GPU_COPIES_MAX):
+            self._device, self.memory, self.has_host_copies = HOST, _library.HOST, True
 
     def warn_of_host_copies(self):
         if self._why_copies and self.ranks.rank == 0:

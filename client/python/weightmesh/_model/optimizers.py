@@ -114,7 +114,7 @@ class Optimizers:
     def heal(self) -> None:
         """The weights were unusable, and are replaced. The optimizer must not spoil them again."""
         for optimizer in _alive(self.followed):
-            for parameter, state in optimizer.state.items():
+            for parameter, state in _state(optimizer).items():
                 for name, value in state.items():
                     if not _is_like(value, parameter):
                         continue
@@ -139,17 +139,17 @@ class Optimizers:
     @torch.no_grad()
     def _look_for_copies(self, optimizers: list[Any]) -> None:
         for optimizer in optimizers:
-            trained = [value for value in optimizer.state if isinstance(value, torch.Tensor)]
+            trained = [value for value in _state(optimizer) if isinstance(value, torch.Tensor)]
             if not trained:
                 continue
             parameter = max(trained, key=torch.numel)
             names = optimizer.state[parameter]
             if [x for x in names if self.masters.may_be_master(optimizer, parameter, x)]:
                 continue
-            weights = local_part(parameter).float()
             for name, value in optimizer.state[parameter].items():
                 if _is_moment(name) or not _is_like(value, parameter):
                     continue
+                weights = local_part(parameter).float()
                 if (local_part(value).to(weights) - weights).norm() < 0.5 * weights.norm():
                     self._looks_for_copies = False
                     if value.dtype == parameter.dtype and self._is_in_state(value):
@@ -233,7 +233,8 @@ def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:
 
 
 def _state(optimizer: Any) -> Any:
-    return getattr(optimizer, "state", {})
+    """After a load, ZeroRedundancyOptimizer has None for the parameters of other ranks."""
+    return {key: x for key, x in getattr(optimizer, "state", {}).items() if x is not None}
 
 
 def _count(value: Any) -> int:

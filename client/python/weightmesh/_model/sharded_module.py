@@ -74,9 +74,12 @@ class ShardWeights(ModuleWeights):
 
     def store(self):
         super().store()
+        self.pass_on()
+        self.wait()  # FSDP's next gather may wait only for an event from before these writes
+
+    def pass_on(self):
         whole = [*map(local_part, self._whole), *self._masters(self._whole)]
         self.ranks.broadcast([value.data for value in whole if value is not None])
-        self.wait()  # FSDP's next gather may wait only for an event from before these writes
 
 
 def sharded_parts(module):
@@ -89,4 +92,4 @@ def _is_distributed(tensor) -> bool:
 
 
 def _is_cut(tensor) -> bool:
-    return _is_distributed(tensor) and not tensor.placements[0].is_replicate()
+    return _is_distributed(tensor) and not all(each.is_replicate() for each in tensor.placements)

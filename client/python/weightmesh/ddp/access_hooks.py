@@ -9,6 +9,7 @@ import torch
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 
+from . import internals
 from .access_patterns import Access
 from .models import wrapped_modules
 from .patching import Function, around, is_compiling, untraced
@@ -34,8 +35,9 @@ def install(rank: Rank) -> None:
             is_nested = False
 
     # To pickle or copy a module reduces it, and `cpu` or `half` apply a function.
-    for name in "state_dict", "__reduce_ex__", "_apply":
+    for name in "state_dict", "__reduce_ex__":
         around(Module, name)(functools.partial(call, Access.HINT))
+    internals.MODULE_APPLY.around(functools.partial(call, Access.HINT))
 
     # The script may go on to call submodules, or methods such as `encode`, which have no hook.
     @around(Module, "train")

@@ -9,9 +9,10 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from typing import Callable, NamedTuple
+from typing import Callable, NamedTuple, TypeVar
 
 from .._native.transfer import TransferError
+from .._state.values import local_part
 from . import module_sync
 from .access_patterns import Access, AccessPatterns, TimeBudget
 from .agent_client import AgentClient
@@ -27,6 +28,7 @@ from .votes import AT_DIFFERENT_LINES, HAS_JUMPED, Proposal, Vote, find_obstacle
 from .weight_sample import WeightSample
 from .weight_watch import WeightWatch
 
+T = TypeVar("T")
 # Reasons for which an access gets no average.
 STILL_DIFFERENT = "the machines' weights have different checksums after the average"
 _TOO_EXPENSIVE = (
@@ -63,7 +65,7 @@ class Averager:
     ) -> None:
         self._agent, self._models, self._replica = agent, models, replica
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
-        trained = [each for each in models.trained() if each.numel()]
+        trained = [each for each in models.trained() if local_part(each).numel()]
         self.watch = WeightWatch(
             trained, self._passes, bool(models.optimizers()), replica.on_large_edit
         )
@@ -212,7 +214,9 @@ class Averager:
         watch, obstacle = self.watch, ""
         watch.check_last_update()
         now = watch.sample()
-        if not self._replica.fits_model():
+        if self._passes.is_uninterruptible:
+            obstacle = "waits for a collective within its forward pass. Put a barrier before that"
+        elif not self._replica.fits_model():
             obstacle = "has moved its model or changed its layers. Call model.eval() before that"
         elif watch.is_perturbed(now) and request is None:
             obstacle = "has perturbed its weights within an update"
@@ -273,8 +277,10 @@ class Averager:
             return _RANKS_HAVE_GONE_ON
         if all(each.is_averaged for each in votes.values()) and len(votes) < self._averaged_ranks:
             return _RANKS_HAVE_GONE_ON
-        if obstacle := find_obstacle(votes, key.step, key.attempt, self._agent.local_world_size):
-            return obstacle
+        copies_per_machine = 1 if self._replica.is_sharded else self._agent.local_world_size
+        for alike in self._by_shard(votes):
+            if obstacle := find_obstacle(alike, key.step, key.attempt, copies_per_machine):
+                return obstacle
         began = time.monotonic()
         if all(each.may_be_swapped and each.step == key.step for each in votes.values()):
             is_equal = self._average_swapped_weights(key, votes)
@@ -286,6 +292,11 @@ class Averager:
             place = f"{AVERAGE} at {request.site}"
             self._reports.on_wait(place, time.monotonic() - began, self._reports.waited[place])
         return "" if is_equal else STILL_DIFFERENT
+
+    def _by_shard(self, values: dict[int, T]) -> list[dict[int, T]]:
+        """Groups values by rank, so that the ranks of each group hold the same weights."""
+        count = self._agent.local_world_size if self._replica.is_sharded else 1
+        return [{k: x for k, x in values.items() if k % count == shard} for shard in range(count)]
 
     def _average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
         step, now = self._passes.step, self.watch.sample()
@@ -308,10 +319,11 @@ class Averager:
         """Bypasses the Mesh, which would take the swap and its reversal for two resets, and lose
         its momentum. If the script keeps these weights after all, their mean is as good."""
         agent, parameters = self._agent, self.watch.parameters
-        if len({each.checksum for each in votes.values()}) > 1:  # all may have loaded one file
+        checksums = self._by_shard({rank: each.checksum for rank, each in votes.items()})
+        if any(len(set(each.values())) > 1 for each in checksums):  # all may have loaded one file
             nodes = sorted({rank // agent.local_world_size for rank in votes})
             named = {str(k): each.detach() for k, each in enumerate(parameters)}
-            module_sync.average_across_nodes(named, agent, nodes, key)
+            module_sync.average_across_nodes(named, agent, nodes, key, self._replica.is_sharded)
             self._replica.broadcast_within_machine(parameters)
         buffers = {**self._models.broadcast_buffers(), **self._models.statistics()}
         if is_equal := self._verify(key, buffers):
@@ -332,5 +344,7 @@ class Averager:
                 module_sync.copy_across_nodes(buffers, agent, len(of_nodes), key)
         if len(set(of_buffers)) > 1:
             module_sync.assign(buffers, self._replica.from_first_rank(buffers))
-        first, *others = map(module_sync.Fingerprint._make, of_parameters)
-        return all(map(first.matches, others))
+        shards = self._by_shard(
+            dict(zip(values, map(module_sync.Fingerprint._make, of_parameters)))
+        )
+        return all(alike[min(alike)].matches(each) for alike in shards for each in alike.values())

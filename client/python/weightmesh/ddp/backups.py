@@ -19,12 +19,13 @@ from .weight_watch import WeightWatch
 
 
 class Backups:
-    """Only local rank 0 holds the global model, so the other ranks need its broadcast."""
+    """One rank holds each part of the global model, so the other ranks need its broadcast."""
 
     def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
-        self._watch, self._replica, self._has_global_model = watch, replica, local_rank == 0
+        self._watch, self._replica = watch, replica
+        self._has_global_model = local_rank == 0 or replica.is_sharded
         self._has_needed_copy = False  # until then it is a precaution, for hosts with ample memory
-        self._copy: dict[int, torch.Tensor] = {}  # by the id of the parameter
+        self._copy: list[torch.Tensor] = []  # by the place in WeightWatch.parameters
 
     def before_average(self, now: WeightSample) -> None:
         if self._watch.has_undone_average(now):
@@ -35,7 +36,7 @@ class Backups:
             with contextlib.suppress(NoRoom):
                 if not self._has_needed_copy:
                     check_room(2 * parameters)  # the script may be about to save a copy of its own
-                self._copy = {id(x): x.detach().to("cpu", copy=True) for x in parameters}
+                self._copy = [each.detach().to("cpu", copy=True) for each in parameters]
 
     def free(self) -> None:
         self._copy.clear()
@@ -46,8 +47,9 @@ class Backups:
         is_sparse_edit = watch.has_mostly_old_elements(now)
         is_old = is_sparse_edit or watch.is_near_old_weights(now)
         if is_old and self._copy:
+            copies = dict(zip(map(id, watch.parameters), self._copy))
             for own, averaged in self._replica.global_values(watch.parameters):
-                value, old = own.detach().cpu(), self._copy[id(own)]
+                value, old = own.detach().cpu(), copies[id(own)]
                 edited = value if is_sparse_edit else value - old + averaged
                 own.data.copy_(torch.where(value == old, averaged, edited))
             return True

@@ -35,7 +35,7 @@ _RECORDED_BYTES_MAX = 32 << 10  # it must fit collective::kMemoBytesMax as base6
 _PREDICTED_CALLER = "store_flos"
 
 
-def _select_all(first_piece: bytes) -> slice:
+def select_all(first_piece: bytes) -> slice:
     return slice(None)
 
 
@@ -80,7 +80,7 @@ class Collectives:
     def stop_recording(self) -> None:
         self._recording_room = 0
 
-    def all_gather(self, name: str, data: Buffer, select: Selector = _select_all) -> list[Buffer]:
+    def all_gather(self, name: str, data: Buffer, select: Selector = select_all) -> list[Buffer]:
         """Returns the selected bytes of each rank."""
         call = _Call(name, CallSite())
         may_estimate = self._agent.nnodes > 1 and not self._agent.plan.is_exact
@@ -109,7 +109,7 @@ class Collectives:
         self._report_absence(call, pieces.values)
 
     def broadcast(
-        self, name: str, read: Callable[[], Buffer], source: int, select: Selector = _select_all
+        self, name: str, read: Callable[[], Buffer], source: int, select: Selector = select_all
     ) -> Buffer:
         """Returns the selected bytes of what read() returns on the rank `source`."""
         agent, call = self._agent, _Call(f"{name} from rank {source}", CallSite())
@@ -122,16 +122,19 @@ class Collectives:
         data = read() if agent.rank == source else b""
         values = self._assemble(call._replace(source=source), data, select)
         if source not in values:
-            self._fail(
-                f"{call.description} at {call.site} cannot be estimated, and that rank is absent. "
-                "Start all machines again, with the script's own option to resume"
-            )
+            self.fail_without_source(call.description)
         return values[source]
+
+    def fail_without_source(self, description: str) -> NoReturn:
+        self._fail(
+            f"{description} at {CallSite()} cannot be estimated, and that rank is absent. "
+            "Start all machines again, with the script's own option to resume"
+        )
 
     def gather_present(self, name: str, data: Buffer) -> dict[int, Buffer]:
         """For this package's own data. Returns that of the present ranks, without stand-ins."""
         call = _Call(name, CallSite())
-        return self._join_pieces(self._exchange(call, data), data, _select_all)
+        return self._join_pieces(self._exchange(call, data), data, select_all)
 
     def gather_from_nodes(self, name: str, value: T) -> dict[int, T]:
         """Returns the `value` of each present machine's first rank, by node rank, through JSON."""

@@ -44,6 +44,7 @@ class Op(enum.IntEnum):
     LOCAL_STEP = 101  # an all-gather within the machine, before a step
     LOCAL_BARRIER = 102  # precedes a collective on the script's own backend
     LOCAL_GATHER = 103  # a collective of the script that stays within the machine
+    BEFORE_ERROR = 104  # a barrier that expires, because the error may be this rank's alone
 
 
 class Request(NamedTuple):

@@ -1,4 +1,4 @@
-"""Lets the lowest rank write a whole checkpoint of torch.distributed.checkpoint.
+"""Lets the lowest machine write a whole checkpoint of torch.distributed.checkpoint.
 
 PyTorch takes the tensors of all ranks for equal copies, and shares the writing out among them. But
 each machine has its own optimizer state, so Adam's two moments could come from different machines.
@@ -7,6 +7,7 @@ each machine has its own optimizer state, so Adam's two moments could come from 
 from __future__ import annotations
 
 import concurrent.futures
+import glob
 import hashlib
 import os
 import pickle
@@ -14,7 +15,9 @@ import sys
 from types import ModuleType
 from typing import Any, Callable, Dict, Iterator, Mapping, Tuple, TypeVar
 
-from .group_hooks import spans_machines
+from .._ranks.process_group import ProcessGroupRanks
+from . import internals
+from .group_hooks import is_cut_across_machines, spans_machines
 from .patching import Function, around, by_name
 from .rank import Rank
 from .save_hooks import after_save, before_save
@@ -29,34 +32,37 @@ def install(rank: Rank, saver: ModuleType) -> None:
     """`saver` is torch.distributed.checkpoint.state_dict_saver."""
     writer = _Writer(rank)
 
-    def is_across_machines(given: dict[str, Any]) -> bool:
-        return not given.get("no_dist") and spans_machines(given.get("process_group"))
+    private = internals.SAVE_STATE_DICT
 
-    @around(saver, "_save_state_dict" if hasattr(saver, "_save_state_dict") else "save_state_dict")
+    @around(saver, private.path if private.exists() else "save_state_dict")
     def save(inner: Function, *arguments: object, **named: object) -> object:
         given = by_name(inner, arguments, named)
         before_save(rank, given["state_dict"])
-        if not is_across_machines(given):
+        if not _is_across_machines(given):
             return inner(**given)
-        if any(map(_is_sharded, dict(_entries(given["state_dict"])).values())):
+        shards = _shards_in(given["state_dict"])
+        if any(map(is_cut_across_machines, shards)) or (shards and not rank.models.has_fsdp):
             # Each rank must write its own shards, and the lowest one all the rest.
             given["planner"] = given.get("planner") or saver.DefaultSavePlanner()
             given["planner"].dedup_save_to_lowest_rank = True
             return inner(**given)
-        given.update(no_dist=True, process_group=None, coordinator_rank=0)
+        group = _gloo_group_of_machine(rank) if shards else None
+        given.update(no_dist=group is None, process_group=group, coordinator_rank=0)
 
         def write(whole: _Tree) -> object:
             result = inner(whole, **given)
             if (folder := getattr(given["storage_writer"], "path", None)) is not None:
                 after_save(rank, whole, os.path.join(folder, ".metadata"))
+                for path in glob.glob(f"{glob.escape(str(folder))}/*") if shards else ():
+                    rank.files.on_write(os.path.abspath(path))  # those of the other ranks
             return result
 
-        return writer.save(given.pop("state_dict"), write)
+        return writer.save(given.pop("state_dict"), write, bool(shards))
 
     def async_save(inner: Function, *arguments: object, **named: object) -> object:
         """It blocks, because collectives on another thread would have no order."""
         given = by_name(inner, arguments, named)
-        if not is_across_machines(given):
+        if not _is_across_machines(given):
             before_save(rank, given["state_dict"])
             return inner(**given)
         given.pop("async_checkpointer_type", None)
@@ -70,6 +76,28 @@ def install(rank: Rank, saver: ModuleType) -> None:
         around(saver, "async_save")(async_save)
 
 
+def install_in_loader(rank: Rank) -> None:
+    def load(inner: Function, *arguments: object, **named: object) -> None:
+        """Each machine loads its shards by itself, so that no plans cross the link."""
+        given = by_name(inner, arguments, named)
+        if _is_across_machines(given) and rank.models.has_fsdp and _shards_in(given["state_dict"]):
+            given.update(process_group=_gloo_group_of_machine(rank), coordinator_rank=0)
+        inner(**given)
+
+    if internals.LOAD_STATE_DICT.exists():
+        internals.LOAD_STATE_DICT.around(load)
+
+
+def _is_across_machines(given: dict[str, Any]) -> bool:
+    return not given.get("no_dist") and spans_machines(given.get("process_group"))
+
+
+def _gloo_group_of_machine(rank: Rank) -> object:
+    rank.wait_for_local_ranks()
+    with rank.passes.internal():
+        return ProcessGroupRanks(rank.mesh_group or rank.machine_group).gloo
+
+
 class _Writer:
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
@@ -77,11 +105,14 @@ class _Writer:
         # loader's position. A resume also needs those of a rank that is absent now.
         self._own_entries: dict[bytes, dict[int, _Entries]] = {}
 
-    def save(self, tree: _Tree, write: Callable[[_Tree], object]) -> object:
-        """All ranks call it, and all get the result or the error of write(tree)."""
-        entries = dict(_entries(tree))
+    def save(self, tree: _Tree, write: Callable[[_Tree], object], is_sharded: bool) -> object:
+        """All ranks call it, and all get the result or the error of write(tree). That runs on the
+        lowest rank, or on all ranks of its machine if the tree `is_sharded`."""
+        agent, entries = self._rank.agent, dict(_entries(tree))
         common = set.intersection(*self._all_gather(set(map(_hash, entries))).values())
-        own = self._all_gather({k: x for k, x in entries.items() if _hash(k) not in common})
+        own = self._all_gather(
+            {k: x for k, x in entries.items() if _hash(k) not in common and not _is_sharded(x)}
+        )
         known = self._own_entries.setdefault(min(common, default=b""), {})
         known.update(own)
         whole = tree
@@ -89,16 +120,16 @@ class _Writer:
             for path in of_rank.keys() - entries.keys():
                 whole = _with_entry(whole, path, of_rank[path])
         writer, result = min(own), None
-        if writer == self._rank.agent.rank:
+        if writer == agent.rank - is_sharded * agent.local_rank:
             failure = sys.modules["torch.distributed.checkpoint.api"].CheckpointException
             try:
                 with self._rank.passes.internal():
                     result = write(whole)
             except (Exception, failure) as error:
                 result = error
-        results = self._all_gather(result)
+        results = self._all_gather(result if writer == agent.rank else None)
         if writer not in results:  # it has died
-            return self.save(tree, write)
+            return self.save(tree, write, is_sharded)
         if isinstance(result := results[writer], BaseException):
             raise result
         return result
@@ -107,6 +138,13 @@ class _Writer:
         with self._rank.collective(self._rank.agent.world_size) as collectives:
             values = collectives.gather_present("checkpoint.save", pickle.dumps(value))
         return {rank: pickle.loads(each) for rank, each in values.items()}
+
+
+def _shards_in(tree: object) -> list[object]:
+    if isinstance(tree, (Mapping, list, tuple)):
+        values = tree.values() if isinstance(tree, Mapping) else tree
+        return [shard for each in values for shard in _shards_in(each)]
+    return [tree] * _is_sharded(tree)
 
 
 def _is_sharded(value: object) -> bool:

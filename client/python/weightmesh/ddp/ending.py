@@ -98,7 +98,7 @@ class Ending:
             self._own_plan = plan._replace(averages=bool(plan.write))
             self._averager.hold_vote()
             self._own_plan = SavePlan()
-        elif plan.write and self._rescue.stands_in():
+        elif plan.write and self._rescue.stands_in() and self._rescue.request_shards():
             controller.write(plan, *self._rescue.prepare_in_background())
 
     def _propose(self) -> Proposal:
@@ -135,11 +135,17 @@ class Ending:
         if agent.is_restartable and any(map(set(first.saved_names).isdisjoint, names)):
             agent.begin_training(b"", is_restartable=False)
 
+    def _framework_saves(self) -> bool:
+        """Frameworks gather shards on rank 0, for which no other rank can stand in."""
+        lacks_writer = self._replica.is_sharded and 0 not in self._agent.present_nodes
+        return self._loop.is_framework and not lacks_writer
+
     def _save(self, plan: SavePlan) -> Saved:
         ranks = WorldRanks(self._agent, self._collectives)
-        if self._loop.is_framework:
+        if self._framework_saves():
             path = self._loop.save(ranks, is_last=plan.write == WriteKind.LAST)
             return ranks.on_first(lambda: Saved.at(self._loop.step(), path))
+        self._rescue.help_writer()
         saved = ranks.on_first(self._rescue.write)
         self._replica.report_resume_step(self._agent.saved_step)
         return saved
@@ -160,7 +166,7 @@ class Ending:
         text = f"the job stops after step {step}"
         if plan.sequel == Sequel.RESTART:
             text = f"all machines are back, so the script ends after step {step} and starts again"
-        if self._loop.is_framework or not plan.write:
+        if self._framework_saves() or not plan.write:
             text += f". Its checkpoint is {path}"
         elif (resumed := self._agent.saved_step) < step:
             text += f". {path} has those weights, as a state_dict. The script resumes by its own "

@@ -6,24 +6,28 @@ Every collective is complete when its call returns.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import itertools
 import struct
-from typing import Any, Callable, NoReturn, Protocol, Sequence
+from typing import Any, Callable, Iterator, NoReturn, Protocol, Sequence
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import Work
 
+from . import internals
 from .access_patterns import Access
-from .collectives import Buffer, select_nothing
+from .axis import Axis
+from .collectives import Buffer, Collectives, select_nothing
 from .errors import PORT_ADVICE, refuse
 from .rank import Rank
 
 BACKEND = "weightmesh"
 Tensors = Sequence[Tensor]
+Work = Any  # internals.WORK
+_work_from_future = internals.WORK_FROM_FUTURE.get()
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
     "AVG": torch.add,
@@ -72,13 +76,50 @@ def _write(output: Tensor, parts: Tensors) -> None:
             target.copy_(part)
 
 
-def _completed(outputs: Tensors, values: Tensors = ()) -> Work:
+def completed(outputs: Tensors, values: Tensors = ()) -> Work:
     """Writes each value into its output."""
     for output, value in zip(outputs, values):
         _write(output, [value])
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
     future.set_result(list(outputs))
-    return torch._C._distributed_c10d._create_work_from_future(future)
+    return _work_from_future(future)
+
+
+try:
+    _WorkBase: Any = type(internals.WORK.get()())
+except TypeError:  # older releases have no constructor
+    _WorkBase = object
+
+
+class FinishedWork(_WorkBase):  # type: ignore[misc]
+    """What a script gets for `async_op`. The result of `completed` would refuse a timeout."""
+
+    def __init__(self, work: Work) -> None:
+        super().__init__()
+        self._future = work.get_future()
+
+    def wait(self, timeout: object = None) -> bool:
+        self._future.wait()
+        return True
+
+    is_completed = is_success = wait
+
+    def get_future(self) -> object:
+        return self._future
+
+    def result(self) -> object:
+        return self._future.value()
+
+
+class _Backend:
+    """It has the collectives and the size of `group`, and the settings of the machine's backend."""
+
+    def __init__(self, group: WorldGroup, of_machine: object) -> None:
+        self._group, self._of_machine = group, of_machine
+
+    def __getattr__(self, name: str) -> object:
+        is_of_group = name in (*vars(WorldGroup), "rank", "size", "allgather_coalesced")
+        return getattr(self._group if is_of_group else self._of_machine, name)
 
 
 _Base: Any = dist.ProcessGroup  # the signatures differ between releases
@@ -89,6 +130,15 @@ class WorldGroup(_Base):  # type: ignore[misc]
         super().__init__(rank, size)
         self._owner = owner
         self._name = ""
+        self.is_axis = False  # all other ranks make the same calls, in groups of their own
+
+    @contextlib.contextmanager
+    def collective(self, outputs: Tensors = ()) -> Iterator[Collectives | Axis]:
+        agent = self._owner.agent
+        size = agent.world_size if self.is_axis else self.size()
+        with self._owner.collective(size, outputs) as world:
+            is_world = self.size() == agent.world_size
+            yield world if is_world else Axis(world, agent, dist.get_process_group_ranks(self))
 
     def getBackendName(self) -> str:
         return BACKEND
@@ -103,53 +153,77 @@ class WorldGroup(_Base):  # type: ignore[misc]
     def _set_group_desc(self, description: str) -> None:
         pass
 
+    def _get_backend(self, device: torch.device) -> object:
+        machine = self._owner.machine_group
+        return _Backend(self, (super() if machine is None else machine)._get_backend(device))
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        pass
+
+    def _end_coalescing(self, device: torch.device) -> Work:
+        return completed([])
+
+    def all_gather_single_coalesced(
+        self, outputs: Tensors, tensors: Tensors, opts: object = None
+    ) -> Work:
+        for output, tensor in zip(outputs, tensors):
+            self.all_gather_single(output, tensor, opts)
+        return completed(outputs)
+
+    def reduce_scatter_single_coalesced(
+        self, outputs: Tensors, tensors: Tensors, opts: object = None
+    ) -> Work:
+        for output, tensor in zip(outputs, tensors):
+            self.reduce_scatter_single(output, tensor, opts)
+        return completed(outputs)
+
     def allreduce(self, tensors: Tensors | Tensor, opts: object = None) -> Work:
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
-        return _completed(tensors, [self._reduce("all_reduce", x, x, opts) for x in tensors])
+        return completed(tensors, [self._reduce("all_reduce", x, x, opts) for x in tensors])
 
     def reduce(self, tensors: Tensors, opts: _Rooted) -> Work:
         total = self._reduce("reduce", tensors[0], tensors[0], opts)
-        return _completed(tensors, [total] if self.rank() == opts.rootRank else [])
+        return completed(tensors, [total] if self.rank() == opts.rootRank else [])
 
     def reduce_scatter(
         self, outputs: Tensors, inputs: Sequence[Tensors], opts: object = None
     ) -> Work:
         whole = _from_bytes(_concatenated(inputs[0]), outputs[0].dtype)
         total = self._reduce("reduce_scatter", outputs[0], whole, opts)
-        return _completed(outputs, [total.split([each.numel() for each in inputs[0]])[self.rank()]])
+        return completed(outputs, [total.split([each.numel() for each in inputs[0]])[self.rank()]])
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: object = None) -> Work:
         total = self._reduce("reduce_scatter", output, tensor, opts)
-        return _completed([output], [total.tensor_split(self.size())[self.rank()]])
+        return completed([output], [total.tensor_split(self.size())[self.rank()]])
 
     def allgather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: object = None) -> Work:
         self._owner.guards.check_gathered(tensors[0])
-        return _completed(outputs[0], self._gather("all_gather", outputs[0], tensors[0]))
+        return completed(outputs[0], self._gather("all_gather", outputs[0], tensors[0]))
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: object = None) -> Work:
         self._owner.guards.check_gathered(tensor)
         _write(output, self._gather("all_gather", [output], tensor))
-        return _completed([output])
+        return completed([output])
 
     def gather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: _Rooted) -> Work:
         own = outputs[0] if outputs else []
-        return _completed(own, self._gather("gather", own, tensors[0]))
+        return completed(own, self._gather("gather", own, tensors[0]))
 
     def gather_single(self, output: Tensor, tensor: Tensor, opts: _Rooted) -> Work:
         own = [output] if self.rank() == opts.rootRank else []
         if values := self._gather("gather", own, tensor):
             _write(output, values)
-        return _completed(own)
+        return completed(own)
 
     def broadcast(self, tensors: Tensors, opts: _Rooted) -> Work:
-        return _completed(tensors, [self._broadcast("broadcast", tensors[0], tensors, opts, 0)])
+        return completed(tensors, [self._broadcast("broadcast", tensors[0], tensors, opts, 0)])
 
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: _Rooted) -> Work:
         own = self._broadcast("scatter", outputs[0], inputs[0] if inputs else [], opts, self.rank())
-        return _completed(outputs, [own])
+        return completed(outputs, [own])
 
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
-        return _completed(outputs, self._all_to_all(outputs, inputs))
+        return completed(outputs, self._all_to_all(outputs, inputs))
 
     def all_to_all_single(
         self,
@@ -161,13 +235,13 @@ class WorldGroup(_Base):  # type: ignore[misc]
     ) -> Work:
         parts = tensor.split(input_sizes) if input_sizes else tensor.tensor_split(self.size())
         _write(output, self._all_to_all([output], parts))
-        return _completed([output])
+        return completed([output])
 
     def barrier(self, opts: object = None) -> Work:
-        with self._owner.collective(self.size()) as collectives:
+        with self.collective() as collectives:
             collectives.all_gather("barrier", b"")
         self._owner.on_access(Access.HINT)
-        return _completed([])
+        return completed([])
 
     def send(self, *unused: object) -> NoReturn:
         refuse(
@@ -179,12 +253,13 @@ class WorldGroup(_Base):  # type: ignore[misc]
     allreduce_coalesced = allreduce
     # The names in earlier releases of PyTorch.
     _allgather_base, _reduce_scatter_base = all_gather_single, reduce_scatter_single
-    alltoall_base = all_to_all_single
+    alltoall_base, allgather_into_tensor_coalesced = all_to_all_single, all_gather_single_coalesced
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
 
     def _gather(self, name: str, outputs: Tensors, tensor: Tensor) -> list[Tensor]:
         """Returns the flat tensors of all ranks, or none if this rank has no `outputs`."""
         call = f"{name} ({tensor.dtype})"
-        with self._owner.collective(self.size(), outputs) as collectives:
+        with self.collective(outputs) as collectives:
             if not outputs:
                 collectives.all_gather(call, _bytes_of(tensor), select_nothing)
                 return []
@@ -198,7 +273,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
         if op is None or tensor.is_sparse:
             refuse("it reduces a sparse tensor, or with PREMUL_SUM", "Use SUM on a dense tensor")
         call = f"{name} with {op} of {tensor.numel()} values ({tensor.dtype})"
-        with self._owner.collective(self.size(), [output]) as collectives:
+        with self.collective([output]) as collectives:
             rest = result = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
             for pieces in collectives.all_gather_pieces(call, _bytes_of(tensor)):
                 values = [_from_bytes(each, tensor.dtype) for each in pieces]
@@ -216,7 +291,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
         call = f"{name} of {output.numel()} values ({output.dtype})"
         size = output.numel() * output.element_size()
         own, read = slice(index * size, (index + 1) * size), lambda: _concatenated(inputs)
-        with self._owner.collective(self.size(), [output]) as collectives:
+        with self.collective([output]) as collectives:
             data = collectives.broadcast(call, read, options.rootRank, lambda first_piece: own)
         return _from_bytes(data, output.dtype)
 
@@ -229,7 +304,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
                 refuse("it uses all_to_all among over 1,000 ranks", "Use all_gather")
             return slice(*bounds.unpack_from(first_piece)[self.rank() : self.rank() + 2])
 
-        with self._owner.collective(self.size(), outputs) as collectives:
+        with self.collective(outputs) as collectives:
             parts = list(map(_bytes_of, inputs))
             head = bounds.pack(*itertools.accumulate([bounds.size, *map(len, parts)]))
             values = collectives.all_gather("all_to_all", b"".join([head, *parts]), select_own)

@@ -10,20 +10,22 @@ import datetime
 import functools
 import itertools
 import os
-from typing import Any, Callable
+from types import ModuleType
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
 
 from .._ranks.process_group import add_gloo_group
-from . import objects
+from . import internals, objects
 from .errors import refuse
-from .group import BACKEND, WorldGroup
+from .group import BACKEND, FinishedWork, WorldGroup
+from .imports import after_import
 from .patching import Function, around, by_name, is_compiling, supported
 from .rank import Rank
 
-_c10d: Any = dist.distributed_c10d  # for its private names
+_WORK = internals.WORK.get()
 _DEFAULT_TIMEOUT = datetime.timedelta(minutes=30)
 # The collectives of objects call these, too. Each release of PyTorch lacks some of them.
 _COLLECTIVES = (
@@ -39,30 +41,44 @@ def spans_machines(group: object) -> bool:
     return isinstance(dist.group.WORLD if group is None else group, WorldGroup)
 
 
+def is_cut_across_machines(value: Any) -> bool:
+    """Of a DTensor or a ShardedTensor. It is False for any other value."""
+    places = enumerate(getattr(value, "placements", ()))
+    groups = (value.device_mesh.get_group(k) for k, each in places if not each.is_replicate())
+    return hasattr(value, "local_shards") or any(map(spans_machines, groups))
+
+
 def _show_backend(group: object, backend: str) -> None:
     """Scripts choose their devices by dist.get_backend()."""
-    _c10d._pg_map[group] = dist.Backend(backend), *_c10d._pg_map[group][1:]
+    backends = internals.BACKENDS_OF_GROUPS.get()
+    backends[group] = dist.Backend(backend), *backends[group][1:]
+    if internals.CONFIGS_OF_GROUPS.exists():
+        internals.CONFIGS_OF_GROUPS.get()[group] = str(dist.BackendConfig(dist.Backend(backend)))
 
 
 def _backend_timeout_ms(given: datetime.timedelta | None, backend: str) -> int:
-    of_nccl = None if backend == "gloo" else getattr(_c10d, "default_pg_nccl_timeout", None)
+    of_nccl = (
+        None if backend == "gloo" else getattr(dist.constants, "default_pg_nccl_timeout", None)
+    )
     return int(1e3 * (given or of_nccl or _DEFAULT_TIMEOUT).total_seconds())
 
 
-def install(rank: Rank, unfit: Callable[[object], SystemExit]) -> None:
+def install(rank: Rank) -> None:
     register = dist.Backend.register_backend
     register(
         BACKEND,
         lambda store, own, size, timeout: WorldGroup(rank, own, size),
         **supported(register, devices=["cpu", "cuda"]),
     )
-    _c10d._store_based_barrier = lambda *unused, **unused_too: None  # the store is one machine's
-    _hook_world(rank, unfit)
+    internals.STORE_BARRIER.set(lambda *unused, **unused_too: None)  # the store is one machine's
+    _hook_world(rank)
+    _hook_timeouts(rank)
+    after_import(internals.BROADCAST_TENSORS.module, _hook_state_dict_broadcast)
     _hook_new_groups(rank)
     for name in filter(vars(dist).__contains__, _COLLECTIVES):
         around(dist, name)(functools.partial(_call_collective, rank))
     for function in objects.FUNCTIONS:
-        around(dist, function.__name__)(functools.partial(_call_with_objects, rank, function))
+        around(dist, function.__name__)(functools.partial(_call_with_objects, function))
 
     @around(dist, "monitored_barrier")
     def monitored_barrier(
@@ -71,7 +87,7 @@ def install(rank: Rank, unfit: Callable[[object], SystemExit]) -> None:
         return dist.barrier(group) if spans_machines(group) else inner(group, *rest, **named)
 
 
-def _hook_world(rank: Rank, unfit: Callable[[object], SystemExit]) -> None:
+def _hook_world(rank: Rank) -> None:
     new_group: Function = dist.new_group
     starts = itertools.count()
 
@@ -82,6 +98,10 @@ def _hook_world(rank: Rank, unfit: Callable[[object], SystemExit]) -> None:
             inner(*arguments, **named)  # it raises
         rank.connect()
         agent, backend = rank.agent, given.get("backend") or "undefined"
+        if isinstance(device := given.get("device_id"), int):
+            given["device_id"] = device = torch.device("cuda", device)
+        if device is not None and not given.get("backend"):
+            backend = dist.Backend.default_device_backend_map.get(device.type, backend)
         for name, value in ("rank", agent.rank), ("world_size", agent.world_size):
             if given.get(name, -1) not in (-1, value):
                 refuse(
@@ -99,10 +119,8 @@ def _hook_world(rank: Rank, unfit: Callable[[object], SystemExit]) -> None:
                 raise TypeError("it does not take a process group that is written in Python")
             rank.meet_machines()
         except (AttributeError, TypeError, NotImplementedError) as error:
-            raise unfit(error) from None
+            raise internals.unfit(error) from None
         options = {name: given.get(name) for name in ("timeout", "pg_options", "device_id")}
-        if isinstance(options["device_id"], int):
-            options["device_id"] = torch.device("cuda", options["device_id"])
         ranks = list(agent.ranks_of(agent.node_rank))
         rank.machine_group = new_group(ranks, **supported(new_group, **options))
         if len(ranks) > 1:
@@ -133,24 +151,82 @@ def _hook_new_groups(rank: Rank) -> None:
         group = inner(list(ranks), backend=BACKEND, **options)
         if isinstance(group, WorldGroup):
             _show_backend(group, backend)
+            group.is_axis = str(given.get("group_desc")).startswith("mesh_")  # of a DeviceMesh
         return group
+
+    def split_group(inner: Function, *arguments: object, **named: object) -> object:
+        given = by_name(inner, arguments, named)
+        if not spans_machines(parent := given.get("parent_pg")) or not given.get("split_ranks"):
+            return inner(*arguments, **named)
+        ranks = dist.get_process_group_ranks(parent or dist.group.WORLD)
+        splits = [[ranks[k] for k in each] for each in given["split_ranks"]]
+        if any(each != sorted(each) for each in splits):
+            refuse("it reorders ranks with split_group", "Sort the ranks of each group")
+        options = supported(dist.new_group, **{"backend": dist.get_backend(parent), **given})
+        if len(ranks) < rank.agent.world_size:  # the parents differ between the ranks of a machine
+            options["use_local_synchronization"] = True
+        groups = [dist.new_group(each, **options) for each in splits]
+        own = (each for each in groups if isinstance(each, ProcessGroup))
+        return next(own, dist.GroupMember.NON_GROUP_MEMBER)
+
+    if hasattr(dist, "split_group"):
+        around(dist, "split_group")(split_group)
+
+
+def _hook_timeouts(rank: Rank) -> None:
+    def set_timeout(inner: Function, timeout: datetime.timedelta, group: object = None) -> None:
+        """Scripts shorten it after their first step, to a time that suits only a fast link."""
+        timeout_ms = int(1e3 * timeout.total_seconds())
+        rank.agent.backend_timeout_ms = min(rank.agent.backend_timeout_ms, timeout_ms)
+        if spans_machines(group):
+            rank.agent.timeout_ms, group = (
+                max(rank.agent.timeout_ms, timeout_ms),
+                rank.machine_group,
+            )
+        inner(timeout, group)
+
+    if hasattr(dist, "set_timeout"):
+        around(dist, "set_timeout")(set_timeout)
+    elif internals.SET_TIMEOUT.exists():
+        internals.SET_TIMEOUT.around(set_timeout)
+
+
+def _hook_state_dict_broadcast(module: ModuleType) -> None:
+    def broadcast(inner: Function, *arguments: object, **named: object) -> None:
+        """It asks the group for a device. Elsewhere PyTorch would then expect a real backend."""
+        WorldGroup._device_types = [torch.device("cpu"), torch.device("cuda")]
+        try:
+            inner(*arguments, **named)
+        finally:
+            del WorldGroup._device_types
+
+    if internals.BROADCAST_TENSORS.exists():
+        internals.BROADCAST_TENSORS.around(broadcast)
 
 
 def _call_collective(rank: Rank, inner: Function, /, *arguments: object, **named: object) -> object:
     """A rank must not block in its backend while another one needs it for an average."""
-    if not is_compiling() and rank.is_in_script():
-        for each in (*arguments, *named.values()):
-            if isinstance(each, ProcessGroup) and not spans_machines(each):
-                rank.wait_for_local_ranks(list(_c10d._pg_group_ranks.get(each, ())))
+    if is_compiling():
+        return inner(*arguments, **named)
+    group = next((x for x in (*arguments, *named.values()) if isinstance(x, ProcessGroup)), None)
+    if spans_machines(group):
+        work = inner(*arguments, **named)
+        return FinishedWork(work) if type(work) is _WORK else work
+    if rank.is_in_script():
+        rank.wait_for_local_ranks(list(internals.RANKS_OF_GROUPS.get().get(group, ())))
     return inner(*arguments, **named)
 
 
 def _call_with_objects(
-    rank: Rank, function: Function, inner: Function, /, *arguments: object, **named: object
+    function: Function, inner: Function, /, *arguments: object, **named: object
 ) -> None:
     given = by_name(inner, arguments, named)
     if not spans_machines(given.get("group")):
         inner(*arguments, **named)
         return
-    with rank.collective(dist.get_world_size(given.get("group"))) as collectives:
-        function(collectives, rank.agent.rank, given)
+    group: Any = given.get("group") or dist.group.WORLD
+    with group.collective() as collectives:
+        for name in "src", "dst":
+            if group.is_axis and given.get(name) is not None:
+                given[name] = dist.get_group_rank(group, given[name])
+        function(collectives, group.rank(), given)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import sys
 import traceback
-from typing import Callable, NoReturn, Sequence
+from typing import Sequence
 
 import torch
-from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
+from .._state.values import local_part
 from .errors import PORT_ADVICE, refuse
-from .models import Models, parameters_of
+from .models import Models, parameters_of, share_memory
 from .passes import Passes
 
 _WRAP = "Wrap the model in DistributedDataParallel, and let that average the gradients"
@@ -32,25 +32,6 @@ def check_not_capturing() -> None:
         )
 
 
-def refuse_sharding(what: str) -> NoReturn:
-    refuse(
-        f"it shards the model or the optimizer with {what}, and each machine needs a whole copy",
-        "Use DistributedDataParallel with a plain optimizer, or keep FSDP2 within each machine "
-        f"and {PORT_ADVICE}",
-    )
-
-
-def check_model(
-    module: torch.nn.Module, spans_machines: Callable[[ProcessGroup | None], bool]
-) -> None:
-    for each in module.modules():
-        if isinstance(each, torch.nn.SyncBatchNorm) and spans_machines(each.process_group):
-            refuse(
-                "SyncBatchNorm would cross the link twice in each layer",
-                "Use plain BatchNorm, or give it a process group of one machine's ranks",
-            )
-
-
 def _stepping_optimizer() -> Optimizer | None:
     """The optimizer whose own code has made the present call. Its closure does not count."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
@@ -64,7 +45,9 @@ def _stepping_optimizer() -> Optimizer | None:
 
 
 def _has_gradients(optimizer: Optimizer) -> bool:
-    gradients = (each.grad for each in parameters_of(optimizer) if each.grad is not None)
+    gradients = (
+        local_part(each.grad) for each in parameters_of(optimizer) if each.grad is not None
+    )
     return any(each.is_sparse or each.any() for each in gradients)
 
 
@@ -77,10 +60,12 @@ class Guards:
         """To set up its state, a script may step an optimizer with no gradients or with zeros."""
         if self._passes.step or not _has_gradients(optimizer):
             return
+        if self._passes.is_in_backward and self._models.is_sharded:  # from a gradient's hook
+            return
         if not self._models:
             refuse(
-                "it trains without DistributedDataParallel, as with gradients that are reduced by "
-                "hand, ZeRO or FSDP",
+                "it trains without DistributedDataParallel or fully_shard, as with gradients that "
+                "are reduced by hand",
                 f"{_WRAP}, or {PORT_ADVICE}",
             )
         if self._models.is_trained_by(optimizer):
@@ -122,15 +107,25 @@ class Guards:
     def check_reduced(self, tensor: torch.Tensor) -> None:
         groups = list(map(parameters_of, self._models.all_optimizers()))
         for parameters in groups or [self._models.trained()]:
-            gradients = [each.grad for each in parameters if each.grad is not None]
-            is_one = not tensor.is_sparse and any(
-                not each.is_sparse and each.data_ptr() == tensor.data_ptr() for each in gradients
+            gradients = [local_part(each.grad) for each in parameters if each.grad is not None]
+            is_one = (
+                tensor.numel()
+                and not tensor.is_sparse
+                and any(
+                    not each.is_sparse and each.data_ptr() == tensor.data_ptr()
+                    for each in gradients
+                )
             )
             is_flat = tensor.numel() >= _WEIGHTS_MIN and tensor.is_floating_point()
             if is_one or (is_flat and tensor.shape == (sum(map(torch.numel, gradients)),)):
                 refuse("it reduces gradients by hand across machines", _WRAP)
 
     def check_gathered(self, tensor: torch.Tensor) -> None:
+        if self._models.is_sharded and share_memory([tensor], self._models.trained()):
+            refuse(
+                "it gathers shards across machines, but each machine holds a whole model",
+                "Use the parameter's full_tensor(), or the group of its own device_mesh",
+            )
         has_rows = tensor.is_floating_point() and tensor.dim() > 1 and tensor.shape[-1] > 1
         training = {model for model, forward in self._passes.open.items() if forward.is_training}
         if has_rows and any(

@@ -24,10 +24,10 @@ FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"
 SIGNAL_MARK = "signal"  # in that folder, once the agent has got a signal
 SAVE_MARK = "save"  # likewise, if the agent ends a healthy script, which must save its model first
 _SOCKET = "hub"
-# Only local rank 0 makes these requests.
+# A rank makes these requests without the others.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
 # If all ranks wait with different requests, the first of these gets an empty reply.
-_OPTIONAL = Op.AVERAGE, Op.LOCAL_STEP, Op.STEP_BARRIER, Op.LOCAL_BARRIER
+_OPTIONAL = Op.AVERAGE, Op.LOCAL_STEP, Op.STEP_BARRIER, Op.LOCAL_BARRIER, Op.BEFORE_ERROR
 
 
 class NodeInfo(NamedTuple):
@@ -98,7 +98,7 @@ class Hub:
         for rank, connection in list(self._connections.items()):
             if connection in ready:
                 self._receive(rank)
-        self._expire_averages()
+        self._expire_requests()
         if not self._requests:
             return
         if missing := set(range(self._node.local_world_size)).difference(ended, self._requests):
@@ -177,9 +177,9 @@ class Hub:
     def _requesting(self, op: Op) -> list[int]:
         return sorted(rank for rank, each in self._requests.items() if each.op == op)
 
-    def _expire_averages(self) -> None:
+    def _expire_requests(self) -> None:
         """The other ranks may wait where no hook sees it, perhaps for this rank's file."""
-        for rank in self._requesting(Op.AVERAGE):
+        for rank in self._requesting(Op.AVERAGE) + self._requesting(Op.BEFORE_ERROR):
             if time.monotonic() > self._requested_at[rank] + self._requests[rank].timeout_ms / 1e3:
                 self._reply([rank], Reply())
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import importlib
 from typing import Any
 
 import torch
@@ -11,19 +10,25 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 from .._mesh import Mesh
-from . import access_hooks, guards
+from ..integrations._saving import replaced
+from . import access_hooks, internals
 from .errors import refuse
 from .group_hooks import spans_machines
+from .imports import after_import
+from .in_place import InPlaceWrapper
 from .patching import Function, around, by_name, supported, untraced
 from .rank import Rank
 from .replica import Replica
 
-_ddp: Any = torch.nn.parallel.distributed  # for its private names
+# Under `replicate`, an argument of DDP with the script's module, and an attribute with its wrapper.
+_IN_PLACE = "_weightmesh_in_place"
 
 
 def install(rank: Rank) -> None:
     _hook_wrapping(rank)
     _hook_passes(rank)
+    _hook_sync_batch_norm(rank)
+    after_import(internals.REPLICATE.module, lambda _: _hook_replicate(rank))
 
     @around(Mesh, "__init__")
     def make_mesh(inner: Function, mesh: Mesh, /, *arguments: object, **named: object) -> None:
@@ -48,14 +53,13 @@ def install(rank: Rank) -> None:
 
 
 def _hook_wrapping(rank: Rank) -> None:
-    default_group = _ddp._get_default_group  # it raises if there is none
-    _ddp._get_default_group = lambda: default_group() and rank.machine_group
-    utils = importlib.import_module("torch.distributed.utils")
+    default_group = internals.DEFAULT_GROUP_OF_DDP.get()  # it raises if there is none
+    internals.DEFAULT_GROUP_OF_DDP.set(lambda: default_group() and rank.machine_group)
 
     def copies_buffers(given: dict[str, Any]) -> bool:
         """Older releases always copy them at the start, and so does the newer argument."""
         asked = given.get("broadcast_buffers")
-        known = supported(utils._sync_module_states, broadcast_buffers=asked)
+        known = supported(internals.SYNC_MODULE_STATES.get(), broadcast_buffers=asked)
         return all(known.values()) or given.get("forward_sync_buffers") is not None
 
     @around(DistributedDataParallel, "__init__")
@@ -63,14 +67,17 @@ def _hook_wrapping(rank: Rank) -> None:
         inner: Function, wrapper: DistributedDataParallel, /, *arguments: object, **named: object
     ) -> None:
         default_group()
+        module = named.pop(_IN_PLACE, None)
         given = by_name(inner, (wrapper, *arguments), named)
         group, mesh = given.pop("process_group", None), given.pop("device_mesh", None)
         if (mesh or group or default_group()).size() != rank.agent.world_size:
             refuse("it gives DistributedDataParallel only some ranks", "Give it the whole world")
-        guards.check_model(given["module"], spans_machines)
         if not any(map(torch.nn.parameter.is_lazy, given["module"].parameters())):  # DDP refuses
             rank.copy_module(given["module"], copies_buffers(given))
         inner(**given)
+        if isinstance(module, torch.nn.Module):
+            vars(wrapper)[_IN_PLACE] = in_place = InPlaceWrapper(module, list(wrapper.parameters()))
+            return rank.on_new_model(in_place)
         rank.on_new_model(wrapper)
         access_hooks.watch_calls(wrapper, rank)
 
@@ -87,7 +94,7 @@ def _hook_wrapping(rank: Rank) -> None:
         inner(wrapper, state, hook)
 
     # Lightning broadcasts the whole model before it tests.
-    @around(utils, "_sync_module_states")
+    @internals.SYNC_MODULE_STATES.around
     def sync_states(inner: Function, *arguments: object, **named: object) -> None:
         given = by_name(inner, arguments, named)
         if spans_machines(given["process_group"]) and given["src"] == 0:
@@ -96,16 +103,71 @@ def _hook_wrapping(rank: Rank) -> None:
         inner(**given)
 
 
+def _hook_replicate(rank: Rank) -> None:
+    """`replicate` wraps a list of the parameters at the first pass, and never calls `forward`."""
+
+    @functools.lru_cache(None)
+    def install_once() -> None:
+        internals.check(internals.FOR_REPLICATE, oldest="2.3")
+        internals.REPLICATE_INIT.around(init)
+        internals.DDP_PRE_FORWARD.around(pre_forward)
+        internals.DDP_POST_FORWARD.around(post_forward)
+
+    @internals.REPLICATE.around
+    def replicate(inner: Function, *arguments: object, **named: object) -> object:
+        install_once()
+        return inner(*arguments, **named)
+
+    def init(
+        inner: Function, state: object, module: torch.nn.Module, *rest: object, **named: object
+    ) -> None:
+        inner(state, module, *rest, **named, **{_IN_PLACE: module})
+
+    @untraced
+    def before_forward(ddp: DistributedDataParallel) -> None:
+        if (wrapper := vars(ddp).get(_IN_PLACE)) is not None:
+            wrapper.require_backward_grad_sync = ddp.require_backward_grad_sync
+            rank.before_forward(wrapper)
+
+    after_forward = untraced(lambda ddp, out: rank.after_forward(vars(ddp).get(_IN_PLACE), out))
+
+    def pre_forward(inner: Function, ddp: object, /, *arguments: object, **named: object) -> object:
+        before_forward(ddp)
+        return inner(ddp, *arguments, **named)
+
+    def post_forward(inner: Function, ddp: object, output: object) -> object:
+        after_forward(ddp, output := inner(ddp, output))
+        return output
+
+
+def _hook_sync_batch_norm(rank: Rank) -> None:
+    @untraced
+    def forward_within_machine(inner: Function, layer: Any, batch: torch.Tensor) -> object:
+        """The layer keeps its own group, because ours could not be copied or pickled with it."""
+        if not spans_machines(layer.process_group):
+            return inner(layer, batch)
+        if rank.agent.nnodes > 1:
+            rank.reports.say_once(
+                "SyncBatchNorm uses the batch of each machine, so that no layer waits for the "
+                "link. Its running statistics are averaged over all machines"
+            )
+        with replaced(layer, process_group=rank.machine_group), rank.passes.uninterruptible():
+            return inner(layer, batch)
+
+    @around(torch.nn.SyncBatchNorm, "forward")
+    def forward(inner: Function, layer: torch.nn.Module, input: torch.Tensor) -> object:
+        return (
+            forward_within_machine(inner, layer, input) if layer.training else inner(layer, input)
+        )
+
+
 def _hook_passes(rank: Rank) -> None:
     passes = rank.passes
-    # With several models, hooks on their outputs show which of them a backward pass reaches.
-    hooked: set[int] = set()
 
     @untraced
     def before_forward(wrapper: DistributedDataParallel) -> bool:
         """DDP broadcasts buffers in the first pass after a step. If this rank makes the pass alone,
         the others would never receive them. Returns whether the broadcast is put off."""
-        hooked.discard(id(wrapper))
         if wrapper not in rank.models or rank.before_forward(wrapper):
             return False
         is_due, wrapper.require_forward_param_sync = wrapper.require_forward_param_sync, False
@@ -114,30 +176,28 @@ def _hook_passes(rank: Rank) -> None:
     @untraced
     def after_forward(wrapper: DistributedDataParallel, output: object, is_put_off: bool) -> None:
         wrapper.require_forward_param_sync |= is_put_off
-        if len(rank.models) > 1 and (model := id(wrapper)) in passes.open:
-            for tensor in _ddp._find_tensors(output):
-                if tensor.grad_fn is not None:
-                    hooked.add(model)
-                    tensor.register_hook(lambda _: on_gradient(model))
-
-    def on_gradient(model: int) -> None:
-        if passes.is_in_backward:  # and not in autograd.grad, as for a gradient penalty
-            passes.on_backward(model)
+        rank.after_forward(wrapper, output)
 
     @untraced
     def before_backward() -> set[int] | None:
         """Returns the models that may average gradients, or None if the pass is of no interest."""
-        if passes.is_in_backward or not passes.open:
+        if passes.is_in_backward or not (passes.open or rank.models.is_sharded):
             return None
-        if syncing := {model for model, each in passes.open.items() if each.syncs_gradients}:
+        for wrapper in rank.models.in_place():
+            if not wrapper.is_accumulating():
+                passes.on_cleared_gradients(id(wrapper))
+        syncing = {model for model, each in passes.open.items() if each.syncs_gradients}
+        if syncing or (passes.open and rank.models.is_sharded):
             rank.wait_for_local_ranks()
         passes.is_in_backward = True
         return syncing
 
     @untraced
     def after_backward(syncing: set[int]) -> None:
-        passes.is_in_backward = False
-        for model in passes.open.keys() - hooked:
+        passes.is_in_backward = passes.is_uninterruptible = False
+        for wrapper in rank.models.in_place():
+            wrapper.mark_gradients()
+        for model in passes.open.keys() - passes.hooked:
             passes.on_backward(model)
         rank.after_backward(syncing.difference(passes.open))
 

@@ -1,4 +1,4 @@
-"""Models: the modules that a script has wrapped in DistributedDataParallel, and its optimizers."""
+"""Models: the modules that a script has made data-parallel, and its optimizers."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ import weakref
 from typing import Container, Iterable, Iterator
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from .._state.encoding import is_plain_tensor
+from .._state.values import local_part
+from .in_place import InPlaceWrapper, Wrapper
 
 # The Mesh averages the statistics of normalization layers, and copies their count.
 _STATISTICS = "running_mean", "running_var", "num_batches_tracked"
@@ -26,7 +27,7 @@ def ignored_names(module: torch.nn.Module) -> Container[str]:
     return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
 
 
-def _buffers_of(wrapper: DistributedDataParallel, are_broadcast: bool) -> dict[str, torch.Tensor]:
+def _buffers_of(wrapper: Wrapper, are_broadcast: bool) -> dict[str, torch.Tensor]:
     ignored = ignored_names(wrapper.module)
     return {
         name: buffer
@@ -41,8 +42,12 @@ class Models:
 
     def __init__(self) -> None:
         # Each wrapper, with the ids of the parameters whose gradients it averages.
-        self._wrappers: list[tuple[weakref.ref[DistributedDataParallel], set[int]]] = []
+        self._wrappers: list[tuple[weakref.ref[Wrapper], set[int]]] = []
         self._optimizers: list[weakref.ref[Optimizer]] = []
+        self.optimizer_count = 0  # that the script has ever made
+        self.optimizer_shards: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # within ZeRO
+        self.has_fsdp = False  # the script has called fully_shard
+        self.is_sharded = False  # the present run trains DTensors
         self.module_ids: set[int] = set()  # of all wrappers and submodules in training
         self.root_ids: set[int] = set()  # of the wrappers, and the modules that they wrap
 
@@ -52,16 +57,25 @@ class Models:
     def __contains__(self, wrapper: object) -> bool:
         return any(each() is wrapper for each, _ in self._wrappers)
 
-    def add(self, wrapper: DistributedDataParallel) -> None:
+    def add(self, wrapper: Wrapper) -> None:
         named, ignored = wrapper.module.named_parameters(), ignored_names(wrapper.module)
         trained = {id(each) for name, each in named if each.requires_grad and name not in ignored}
+        trained &= set(map(id, wrapper.parameters()))
         self._wrappers.append((weakref.ref(wrapper), trained))
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         self._optimizers = [x for x in self._optimizers if x() not in (None, optimizer)]
         self._optimizers.append(weakref.ref(optimizer))
+        self.optimizer_count += 1
 
-    def wrappers(self) -> list[DistributedDataParallel]:
+    def in_place(self) -> list[InPlaceWrapper]:
+        return [each for each in self.wrappers() if isinstance(each, InPlaceWrapper)]
+
+    def are_joinable(self) -> bool:
+        """A late machine gets the optimizers of one rank, and needs its model before any pass."""
+        return not (self.optimizer_shards or self.in_place())
+
+    def wrappers(self) -> list[Wrapper]:
         return [wrapper for each, _ in self._wrappers if (wrapper := each()) is not None]
 
     def begin_run(self) -> list[torch.nn.Module]:
@@ -70,6 +84,7 @@ class Models:
             gc.collect()  # otherwise the ranks may free an old model at different times
         self._wrappers = [each for each in self._wrappers if each[0]() is not None]
         wrappers = self.wrappers()
+        self.is_sharded = any(local_part(each) is not each for each in self.trained())
         self.module_ids = {id(part) for each in wrappers for part in each.modules()}
         self.root_ids = {id(root) for each in wrappers for root in (each, *wrapped_modules(each))}
         return list({id(each.module): each.module for each in wrappers}.values())
@@ -97,10 +112,13 @@ class Models:
 
     def rank_local_tensors(self) -> Iterator[torch.Tensor]:
         """The parameters and buffers that are each rank's own under DDP."""
+        common = {id(x) for wrapper in self.wrappers() for x in wrapper.parameters()}
         for wrapper in self.wrappers():
             yield from _buffers_of(wrapper, are_broadcast=False).values()
             ignored = ignored_names(wrapper.module)
-            yield from (x for name, x in wrapper.module.named_parameters() if name in ignored)
+            for name, each in wrapper.module.named_parameters():
+                if name in ignored or id(each) not in common:
+                    yield each
 
     def is_trained_by(self, optimizer: Optimizer) -> bool:
         own = set(map(id, parameters_of(optimizer)))
@@ -123,7 +141,7 @@ class Models:
                 each.requires_grad_(False)
 
 
-def wrapped_modules(wrapper: DistributedDataParallel) -> list[torch.nn.Module]:
+def wrapped_modules(wrapper: Wrapper) -> list[torch.nn.Module]:
     """The wrapper's module, and the original one if that is compiled."""
     original = getattr(wrapper.module, "_orig_mod", None)
     return [wrapper.module] if original is None else [wrapper.module, original]
@@ -134,5 +152,7 @@ def share_memory(tensors: Iterable[torch.Tensor], others: Iterable[torch.Tensor]
 
 
 def _storages(tensors: Iterable[torch.Tensor]) -> set[int]:
-    plain = (x for x in tensors if type(x) is torch.nn.Parameter or is_plain_tensor(x))
+    plain = (
+        x for x in map(local_part, tensors) if type(x) is torch.nn.Parameter or is_plain_tensor(x)
+    )
     return {x.data_ptr() - int(x.storage_offset()) * x.element_size() for x in plain if x.numel()}

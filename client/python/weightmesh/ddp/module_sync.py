@@ -14,6 +14,7 @@ from .._native.transfer import Transfer, TransferError
 from .._native.waiting import Waiting
 from .._options import find_names, make_options
 from .._state.packing import Packed, checksum
+from .._state.values import local_part
 from .agent_client import AgentClient
 from .daemon_client import Op
 from .keys import Key
@@ -55,7 +56,8 @@ class Fingerprint(NamedTuple):
 def parameter_checksum(parameters: Iterable[torch.Tensor]) -> int:
     """Sums the bits of each parameter on its own device, so that the model does not cross the bus.
     Sums of integers are equal on any device. A few single elements reveal a permutation."""
-    bits = [x.detach().view(_AS_INTEGERS[x.dtype]) for x in parameters if x.dtype in _AS_INTEGERS]
+    parts = map(local_part, parameters)
+    bits = [x.detach().view(_AS_INTEGERS[x.dtype]) for x in parts if x.dtype in _AS_INTEGERS]
     sums = [int(each.sum(dtype=each.dtype)) for each in bits]
     elements = [Samples([each]).take()[0].tolist() for each in bits]
     return zlib.crc32(repr([sums, elements]).encode())
@@ -66,17 +68,20 @@ def buffer_checksum(buffers: NamedTensors) -> str | None:
     return checksum(dict(buffers))
 
 
-def copy_across_nodes(tensors: NamedTensors, agent: AgentClient, nnodes: int, key: Key) -> None:
+def copy_across_nodes(
+    tensors: NamedTensors, agent: AgentClient, nnodes: int, key: Key, is_sharded: bool = False
+) -> None:
     """Gives local rank 0 the values of the lowest machine. Equal ones are not sent.
 
     `nnodes` machines call it with one `key`. It raises TransferError if one of them dies.
+    If the model `is_sharded`, each local rank does so with its own shards, here and below.
     """
-    if nnodes > 1 and agent.local_rank == 0:
+    if nnodes > 1 and (agent.local_rank == 0 or is_sharded):
         assign(tensors, _transfer(tensors, agent, [*key], nnodes, agent.nnodes - agent.node_rank))
 
 
 def average_across_nodes(
-    parameters: NamedTensors, agent: AgentClient, nodes: list[int], key: Key
+    parameters: NamedTensors, agent: AgentClient, nodes: list[int], key: Key, is_sharded: bool
 ) -> None:
     """Gives local rank 0 of these machines the mean of their `parameters`. All their ranks call it.
 
@@ -86,7 +91,7 @@ def average_across_nodes(
     sums = {
         name: each.to("cpu", torch.promote_types(each.dtype, torch.float32), copy=True)
         for name, each in parameters.items()
-        if agent.local_rank == 0
+        if agent.local_rank == 0 or is_sharded
     }
     own = nodes.index(agent.node_rank)
     for level in range((len(nodes) - 1).bit_length()):
@@ -107,14 +112,17 @@ def average_across_nodes(
         assign(parameters, {k: x.div_(len(nodes)).to(parameters[k].dtype) for k, x in sums.items()})
     sums.clear()
     with contextlib.suppress(TransferError):
-        copy_across_nodes(parameters, agent, len(nodes), key)
+        copy_across_nodes(parameters, agent, len(nodes), key, is_sharded)
 
 
 def _transfer(
     tensors: NamedTensors, agent: AgentClient, name: list[int], nnodes: int, priority: int
 ) -> dict[str, torch.Tensor]:
     """Returns the tensors of the machine with the highest priority, where they may differ."""
-    packed, number = Packed(tensors), agent.generation + zlib.crc32(repr(name).encode())
+    packed, number = (
+        Packed(tensors),
+        agent.generation + zlib.crc32(repr(name).encode(), agent.local_rank),
+    )
     with Waiting() as waiting:
         transfer = Transfer(meeting=number, replicas=nnodes, rank=priority)
         transfer.run(make_options(find_names({}), _library.HOST, waiting), packed.parts())

@@ -1,6 +1,7 @@
 """The collectives of objects. PyTorch sends their sizes first, and a machine might die in between.
 
-Each function takes the arguments of its namesake in torch.distributed, by name.
+Each function takes the arguments of its namesake in torch.distributed, by name. All ranks are
+counted within the group.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Any
 
 import torch
 
+from .axis import Axis
 from .collectives import Buffer, Collectives, select_nothing
 
 
@@ -37,12 +39,12 @@ def _root(name: str, given: dict[str, Any]) -> int:
     return given.get(name) or given.get(f"group_{name}") or 0
 
 
-def all_gather_object(collectives: Collectives, rank: int, given: dict[str, Any]) -> None:
+def all_gather_object(collectives: Collectives | Axis, rank: int, given: dict[str, Any]) -> None:
     values = collectives.all_gather("all_gather_object", _dump(given["obj"], given))
     _load_all(values, given["object_list"], given)
 
 
-def gather_object(collectives: Collectives, rank: int, given: dict[str, Any]) -> None:
+def gather_object(collectives: Collectives | Axis, rank: int, given: dict[str, Any]) -> None:
     if rank == _root("dst", given):
         values = collectives.all_gather("gather_object", _dump(given["obj"], given))
         _load_all(values, given["object_gather_list"], given)
@@ -50,7 +52,9 @@ def gather_object(collectives: Collectives, rank: int, given: dict[str, Any]) ->
         collectives.all_gather("gather_object", _dump(given["obj"], given), select_nothing)
 
 
-def broadcast_object_list(collectives: Collectives, rank: int, given: dict[str, Any]) -> None:
+def broadcast_object_list(
+    collectives: Collectives | Axis, rank: int, given: dict[str, Any]
+) -> None:
     objects, source = given["object_list"], _root("src", given)
     own: list[bytes] = []
 
@@ -63,7 +67,7 @@ def broadcast_object_list(collectives: Collectives, rank: int, given: dict[str, 
         objects[k] = value
 
 
-def scatter_object_list(collectives: Collectives, rank: int, given: dict[str, Any]) -> None:
+def scatter_object_list(collectives: Collectives | Axis, rank: int, given: dict[str, Any]) -> None:
     objects, source = given.get("scatter_object_input_list"), _root("src", given)
     data = collectives.broadcast("scatter_object_list", lambda: _dump(objects, given), source)
     given["scatter_object_output_list"][0] = _load(data, given)[rank]

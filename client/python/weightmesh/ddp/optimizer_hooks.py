@@ -8,7 +8,8 @@ import math
 import torch
 from torch.optim import Optimizer
 
-from . import guards
+from . import guards, internals
+from .errors import refuse
 from .models import parameters_of
 from .patching import Function, around, is_compiling, untraced
 from .rank import Rank
@@ -25,11 +26,11 @@ def _hook_optimizers(rank: Rank) -> None:
     before_update, after_update = untraced(rank.before_update), untraced(rank.after_update)
 
     def before_step(optimizer: Optimizer, *unused: object) -> None:
-        if not is_compiling():
+        if not is_compiling() and optimizer not in rank.models.optimizer_shards:
             before_update(optimizer)
 
     def after_step(optimizer: Optimizer, *unused: object) -> None:
-        if not is_compiling():
+        if not is_compiling() and optimizer not in rank.models.optimizer_shards:
             after_update(optimizer)
 
     hooked: set[type] = set()
@@ -53,8 +54,12 @@ def _hook_optimizers(rank: Rank) -> None:
 
     @around(Optimizer, "__init__")
     def make(inner: Function, optimizer: Optimizer, /, *rest: object, **named: object) -> None:
-        if hasattr(type(optimizer), "consolidate_state_dict"):
-            guards.refuse_sharding(f"ZeRO ({type(optimizer).__name__})")
+        consolidate = getattr(type(optimizer), "consolidate_state_dict", None)
+        if consolidate is not None and not consolidate.__module__.startswith("torch."):
+            refuse(
+                f"it shards its optimizer across machines with {type(optimizer).__name__}",
+                "Use PyTorch's ZeroRedundancyOptimizer, or FSDP2",
+            )
         inner(optimizer, *rest, **named)
         rank.models.add_optimizer(optimizer)
         if not has_hooks and type(optimizer) not in hooked:
@@ -90,7 +95,7 @@ def _hook_grad_scaler(rank: Rank) -> None:
             rank.before_update(optimizer)
             rank.after_update(optimizer)
 
-    @around(scaler_class, "_unscale_grads_")
+    @internals.UNSCALE_GRADIENTS.around
     def unscale(
         inner: Function, scaler: object, optimizer: Optimizer, *rest: object, **named: object
     ) -> object:

@@ -2,7 +2,8 @@
 
 A step ends with a backward pass in which DDP averages gradients, so all ranks count alike. Calls of
 optimizers cannot count, because a script may skip them on one machine. In a GAN, one model's
-backward pass comes while the other's graph is open, and both belong to one step.
+backward pass comes while the other's graph is open, and both belong to one step. Under FSDP2 a
+step also takes in all further passes that accumulate into its gradients.
 """
 
 from __future__ import annotations
@@ -28,18 +29,23 @@ class Forward(NamedTuple):
 
 
 class Passes:
-    """A `model` is the id of a DistributedDataParallel."""
+    """A `model` is the id of a Wrapper."""
 
     def __init__(self) -> None:
         self.step = 0
+        self.starts = 0  # of steps, also of those without a backward pass
         self.collective_step = 0  # the step of the last collective across machines
         self.step_seconds = 0.0
         self.is_in_backward = False
         self.is_internal = False  # see `internal`
+        self.is_uninterruptible = False  # see `uninterruptible`
         self.awaits_update = False  # no optimizer has stepped since the last backward pass
         self.is_in_join = False
         self.may_be_uneven = False  # the script has used Join since the last collective
         self.open: dict[int, Forward] = {}
+        # With several models, hooks on their outputs show which of them a backward pass reaches.
+        self.hooked: set[int] = set()
+        self.accumulating: set[int] = set()  # their open pass would otherwise have begun a step
         self._trained_modes: dict[int, set[bool]] = {}  # of the passes that had a backward pass
         self._backwards = 0  # that have synced gradients in this step
         self._has_step_ended = True
@@ -58,6 +64,15 @@ class Passes:
             self.is_internal = was_internal
             if not was_internal:
                 self._internal_seconds += time.monotonic() - began
+
+    @contextlib.contextmanager
+    def uninterruptible(self) -> Iterator[None]:
+        """Surrounds collectives of PyTorch within the machine, between which no average fits."""
+        before, self.is_uninterruptible = self.is_uninterruptible, True
+        try:
+            yield
+        finally:
+            self.is_uninterruptible = before
 
     def is_evaluation(self, model: int, is_training: bool) -> bool:
         """Of a forward pass with gradients. Some scripts train in eval mode, to avoid dropout."""
@@ -78,6 +93,7 @@ class Passes:
 
     def on_step_start(self) -> None:
         self._has_step_ended, self._backwards = False, 0
+        self.starts += 1
         self.open.clear()
         now = time.monotonic() - self._internal_seconds
         if self._timed_from is not None:
@@ -85,7 +101,14 @@ class Passes:
             self.step_seconds = max(statistics.median_low(self._times), 0)
         self._timed_from = now
 
+    def on_cleared_gradients(self, model: int) -> None:
+        """Before a backward pass. A machine that has skipped an update may clear only now."""
+        if model in self.accumulating:
+            self.accumulating.clear()
+            self._backwards = 0
+
     def on_backward(self, model: int) -> None:
+        self.accumulating.discard(model)
         modes = self._trained_modes.setdefault(model, set())
         if (forward := self.open.pop(model, None)) is None:
             return

@@ -16,7 +16,7 @@ Named = Mapping[str, object]
 _signature = functools.lru_cache(None)(inspect.signature)
 is_compiling: Callable[[], bool] = getattr(
     getattr(torch, "compiler", None), "is_compiling", None
-) or getattr(torch._utils, "is_compiling", bool)
+) or getattr(getattr(torch, "_utils", None), "is_compiling", bool)
 
 
 def untraced(function: Function) -> Function:

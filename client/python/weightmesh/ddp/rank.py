@@ -12,13 +12,12 @@ from typing import Iterator, Sequence
 
 import torch
 from torch.distributed import ProcessGroup
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from .. import _regime
 from .._model.optimizers import highest_step
 from ..launcher.messages import say
-from . import differences, guards, join_state, keys, module_sync
+from . import differences, guards, internals, join_state, keys, module_sync
 from .access_patterns import Access
 from .agent_client import AgentClient
 from .averaging import STILL_DIFFERENT
@@ -26,6 +25,7 @@ from .collectives import Collectives
 from .daemon_client import Op
 from .errors import Refusal, refuse
 from .hub import FOLDER_VARIABLE, SAVE_MARK
+from .in_place import InPlaceWrapper, Wrapper
 from .loops import Loop, Position, find_loop
 from .models import Models, share_memory
 from .passes import Forward, Passes
@@ -87,7 +87,9 @@ class Rank:
 
     def is_in_script(self) -> bool:
         """Whether a hook was reached from the script's main flow, where it may wait for others."""
-        return self.is_own_thread() and not (self.passes.is_internal or self.passes.is_in_backward)
+        passes = self.passes
+        is_busy = passes.is_internal or passes.is_in_backward or passes.is_uninterruptible
+        return self.is_own_thread() and not is_busy
 
     def _on_idle(self) -> None:
         if self.run is not None:
@@ -157,7 +159,12 @@ class Rank:
             if not self.agent.is_joining:
                 self._starter.copy_module(module, with_buffers)
 
-    def on_new_model(self, wrapper: DistributedDataParallel) -> None:
+    def compare_module(self, module: torch.nn.Module) -> None:
+        """For a sharded one. The start of the run gives all machines the first one's shards."""
+        with self.passes.internal():
+            self._starter.compare_module(module, with_buffers=False)
+
+    def on_new_model(self, wrapper: Wrapper) -> None:
         """The next step begins a new run, with all models that are left by then."""
         self.end_run()
         self._rescue.watch(None)
@@ -173,9 +180,10 @@ class Rank:
             with self.passes.internal():
                 self.run.averager.on_access(access)
 
-    def before_forward(self, wrapper: DistributedDataParallel) -> bool:
+    def before_forward(self, wrapper: Wrapper) -> bool:
         """Returns whether all ranks make this pass, because it is a part of the training."""
         passes, is_training = self.passes, wrapper.module.training
+        passes.hooked.discard(id(wrapper))
         if not torch.is_grad_enabled():
             self.on_access(Access.HINT if is_training else Access.EVALUATION)
             return False
@@ -185,6 +193,8 @@ class Rank:
         is_common = not passes.is_evaluation(id(wrapper), is_training)
         if not is_common:
             self.on_access(Access.EVALUATION)
+        elif passes.begins_step(id(wrapper)) and self._is_accumulating(wrapper):
+            passes.accumulating.add(id(wrapper))
         elif passes.begins_step(id(wrapper)):
             with self.passes.internal():
                 is_common = (self.run or self._found_run()).on_step_start()
@@ -194,6 +204,23 @@ class Rank:
             self.wait_for_local_ranks()
         passes.open[id(wrapper)] = Forward(wrapper.require_backward_grad_sync, is_training)
         return is_common
+
+    def _is_accumulating(self, wrapper: Wrapper) -> bool:
+        is_in_step = self.run is not None and self.passes.awaits_update
+        return is_in_step and isinstance(wrapper, InPlaceWrapper) and wrapper.is_accumulating()
+
+    def after_forward(self, wrapper: Wrapper | None, output: object) -> None:
+        passes, model = self.passes, id(wrapper)
+
+        def on_gradient(gradient: object) -> None:
+            if passes.is_in_backward:  # and not in autograd.grad, as for a gradient penalty
+                passes.on_backward(model)
+
+        if len(self.models) > 1 and model in passes.open:
+            for tensor in internals.FIND_TENSORS.get()(output):
+                if tensor.grad_fn is not None:
+                    passes.hooked.add(model)
+                    tensor.register_hook(on_gradient)
 
     def after_backward(self, synced: set[int]) -> None:
         """`synced` has the ids of the wrappers that have averaged gradients."""
@@ -207,6 +234,8 @@ class Rank:
         if guards.is_capturing():
             self.run.watch.expect_unseen_updates()
         else:
+            if self.models.optimizer_shards:
+                self.wait_for_local_ranks()
             with self.passes.internal():
                 self.run.before_update()
 
@@ -229,7 +258,8 @@ class Rank:
         def is_awaited() -> bool:
             return self.agent.send(self.agent.make_request(Op.PEEK)).is_interrupt
 
-        return Replica(self.models, config, self.mesh_group, start_step, is_awaited, course)
+        group = self.mesh_group or self.machine_group
+        return Replica(self.models, config, group, start_step, is_awaited, course)
 
     def _found_run(self) -> TrainingRun:
         agent, loop = self.agent, self.loop
@@ -259,7 +289,8 @@ class Rank:
 
         def enter(run_id: str, nnodes: int) -> Replica:
             offset = step - self.passes.step
-            config = RunConfig(run_id, nnodes, offset, length, loop.is_joinable and is_first)
+            is_joinable = loop.is_joinable and is_first and self.models.are_joinable()
+            config = RunConfig(run_id, nnodes, offset, length, is_joinable)
             return self._make_replica(config, step, course)
 
         run = self._open_run(self._starter.found_run(point, enter))
@@ -293,10 +324,11 @@ class Rank:
     def _open_run(self, replica: Replica) -> TrainingRun:
         parts = self.agent, self._collectives, self.models, self.loop
         self.run = TrainingRun(*parts, replica, self.reports, self._rescue, self.files, self._stop)
-        self._rescue.watch(replica.model, offset := replica.config.step_offset)
+        offset = replica.config.step_offset
+        self._rescue.watch(replica.model, offset, self.models.is_sharded)
         self.files.begin_training(lambda: offset + self.passes.step, self._course)
         self.trained_sizes = collections.Counter()
-        for each in self.run.watch.parameters:
+        for each in self.models.trained():
             self.trained_sizes[each.shape] += each.numel()
         return self.run
 
@@ -362,11 +394,8 @@ class Rank:
         try:
             self.end_run()
             self.reports.on_exit()
-            # Rank 0 may yet die before it has saved, so the others hold the model until it ends.
-            may_stand_in = self.agent.node_rank > 0 and self.agent.local_rank == 0
-            if may_stand_in and not (self._is_stopped or self._has_failed()):
-                self.agent.send(self.agent.make_request(Op.FINISH))
-                self._rescue.stand_in_for_rank_0()
+            if self.agent.node_rank > 0 and not (self._is_stopped or self._has_failed()):
+                self._rescue.outlast_rank_0()
         except SystemExit:
             pass  # the agent has ended, and says why
         except Exception as error:  # Python would print it, and exit with 0

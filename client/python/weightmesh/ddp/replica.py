@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import glob
 import logging
+import os
 from typing import TYPE_CHECKING, Any, Callable, Iterator, NamedTuple, TypeVar, cast
 
 import torch
@@ -14,11 +15,14 @@ from torch.distributed import ProcessGroup
 from .._advice import is_about_mesh_calls
 from .._checkpoint.global_copy import GlobalCopy
 from .._mesh import Mesh
+from .._model.group_module import GroupWeights
 from .._model.module import ModuleWeights, unwrap
+from .._model.sharded_module import sharded_parts
 from .._native import replica as native
 from .._native.library import TELL_COLLECTIVE, TELL_LOSS
 from .._ranks.process_group import ProcessGroupRanks
 from .._training import Training
+from .machine_shards import MachineShards
 from .models import Models
 from .reports import log
 from .save_record import Course
@@ -27,6 +31,7 @@ T = TypeVar("T")
 # A run of unknown length is told if it has synced each weight less often than the first number,
 # unless its local steps are as few as the second.
 _SYNCS_MIN, _FEW_LOCAL_STEPS = 8, 10
+_GPU_COPIES_VARIABLE = "WEIGHTMESH_GPU_COPIES"
 _NO_STOP = 2**46
 _FOUNDING_TIMEOUT_MS = 60_000  # all machines have just met in a collective
 
@@ -46,8 +51,8 @@ def _concerns_script(record: logging.LogRecord) -> bool:
 
 
 class Replica(Mesh):
-    """`group` has this machine's ranks, if there are several. `start_step` is None for a late
-    machine. is_awaited() ends a step's wait for a machine that itself waits for an average."""
+    """`group` has this machine's ranks. `start_step` is None for a late machine.
+    is_awaited() ends a step's wait for a machine that itself waits for an average."""
 
     if TYPE_CHECKING:
         _weights: ModuleWeights
@@ -69,6 +74,9 @@ class Replica(Mesh):
         self._lags_round = False
         modules = models.begin_run()
         self.model: torch.nn.Module = unwrap(modules if len(modules) > 1 else modules[0], True)
+        self.is_sharded = models.is_sharded
+        for part in sharded_parts(self.model):
+            part.reshard()
         self._optimizers = models.optimizers() if config.is_joinable else []
         local = {
             id(each): (each, each.to("cpu", copy=True)) for each in models.rank_local_tensors()
@@ -93,6 +101,18 @@ class Replica(Mesh):
         # Another rank may request an average between a forward and a backward pass.
         self._weights.allows_open_graphs = True
         self._training.run_steps = config.length
+
+    def _read_weights(self, *arguments: Any) -> ModuleWeights:
+        model, frozen, group, masters, local, _ = arguments
+        if self.is_sharded:
+            weights: ModuleWeights = MachineShards(model, local, group)
+        elif group.size() > 1:
+            weights = GroupWeights(model, frozen, masters, local, group)
+        else:
+            weights = ModuleWeights(model, frozen, masters, local)
+        if os.environ.get(_GPU_COPIES_VARIABLE) != "1":  # the script may fill its GPU
+            weights.keep_copies_on_host()
+        return weights
 
     def _start(self, *arguments: object) -> None:
         self._record = cast(Any, self._resumed_course)
@@ -161,7 +181,7 @@ class Replica(Mesh):
     def global_values(
         self, parameters: list[torch.Tensor]
     ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Pairs each with its value in the global model, which only local rank 0 holds."""
+        """Pairs each with its value in the global model, if this rank syncs it."""
         if not parameters or self._weights.holders.rank > 0 or not self.fits_model():
             return
         wanted = set(map(id, parameters))
@@ -171,18 +191,22 @@ class Replica(Mesh):
                 yield stretch.value, value
 
     def broadcast_within_machine(self, tensors: list[torch.Tensor]) -> None:
-        if isinstance(ranks := self._weights.holders, ProcessGroupRanks):
+        if isinstance(self._weights, MachineShards):
+            self._weights.ranks.on_all(bool)
+            self._weights.pass_on()
+        elif isinstance(ranks := self._weights.holders, ProcessGroupRanks):
             ranks.on_all(bool)  # they wait for local rank 0 on gloo, because NCCL would time out
             ranks.broadcast([each.data for each in tensors])
 
     def from_first_rank(self, value: T) -> T:
         """All ranks of the machine call it. Returns the `value` of local rank 0."""
-        return self._weights.holders.on_first(lambda: value)
+        return self._weights.ranks.on_first(lambda: value)
 
     def serve_joiners(self) -> None:
         """The machine for which this one waits may need its state, to join again."""
-        self._replica.look()
-        self._replica.serve()
+        if not (isinstance(self._weights, MachineShards) and self._weights.is_gathered()):
+            self._replica.look()
+            self._replica.serve()
 
     def report_wait(self, seconds: float) -> None:
         self._replica.tell(TELL_COLLECTIVE, seconds)

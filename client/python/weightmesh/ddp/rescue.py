@@ -5,6 +5,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import json
+import os
+import pickle
 import types
 from pathlib import Path
 from typing import Any
@@ -18,8 +21,11 @@ from .._checkpoint.draft import Draft
 from .._checkpoint.entries import Saved
 from .._folder import local_folders
 from .._lifecycle.writes import Save, Writes
+from .._state.values import local_part
 from ..launcher.messages import say
 from .agent_client import AgentClient
+from .daemon_client import Op
+from .shard_files import ShardFiles
 
 NAME = "weightmesh-model.pt"
 
@@ -32,21 +38,46 @@ class Rescue:
         self.path = Path(folder, NAME)
         self.writes: Writes | None = None  # of the present run, which may write this file
         self.has_stood_in = False
+        self.wants_shards = False  # all ranks of the machine must call offer_shards
+        self._offered: tuple[ShardFiles, int] | None = None  # with their step
+        self._is_sharded = False
         self._model: torch.nn.Module | None = None
+        self._trained: dict[str, torch.Tensor] = {}
         self._step_offset = 0
         self._own_files: set[Path] = set()
         self._final_step: int | None = None
 
-    def watch(self, model: torch.nn.Module | None, step_offset: int = 0) -> None:
+    def watch(
+        self, model: torch.nn.Module | None, step_offset: int = 0, is_sharded: bool = False
+    ) -> None:
         """The model stays here after its run has ended, because rank 0 may die in its last save."""
-        self._model, self._step_offset = model, step_offset
+        self._model, self._step_offset, self._is_sharded = model, step_offset, is_sharded
+        named = model.named_parameters() if model is not None else ()
+        self._trained = {name: each for name, each in named if each.requires_grad}
 
     def stands_in(self) -> bool:
         return self._agent.rank != 0 and self._is_writer()
 
+    def request_shards(self) -> bool:
+        """Returns whether a background write can begin. Otherwise it can in the next step."""
+        self.wants_shards = self._is_sharded and self._offered is None
+        return not self.wants_shards
+
+    def offer_shards(self) -> None:
+        self.wants_shards, self._offered = False, (self._offer("periodic"), self._step())
+
+    def help_writer(self) -> None:
+        """The other ranks of the writer's machine give it their shards, and await its `write`."""
+        if self._is_sharded and self._is_on_writing_machine() and self._agent.local_rank > 0:
+            with contextlib.suppress(RuntimeError):  # the writer says why
+                self._offer("final").await_removal()
+
     def prepare_in_background(self) -> tuple[Save, bool]:
         """Returns a write for rank 0, and whether the training may go on beside it."""
         self._log_loss()
+        if (offered := self._offered) is not None:
+            self._offered = None
+            return functools.partial(self._write_shards, *offered), True
         state, has_copy = self._state(), False
         with contextlib.suppress(NoRoom):
             check_room(state)
@@ -58,18 +89,38 @@ class Rescue:
 
     def stand_in_for_rank_0(self) -> None:
         """At the end of the training. It does nothing while rank 0 is present."""
-        if self.stands_in() and self._step() != self._final_step:
+        is_due = self._agent.node_rank > 0 and self._step() != self._final_step
+        if is_due and self._is_writer():
             self._log_loss()
             self._final_step = self._step() if self._write_or_tell() else None
+        elif is_due and self._is_on_writing_machine():
+            self._final_step = self._step()
+            self.help_writer()
+
+    def outlast_rank_0(self) -> None:
+        """Rank 0 may yet die before it has saved, so the others hold the model until it ends."""
+        agent = self._agent
+        if agent.local_rank == 0:
+            agent.send(agent.make_request(Op.FINISH))
+        if self._is_sharded:
+            reply = agent.request(Op.LOCAL_STEP, value=json.dumps(agent.present_nodes).encode())
+            if values := agent.values_by_rank(reply):
+                agent.present_nodes = tuple(json.loads(values[min(values)]))
+        self.stand_in_for_rank_0()
 
     def save_before_error(self) -> None:
-        if self._is_writer() and self._agent.passes.step and (saved := self._write_or_tell()):
+        if not self._agent.passes.step:
+            return
+        self.help_writer()
+        if self._is_writer() and (saved := self._write_or_tell()):
             say(f"the model's state_dict of step {saved.step} is in {saved.path}")
 
     def write(self) -> Saved:
         """Raises RuntimeError, and the earlier file stays then."""
         if self.writes is not None:
             self.writes.cancel()
+        if self._is_sharded:
+            return self._write_shards(self._offer("final"), self._step(), Cancellation())
         return self._write(self._state(), self._step(), Cancellation())
 
     def _step(self) -> int:
@@ -80,7 +131,31 @@ class Rescue:
         return self._model.state_dict()
 
     def _is_writer(self) -> bool:
-        return self._model is not None and self._agent.is_lowest and not self._agent.is_joining
+        return self._is_on_writing_machine() and self._agent.local_rank == 0
+
+    def _is_on_writing_machine(self) -> bool:
+        is_lowest = self._agent.node_rank == self._agent.present_nodes[0]
+        return self._model is not None and is_lowest and not self._agent.is_joining
+
+    def _offer(self, occasion: str) -> ShardFiles:
+        agent, folder = self._agent, self.path.parent
+        folder = folder if os.access(folder, os.W_OK) else local_folders()[-1]
+        name = f".weightmesh-shard-{agent.generation:x}-{agent.node_rank}-{occasion}-{self._step()}"
+        files = ShardFiles(folder / name, agent.local_rank, agent.local_world_size)
+        try:
+            files.offer(self._state())
+        except (OSError, RuntimeError) as error:
+            say(f"rank {agent.rank} cannot write its shard into {folder}: {error}. Check the disk")
+        return files
+
+    def _write_shards(self, files: ShardFiles, step: int, cancellation: Cancellation) -> Saved:
+        with contextlib.ExitStack() as stack:
+            stack.callback(files.remove)
+            try:
+                state = files.join()
+            except (OSError, RuntimeError, pickle.UnpicklingError) as error:
+                raise RuntimeError(f"{self.path} is not written: {error}") from None
+            return self._write(state, step, cancellation)
 
     def _log_loss(self) -> None:
         if not self.has_stood_in:
@@ -98,8 +173,9 @@ class Rescue:
             return None
 
     def _write(self, state: dict[str, Any], step: int, cancellation: Cancellation) -> Saved:
-        named = self._model.named_parameters() if self._model is not None else ()
-        if not all(state.get(k, x).isfinite().all() for k, x in named if x.requires_grad):
+        if not all(
+            state.get(k, local_part(x)).cpu().isfinite().all() for k, x in self._trained.items()
+        ):
             raise RuntimeError(
                 f"{self.path} is not written, because the weights hold NaN or infinity"
             )

@@ -12,6 +12,7 @@ from typing import Iterator, Mapping
 import torch
 
 from .._state.encoding import is_plain_tensor
+from .._state.values import local_part
 from .access_patterns import Access
 from .call_site import CallSite
 from .models import share_memory
@@ -63,7 +64,9 @@ def after_save(rank: Rank, content: object, target: object) -> None:
 def _has_optimizer(content: object, depth: int) -> bool:
     if not depth or not isinstance(content, (Mapping, list, tuple)):
         return isinstance(content, torch.optim.Optimizer)
-    if isinstance(content, Mapping) and "param_groups" in content:
+    if isinstance(content, Mapping) and any(
+        str(x).split(".")[0] == "param_groups" for x in content
+    ):
         return True
     values = content.values() if isinstance(content, Mapping) else content
     return any(_has_optimizer(each, depth - 1) for each in values)
@@ -73,7 +76,7 @@ def before_save(rank: Rank, content: object) -> bool:
     """Averages the model if `content` holds it, or a copy of it. Returns whether it does."""
     if (run := rank.run) is None or (rank.is_own_thread() and not rank.is_in_script()):
         return False
-    parameters = run.watch.parameters
+    parameters = run.trained
     shapes = {each.shape for each in parameters}
     tensors = [each for each in _tensors_in(content, _DEPTH_MAX) if each.shape in shapes]
     if not tensors:
@@ -93,8 +96,12 @@ def before_save(rank: Rank, content: object) -> bool:
 
 
 def _is_copy(tensor: torch.Tensor, parameter: torch.Tensor) -> bool:
-    is_alike = tensor.shape == parameter.shape and is_plain_tensor(tensor)
-    return is_alike and torch.equal(tensor, parameter.detach().to(tensor))
+    """A gathered tensor begins with the first shard, whose rank usually saves."""
+    if tensor.shape != parameter.shape or not is_plain_tensor(local_part(tensor)):
+        return False
+    own = local_part(parameter).detach()
+    part = local_part(tensor)[tuple(map(slice, own.shape))]
+    return torch.equal(part, own.to(part))
 
 
 def _tensors_in(content: object, depth: int) -> Iterator[torch.Tensor]:

@@ -42,6 +42,18 @@ class Starter:
 
     def copy_module(self, module: torch.nn.Module, with_buffers: bool) -> None:
         """Gives each local rank 0 the values of the lowest rank. DDP passes them on from there."""
+        tensors, nnodes = self.compare_module(module, with_buffers)
+
+        def copy(nnodes: int) -> None:
+            key = Key.of_collective(self._agent.collective_count)
+            module_sync.copy_across_nodes(tensors, self._agent, nnodes, key)
+
+        self._retry(nnodes, copy)
+
+    def compare_module(
+        self, module: torch.nn.Module, with_buffers: bool
+    ) -> tuple[module_sync.NamedTensors, int]:
+        """Refuses different shapes. Returns the tensors, and the number of present machines."""
         named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
         tensors = {name: x.detach() for name, x in named if name not in ignored_names(module)}
         shapes = str([(name, *value.shape, value.dtype) for name, value in tensors.items()])
@@ -60,12 +72,7 @@ class Starter:
                 )
             if weights != first_weights:
                 self._overwritten.add(first_weights)
-
-        def copy(nnodes: int) -> None:
-            key = Key.of_collective(self._agent.collective_count)
-            module_sync.copy_across_nodes(tensors, self._agent, nnodes, key)
-
-        self._retry(len(models), copy)
+        return tensors, len(models)
 
     def found_run(self, own: ResumePoint, enter: Callable[[str, int], Replica]) -> Replica:
         """enter(run_id, nnodes) makes this machine's replica."""

@@ -44,7 +44,7 @@ class TrainingRun:
         self.replica = replica
         self.averager = Averager(agent, models, replica, reports, rescue)
         self.ending = Ending(agent, collectives, loop, replica, self.averager, rescue, files, leave)
-        self.watch = self.averager.watch
+        self.watch, self.trained = self.averager.watch, [x for x in models.trained() if x.numel()]
         self._syncs_after_updates = False  # equal on all ranks of the machine
         self._synced_step = -1
         self._has_restored = False  # before this update, so the local ranks differ
@@ -58,11 +58,16 @@ class TrainingRun:
         has_restored = self.averager.backups.redo_average(now)
         now = watch.sample() if has_restored else now
         flags = self._any_local_rank(
-            watch.is_perturbed(now), watch.restores_before_updates, has_restored
+            watch.is_perturbed(now),
+            watch.restores_before_updates,
+            has_restored,
+            self._rescue.wants_shards,
         )
         if not flags:
             return False
-        is_perturbed, self._syncs_after_updates, has_restored = flags
+        is_perturbed, self._syncs_after_updates, has_restored, wants_shards = flags
+        if wants_shards:
+            self._rescue.offer_shards()
         if has_restored:
             self.replica.broadcast_within_machine(watch.parameters)
         if watch.is_averaged and self._agent.local_world_size > 1:
@@ -135,7 +140,7 @@ class TrainingRun:
             self.replica.advance_to(self._passes.step)
         except (RuntimeError, TypeError, ValueError):  # for example, the model has new layers
             self._rescue.save_before_error()
-            self._agent.request(Op.LOCAL_BARRIER)  # the first rank that fails ends the others
+            self._agent.request(Op.BEFORE_ERROR)  # the first rank that fails ends the others
             raise
         self.watch.after_sync()
         return True

@@ -13,6 +13,7 @@ import torch
 
 from .._model.samples import Samples
 from .._state.packing import checksum
+from .._state.values import local_part
 from .votes import Edit
 
 
@@ -73,12 +74,14 @@ class WeightSample:
 class WeightSampler:
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
+        self._is_sharded = any(local_part(each) is not each for each in parameters)
         self._addresses: list[int] = []
 
     def take(self) -> WeightSample:
-        addresses = list(map(torch.Tensor.data_ptr, self._parameters))
+        parts = list(map(local_part, self._parameters)) if self._is_sharded else self._parameters
+        addresses = list(map(torch.Tensor.data_ptr, parts))
         if addresses != self._addresses:  # the script has assigned to `.data`
-            self._addresses, self._samples = addresses, Samples(self._parameters)
+            self._addresses, self._samples = addresses, Samples(parts)
             self._owners = torch.tensor(self._samples.owners(), device="cpu")
         versions = [each._version for each in self._parameters]
         return WeightSample(self._samples.take(), self._owners, addresses + versions)

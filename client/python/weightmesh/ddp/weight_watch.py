@@ -15,6 +15,7 @@ from typing import Callable
 
 import torch
 
+from .._state.values import local_part
 from .passes import Passes
 from .votes import Edit
 from .weight_history import WeightHistory
@@ -51,7 +52,7 @@ class WeightWatch:
         has_optimizer: bool,
         on_large_edit: Callable[[list[torch.Tensor]], None],
     ) -> None:
-        self.parameters, self._passes, self._on_large_edit = parameters, passes, on_large_edit
+        self._trained, self._passes, self._on_large_edit = parameters, passes, on_large_edit
         self._sampler = WeightSampler(parameters)
         # The weights as an optimizer or the library has left them, and the step of that moment.
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
@@ -77,6 +78,11 @@ class WeightWatch:
         # The script has changed its weights between a forward pass and the update, as with weight
         # noise. So only the moment after an update is safe for a sync.
         self.restores_before_updates = False
+
+    @property
+    def parameters(self) -> list[torch.Tensor]:
+        """Under FSDP2 these are this rank's shards, which a load may replace."""
+        return list(map(local_part, self._trained))
 
     def sample(self) -> WeightSample:
         return self._sampler.take()
@@ -236,6 +242,6 @@ class WeightWatch:
         if self._last_move is not None:
             usual = WeightSample.distances(*self._last_move)
             is_far = after.distances(before) > _REPLACEMENT_FACTOR * usual
-            replaced = [each for each, far in zip(self.parameters, is_far.tolist()) if far]
+            replaced = [each for each, far in zip(self._trained, is_far.tolist()) if far]
             if replaced or (edit.is_rewrite and not self._passes.awaits_update):
                 self._on_large_edit(replaced)

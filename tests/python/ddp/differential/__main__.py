@@ -20,7 +20,12 @@ def seed_range(text):
 def parse_options():
     parser = argparse.ArgumentParser("python -m ddp.differential", description=__doc__)
     add = parser.add_argument
-    add("seeds", nargs="*", type=seed_range, help="such as 7 or 1-300 [those of CI]")
+    add(
+        "seeds",
+        nargs="*",
+        type=seed_range,
+        help="such as 7 or 1-300; sharded from 100000 on [those of CI]",
+    )
     add("-j", "--jobs", type=int, default=2, help="how many scripts run at a time [2]")
     add("--checkout", type=pathlib.Path, default=CHECKOUT, help="test its Python package")
     add("--keep", type=pathlib.Path, help="the folder for failed scripts [BUILD/differential]")

@@ -27,6 +27,7 @@ PRELOADED = (
     "torch.distributed.checkpoint",
     "torch.distributed.checkpoint.format_utils",
     "torch.distributed.checkpoint.state_dict",
+    "torch.distributed.optim",
     "torch.utils.serialization",
     "safetensors.torch",
 )

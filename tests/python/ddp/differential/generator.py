@@ -1,18 +1,24 @@
 """Combines patterns into the script of a seed. The patterns determine the expected outcome."""
 
-from . import failing_patterns, periodic_patterns, training_patterns
+from . import failing_patterns, periodic_patterns, sharding_patterns, training_patterns
 from .script import Script
 
 # Each is a number of machines and their ranks. Small jobs are frequent, because they are cheap.
 _SHAPES = [(2, 1)] * 13 + [(2, 2)] * 7 + [(3, 1)] * 4 + [(3, 2)]
 _OUTCOMES = ["right"] * 17 + ["refused"] * 2 + ["stops"]
 _CANDIDATES = 2000
+SHARDED_SEEDS = 100_000  # and higher ones shard the model or the optimizer
+_SHARDED_SHAPES = [(2, 2)] * 7 + [(2, 1), (3, 2)]
 
 
 def generate(seed):
     script = Script(seed)
-    outcome = script.choose("outcome", *_OUTCOMES)
-    script.machines, script.ranks = script.choose("machines and ranks", *_SHAPES)
+    outcomes, shapes = _OUTCOMES, _SHAPES
+    if seed >= SHARDED_SEEDS:
+        outcomes, shapes = [each for each in outcomes if each != "refused"], _SHARDED_SHAPES
+        sharding_patterns.choose_layout(script)
+    outcome = script.choose("outcome", *outcomes)
+    script.machines, script.ranks = script.choose("machines and ranks", *shapes)
     script.maybe("known length", 0.6)
     if outcome == "refused":
         failing_patterns.add_refused_training(script)
@@ -65,7 +71,9 @@ def covering_scripts(first_seed):
             return script.patterns
         return {x for x in script.patterns if x[0] in ("outcome", "refused", "missed collective")}
 
-    scripts = map(generate, range(first_seed, first_seed + _CANDIDATES))
+    seeds = range(first_seed, first_seed + _CANDIDATES)
+    sharded = (generate(SHARDED_SEEDS + each) for each in seeds)
+    scripts = [*map(generate, seeds), *(each for each in sharded if each.ranks > 1)]
     candidates = {script: tested(script) for script in scripts}
     missing = set().union(*(each.offered for each in candidates))
     chosen = []

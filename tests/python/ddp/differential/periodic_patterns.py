@@ -1,5 +1,6 @@
 """The patterns between training steps: moving averages, evaluations, files and collectives."""
 
+from . import sharding_patterns
 from .installed import HAS_DISTRIBUTED_CHECKPOINT, HAS_SAFETENSORS
 from .script import EPOCHS, RESUME_EPOCH, indent, join, when
 
@@ -83,18 +84,22 @@ def _repeat(script, topic, text, intervals=_INTERVALS):
 
 def add_ema(script):
     if form := script.choose("EMA", *_EMA_UPDATES, chance=0.45):
-        script.add("setup", "ema = copy.deepcopy(net).requires_grad_(False)\nema.probe.add_(4)")
+        copy = "make_net()" if script.is_in_place else "copy.deepcopy(net)"
+        script.add("setup", f"ema = {copy}.requires_grad_(False)\nema.probe.add_(4)")
         _repeat(script, "EMA", _EMA_UPDATES[form])
 
 
 def _choose_swap(script, topic):
     """Returns the three parts of a swap and the argument that records it, or empty strings."""
-    form = script.has("EMA") and script.choose(topic, *_SWAPS, chance=0.6)
+    forms = [each for each in _SWAPS if each != ".data" or not script.has_dtensors]
+    form = script.has("EMA") and script.choose(topic, *forms, chance=0.6)
     return (*_SWAPS[form], ", ema=ema") if form else ("", "", "", "")
 
 
 def add_evaluation(script):
-    ranks = script.choose("evaluation", "rank 0", "all ranks", chance=0.55)
+    ranks = script.choose(
+        "evaluation", not script.is_in_place and "rank 0", "all ranks", chance=0.55
+    )
     if not ranks:
         return
     is_alone = ranks == "rank 0"
@@ -110,6 +115,7 @@ def add_evaluation(script):
         *start,
         f"with torch.no_grad():\n    {callee}(held_out)",
         f'record.weights("evaluation", batch, net{ema})',
+        sharding_patterns.reshard(script),
         restore,
         f"{callee}.train()",
     )
@@ -120,7 +126,18 @@ def add_evaluation(script):
     _repeat(script, f"evaluation on {ranks}", text)
 
 
+def _saves(script):
+    return sharding_patterns.GATHERS if script.is_in_place else _SAVES
+
+
 def _save(script, form, stem, kind, ema=""):
+    if script.is_in_place:  # All ranks run this.
+        return join(
+            f'path = f"{stem}-{{batch}}.pt"',
+            sharding_patterns.GATHERS[form],
+            "rank or torch.save(state, path)",
+            f'record.weights("{kind}", batch, state{ema}, file=path)',
+        )
     if form == "safetensors" and not script.lines_with("import save_file"):
         script.add("imports", "from safetensors.torch import save_file")
     suffix = "safetensors" if form == "safetensors" else "pt"
@@ -132,10 +149,12 @@ def _save(script, form, stem, kind, ema=""):
 
 
 def add_periodic_save(script):
-    if form := script.choose("periodic save", *_SAVES, chance=0.35):
+    if form := script.choose("periodic save", *_saves(script), chance=0.35):
         backup, swap, restore, ema = _choose_swap(script, "swap for a save")
         save = _save(script, form, "model", "save", ema)
-        if swap and script.choose("swap for a save on", "rank 0", "all ranks") == "all ranks":
+        if script.is_in_place:
+            text = join(backup, swap, save, restore)
+        elif swap and script.choose("swap for a save on", "rank 0", "all ranks") == "all ranks":
             text = join(backup, swap, when("rank == 0", save), restore)
         else:
             text = when("rank == 0", backup, swap, save, restore)
@@ -174,7 +193,9 @@ def add_resume(script):
     # A distributed checkpoint takes a buffer from any rank, so those must not differ.
     is_center_common = script.has("buffer", "fixed") and script.has("buffers", "broadcast")
     may_distribute = HAS_DISTRIBUTED_CHECKPOINT and (is_center_common or not script.has("buffer"))
-    form = script.choose("resume", "torch.save", may_distribute and "distributed", chance=0.2)
+    may_distribute &= not script.has("layout", "ZeRO")
+    plain = not script.has_dtensors and "torch.save"
+    form = script.choose("resume", plain, may_distribute and "distributed", chance=0.2)
     if not form:
         return
     script.launches = [RESUME_EPOCH, EPOCHS]
@@ -198,6 +219,9 @@ def add_resume(script):
     else:
         path = '"checkpoint.pt"'
         save, load = save_checkpoint(path), load_checkpoint(path)
+        if script.has("layout", "ZeRO"):
+            consolidate = when('hasattr(each, "optim")', "each.consolidate_state_dict()")
+            save = join(f"for each in optimizers:\n{indent(consolidate)}", save)
     facts = f"net, optimizers=optimizers, file={path}"
     load = join(load, f"first_epoch = {RESUME_EPOCH}", f'record.weights("resume", 0, {facts})')
     script.add("resume", when(f"os.path.exists({path})", load))
@@ -223,8 +247,10 @@ def load_checkpoint(path):
 
 
 def add_ending(script):
-    form = script.choose("final save", *_SAVES)
-    save = when("rank == 0", _save(script, form, "final", "final save"))
+    form = script.choose("final save", *_saves(script))
+    save = when(not script.is_in_place and "rank == 0", _save(script, form, "final", "final save"))
     destroy = 'dist.destroy_process_group()\nrecord.weights("end", batch, net)'
     endings = {"save": [save], "save, destroy": [save, destroy], "destroy, save": [destroy, save]}
+    if script.has_dtensors:
+        del endings["destroy, save"]
     script.add("after_training", *endings[script.choose("ending", *endings)])

@@ -8,8 +8,8 @@ import json
 import os
 import pathlib
 import sys
-import zlib
 
+import numpy
 import torch
 from task import RANK, WINDOW_BATCHES, WORLD_SIZE
 
@@ -17,12 +17,29 @@ BUFFERS = "center", "running_mean", "running_var", "num_batches_tracked"
 
 
 def checksum(value):
-    """Covers all tensors in nested containers, in any order."""
+    """Covers all tensors in nested containers, in any order. Those of shards add up."""
     if isinstance(value, torch.Tensor):
-        return zlib.crc32(value.detach().numpy().tobytes())
+        bits = value.detach().contiguous().clone().view(-1).view(torch.uint8).numpy()
+        return int(bits @ (numpy.arange(1, len(bits) + 1) * 2654435761 % (2**31 - 1)))
     if isinstance(value, dict):
         value = list(value.values())
     return sum(map(checksum, value)) if isinstance(value, (list, tuple)) else 0
+
+
+def _sum_of(tensors, measure):
+    """Returns the terms of a sum, each with the ranks that hold its parts. runner.py adds them."""
+    terms = []
+    for value in tensors:
+        ranks = [RANK]
+        if hasattr(value, "placements"):
+            mesh, part = value.device_mesh, value.detach().to_local()
+            if value.placements[-1].is_shard():
+                ranks = next(x for x in mesh.mesh.view(-1, mesh.size(-1)).tolist() if RANK in x)
+            first = ranks.index(RANK) * -(-len(value) // len(ranks))
+            value = part.new_zeros(value.shape)
+            value[first : first + len(part)] = part
+        terms.append([ranks, measure(value)])
+    return {"terms": terms}
 
 
 def describe(state):
@@ -30,16 +47,24 @@ def describe(state):
         state = dict([*state.named_parameters(), *state.named_buffers()])
     state = {name.replace("module.", ""): value for name, value in state.items()}
     return {
-        "parameters": checksum([x for name, x in state.items() if not name.endswith(BUFFERS)]),
+        "parameters": _sum_of([x for k, x in state.items() if not k.endswith(BUFFERS)], checksum),
         "buffers": checksum([x for name, x in state.items() if name.endswith(BUFFERS)]),
         "center": checksum(state.get("center")),
-        "probe": state["probe"].tolist(),
-        "tally": [round(each - 1, 6) for each in state["tally"].tolist()],
+        "probe": _sum_of([state["probe"]], torch.Tensor.tolist),
+        "tally": _sum_of([state["tally"].detach() - 1], torch.Tensor.tolist),
     }
 
 
 def moments(optimizers):
-    return checksum([each.state for each in optimizers])
+    terms = []
+    for each in optimizers:
+        if hasattr(each, "optim"):  # ZeRO
+            ranks = [RANK - each.rank + k for k in range(each.world_size)]
+            terms.append([ranks, checksum(each.optim.state)])
+        else:
+            values = [x for state in each.state.values() for x in state.values()]
+            terms += _sum_of(values, checksum)["terms"]
+    return {"terms": terms}
 
 
 def _write(kind, batch, **facts):

@@ -1,8 +1,10 @@
 """Runner: runs generated scripts under real DDP and under the launcher, and collects the faults."""
 
+import collections
 import concurrent.futures
 import contextlib
 import dataclasses
+import itertools
 import json
 import os
 import pathlib
@@ -13,6 +15,7 @@ import sys
 import tempfile
 import time
 
+import numpy
 from daemons import BUILD, CHECKOUT, PATIENT
 from launcher.launches import PATIENCE_SECONDS, Launch, read_text
 
@@ -135,7 +138,9 @@ class Runner(contextlib.ExitStack):
         reader_code, text = self._execute(folder, reader, [{}], PATIENCE_SECONDS)
         (folder / "files.txt").write_text(text)
         files = json.loads(text.splitlines()[-1]) if reader_code == 0 else {}
-        return Job(code, output, events, files)
+        return Job(
+            code, output, _add_shards(events), dict(zip(files, *_add_shards([[*files.values()]])))
+        )
 
     def _execute(self, folder, command, variables, seconds):
         """Runs a process for each set of variables. Returns the exit code or None, and the text."""
@@ -147,6 +152,27 @@ class Runner(contextlib.ExitStack):
                 stack.callback(launches[-1].kill)
             code = _await_exit(launches, folder, seconds)
         return code, "".join(each.errors() + each.output() for each in launches)
+
+
+def _add_shards(events):
+    """Replaces the terms of record.py by their sums. Drops an event that lacks some shard."""
+    keyed = []
+    for own in events:
+        counts, places = collections.defaultdict(itertools.count), (x.get("line") for x in own)
+        keyed.append({(line, next(counts[line])): each for line, each in zip(places, own)})
+
+    def total(key, name, value):
+        if not isinstance(value, dict):
+            return value
+        holders = [(rank, k) for k, (ranks, _) in enumerate(value["terms"]) for rank in ranks]
+        return numpy.sum([keyed[rank][key][name]["terms"][k][1] for rank, k in holders], 0).tolist()
+
+    def whole(own):
+        for key, event in own.items():
+            with contextlib.suppress(KeyError):
+                yield {name: total(key, name, value) for name, value in event.items()}
+
+    return [list(whole(own)) for own in keyed]
 
 
 def _await_exit(launches, folder, seconds):

@@ -85,6 +85,7 @@ class Script:
         self.patterns = set()  # pairs of a topic and the chosen option
         self.offered = set()  # also those that were not chosen
         self.machines, self.ranks = 2, 1
+        self.is_in_place = self.has_dtensors = False  # see sharding_patterns.py
         self.launches = [EPOCHS]  # the argument of each launch, which is its last epoch
         self.passes = 1  # backward passes outside no_sync, for each batch
         self.refusal = None  # the cause for which the last launch must be refused

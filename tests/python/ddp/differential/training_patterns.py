@@ -1,5 +1,6 @@
 """The patterns that make up the model and the training step. Each adds source text to a Script."""
 
+from . import sharding_patterns
 from .installed import HAS_CPU_SCALER
 from .script import EPOCH_BATCHES, EPOCHS, indent, join, when
 
@@ -29,6 +30,10 @@ def add_model(script):
     arguments = ["batch_norm=True"] * script.maybe("BatchNorm", 0.25)
     if center := script.choose("buffer", "fixed", "moving", chance=0.3):
         arguments.append(f"center_rate={0.1 if center == 'moving' else 0.0}")
+    if script.is_in_place:
+        script.choose("buffers", arguments and "own")
+        sharding_patterns.add_model(script, arguments)
+        return
     buffers = arguments and script.choose("buffers", "broadcast", "broadcast", "own")
     script.add(
         "model",
@@ -44,6 +49,9 @@ def add_optimizers(script):
     if script.choose("Lookahead", "optimizer", "loop", chance=0.2) == "optimizer":
         kind = "Lookahead"
         script.add("optimizers", _LOOKAHEAD.format(base=name, interval=script.random.randint(4, 6)))
+    if script.has("layout", "ZeRO"):
+        script.add("imports", "from torch.distributed.optim import ZeroRedundancyOptimizer")
+        kind, options = "ZeroRedundancyOptimizer", f"{kind}, {options}"
     if not script.maybe("two optimizers", 0.25):
         script.add("optimizers", f"optimizers = [{kind}(net.parameters(), {options})]")
         return
@@ -91,9 +99,12 @@ def _add_pace(script):
 def _add_passes_without_gradients(script):
     if callee := script.choose("pass without gradients", "model", "net", chance=0.2):
         # The wrapper may broadcast buffers, so all ranks must call it together.
-        script.add("setup", f"coin = random.Random({script.seed}{' + rank' * (callee == 'net')})")
+        is_alone = callee == "net" and not script.is_in_place
+        script.add("setup", f"coin = random.Random({script.seed}{' + rank' * is_alone})")
         call = f"with torch.no_grad():\n    {callee}(inputs)"
-        script.add("before_forward", when("coin.random() < 0.5", call))
+        script.add(
+            "before_forward", when("coin.random() < 0.5", call, sharding_patterns.reshard(script))
+        )
 
 
 def _add_backward(script, bad_batch):
@@ -107,15 +118,15 @@ def _add_backward(script, bad_batch):
             "scaler.scale(loss).backward()" if _has_scaler(script) else "loss.backward()",
         )
 
-    text = backward("loss_of(model, inputs, batch)")
+    text, is_plain = backward("loss_of(model, inputs, batch)"), not script.has_dtensors
     if form := script.choose("accumulation", "no_sync", "plain", chance=0.3):
         text = backward("loss_of(model, part, batch) / 2")
         if form == "no_sync":
             text = f"with model.no_sync() if k == 0 else contextlib.nullcontext():\n{indent(text)}"
         text = f"for k, part in enumerate(inputs.chunk(2)):\n{indent(text)}"
-    elif form := script.choose("SAM", "no_sync", "plain", chance=0.25):
+    elif form := script.choose("SAM", is_plain and "no_sync", "plain", chance=0.25):
         ascent = "loss_of(model, inputs, batch).backward()"
-        restore = script.choose("SAM restores by", "p.data = old", "p.data.copy_(old)")
+        restore = script.choose("SAM restores by", is_plain and "p.data = old", "p.data.copy_(old)")
         text = join(
             f"with model.no_sync():\n    {ascent}" if form == "no_sync" else ascent,
             """
@@ -133,7 +144,8 @@ def _add_backward(script, bad_batch):
         noise = "for p in net.parameters():\n    p.data.add_(torch.randn_like(p), alpha=0.05)"
         restore = "for p, old in zip(net.parameters(), clean):\n    p.data.copy_(old)"
         text = join("clean = [p.detach().clone() for p in net.parameters()]", noise, text, restore)
-    script.passes = 2 if form == "plain" else 1
+    is_one_step = script.is_in_place and script.has("accumulation")
+    script.passes = 2 if form == "plain" and not is_one_step else 1
     script.add("backward", text)
 
 
@@ -216,7 +228,7 @@ def add_reset(script):
     text = join(
         barrier,
         reset,
-        "for optimizer in optimizers:\n    optimizer.state.clear()",
+        "for optimizer in optimizers:\n    getattr(optimizer, 'optim', optimizer).state.clear()",
         script.has("Lookahead", "loop") and restart_lookahead,
     )
     script.add("before_epoch", when(f"epoch == {epoch}", text))

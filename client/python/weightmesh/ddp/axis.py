@@ -1,0 +1,49 @@
+"""Axis: the collectives of a group that is one dimension of a DeviceMesh, and spans machines.
+
+All groups of a dimension call together, so one all-gather of the world serves them all.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Callable, Iterator, Sequence
+
+from .agent_client import AgentClient
+from .collectives import Buffer, Collectives, Selector, select_all
+
+
+class Axis:
+    """It has the methods of Collectives, with ranks counted within `members`."""
+
+    def __init__(self, world: Collectives, agent: AgentClient, members: Sequence[int]) -> None:
+        self._world, self._agent, self._members = world, agent, members
+
+    def all_gather(self, name: str, data: Buffer, select: Selector = select_all) -> list[Buffer]:
+        return self._of_members(self._world.all_gather(_without_sizes(name), data, select))
+
+    def all_gather_pieces(self, name: str, data: Buffer) -> Iterator[list[Buffer]]:
+        return map(self._of_members, self._world.all_gather_pieces(_without_sizes(name), data))
+
+    def broadcast(
+        self, name: str, read: Callable[[], Buffer], source: int, select: Selector = select_all
+    ) -> Buffer:
+        """Under HSDP, `distribute_tensor` broadcasts the model once for each rank of a machine.
+        Usually all ranks have those values already, and then only checksums cross the link."""
+        name, data, sender = _without_sizes(name), read(), self._members[source]
+        digests = self._world.gather_present(name, hashlib.sha256(data).digest())
+        is_needed = any(digests[k] != digests.get(sender) for k in self._members if k in digests)
+        sends = is_needed and sender == self._agent.rank
+        values = self._world.gather_present(name, data if sends else b"")
+        if sender not in values:
+            self._world.fail_without_source(f"{name} from rank {sender}")
+        return (values[sender] if is_needed else data)[select(b"")]
+
+    def _of_members(self, values: list[Buffer]) -> list[Buffer]:
+        absent = set(self._agent.absent_ranks()) - {self._agent.rank}
+        stand_in = min(set(self._members) - absent)
+        return [values[stand_in if rank in absent else rank] for rank in self._members]
+
+
+def _without_sizes(name: str) -> str:
+    """The groups may hold shards of different sizes."""
+    return f"{name.partition(' of ')[0]} along a DeviceMesh"

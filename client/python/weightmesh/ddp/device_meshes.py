@@ -1,0 +1,103 @@
+"""Keeps the shards of FSDP2 within each machine, whose gradient stands in for the others'.
+
+A mesh of one dimension shrinks to the machine. An HSDP mesh stays, because it may be tied to other
+dimensions, and only the all-reduce of its gradients is replaced.
+"""
+
+from __future__ import annotations
+
+import collections
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.distributed import ProcessGroup
+from torch.distributed.device_mesh import DeviceMesh
+
+from . import internals
+from .errors import refuse
+from .group import Tensors, completed
+from .group_hooks import is_cut_across_machines, spans_machines
+from .rank import Rank
+
+_Base: Any = ProcessGroup
+
+
+class _LocalReplicas(_Base):  # type: ignore[misc]
+    """It has the size of `replicas`, but reduces only among those in `local`, if there are any."""
+
+    def __init__(self, replicas: ProcessGroup, local: ProcessGroup | None) -> None:
+        super().__init__(replicas.rank(), replicas.size())
+        self._local, self._machines = local, replicas.size() // (local.size() if local else 1)
+
+    def allreduce(self, tensors: Tensors, opts: Any) -> object:
+        if self._local is not None:
+            dist.all_reduce(tensors[0], opts.reduceOp, self._local)
+        if opts.reduceOp != dist.ReduceOp.AVG:
+            tensors[0].mul_(self._machines)
+        return completed([])
+
+
+class DeviceMeshes:
+    def __init__(self, rank: Rank) -> None:
+        self._rank = rank
+        # Equal meshes may belong to different calls of init_process_group.
+        self._shrunk: dict[tuple[DeviceMesh, ProcessGroup], DeviceMesh] = {}
+        self._replicas: dict[ProcessGroup, ProcessGroup] = {}
+
+    def shrink(self, mesh: DeviceMesh) -> DeviceMesh:
+        if mesh.ndim > 1 or not spans_machines(group := mesh.get_group()):
+            return mesh
+        if (mesh, group) not in self._shrunk:
+            self._shrunk[mesh, group] = self._shrink(mesh, len(self._local_members(group)))
+        return self._shrunk[mesh, group]
+
+    def local_replicas(self, replicas: ProcessGroup) -> ProcessGroup:
+        """The group in which HSDP reduces its gradients instead."""
+        if spans_machines(replicas) and replicas not in self._replicas:
+            members = self._local_members(replicas)
+            local: Any = self._rank.machine_group if len(members) > 1 else None
+            if 1 < len(members) < self._rank.agent.local_world_size:
+                local = dist.new_group(members, use_local_synchronization=True)
+            self._replicas[replicas] = _LocalReplicas(replicas, local)
+        return self._replicas.get(replicas, replicas)
+
+    def check_shards(self, group: ProcessGroup) -> None:
+        if spans_machines(group):
+            self._refuse("it shards weights across machines, and each machine needs a whole model")
+
+    def check_model(self, parameters: list[torch.Tensor], was_shrunk: bool) -> None:
+        agent = self._rank.agent
+        if any(map(is_cut_across_machines, parameters)):
+            self._refuse("its tensor parallelism spans machines")
+        ranks = max(getattr(each, "device_mesh").size() for each in parameters)  # noqa: B009
+        if ranks != (agent.local_world_size if was_shrunk else agent.world_size):
+            refuse(
+                "it gives fully_shard only some ranks, as for pipeline parallelism",
+                "Let data and tensor parallelism together cover the whole world",
+            )
+
+    def _shrink(self, mesh: DeviceMesh, size: int) -> DeviceMesh:
+        agent, machine = self._rank.agent, self._rank.machine_group
+        if size == agent.local_world_size and machine is not None:
+            names = mesh.mesh_dim_names
+            return DeviceMesh.from_group(machine, mesh.device_type, mesh_dim_names=names)
+        if not internals.UNFLATTEN_MESH.exists():
+            self._refuse("this PyTorch cannot split its DeviceMesh by machine")
+        names = "across_machines", "within_machine"
+        split: DeviceMesh = internals.UNFLATTEN_MESH.get()(mesh, 0, (agent.nnodes, size), names)
+        return split[names[1]]
+
+    def _local_members(self, group: ProcessGroup) -> list[int]:
+        agent, ranks = self._rank.agent, dist.get_process_group_ranks(group)
+        counts = collections.Counter(each // agent.local_world_size for each in ranks)
+        if list(counts.values()) != [len(ranks) // agent.nnodes] * agent.nnodes:
+            self._refuse("its data-parallel ranks are not spread evenly over all machines")
+        return [each for each in ranks if each in agent.ranks_of(agent.node_rank)]
+
+    def _refuse(self, cause: str) -> NoReturn:
+        refuse(
+            cause,
+            f"Use HSDP with a replicate degree of {self._rank.agent.nnodes}, the number of "
+            "machines, as the first dimension of the DeviceMesh",
+        )

@@ -1,0 +1,216 @@
+"""The replaced functions of FSDP2 and DTensor, installed at a script's first `fully_shard`."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+import weakref
+from typing import Any, Sequence
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+from torch.nn import Module
+
+from .._model.sharded_module import sharded_parts
+from . import internals
+from .access_patterns import Access
+from .device_meshes import DeviceMeshes
+from .errors import refuse
+from .group_hooks import spans_machines
+from .in_place import InPlaceWrapper
+from .models import parameters_of, share_memory
+from .patching import Function, around, is_compiling
+from .rank import Rank
+
+# What DTensor calls. Each release of PyTorch lacks some of them.
+_FUNCTIONAL_COLLECTIVES = (
+    *("all_reduce", "broadcast", "all_to_all_single", "all_gather_single", "all_gather_tensor"),
+    *("reduce_scatter_single", "reduce_scatter_tensor"),
+)
+
+
+@dataclasses.dataclass
+class _Unit:
+    """What is known of a module that was given to `fully_shard`."""
+
+    shrink_factor: int = 1  # of its mesh
+    syncs_gradients: bool = True
+    # These are set for the module with which the passes of a trained model begin.
+    wrapper: InPlaceWrapper | None = None
+    frozen: Sequence[torch.Tensor] = ()
+
+
+def _unit(module: Module) -> _Unit:
+    """The module holds it, so that a deleted model is freed."""
+    unit: _Unit = vars(module).setdefault("_weightmesh_unit", _Unit())
+    return unit
+
+
+def _shards_of(module: Module) -> list[torch.Tensor]:
+    for part in sharded_parts(module):
+        part.reshard()
+    return [each for each in module.parameters() if isinstance(each, DTensor)]
+
+
+class FsdpHooks:
+    def __init__(self, rank: Rank) -> None:
+        self._rank, self._meshes = rank, DeviceMeshes(rank)
+        self._modules: weakref.WeakKeyDictionary[Module, None] = weakref.WeakKeyDictionary()
+        self._searched_at = -1  # Models.optimizer_count at the last search for trained models
+        self._gathers = False  # a forward pass needs the other ranks of the machine
+        rank.models.has_fsdp = True
+        self._hook_setup()
+        self._hook_passes()
+        self._hook_gathers()
+
+    def fully_shard(self, inner: Function, module: Module | list[Module], **named: Any) -> object:
+        mesh = named.pop("mesh", None) or internals.FSDP_DEFAULT_MESH.get()()
+        own = self._meshes.shrink(mesh)
+        if type(size := named.get("reshard_after_forward")) is int and size > own.size():
+            named["reshard_after_forward"] = True
+        for each in [module] if isinstance(module, Module) else module:
+            _unit(each).shrink_factor = mesh.size() // own.size()
+        return inner(module, mesh=own, **named)
+
+    def _hook_setup(self) -> None:
+        @internals.FSDP_INIT.around
+        def init(inner: Function, state: object, modules: Any, *rest: Any, **named: Any) -> None:
+            inner(state, modules, *rest, **named)
+            self._modules.update(dict.fromkeys(modules))
+            self._searched_at = -1
+
+        @internals.FSDP_FIND_SHARDS.around
+        def find_shards(inner: Function, info: Any) -> None:
+            inner(info)
+            self._meshes.check_shards(info.shard_process_group)
+            self._gathers |= info.shard_process_group.size() > 1
+
+        @internals.FSDP_FIND_REPLICAS.around
+        def find_replicas(inner: Function, info: Any) -> None:
+            inner(info)
+            info.replicate_process_group = self._meshes.local_replicas(info.replicate_process_group)
+
+        names = "set_gradient_divide_factor", "set_reduce_scatter_divide_factor"  # new and old
+
+        @around(FSDPModule, next(each for each in names if hasattr(FSDPModule, each)))
+        def set_factor(inner: Function, module: Module, factor: float | None, **named: Any) -> None:
+            inner(module, factor and factor / _unit(module).shrink_factor, **named)
+
+        @around(FSDPModule, "set_requires_gradient_sync")
+        def set_sync(
+            inner: Function, module: Module, requires_gradient_sync: bool, **named: object
+        ) -> None:
+            inner(module, requires_gradient_sync, **named)
+            _unit(module).syncs_gradients = requires_gradient_sync
+            # Unlike no_sync of DDP, this may come between the forward and the backward pass.
+            if (model := id(_unit(module).wrapper)) in (forwards := self._rank.passes.open):
+                forwards[model] = forwards[model]._replace(syncs_gradients=requires_gradient_sync)
+
+    def _hook_passes(self) -> None:
+        rank, passes = self._rank, self._rank.passes
+
+        @internals.FSDP_PRE_FORWARD.around
+        def pre_forward(inner: Function, state: object, module: Module, *rest: object) -> object:
+            if not (passes.is_in_backward or internals.is_in_fsdp_forward(state)):
+                passes.is_uninterruptible = False
+                if rank.is_in_script():
+                    self._before_forward(module)
+                    passes.is_uninterruptible = True
+            return inner(state, module, *rest)
+
+        @internals.FSDP_POST_FORWARD.around
+        def post_forward(inner: Function, state: object, module: Module, *rest: object) -> object:
+            output = inner(state, module, *rest)
+            if not (passes.is_in_backward or internals.is_in_fsdp_forward(state)):
+                passes.is_uninterruptible = False
+                rank.after_forward(_unit(module).wrapper, output)
+            return output
+
+        for each in internals.FSDP_PRE_FORWARD, internals.FSDP_POST_FORWARD:
+            each.set(torch.compiler.disable(each.get()))
+
+    def _before_forward(self, module: Module) -> None:
+        rank, unit = self._rank, _unit(module)
+        if torch.is_grad_enabled():
+            has_thawed = any(each.requires_grad for each in unit.frozen)
+            if has_thawed or self._searched_at != rank.models.optimizer_count:
+                self._find_trained_models(module)
+        starts = rank.passes.starts
+        if (wrapper := unit.wrapper) is not None:
+            wrapper.require_backward_grad_sync = _unit(wrapper.module).syncs_gradients
+            rank.before_forward(wrapper)
+        if self._gathers and rank.passes.starts == starts:  # otherwise they have just met
+            rank.wait_for_local_ranks()
+
+    def _find_trained_models(self, called: Module) -> None:
+        """Those are the outermost sharded modules that an optimizer holds. Only by their first
+        pass has the script initialized or loaded their weights."""
+        models = self._rank.models
+        self._searched_at = models.optimizer_count
+        held = {id(x) for each in models.all_optimizers() for x in parameters_of(each)}
+        inner = {id(part) for each in self._modules for part in each.modules() if part is not each}
+        for root in [each for each in self._modules if id(each) not in inner]:
+            shards, known = _shards_of(root), set(map(id, models.trained()))
+            new = {id(each) for each in shards if each.requires_grad} - known
+            if new & held or (new and (_unit(root).wrapper or not held)):
+                self._adopt(root, shards)
+                if any(each is called for each in root.modules()):  # the script may skip the root
+                    _unit(called).wrapper = _unit(root).wrapper
+
+    def _adopt(self, root: Module, shards: list[torch.Tensor]) -> None:
+        rank, unit = self._rank, _unit(root)
+        self._meshes.check_model(shards, was_shrunk=unit.shrink_factor > 1)
+        if rank.agent.is_joining:
+            refuse("it shards its model, and the other machines do not", "Give all the same script")
+        thawed = [each.requires_grad_(False) for each in unit.frozen if each.requires_grad]
+        rank.end_run()  # its last average needs the parameters with which it began
+        for each in thawed:
+            each.requires_grad_()
+        rank.compare_module(root)
+        unit.wrapper = InPlaceWrapper(root, shards)
+        unit.frozen = [each for each in shards if not each.requires_grad]
+        rank.on_new_model(unit.wrapper)
+
+    def _hook_gathers(self) -> None:
+        """A script gathers its weights before it saves them, so the average must come here."""
+        rank = self._rank
+
+        def is_between_passes() -> bool:
+            return not is_compiling() and rank.is_in_script() and not rank.passes.open
+
+        @around(DTensor, "redistribute")  # full_tensor calls it, too
+        def redistribute(inner: Function, value: DTensor, /, *rest: Any, **named: Any) -> object:
+            if (
+                is_between_passes()
+                and rank.run
+                and share_memory([value], rank.run.watch.parameters)
+            ):
+                rank.on_access(Access.HINT)
+                if self._gathers:  # another rank may want the average that this one has spared
+                    rank.wait_for_local_ranks()
+            return inner(value, *rest, **named)
+
+        @around(FSDPModule, "unshard")
+        def unshard(inner: Function, /, *arguments: object, **named: object) -> object:
+            if is_between_passes():
+                rank.on_access(Access.HINT)
+            return inner(*arguments, **named)
+
+        functional = importlib.import_module(internals.FUNCTIONAL_COLLECTIVES)
+        for name in filter(vars(functional).__contains__, _FUNCTIONAL_COLLECTIVES):
+            around(functional, name)(functools.partial(_call_functional, rank))
+
+
+def _call_functional(rank: Rank, inner: Function, /, *arguments: Any, **named: Any) -> object:
+    """A rank must not block in its backend while another one needs it for an average."""
+    if not is_compiling() and rank.is_in_script():
+        for each in (*arguments, *named.values()):
+            mesh, *dimension = each if isinstance(each, tuple) and each else (each,)
+            group = mesh.get_group(*dimension) if isinstance(mesh, DeviceMesh) else each
+            if isinstance(group, dist.ProcessGroup) and not spans_machines(group):
+                rank.wait_for_local_ranks(dist.get_process_group_ranks(group))
+    return inner(*arguments, **named)

@@ -1,0 +1,110 @@
+"""The private names of PyTorch that the hooks use. Any release of PyTorch may change them.
+
+Each group is checked before its first hook is installed. So a script ends at once, with the missing
+name, and only if it needs that group.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from typing import Any, NamedTuple
+
+import torch
+
+from . import patching
+
+
+def unfit(cause: object, oldest: str = "1.13") -> SystemExit:
+    return SystemExit(
+        f"weightmesh: the hooks of --ddp do not fit PyTorch {torch.__version__} ({cause}). Install "
+        f"a release from {oldest} to 2.16, or a newer weightmesh"
+    )
+
+
+class Name(NamedTuple):
+    module: str
+    path: str  # within the module
+
+    def get(self) -> Any:
+        return getattr(*self._place())
+
+    def exists(self) -> bool:
+        try:
+            return hasattr(*self._place())
+        except (AttributeError, ImportError):
+            return False
+
+    def around(self, outer: patching.Function) -> None:
+        """A decorator, as patching.around."""
+        patching.around(*self._place())(outer)
+
+    def set(self, value: object) -> None:
+        """Unlike `around`, it spares the modules that have imported the name."""
+        setattr(*self._place(), value)
+
+    def _place(self) -> tuple[object, str]:
+        *owners, name = self.path.split(".")
+        return functools.reduce(getattr, owners, importlib.import_module(self.module)), name
+
+
+def check(names: tuple[Name, ...], oldest: str = "1.13") -> None:
+    for each in names:
+        if not each.exists():
+            raise unfit(f"{each.module} has no {each.path}", oldest)
+
+
+_C10D, _DDP = "torch.distributed.distributed_c10d", "torch.nn.parallel.distributed"
+_SCALER = "torch.amp" if hasattr(getattr(torch, "amp", None), "GradScaler") else "torch.cuda.amp"
+FOR_ALL_SCRIPTS = (
+    (WORK := Name("torch", "_C._distributed_c10d.Work")),
+    (WORK_FROM_FUTURE := Name("torch", "_C._distributed_c10d._create_work_from_future")),
+    (BACKENDS_OF_GROUPS := Name(_C10D, "_pg_map")),
+    (RANKS_OF_GROUPS := Name(_C10D, "_pg_group_ranks")),
+    (STORE_BARRIER := Name(_C10D, "_store_based_barrier")),
+    (DEFAULT_GROUP_OF_DDP := Name(_DDP, "_get_default_group")),
+    (FIND_TENSORS := Name(_DDP, "_find_tensors")),
+    (SYNC_MODULE_STATES := Name("torch.distributed.utils", "_sync_module_states")),
+    (MODULE_APPLY := Name("torch.nn", "Module._apply")),
+    (UNSCALE_GRADIENTS := Name(_SCALER, "GradScaler._unscale_grads_")),
+)
+
+# Older releases lack these, and the features that need them.
+CONFIGS_OF_GROUPS = Name(_C10D, "_pg_backend_config")
+SET_TIMEOUT = Name(_C10D, "_set_pg_timeout")
+BROADCAST_TENSORS = Name("torch.distributed._state_dict_utils", "_broadcast_tensors")
+SAVE_STATE_DICT = Name("torch.distributed.checkpoint.state_dict_saver", "_save_state_dict")
+LOAD_STATE_DICT = Name("torch.distributed.checkpoint.state_dict_loader", "_load_state_dict")
+UNFLATTEN_MESH = Name("torch.distributed", "DeviceMesh._unflatten")
+REPLICATE = Name("torch.distributed._composable.replicate", "replicate")
+REPLICATE_WITH_FSDP = Name("torch.distributed._composable.replicate_with_fsdp", "replicate")
+FUNCTIONAL_COLLECTIVES = "torch.distributed._functional_collectives"
+
+_FSDP = "torch.distributed.fsdp._fully_shard._fsdp_"
+FOR_FSDP = (
+    (FSDP_INIT := Name(_FSDP + "state", "FSDPState.init")),
+    (FSDP_PRE_FORWARD := Name(_FSDP + "state", "FSDPState._pre_forward")),
+    (FSDP_POST_FORWARD := Name(_FSDP + "state", "FSDPState._post_forward")),
+    (FSDP_FIND_SHARDS := Name(_FSDP + "common", "FSDPMeshInfo.__post_init__")),
+    (FSDP_FIND_REPLICAS := Name(_FSDP + "common", "DDPMeshInfo.__post_init__")),
+    (FSDP_DEFAULT_MESH := Name(_FSDP + "init", "_init_default_fully_shard_mesh")),
+    (DTENSOR_CHUNKS := Name("torch.distributed.tensor", "DTensor.__create_chunk_list__")),
+    SAVE_STATE_DICT,
+    LOAD_STATE_DICT,
+)
+FOR_REPLICATE = (
+    (REPLICATE_INIT := Name(REPLICATE.module, "_ReplicateState.init")),
+    (DDP_PRE_FORWARD := Name(_DDP, "DistributedDataParallel._pre_forward")),
+    (DDP_POST_FORWARD := Name(_DDP, "DistributedDataParallel._post_forward")),
+)
+ZERO_BROADCAST = Name(
+    "torch.distributed.optim.zero_redundancy_optimizer", "ZeroRedundancyOptimizer._sync_params"
+)
+
+
+def is_in_fsdp_forward(state: Any) -> bool:
+    """Whether any module of this FSDPState's model is in a forward pass."""
+    try:
+        return state._state_ctx.iter_forward_root is not None
+    except AttributeError as error:
+        raise unfit(error, "2.6") from None

@@ -1,0 +1,72 @@
+"""MachineShards: the weights of a Mesh, in any layout of DTensors within one machine."""
+
+from __future__ import annotations
+
+from typing import Any, Sequence
+
+import torch
+import torch.distributed as dist
+
+from .._model.module import ModuleWeights
+from .._model.sharded_module import ShardWeights, sharded_parts
+from .._ranks.process_group import ProcessGroupRanks
+from .._state.values import local_part
+
+
+def _coordinates(value: Any) -> tuple[int, ...]:
+    """Equal on the ranks that hold the same part of the tensor."""
+    places = enumerate(getattr(value, "placements", ()))
+    return tuple(value.device_mesh.get_local_rank(k) for k, x in places if not x.is_replicate())
+
+
+class MachineShards(ShardWeights):
+    """Several ranks may hold the same part of a tensor, as under tensor parallelism. One of them
+    owns it, syncs it, and passes it to the others. Synced twice, the copies would drift apart."""
+
+    def __init__(
+        self, module: torch.nn.Module, local: Sequence[str], group: dist.ProcessGroup
+    ) -> None:
+        self._parts, self._group = sharded_parts(module), group
+        self._machine = ProcessGroupRanks(group)
+        self.shard, self.shards = self._machine.rank, self._machine.count
+        self._layout: list[dict[str, tuple[int, ...]]] = []  # the coordinates, by rank and name
+        self._reshard()
+        ModuleWeights.__init__(self, module, False, None, local)
+        self.ranks = self._machine
+
+    def is_gathered(self) -> bool:
+        """Then no rank may use the weights alone: it would reshard them, and gather them alone."""
+        return bool(self._has_changed())
+
+    def _select(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        own = {name: _coordinates(x) for name, x in tensors.items() if local_part(x).numel()}
+        self._layout = self._layout or self._machine.on_all(lambda: own)
+        self._shared: list[tuple[torch.Tensor, int, list[int]]] = []  # with owner and holders
+        owned = {}
+        for number, (name, value) in enumerate(tensors.items()):
+            holders = [
+                k for k, each in enumerate(self._layout) if each.get(name, 0) == own.get(name)
+            ]
+            if holders and (owner := holders[number % len(holders)]) == self.shard:
+                owned[name] = value
+            if len(holders) > 1:
+                self._shared.append((value, owner, holders))
+        return owned
+
+    def pass_on(self) -> None:
+        for value, owner, holders in self._shared:
+            for each in (value, *self._masters([value])):
+                if each is not None:
+                    self._send(local_part(each).data, owner, holders)
+
+    def _send(self, data: torch.Tensor, owner: int, holders: list[int]) -> None:
+        group, dense = self._machine.gloo if data.is_cpu else self._group, data.contiguous()
+        if len(holders) == self.shards:
+            dist.broadcast(dense, group=group, group_src=owner)
+        elif owner != self.shard:
+            dist.recv(dense, group=group, group_src=owner)
+        else:
+            for other in sorted(set(holders) - {owner}):
+                dist.send(dense, group=group, group_dst=other)
+        if dense is not data:
+            data.copy_(dense)

@@ -1,0 +1,75 @@
+"""The patterns that make a model data-parallel in place, with FSDP2 or `replicate`."""
+
+from .installed import HAS_FSDP2
+from .script import indent, join
+
+_WORLD = 'dist.init_device_mesh("cpu", (world,))'
+_HYBRID = 'dist.init_device_mesh("cpu", (world // {0}, {0}), mesh_dim_names=("copies", "shards"))'
+_FULLY_SHARD = "from torch.distributed.fsdp import fully_shard"
+_NO_SYNC = """
+@contextlib.contextmanager
+def no_sync():
+    model.set_requires_gradient_sync(False)
+    yield
+    model.set_requires_gradient_sync(True)
+
+model.no_sync = no_sync
+"""
+# Each gathers the whole model into `state`.
+GATHERS = {
+    "full state_dict": "state = get_model_state_dict(net, options=FULL)",
+    "full_tensor": """
+        state = dict([*net.named_parameters(), *net.named_buffers()])
+        state = {k: x.full_tensor() if hasattr(x, "placements") else x for k, x in state.items()}
+        """,
+}
+
+
+def choose_layout(script):
+    in_place = ["FSDP2"] * 3 + ["HSDP"] * 2 + ["replicate with FSDP", "replicate"]
+    layout = script.choose("layout", "ZeRO", *in_place * HAS_FSDP2)
+    script.is_in_place = layout != "ZeRO"
+    script.has_dtensors = layout not in ("ZeRO", "replicate")
+
+
+def add_model(script, arguments):
+    """Defines `make_net`, because such a model cannot be copied."""
+    mesh, calls = _WORLD, "for part in net.body[0], net:\n    {}(part, mesh=mesh{})"
+    if script.has("layout", "replicate"):
+        imports = "from torch.distributed._composable.replicate import replicate"
+        calls = "replicate(net)"
+    elif script.has("layout", "replicate with FSDP"):
+        imports = "from torch.distributed._composable.replicate_with_fsdp import replicate"
+        calls = calls.format("replicate", "")
+    else:
+        option = script.choose("reshard_after_forward", "None", "True", "False")
+        imports, calls = (
+            _FULLY_SHARD,
+            calls.format("fully_shard", f", reshard_after_forward={option}"),
+        )
+        mesh = _HYBRID.format(script.ranks) if script.has("layout", "HSDP") else mesh
+    script.add(
+        "imports",
+        imports,
+        "from torch.distributed.checkpoint.state_dict import StateDictOptions",
+        "from torch.distributed.checkpoint.state_dict import get_model_state_dict",
+    )
+    body = join("torch.manual_seed(0)", f"net = Net({', '.join(arguments)})", calls, "return net")
+    script.add(
+        "model",
+        f"mesh, FULL = {mesh}, StateDictOptions(full_state_dict=True)",
+        f"def make_net():\n{indent(body)}",
+        "model = net = make_net()",
+        _NO_SYNC,
+    )
+    if script.has_dtensors and script.maybe("summed gradients", 0.3):
+        script.add(
+            "model",
+            "for part in net.body[0], net:\n    part.set_gradient_divide_factor(float(world))\n"
+            "    part.set_force_sum_reduction_for_comms(True)",
+        )
+
+
+def reshard(script):
+    """After a pass without gradients, the module may still hold gathered copies."""
+    return script.has_dtensors and "net.reshard(), net.body[0].reshard()"
