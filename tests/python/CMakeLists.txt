@@ -20,7 +20,8 @@ weightmesh_python_tests(CI ddp_commands ddp_differential ddp_lost_machine LONG d
 weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
 # FSDP2
-weightmesh_python_tests(CI brief checkpoint_shards shards LONG global_ranks NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
+weightmesh_python_tests(CI brief checkpoint_shards ddp_sharded shards LONG ddp_sharded_faults global_ranks
+  NEEDS module:torch module:torch.distributed.fsdp._fully_shard)
 weightmesh_python_tests(LONG integrations_lightning NEEDS module:lightning)
 weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_weights
   NEEDS module:torch module:transformers module:accelerate)
@@ -53,7 +54,7 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(stem ddp_nccl)
   set(nccl ${options} COMMAND ${nccl_python} -B ddp/${stem}_test.py --verbose)
   weightmesh_script_test(NAME python_${stem}_test TIER CI ${nccl} TwoRanks)
-  weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${nccl} EightRanks Torchrun)
+  weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${nccl} EightRanks Torchrun Generated)
   weightmesh_script_test(NAME bench_host_copies_smoke TIER ALL ${common}
     ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/host_copies.py --smoke)
   if(NOT WEIGHTMESH_TEST_ON_GPU)

@@ -23,6 +23,7 @@ _ALONE_STEPS = 40  # all take the same time
 @dataclass(frozen=True)
 class Unchanged(Scenario):
     script: str = "loop"
+    ranks: int = 1  # of each machine
 
     def run(self, with_curve: bool) -> dict[str, Any]:
         """Times include the last save. The baseline runs right afterwards."""
@@ -31,6 +32,9 @@ class Unchanged(Scenario):
             alone = self._train(replace(self.workload, machines=1, steps=_ALONE_STEPS))
             seconds = alone["seconds"] * self.workload.steps / _ALONE_STEPS
             report["against_no_mesh"] = report["seconds"] / seconds
+        elif self.script == "fsdp":
+            ddp = replace(self, script="loop")._train(self.workload)
+            report.update(ddp_loss=ddp["loss"], against_ddp=report["seconds"] / ddp["seconds"])
         elif self.round_trip_ms:
             report["round_trips"] = 1e3 * report["all_reduce"] / self.round_trip_ms
         else:
@@ -47,9 +51,8 @@ class Unchanged(Scenario):
             commands = []
             for k in range(count):
                 role = f"--join={address(0)}" if k else f"--nnodes={count}"
-                launcher = ["-m", "weightmesh", "run", "--address=wire", "--ddp", role] * (
-                    count > 1
-                )
+                launcher = ["-m", "weightmesh", "run", "--address=wire", "--ddp", role]
+                launcher = [*launcher, f"--nproc-per-node={self.ranks}"] * (count > 1)
                 arguments = self.script, json.dumps(asdict(workload)), network.folder
                 commands.append([sys.executable, "-B", *launcher, _SCRIPT, *arguments])
             try:
@@ -60,7 +63,7 @@ class Unchanged(Scenario):
                 sys.stderr.writelines(warnings := list(warnings_of(network)))
             figures = [json.loads(each.splitlines()[-1]) for each in outputs]
             report = {name: statistics.mean(each[name] for each in figures) for name in figures[0]}
-            if self.script == "loop":
+            if self.script != "trainer":
                 task.model.load_state_dict(torch.load(network.folder / "model.pt"))
                 report["loss"] = task.test_loss(task.weights())
         return {**report, "warnings": len(warnings)}
@@ -68,6 +71,7 @@ class Unchanged(Scenario):
 
 UNCHANGED = {
     "unchanged": Unchanged(Workload(machines=8)),
+    "unchanged-fsdp": Unchanged(Workload(machines=3, steps=480, bits=0.4), script="fsdp", ranks=2),
     "unchanged-far": Unchanged(Workload(machines=8, steps=300), round_trip_ms=100),
     "unchanged-trainer": Unchanged(
         Workload(machines=4, steps=400, step_seconds=0.5, bits=0.64),

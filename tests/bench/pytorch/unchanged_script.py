@@ -1,6 +1,6 @@
 """The task of slow_link.py as torchrun scripts, which know nothing of the product.
 
-Usage: unchanged_script.py loop|trainer WORKLOAD_JSON FOLDER. Each rank prints its figures as JSON.
+Usage: unchanged_script.py loop|fsdp|trainer WORKLOAD_JSON FOLDER. Each rank prints JSON figures.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ import json
 import statistics
 import sys
 import time
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +21,17 @@ from slow_link_task import RATE, Task, Workload, schedule, sleep_until
 _LOGGED_STEPS = 10
 
 
-def loop(task: Task, folder: Path) -> dict[str, float]:
+def loop(task: Task, folder: Path, is_sharded: bool = False) -> dict[str, float]:
     workload, waits = task.workload, []
     dist.init_process_group("gloo")
-    module, task.model = task.model, torch.nn.parallel.DistributedDataParallel(task.model)
+    module, task.workload = task.model, replace(workload, machines=dist.get_world_size())
+    if is_sharded:
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(module, mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+        task.optimizer.param_groups[0]["params"] = list(module.parameters())
+    else:
+        task.model = torch.nn.parallel.DistributedDataParallel(module)
     rates = torch.optim.lr_scheduler.LambdaLR(
         task.optimizer, lambda step: schedule(step / workload.steps)
     )
@@ -35,8 +44,9 @@ def loop(task: Task, folder: Path) -> dict[str, float]:
             asked = time.monotonic()
             dist.all_reduce(loss)
             waits.append(time.monotonic() - asked)
+    state = {k: x.full_tensor() for k, x in module.state_dict().items()} if is_sharded else None
     if dist.get_rank() == 0:
-        torch.save(module.state_dict(), folder / "model.pt")
+        torch.save(state or module.state_dict(), folder / "model.pt")
     dist.destroy_process_group()
     return {"seconds": time.monotonic() - _passes[0], "all_reduce": statistics.median(waits)}
 
@@ -82,4 +92,5 @@ if __name__ == "__main__":
     next(own.model.children()).register_forward_pre_hook(
         lambda *_: _passes.append(time.monotonic())
     )
-    print(json.dumps({"loop": loop, "trainer": trainer}[name](own, Path(path))))
+    scripts = {"loop": loop, "fsdp": partial(loop, is_sharded=True), "trainer": trainer}
+    sys.stdout.write(json.dumps(scripts[name](own, Path(path))) + "\n")

@@ -9,8 +9,9 @@ import unittest
 from unittest import mock
 
 from ddp.ddp_jobs import NEWS, PLAIN, DdpTest
+from ddp.differential.generator import SHARDED_SEEDS, generate
+from ddp.differential.runner import FIRST_SEED, assert_all_pass
 from launcher.launches import Launch
-
 from weightmesh.launcher import gpus
 
 SCRIPTS = PLAIN.with_name("nccl_scripts.py")
@@ -19,6 +20,7 @@ GPUS = gpus.visible(os.environ)
 TRAININGS = (
     *("amp", "hooks", "two_models", "saves_on_cpu", "local_group", "mesh_alone", "mesh_2d"),
     *("evaluates_alone", "evaluates_first", "evaluates_alone_large", "evaluates_alone_gloo"),
+    *("fully_sharded", "hybrid_sharded", "half_precision", "interface"),
 )
 # A weight ends with an error of about 1 if the data of its rank were not learned.
 ERROR_MAX = 0.3
@@ -49,6 +51,7 @@ class NcclTest(DdpTest):
         self.assert_ends(launch, 0)
         lines = [x for x in launch.errors().splitlines() if not x.startswith("weightmesh: GPUs (")]
         self.assertFalse([x for x in lines if not NEWS.search(x)], "the job has printed warnings")
+        self.assertEqual(launch.errors().count("SyncBatchNorm uses"), "sync_batch_norm" in names)
 
     def assert_results(self, launch, ranks, names):
         for count, name in enumerate(names, 1):
@@ -66,7 +69,7 @@ class NcclTest(DdpTest):
             (refusal,) = self.assert_equal_on(ranks, "refusal")
             self.assertIn("cannot run this script", refusal)
             self.assertIn("CUDA graph", refusal)
-        elif name != "local_shards":  # That script checks its own results.
+        elif name not in ("local_shards", "interface"):  # These check their own results.
             (model,) = self.assert_equal_on(ranks, name)
             self.assertLess(model["error"], ERROR_MAX)
             if name == "saves_on_cpu":
@@ -75,7 +78,9 @@ class NcclTest(DdpTest):
 
 class TwoRanks(NcclTest):
     def test_two_machines_of_two_ranks(self):
-        self.assert_job_is_right(2, selected("plain", *TRAININGS, "local_shards", "captures_graph"))
+        self.assert_job_is_right(
+            2, selected("plain", *TRAININGS, "local_shards", "sync_batch_norm", "captures_graph")
+        )
 
 
 class EightRanks(NcclTest):
@@ -84,6 +89,17 @@ class EightRanks(NcclTest):
     @mock.patch.dict(os.environ, TIMEOUT_SECONDS="300")
     def test_two_machines_of_eight_ranks(self):
         self.assert_job_is_right(8, selected(*TRAININGS, "local_shards", "captures_graph"))
+
+
+class Generated(unittest.TestCase):
+    @unittest.skipIf(len(GPUS) < 4, "real DDP needs a GPU for each of four ranks")
+    @mock.patch.dict(os.environ, DEVICE="cuda")
+    def test_a_script_of_each_sharded_layout(self):
+        scripts = (generate(SHARDED_SEEDS + FIRST_SEED + k) for k in range(200))
+        fitting = [
+            x for x in scripts if (x.machines, x.ranks) == (2, 2) and x.has("outcome", "right")
+        ]
+        assert_all_pass(self, list({dict(x.patterns)["layout"]: x for x in fitting}.values()))
 
 
 class Torchrun(NcclTest):
@@ -97,8 +113,8 @@ class Torchrun(NcclTest):
         self.addCleanup(launch.kill)
         return launch
 
-    def test_the_scripts_and_fsdp2_are_right(self):
-        size, names = min(2, len(GPUS)), selected(*TRAININGS, "local_shards", "fully_sharded")
+    def test_the_scripts_are_right(self):
+        size, names = min(2, len(GPUS)), selected(*TRAININGS, "local_shards")
         self.assert_results(launch := self.torchrun(size, *names), range(size), names)
         self.assert_ends(launch, 0)
 

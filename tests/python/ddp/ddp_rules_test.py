@@ -4,7 +4,6 @@ import itertools
 import unittest
 
 import meshes  # noqa: F401
-
 from weightmesh.ddp import keys
 from weightmesh.ddp.access_patterns import Access, AccessPatterns, TimeBudget
 from weightmesh.ddp.agent_client import AgentClient
@@ -12,7 +11,7 @@ from weightmesh.ddp.daemon_client import Op, Reply, Request
 from weightmesh.ddp.keys import Key
 from weightmesh.ddp.matching import Header, find_mismatch
 from weightmesh.ddp.stragglers import Stragglers
-from weightmesh.ddp.votes import Edit, Vote, find_obstacle
+from weightmesh.ddp.votes import Edit, Vote, find_obstacle, find_obstacle_of_shards
 
 
 class Keys(unittest.TestCase):
@@ -120,6 +119,16 @@ class Votes(unittest.TestCase):
         votes = {k: Vote(5, Edit(1, 2 + k), last_move=1) for k in range(2)}
         self.assertEqual(find_obstacle(votes, 5, 0, local_world_size=1), "")
         self.assertIn("different weights", find_obstacle(votes, 5, 0, local_world_size=2))
+
+    def test_shards_may_differ_in_their_edits_unless_only_some_have_reached_a_swap(self):
+        def obstacle(first, second):
+            return find_obstacle_of_shards(dict(enumerate([first, second] * 2)), 5, 0, shards=2)
+
+        swapped = Vote(5, Edit(1, 9), last_move=0.1, site=1)
+        self.assertEqual(obstacle(swapped, swapped._replace(edit=Edit(1, 90), site=None)), "")
+        self.assertEqual(obstacle(swapped._replace(edit=Edit()), swapped), "")
+        self.assertIn("rank 1 has swapped", obstacle(Vote(5, last_move=0.1), swapped))
+        self.assertIn("different lines", obstacle(swapped, swapped._replace(site=2)))
 
 
 class Patterns(unittest.TestCase):

@@ -9,7 +9,6 @@ import torch
 from ddp.ddp_jobs import PLAIN, DdpTest
 from ddp.plain_scripts import digest
 from launcher.launcher_test import python
-
 from weightmesh.ddp import known_callers, reports
 from weightmesh.ddp.call_site import CallSite, Frame
 from weightmesh.ddp.replica import Replica, RunConfig
@@ -73,8 +72,7 @@ class Scripts(DdpTest):
         self.assert_ends(self.ddp("--local=2", PLAIN, "wrong"), 0)
         causes = [
             *("trains without DistributedDataParallel", "reduces gradients", "reduces gradients"),
-            *["with FSDP"] * 2 * hasattr(torch, "compiler"),
-            *("with ZeRO", "SyncBatchNorm", "rank 1 has another model"),
+            *("Omit overlap_with_ddp", "rank 1 has another model"),
             *("send or recv", "Omit --ddp", "averaged no gradients", "gathers features"),
         ]
         refusals = self.assert_equal_on(range(2), "refusal")

@@ -225,13 +225,51 @@ def captures_graph():
             note("refusal", str(refusal))
 
 
-def fully_sharded():
-    """FSDP2, which runs only under torchrun."""
-    from torch.distributed.fsdp import fully_shard
+def fully_sharded(shape=(SIZE,)):
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-    init()
-    train(model := fully_shard(Model()))
+    init(device_id=GPU)
+    mesh = dist.init_device_mesh("cuda", shape, mesh_dim_names=("copies", "shards")[-len(shape) :])
+    policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32, torch.float32)
+    train(model := fully_shard(Model(), mesh=mesh, mp_policy=policy))
     return nn.ParameterList([model.weight.full_tensor()])
+
+
+def hybrid_sharded():
+    return fully_sharded((SIZE // LOCAL_SIZE, LOCAL_SIZE))
+
+
+def half_precision():
+    """So large a model has its float32 copies on the host."""
+    init()
+    model = Model()
+    model.unused = nn.Parameter(torch.ones(3 << 20, device=GPU))
+    model.bfloat16().register_forward_hook(lambda module, inputs, output: output.float())
+    model = DistributedDataParallel(model, find_unused_parameters=True)
+    before = torch.cuda.memory_allocated()
+    train(model, after_step=lambda step: step % 2 and model.eval().train())  # Its syncs are rare.
+    assert torch.cuda.memory_allocated() - before < 1 << 20
+    return model
+
+
+def interface():
+    from ddp import sharded_scripts
+
+    init(None, device_id=GPU)
+    assert dist.get_backend() == "nccl"
+    sharded_scripts.interface(GPU)
+
+
+def sync_batch_norm():
+    """This runs only under --ddp. The mock driver lacks the kernels, so it checks their group."""
+    init()
+    model = nn.SyncBatchNorm.convert_sync_batchnorm(Model(buffer_size=1))
+    with mock.patch("torch.nn.modules.batchnorm.sync_batch_norm") as function:
+        train(model := DistributedDataParallel(model))
+    if LOCAL_SIZE > 1:
+        group, size = function.apply.call_args.args[-2:]
+        assert size == group.size() == LOCAL_SIZE and model.module.norm.process_group is None
+    return model
 
 
 def different_calls():
@@ -252,7 +290,7 @@ def run(name):
     if dist.is_initialized():
         dist.destroy_process_group()
     if model is not None:
-        weights = torch.cat([each.detach().cpu() for each in model.parameters()])
+        weights = torch.cat([each.detach().cpu().float() for each in model.parameters()])
         note(name, {"checksum": checksum([weights]), "error": (weights - 1).abs().max().item()})
     note("ended", name)
 

@@ -1,7 +1,6 @@
 """Ordinary torchrun scripts, but for a look at the rounds. The arguments name functions."""
 
 import copy
-import functools
 import json
 import os
 import sys
@@ -260,12 +259,6 @@ def wrong():
     """Each attempt must end at the latest in its first step."""
     from torch.distributed import optim
 
-    shardings = []
-    if hasattr(torch, "compiler"):  # the FSDP of PyTorch 1.13 does not load in Python 3.11
-        from torch.distributed import fsdp
-
-        shardings = fsdp.FullyShardedDataParallel, fsdp.fully_shard
-
     def by_hand(learner, pack):
         learner.loss().backward()
         dist.all_reduce(pack([each.grad for each in learner.net.parameters()]))
@@ -283,9 +276,9 @@ def wrong():
         lambda: Learner(wrap=lambda net: net).train(1),
         lambda: by_hand(Learner(wrap=lambda net: net), lambda gradients: gradients[0].data),
         lambda: by_hand(Learner(wrap=lambda net: net), nn.utils.parameters_to_vector),
-        *(functools.partial(each, layer) for each in shardings),
-        lambda: optim.ZeroRedundancyOptimizer(layer.parameters(), torch.optim.Adam),
-        lambda: DistributedDataParallel(nn.SyncBatchNorm(2)),
+        lambda: optim.ZeroRedundancyOptimizer(
+            layer.parameters(), torch.optim.Adam, overlap_with_ddp=True
+        ),
         lambda: DistributedDataParallel(nn.Linear(2, 2 + RANK)),
         lambda: dist.send(torch.ones(1), 1 - RANK),
         lambda: __import__("weightmesh").Mesh(layer),

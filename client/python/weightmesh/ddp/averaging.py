@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from typing import Callable, NamedTuple, TypeVar
+from typing import Callable, NamedTuple
 
 from .._native.transfer import TransferError
 from .._state.values import local_part
@@ -24,11 +24,18 @@ from .models import Models
 from .replica import Replica
 from .reports import AVERAGE, Reports
 from .rescue import Rescue
-from .votes import AT_DIFFERENT_LINES, HAS_JUMPED, Proposal, Vote, find_obstacle
+from .votes import (
+    AT_DIFFERENT_LINES,
+    HAS_JUMPED,
+    Proposal,
+    Vote,
+    by_shard,
+    find_obstacle,
+    find_obstacle_of_shards,
+)
 from .weight_sample import WeightSample
 from .weight_watch import WeightWatch
 
-T = TypeVar("T")
 # Reasons for which an access gets no average.
 STILL_DIFFERENT = "the machines' weights have different checksums after the average"
 _TOO_EXPENSIVE = (
@@ -65,6 +72,7 @@ class Averager:
     ) -> None:
         self._agent, self._models, self._replica = agent, models, replica
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
+        self._shards = agent.local_world_size if replica.is_sharded else 1
         trained = [each for each in models.trained() if local_part(each).numel()]
         self.watch = WeightWatch(
             trained, self._passes, bool(models.optimizers()), replica.on_large_edit
@@ -239,7 +247,7 @@ class Averager:
         )
         if not watch.has_undone_average(now):
             vote = vote._replace(edit=watch.edit(now))
-        if vote.may_be_swapped:
+        if vote.may_be_swapped or self._shards > 1:  # perhaps only another shard shows the swap
             vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
         return vote
 
@@ -277,12 +285,12 @@ class Averager:
             return _RANKS_HAVE_GONE_ON
         if all(each.is_averaged for each in votes.values()) and len(votes) < self._averaged_ranks:
             return _RANKS_HAVE_GONE_ON
-        copies_per_machine = 1 if self._replica.is_sharded else self._agent.local_world_size
-        for alike in self._by_shard(votes):
-            if obstacle := find_obstacle(alike, key.step, key.attempt, copies_per_machine):
-                return obstacle
+        find = find_obstacle_of_shards if self._replica.is_sharded else find_obstacle
+        if obstacle := find(votes, key.step, key.attempt, self._agent.local_world_size):
+            return obstacle
         began = time.monotonic()
-        if all(each.may_be_swapped and each.step == key.step for each in votes.values()):
+        swaps = {k: each.may_be_swapped and each.step == key.step for k, each in votes.items()}
+        if any(all(alike.values()) for alike in by_shard(swaps, self._shards)):
             is_equal = self._average_swapped_weights(key, votes)
         else:
             is_equal = self._average_live_weights(key, votes)
@@ -292,11 +300,6 @@ class Averager:
             place = f"{AVERAGE} at {request.site}"
             self._reports.on_wait(place, time.monotonic() - began, self._reports.waited[place])
         return "" if is_equal else STILL_DIFFERENT
-
-    def _by_shard(self, values: dict[int, T]) -> list[dict[int, T]]:
-        """Groups values by rank, so that the ranks of each group hold the same weights."""
-        count = self._agent.local_world_size if self._replica.is_sharded else 1
-        return [{k: x for k, x in values.items() if k % count == shard} for shard in range(count)]
 
     def _average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
         step, now = self._passes.step, self.watch.sample()
@@ -319,7 +322,7 @@ class Averager:
         """Bypasses the Mesh, which would take the swap and its reversal for two resets, and lose
         its momentum. If the script keeps these weights after all, their mean is as good."""
         agent, parameters = self._agent, self.watch.parameters
-        checksums = self._by_shard({rank: each.checksum for rank, each in votes.items()})
+        checksums = by_shard({k: each.checksum for k, each in votes.items()}, self._shards)
         if any(len(set(each.values())) > 1 for each in checksums):  # all may have loaded one file
             nodes = sorted({rank // agent.local_world_size for rank in votes})
             named = {str(k): each.detach() for k, each in enumerate(parameters)}
@@ -344,7 +347,6 @@ class Averager:
                 module_sync.copy_across_nodes(buffers, agent, len(of_nodes), key)
         if len(set(of_buffers)) > 1:
             module_sync.assign(buffers, self._replica.from_first_rank(buffers))
-        shards = self._by_shard(
-            dict(zip(values, map(module_sync.Fingerprint._make, of_parameters)))
-        )
+        fingerprints = map(module_sync.Fingerprint._make, of_parameters)
+        shards = by_shard(dict(zip(values, fingerprints)), self._shards)
         return all(alike[min(alike)].matches(each) for alike in shards for each in alike.values())

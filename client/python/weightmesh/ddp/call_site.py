@@ -34,6 +34,8 @@ class CallSite:
             Frame(frame.f_code.co_filename, line, frame.f_code.co_name)
             for frame, line in traceback.walk_stack(sys._getframe())
             if not frame.f_code.co_filename.startswith(_HIDDEN)
+            and (frame.f_code.co_filename, frame.f_code.co_name)
+            != ("<string>", "__init__")  # dataclass
         )
 
     @property

@@ -20,6 +20,7 @@ from .group import Tensors, completed
 from .group_hooks import is_cut_across_machines, spans_machines
 from .rank import Rank
 
+_ACROSS, _WITHIN = "across_machines", "within_machine"
 _Base: Any = ProcessGroup
 
 
@@ -43,6 +44,7 @@ class DeviceMeshes:
         self._rank = rank
         # Equal meshes may belong to different calls of init_process_group.
         self._shrunk: dict[tuple[DeviceMesh, ProcessGroup], DeviceMesh] = {}
+        self._hybrid: dict[tuple[DeviceMesh, ProcessGroup], DeviceMesh] = {}
         self._replicas: dict[ProcessGroup, ProcessGroup] = {}
 
     def shrink(self, mesh: DeviceMesh) -> DeviceMesh:
@@ -51,6 +53,16 @@ class DeviceMeshes:
         if (mesh, group) not in self._shrunk:
             self._shrunk[mesh, group] = self._shrink(mesh, len(self._local_members(group)))
         return self._shrunk[mesh, group]
+
+    def as_hsdp(self, mesh: DeviceMesh, dims: Any) -> tuple[DeviceMesh, Any]:
+        """A mesh that comes with `dp_mesh_dims` must keep all its ranks, so it cannot shrink."""
+        if dims.replicate_names or not spans_machines(group := mesh.get_group(dims.shard_names[0])):
+            return mesh, dims
+        if (mesh, group) not in self._hybrid:
+            size = len(self._local_members(group))
+            self._hybrid[mesh, group] = self._split(mesh, dims.shard_names[0], size)
+        shards = _WITHIN, *dims.shard_names[1:]
+        return self._hybrid[mesh, group], type(dims)(shard=shards, replicate=_ACROSS)
 
     def local_replicas(self, replicas: ProcessGroup) -> ProcessGroup:
         """The group in which HSDP reduces its gradients instead."""
@@ -82,11 +94,14 @@ class DeviceMeshes:
         if size == agent.local_world_size and machine is not None:
             names = mesh.mesh_dim_names
             return DeviceMesh.from_group(machine, mesh.device_type, mesh_dim_names=names)
+        return self._split(mesh, 0, size)[_WITHIN]
+
+    def _split(self, mesh: DeviceMesh, dimension: int | str, size: int) -> DeviceMesh:
         if not internals.UNFLATTEN_MESH.exists():
             self._refuse("this PyTorch cannot split its DeviceMesh by machine")
-        names = "across_machines", "within_machine"
-        split: DeviceMesh = internals.UNFLATTEN_MESH.get()(mesh, 0, (agent.nnodes, size), names)
-        return split[names[1]]
+        sizes, names = (self._rank.agent.nnodes, size), (_ACROSS, _WITHIN)
+        split: DeviceMesh = internals.UNFLATTEN_MESH.get()(mesh, dimension, sizes, names)
+        return split
 
     def _local_members(self, group: ProcessGroup) -> list[int]:
         agent, ranks = self._rank.agent, dist.get_process_group_ranks(group)

@@ -59,7 +59,8 @@ def _shards_of(module: Module) -> list[torch.Tensor]:
 class FsdpHooks:
     def __init__(self, rank: Rank) -> None:
         self._rank, self._meshes = rank, DeviceMeshes(rank)
-        self._modules: weakref.WeakKeyDictionary[Module, None] = weakref.WeakKeyDictionary()
+        # Each with the default group of its time, which the script may have destroyed since.
+        self._modules: weakref.WeakKeyDictionary[Module, object] = weakref.WeakKeyDictionary()
         self._searched_at = -1  # Models.optimizer_count at the last search for trained models
         self._gathers = False  # a forward pass needs the other ranks of the machine
         rank.models.has_fsdp = True
@@ -69,10 +70,18 @@ class FsdpHooks:
 
     def fully_shard(self, inner: Function, module: Module | list[Module], **named: Any) -> object:
         mesh = named.pop("mesh", None) or internals.FSDP_DEFAULT_MESH.get()()
-        own = self._meshes.shrink(mesh)
+        modules = [module] if isinstance(module, Module) else module
+        if (dims := named.get("dp_mesh_dims")) is None:
+            own = self._meshes.shrink(mesh)
+        else:
+            tensors = (x for each in modules for x in each.parameters() if isinstance(x, DTensor))
+            is_in_use = any(each.device_mesh is mesh for each in tensors)
+            own, named["dp_mesh_dims"] = (
+                (mesh, dims) if is_in_use else self._meshes.as_hsdp(mesh, dims)
+            )
         if type(size := named.get("reshard_after_forward")) is int and size > own.size():
             named["reshard_after_forward"] = True
-        for each in [module] if isinstance(module, Module) else module:
+        for each in modules:
             _unit(each).shrink_factor = mesh.size() // own.size()
         return inner(module, mesh=own, **named)
 
@@ -80,7 +89,7 @@ class FsdpHooks:
         @internals.FSDP_INIT.around
         def init(inner: Function, state: object, modules: Any, *rest: Any, **named: Any) -> None:
             inner(state, modules, *rest, **named)
-            self._modules.update(dict.fromkeys(modules))
+            self._modules.update(dict.fromkeys(modules, dist.group.WORLD))
             self._searched_at = -1
 
         @internals.FSDP_FIND_SHARDS.around
@@ -152,8 +161,9 @@ class FsdpHooks:
         models = self._rank.models
         self._searched_at = models.optimizer_count
         held = {id(x) for each in models.all_optimizers() for x in parameters_of(each)}
-        inner = {id(part) for each in self._modules for part in each.modules() if part is not each}
-        for root in [each for each in self._modules if id(each) not in inner]:
+        modules = [each for each, world in self._modules.items() if world is dist.group.WORLD]
+        inner = {id(part) for each in modules for part in each.modules() if part is not each}
+        for root in [each for each in modules if id(each) not in inner]:
             shards, known = _shards_of(root), set(map(id, models.trained()))
             new = {id(each) for each in shards if each.requires_grad} - known
             if new & held or (new and (_unit(root).wrapper or not held)):
@@ -184,14 +194,12 @@ class FsdpHooks:
 
         @around(DTensor, "redistribute")  # full_tensor calls it, too
         def redistribute(inner: Function, value: DTensor, /, *rest: Any, **named: Any) -> object:
-            if (
-                is_between_passes()
-                and rank.run
-                and share_memory([value], rank.run.watch.parameters)
-            ):
-                rank.on_access(Access.HINT)
-                if self._gathers:  # another rank may want the average that this one has spared
-                    rank.wait_for_local_ranks()
+            if is_between_passes() and rank.run is not None and value.shape in rank.trained_sizes:
+                if share_memory([value], rank.run.trained):
+                    rank.on_access(Access.HINT)
+                # Another rank may want the average, and PyTorch copies a shard before its gather.
+                for k in (k for k, each in enumerate(value.placements) if not each.is_replicate()):
+                    _wait_for_group(rank, value.device_mesh.get_group(k))
             return inner(value, *rest, **named)
 
         @around(FSDPModule, "unshard")
@@ -210,7 +218,12 @@ def _call_functional(rank: Rank, inner: Function, /, *arguments: Any, **named: A
     if not is_compiling() and rank.is_in_script():
         for each in (*arguments, *named.values()):
             mesh, *dimension = each if isinstance(each, tuple) and each else (each,)
-            group = mesh.get_group(*dimension) if isinstance(mesh, DeviceMesh) else each
-            if isinstance(group, dist.ProcessGroup) and not spans_machines(group):
-                rank.wait_for_local_ranks(dist.get_process_group_ranks(group))
+            _wait_for_group(
+                rank, mesh.get_group(*dimension) if isinstance(mesh, DeviceMesh) else each
+            )
     return inner(*arguments, **named)
+
+
+def _wait_for_group(rank: Rank, group: object) -> None:
+    if isinstance(group, dist.ProcessGroup) and not spans_machines(group):
+        rank.wait_for_local_ranks(dist.get_process_group_ranks(group))

@@ -131,6 +131,7 @@ def _hook_world(rank: Rank) -> None:
     def destroy_process_group(inner: Function, group: ProcessGroup | None = None) -> None:
         if group in (None, dist.group.WORLD):
             rank.end_run()
+            rank.models.forget_in_place()
             rank.machine_group = rank.mesh_group = None
         inner(group)
 

@@ -71,6 +71,10 @@ class Models:
     def in_place(self) -> list[InPlaceWrapper]:
         return [each for each in self.wrappers() if isinstance(each, InPlaceWrapper)]
 
+    def forget_in_place(self) -> None:
+        """Their DTensors are useless without their process groups."""
+        self._wrappers = [x for x in self._wrappers if not isinstance(x[0](), InPlaceWrapper)]
+
     def are_joinable(self) -> bool:
         """A late machine gets the optimizers of one rank, and needs its model before any pass."""
         return not (self.optimizer_shards or self.in_place())

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import json
 import math
-from typing import Mapping, NamedTuple
+from typing import Mapping, NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 # An edit of a larger share of the elements rewrites the weights. A clamp usually touches fewer,
 # and a swap more, even where bfloat16 rounds a moving average to the live values.
@@ -157,5 +159,27 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
             edit.distance, neighbour.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
         ):
             return f"the ranks on the machine of rank {rank} have swapped in different weights"
+    return _at_different_lines(votes)
+
+
+def by_shard(values: Mapping[int, T], shards: int) -> list[dict[int, T]]:
+    """Groups values by rank, so that the ranks of each group hold the same part of the model."""
+    return [{k: x for k, x in values.items() if k % shards == shard} for shard in range(shards)]
+
+
+def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, shards: int) -> str:
+    """Edits are comparable only within a shard. But the ranks of a machine may be at different
+    lines, and then one may have swapped its shard, and another not yet."""
+    for alike in by_shard(votes, shards):
+        if obstacle := find_obstacle(alike, step, attempt, local_world_size=1):
+            return obstacle
+    swapped = [rank for rank, vote in votes.items() if vote.may_be_swapped]
+    is_one_line = len({vote.site for vote in votes.values()}) == 1
+    if 0 < len({rank % shards for rank in swapped}) < shards and not is_one_line:
+        return f"rank {swapped[0]} has swapped in weights that the other ranks do not have"
+    return _at_different_lines(votes)
+
+
+def _at_different_lines(votes: Mapping[int, Vote]) -> str:
     lines = {x.site for x in votes.values() if x.may_be_swapped and not x.is_final} - {None}
     return AT_DIFFERENT_LINES if len(lines) > 1 else ""

@@ -15,7 +15,7 @@ _REFUSAL_STEPS_MAX = 3
 # A healthy job prints these lines. The last row depends on the speed of the machine.
 _HARMLESS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|training (begins|goes on)|Gloo\]"
-    r"|Profiler record function|^weightmesh: summary: "
+    r"|Profiler record function|^weightmesh: (summary:|GPUs) "
     r"|% of the time|waits (for|until)|synced too rarely|sets the pace|slower than"
 )
 _MISSED_AVERAGE = re.compile(r".* at train\.py:(\d+) uses this machine's own weights (.*)")

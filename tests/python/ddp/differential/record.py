@@ -19,7 +19,7 @@ BUFFERS = "center", "running_mean", "running_var", "num_batches_tracked"
 def checksum(value):
     """Covers all tensors in nested containers, in any order. Those of shards add up."""
     if isinstance(value, torch.Tensor):
-        bits = value.detach().contiguous().clone().view(-1).view(torch.uint8).numpy()
+        bits = value.detach().cpu().contiguous().clone().view(-1).view(torch.uint8).numpy()
         return int(bits @ (numpy.arange(1, len(bits) + 1) * 2654435761 % (2**31 - 1)))
     if isinstance(value, dict):
         value = list(value.values())
@@ -101,7 +101,7 @@ def _load(path):
 
         dcp_to_torch_save(path, "converted")
         path = "converted"
-    return torch.load(path, weights_only=False)
+    return torch.load(path, "cpu", weights_only=False)
 
 
 def _describe_files():

@@ -62,7 +62,9 @@ class Runner(contextlib.ExitStack):
             "TMPDIR": str(self._folder),
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
         }
-        self._python = start_fork_server(self.enter_context, self._folder, inherited)
+        modules = ["gpus"] * (os.environ.get("DEVICE") == "cuda")
+        of_server = {**inherited, "PYTHONPATH": str(HERE.parents[1])}
+        self._python = start_fork_server(self.enter_context, self._folder, of_server, modules)
 
     def run_all(self, scripts, jobs, reference_only=False):
         """Yields each script with its faults, which map each kind to its first explanation."""

@@ -25,9 +25,9 @@ from torch.nn.parallel import DistributedDataParallel
 <imports>
 
 import record
-from task import Net, dataset, loss_of, metric
+from task import DEVICE, Net, backend, dataset, loss_of, metric
 
-dist.init_process_group("gloo")
+dist.init_process_group(backend())
 rank, world = dist.get_rank(), dist.get_world_size()
 machine = int(os.environ["GROUP_RANK"])
 data, held_out = dataset({EPOCH_BATCHES} * 16 * world), dataset(8)

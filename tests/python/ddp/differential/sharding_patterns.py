@@ -3,8 +3,8 @@
 from .installed import HAS_FSDP2
 from .script import indent, join
 
-_WORLD = 'dist.init_device_mesh("cpu", (world,))'
-_HYBRID = 'dist.init_device_mesh("cpu", (world // {0}, {0}), mesh_dim_names=("copies", "shards"))'
+_WORLD = "dist.init_device_mesh(DEVICE, (world,))"
+_HYBRID = 'dist.init_device_mesh(DEVICE, (world // {0}, {0}), mesh_dim_names=("copies", "shards"))'
 _FULLY_SHARD = "from torch.distributed.fsdp import fully_shard"
 _NO_SYNC = """
 @contextlib.contextmanager

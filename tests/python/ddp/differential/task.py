@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 RANK, WORLD_SIZE = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+DEVICE = os.environ.get("DEVICE", "cpu")
 WIDTH, WINDOWS, WINDOW_BATCHES = 12, 12, 4
 
 
@@ -29,6 +30,7 @@ class Net(nn.Module):
         self.head = nn.Linear(WIDTH, 4)
         self.center_rate = center_rate
         self.register_buffer("center", None if center_rate is None else torch.zeros(WIDTH))
+        self.to(DEVICE)
 
     def forward(self, inputs, batch=0):
         """Returns the logits, and an auxiliary loss."""
@@ -47,8 +49,15 @@ class Net(nn.Module):
         self.probe.fill_(2)
 
 
+def backend():
+    if DEVICE == "cpu":
+        return "gloo"
+    torch.cuda.set_device(RANK % torch.cuda.device_count())
+    return "cpu:gloo,cuda:nccl"
+
+
 def dataset(size):
-    return torch.randn(size, WIDTH, generator=torch.Generator().manual_seed(size))
+    return torch.randn(size, WIDTH, generator=torch.Generator().manual_seed(size)).to(DEVICE)
 
 
 def loss_of(model, inputs, batch):

@@ -165,7 +165,7 @@ def _add_update(script):
         script.add("update", STEP_OPTIMIZERS, "step += 1")
         return
     counts_updates = script.has("bad batch", "GradScaler, counting updates")
-    script.add("setup", 'scaler = torch.amp.GradScaler("cpu", growth_interval=10)')
+    script.add("setup", "scaler = torch.amp.GradScaler(DEVICE, growth_interval=10)")
     script.add(
         "update",
         """

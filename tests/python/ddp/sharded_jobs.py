@@ -1,0 +1,26 @@
+"""ShardedTest: runs sharded_scripts.py by `weightmesh run --ddp`."""
+
+from ddp.ddp_jobs import PLAIN, DdpTest
+
+SHARDED = PLAIN.with_name("sharded_scripts.py")
+LOSS_MAX = 0.2  # A model that lacks a machine's training has about 1.
+_LAYOUTS = "FSDP2", "HSDP", "local copies", "replicate", "FSDP2 and TP", "HSDP and TP"
+
+
+class ShardedTest(DdpTest):
+    def environment(self, **variables):
+        environment = super().environment(**variables)
+        environment["PYTHONPATH"] += f":{SHARDED.parents[1]}"
+        return environment
+
+    def assert_has_learned(self, ranks, name):
+        """Returns the digest of the model."""
+        ((digest, loss),) = self.assert_equal_on(ranks, name)
+        self.assertLess(loss, LOSS_MAX, name)
+        return digest
+
+    def assert_layouts_are_right(self, ranks):
+        for name in _LAYOUTS:
+            replicas = len(ranks) // 2 if "TP" in name else len(ranks)
+            self.assertEqual(self.assert_equal_on(ranks, f"gradient of {name}"), [1, replicas, 1])
+            self.assert_has_learned(ranks, name)
