@@ -2,24 +2,38 @@
 
 import unittest
 
+import torch
 from ddp.ddp_jobs import NEWS, RESCUED
 from ddp.sharded_jobs import SHARDED, ShardedTest
+from weightmesh._ranks.ranks import Ranks
+from weightmesh.integrations._bookmark import Bookmark
 
 
 class Scripts(ShardedTest):
     def test_all_layouts_learn_and_the_rest_is_refused(self):
-        names, ranks = ("interface", "axes", "layouts", "thaws", "saves_alone", "wrong"), range(4)
+        trainings = "compiled", "skips_alone", "takes_turns", "thaws", "saves_alone"
+        names, ranks = ("interface", "axes", "layouts", *trainings, "wrong"), range(4)
         self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", SHARDED, *names), 0)
         lines = [x for x in launch.errors().splitlines() if RESCUED not in x]
         self.assertEqual([x for x in lines if not NEWS.search(x)], [])
         self.assertIn("cpu:gloo", *self.assert_equal_on(ranks, "interface"))
         self.assertEqual(self.assert_equal_on(ranks, "axes"), [[0, 1, 2, 3, 4]] * 2)
         self.assert_layouts_are_right(ranks)
-        for name in "thaws", "saves_alone":
+        for name in trainings:
             self.assert_has_learned(ranks, name)
         cures = "fsdp_version: 2", "replicate degree of 2", "pipeline", "full_tensor()"
         for refusal, cure in zip(self.assert_equal_on(ranks, "refusal"), cures):
             self.assertIn(cure, refusal)
+
+    def test_a_stop_leads_back_to_a_sharded_checkpoint_of_lightning(self):
+        def bookmark():
+            return Bookmark(str(self.folder), "", torch.nn.Linear(1, 1), Ranks())
+
+        (path := self.folder / "last.ckpt").mkdir()
+        (path / "meta.pt").write_text("step 8")
+        (first := bookmark()).place()
+        first.note_checkpoint(8, str(path))
+        self.assertEqual(bookmark().find(), str(path))
 
 
 if __name__ == "__main__":

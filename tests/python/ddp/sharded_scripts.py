@@ -1,5 +1,6 @@
 """Ordinary torchrun scripts with FSDP2. The arguments name functions, which run in turn."""
 
+import contextlib
 import datetime
 import gc
 import logging
@@ -96,6 +97,40 @@ def layouts():
         train(net, 24, optimizer)
         note_result(name, net)
         del net, part, optimizer
+
+
+def compiled():
+    (net := build())[0].compile(backend="aot_eager")
+    train(torch.compile(shard(net), backend="aot_eager"), 24)
+    note_result("compiled", net)
+
+
+def skips_alone():
+    """It accumulates, and clears gradients after a forward pass. One machine skips an update."""
+    net = shard(build())
+    optimizer = torch.optim.SGD(net.parameters(), 0.01)
+    for step in range(24):
+        loss = loss_of(net)
+        optimizer.zero_grad(set_to_none=step % 2 == 0)
+        loss.backward()
+        loss_of(net).backward()
+        if step not in (5, 10) or RANK < LOCAL_SIZE:
+            optimizer.step()
+        dist.all_reduce(loss.detach())
+    note_result("skips_alone", net)
+
+
+def takes_turns():
+    """Each model is frozen while the other trains. The script also survives an error in a pass."""
+    nets = shard(build()), shard(build())
+    optimizers = [torch.optim.SGD(each.parameters(), 0.02) for each in nets]
+    for turn in [0, 1] * 30:
+        nets[turn].requires_grad_(), nets[1 - turn].requires_grad_(False)
+        train(nets[turn], 1, optimizers[turn])
+    with contextlib.suppress(RuntimeError):
+        nets[0](torch.ones(1, SIZE + 1))
+    nets[0].reset_iter_state()
+    note_result("takes_turns", nets[1])
 
 
 def thaws():

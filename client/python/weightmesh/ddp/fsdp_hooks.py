@@ -23,7 +23,7 @@ from .errors import refuse
 from .group_hooks import spans_machines
 from .in_place import InPlaceWrapper
 from .models import parameters_of, share_memory
-from .patching import Function, around, is_compiling
+from .patching import Function, around, is_compiling, untraced
 from .rank import Rank
 
 # What DTensor calls. Each release of PyTorch lacks some of them.
@@ -39,7 +39,7 @@ class _Unit:
 
     shrink_factor: int = 1  # of its mesh
     syncs_gradients: bool = True
-    # These are set for the module with which the passes of a trained model begin.
+    # These are set for the module with which the passes of a model begin.
     wrapper: InPlaceWrapper | None = None
     frozen: Sequence[torch.Tensor] = ()
 
@@ -63,6 +63,7 @@ class FsdpHooks:
         self._modules: weakref.WeakKeyDictionary[Module, object] = weakref.WeakKeyDictionary()
         self._searched_at = -1  # Models.optimizer_count at the last search for trained models
         self._gathers = False  # a forward pass needs the other ranks of the machine
+        self._outermost: Module | None = None  # of the modules that are in a forward pass
         rank.models.has_fsdp = True
         self._hook_setup()
         self._hook_passes()
@@ -86,11 +87,16 @@ class FsdpHooks:
         return inner(module, mesh=own, **named)
 
     def _hook_setup(self) -> None:
+        after_forward = untraced(self._after_forward)
+
         @internals.FSDP_INIT.around
         def init(inner: Function, state: object, modules: Any, *rest: Any, **named: Any) -> None:
             inner(state, modules, *rest, **named)
             self._modules.update(dict.fromkeys(modules, dist.group.WORLD))
             self._searched_at = -1
+            # FSDP's own hook misses an exception, and a call of one module of a list.
+            for each in modules:
+                each.register_forward_hook(after_forward, always_call=True)
 
         @internals.FSDP_FIND_SHARDS.around
         def find_shards(inner: Function, info: Any) -> None:
@@ -124,19 +130,15 @@ class FsdpHooks:
 
         @internals.FSDP_PRE_FORWARD.around
         def pre_forward(inner: Function, state: object, module: Module, *rest: object) -> object:
-            if not (passes.is_in_backward or internals.is_in_fsdp_forward(state)):
-                passes.is_uninterruptible = False
-                if rank.is_in_script():
-                    self._before_forward(module)
-                    passes.is_uninterruptible = True
+            if rank.is_in_script():
+                self._before_forward(module)
+                self._outermost, passes.is_uninterruptible = module, True
             return inner(state, module, *rest)
 
         @internals.FSDP_POST_FORWARD.around
         def post_forward(inner: Function, state: object, module: Module, *rest: object) -> object:
             output = inner(state, module, *rest)
-            if not (passes.is_in_backward or internals.is_in_fsdp_forward(state)):
-                passes.is_uninterruptible = False
-                rank.after_forward(_unit(module).wrapper, output)
+            self._after_forward(module, (), output)
             return output
 
         for each in internals.FSDP_PRE_FORWARD, internals.FSDP_POST_FORWARD:
@@ -155,6 +157,11 @@ class FsdpHooks:
         if self._gathers and rank.passes.starts == starts:  # otherwise they have just met
             rank.wait_for_local_ranks()
 
+    def _after_forward(self, module: Module, inputs: object, output: object) -> None:
+        if module is self._outermost:
+            self._outermost, self._rank.passes.is_uninterruptible = None, False
+            self._rank.after_forward(_unit(module).wrapper, output)
+
     def _find_trained_models(self, called: Module) -> None:
         """Those are the outermost sharded modules that an optimizer holds. Only by their first
         pass has the script initialized or loaded their weights."""
@@ -168,8 +175,11 @@ class FsdpHooks:
             new = {id(each) for each in shards if each.requires_grad} - known
             if new & held or (new and (_unit(root).wrapper or not held)):
                 self._adopt(root, shards)
-                if any(each is called for each in root.modules()):  # the script may skip the root
-                    _unit(called).wrapper = _unit(root).wrapper
+            # A GAN may freeze one model while it begins to train the other.
+            unit, known = _unit(root), set(map(id, models.trained()))
+            unit.frozen = [x for x in shards if not x.requires_grad and id(x) not in known]
+            if any(each is called for each in root.modules()):  # the script may skip the root
+                _unit(called).wrapper, _unit(called).frozen = unit.wrapper, unit.frozen
 
     def _adopt(self, root: Module, shards: list[torch.Tensor]) -> None:
         rank, unit = self._rank, _unit(root)
@@ -182,7 +192,6 @@ class FsdpHooks:
             each.requires_grad_()
         rank.compare_module(root)
         unit.wrapper = InPlaceWrapper(root, shards)
-        unit.frozen = [each for each in shards if not each.requires_grad]
         rank.on_new_model(unit.wrapper)
 
     def _hook_gathers(self) -> None:

@@ -154,8 +154,8 @@ class WorldGroup(_Base):  # type: ignore[misc]
         pass
 
     def _get_backend(self, device: torch.device) -> object:
-        machine = self._owner.machine_group
-        return _Backend(self, (super() if machine is None else machine)._get_backend(device))
+        machine: Any = self._owner.machine_group or super()
+        return _Backend(self, machine._get_backend(device))
 
     def _start_coalescing(self, device: torch.device) -> None:
         pass

@@ -100,11 +100,3 @@ FOR_REPLICATE = (
 ZERO_BROADCAST = Name(
     "torch.distributed.optim.zero_redundancy_optimizer", "ZeroRedundancyOptimizer._sync_params"
 )
-
-
-def is_in_fsdp_forward(state: Any) -> bool:
-    """Whether any module of this FSDPState's model is in a forward pass."""
-    try:
-        return state._state_ctx.iter_forward_root is not None
-    except AttributeError as error:
-        raise unfit(error, "2.6") from None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Sequence
+from typing import Any, Callable, Sequence
 
 import torch
 import torch.distributed as dist
@@ -23,6 +23,10 @@ class MachineShards(ShardWeights):
     """Several ranks may hold the same part of a tensor, as under tensor parallelism. One of them
     owns it, syncs it, and passes it to the others. Synced twice, the copies would drift apart."""
 
+    shard: Any
+    _reshard: Callable[[], None]
+    _has_changed: Callable[[], bool]
+
     def __init__(
         self, module: torch.nn.Module, local: Sequence[str], group: dist.ProcessGroup
     ) -> None:
@@ -36,13 +40,13 @@ class MachineShards(ShardWeights):
 
     def is_gathered(self) -> bool:
         """Then no rank may use the weights alone: it would reshard them, and gather them alone."""
-        return bool(self._has_changed())
+        return self._has_changed()
 
     def _select(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         own = {name: _coordinates(x) for name, x in tensors.items() if local_part(x).numel()}
         self._layout = self._layout or self._machine.on_all(lambda: own)
         self._shared: list[tuple[torch.Tensor, int, list[int]]] = []  # with owner and holders
-        owned = {}
+        owned: dict[str, torch.Tensor] = {}
         for number, (name, value) in enumerate(tensors.items()):
             holders = [
                 k for k, each in enumerate(self._layout) if each.get(name, 0) == own.get(name)

@@ -194,7 +194,7 @@ def _hook_passes(rank: Rank) -> None:
 
     @untraced
     def after_backward(syncing: set[int]) -> None:
-        passes.is_in_backward = passes.is_uninterruptible = False
+        passes.is_in_backward = False
         for wrapper in rank.models.in_place():
             wrapper.mark_gradients()
         for model in passes.open.keys() - passes.hooked:

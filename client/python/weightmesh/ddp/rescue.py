@@ -119,6 +119,9 @@ class Rescue:
         """Raises RuntimeError, and the earlier file stays then."""
         if self.writes is not None:
             self.writes.cancel()
+        if self._offered is not None:
+            self._offered[0].remove()
+            self._offered = None
         if self._is_sharded:
             return self._write_shards(self._offer("final"), self._step(), Cancellation())
         return self._write(self._state(), self._step(), Cancellation())

@@ -113,7 +113,13 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
 
     @around(module.Trainer, "_fit_impl")
     def fit(inner: Function, trainer: Any, *arguments: object, **named: object) -> object:
+        rates: list[float] = []
+
         def make_bookmark(folder: str, name: str) -> Bookmark | None:
+            if (
+                trainer.strategy.restore_checkpoint_after_setup
+            ):  # it loads optimizers with the model
+                rates[:] = first_rates(trainer.optimizers)
             if torch.distributed.is_initialized() and trainer.world_size > 1:
                 setattr(
                     trainer, BOOKMARK, _JobBookmark(rank, folder, name, trainer.lightning_module)
@@ -122,7 +128,7 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
 
         connector = trainer._checkpoint_connector
         use_bookmark(trainer, make_bookmark)
-        restore = functools.partial(_restore_and_scale, trainer, connector)
+        restore = functools.partial(_restore_and_scale, trainer, connector, rates)
         connector.restore_training_state = restore
         with replaced(trainer, **{BOOKMARK: None}):
             result = inner(trainer, *arguments, **named)
@@ -148,9 +154,9 @@ def _note_sigterm(inner: Function, *arguments: object) -> None:
         inner(*arguments)
 
 
-def _restore_and_scale(trainer: Any, connector: Any) -> None:
+def _restore_and_scale(trainer: Any, connector: Any, rates: list[float]) -> None:
     del connector.restore_training_state
-    rates, bookmark = first_rates(trainer.optimizers), getattr(trainer, BOOKMARK, None)
+    rates, bookmark = rates or first_rates(trainer.optimizers), getattr(trainer, BOOKMARK, None)
     connector.restore_training_state()
     if bookmark is not None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]

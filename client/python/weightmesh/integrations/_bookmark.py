@@ -224,10 +224,8 @@ def _stamp(path: str) -> str | None:
     """Tells a checkpoint from a later one of the same name. None: it is gone, or incomplete."""
     if "://" in path:
         return ""
-    try:
-        with open(
-            os.path.join(path, "trainer_state.json") if os.path.isdir(path) else path, "rb"
-        ) as file:
+    # transformers and Lightning write these files of a folder last.
+    for each in path, os.path.join(path, "trainer_state.json"), os.path.join(path, "meta.pt"):
+        with contextlib.suppress(OSError), open(each, "rb") as file:
             return _digest(file.read(_STAMP_BYTES))
-    except OSError:
-        return None
+    return None
