@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[3]
-STEPS, WIDTH = 4, 1000
+STEPS, WIDTH = 3, 1000
 CASES = [(kind, dtype) for kind in ("DDP", "FSDP2") for dtype in ("bfloat16", "float32")]
 
 
@@ -31,18 +31,22 @@ def train(layers: int) -> None:
         """Returns the bytes at the peak, and between two steps."""
         torch.manual_seed(0)
         parts = [torch.nn.Linear(WIDTH, WIDTH, False, "cuda", dtype) for _ in range(layers)]
+        torch.manual_seed(1 + dist.get_rank())
+        for each in parts:
+            each.weight.data *= 3**0.5  # This keeps the size of the activations.
         model: torch.nn.Module = torch.nn.Sequential(*parts)
         if kind == "DDP":
             model = torch.nn.parallel.DistributedDataParallel(model)
         for each in [*parts, model] if kind == "FSDP2" else ():
             fully_shard(each)
-        optimizer = torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.1, foreach=False)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01, foreach=False)
         for step in range(STEPS):
             optimizer.zero_grad()
-            model(torch.randn(1, WIDTH, dtype=dtype, device="cuda")).sum().backward()
+            model(torch.randn(1, WIDTH, dtype=dtype, device="cuda")).mean().backward()
             optimizer.step()
             if step == 0:  # By now the model of the case before is freed.
                 gc.collect()
+                torch.cuda.empty_cache()
                 torch.cuda.reset_peak_memory_stats()
         model.eval()
         free, total = torch.cuda.mem_get_info()

@@ -18,6 +18,7 @@ import time
 import numpy
 from daemons import BUILD, CHECKOUT, PATIENT
 from launcher.launches import PATIENCE_SECONDS, Launch, read_text
+from weightmesh.launcher.gpus import visible as visible_gpus
 
 from . import checks
 from .forks import start_fork_server
@@ -104,6 +105,7 @@ class Runner(contextlib.ExitStack):
 
     def _run_reference(self, script, folder, command):
         size = script.machines * script.ranks
+        gpus = visible_gpus(os.environ)[:size] if os.environ.get("DEVICE") == "cuda" else []
         with socket.socket() as reserved:  # No other test gets this port meanwhile.
             reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reserved.bind(("127.0.0.1", 0))
@@ -114,6 +116,7 @@ class Runner(contextlib.ExitStack):
                     "LOCAL_RANK": rank % script.ranks,
                     "LOCAL_WORLD_SIZE": script.ranks,
                     "GROUP_RANK": rank // script.ranks,
+                    "CUDA_VISIBLE_DEVICES": ",".join(gpus[rank // script.ranks :: script.machines]),
                     "MASTER_ADDR": "127.0.0.1",
                     "MASTER_PORT": reserved.getsockname()[1],
                 }

@@ -52,7 +52,7 @@ class Net(nn.Module):
 def backend():
     if DEVICE == "cpu":
         return "gloo"
-    torch.cuda.set_device(RANK % torch.cuda.device_count())
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     return "cpu:gloo,cuda:nccl"
 
 
