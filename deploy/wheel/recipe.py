@@ -181,7 +181,7 @@ class PackageWheel(Wheel):
         "Summary: Trains one model on many machines by averaging weights instead of gradients\n"
         "Provides-Extra: daemon\n"
         f'Requires-Dist: weightmesh-daemon=={VERSION}; extra == "daemon"\n'
-        'Provides-Extra: s3\nRequires-Dist: s3fs; extra == "s3"\n'
+        'Provides-Extra: s3\nRequires-Dist: s3fs>=2023.12; extra == "s3"\n'
     )
     scripts = {"weightmesh": "weightmesh.launcher.main:main"}
     targets = ("weightmesh",)
