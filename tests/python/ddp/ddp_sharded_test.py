@@ -13,7 +13,10 @@ class Scripts(ShardedTest):
     def test_all_layouts_learn_and_the_rest_is_refused(self):
         trainings = "compiled", "skips_alone", "takes_turns", "thaws", "saves_alone"
         names, ranks = ("interface", "axes", "layouts", *trainings, "wrong"), range(4)
-        self.assert_ends(launch := self.ddp("--local=2", "--nproc-per-node=2", SHARDED, *names), 0)
+        launch = self.ddp("--local=2", "--nproc-per-node=2", SHARDED, *names)
+        for name in ("axes", "replicate", *trainings):  # Each has its own time limit.
+            self.await_note(launch, 0, name)
+        self.assert_ends(launch, 0)
         lines = [x for x in launch.errors().splitlines() if RESCUED not in x]
         self.assertEqual([x for x in lines if not NEWS.search(x)], [])
         self.assertIn("cpu:gloo", *self.assert_equal_on(ranks, "interface"))

@@ -11,6 +11,7 @@ from .layout import is_aligned, is_dense, permuted, views_of
 from .pieces import Piece, batches, flat
 
 _HALVES = torch.bfloat16, torch.float16
+_CACHED_ELEMENTS = 1 << 16  # a core keeps the temporary values of so many in its cache
 
 _Links = Dict[int, torch.Tensor]  # by the number of a copy: a tensor, permuted into its order
 _Views = Sequence[torch.Tensor]
@@ -89,14 +90,24 @@ def _load_rounded(tensors: _Views, copies: _Views) -> None:
     """A copy of half precision keeps what the last store has rounded off. Otherwise differences
     between replicas that are smaller than a rounding step would stay for ever."""
     half, device = tensors[0].dtype, copies[0].device
-    kept = _joined(copies, torch.float32, device)
-    kept -= kept.to(half)
-    new = _joined(tensors, half, device, crosses=tensors[0].device != device).float()
+    new = _joined(tensors, half, device, crosses=tensors[0].device != device)
+    if device.type == "cpu" and len(new) >= len(copies) * _CACHED_ELEMENTS // 4:
+        size = _CACHED_ELEMENTS * torch.get_num_threads()
+        for copy, values in zip(copies, _split(new, copies)):
+            for parts in zip(copy.view(-1).split(size), values.view(-1).split(size)):
+                _renew(*parts)
+    else:  # on a GPU, and for small tensors, the number of operators matters most
+        _renew(kept := _joined(copies, torch.float32, device), new)
+        _copy_all(copies, _split(kept, copies))
+
+
+def _renew(kept: torch.Tensor, rounded: torch.Tensor) -> None:
+    """Sets `kept` to its own rounding error plus the new value."""
+    limits, new = torch.finfo(rounded.dtype), rounded.float()
+    kept.sub_(kept.to(rounded.dtype)).nan_to_num_(0, 0, 0)
     # If the trainer has set a much smaller value, the old remainder is no rounding error of it.
-    limits = torch.finfo(half)
-    fits = kept.abs() <= new.abs().add_(limits.tiny).mul_(limits.eps)
-    new += kept.masked_fill_(~fits, 0)
-    _copy_all(copies, _split(new, copies))
+    fits = new.abs().add_(limits.tiny).mul_(limits.eps).ge_(kept.abs())
+    torch.addcmul(new, kept, fits, out=kept)
 
 
 def _store(tensors: _Views, copies: _Views) -> None:
