@@ -43,7 +43,7 @@ class Restarts(JobTest):
         second.events("mixed")
         first.kill()
         without_token = self.launch(*self.line(0)[1:], TRAINER)
-        without_token.says("a machine with another token calls at this port.* --token-file")
+        without_token.says("a machine with another token is connecting to this port.* --token-file")
 
     def test_a_machine_that_waits_learns_that_the_job_starts_over(self):
         second = self.start(1)
@@ -99,7 +99,7 @@ class Ends(JobTest):
         first.kill()
         second.events("alone")
         steps.write_text("1")
-        second.says("staying a few seconds")
+        second.says("waiting a few seconds")
         second.process.terminate()
         self.assert_ends(second, 0)
         told = self.start(0, "--steps=1", replicas=1)
@@ -115,7 +115,7 @@ class Ends(JobTest):
             self.assert_ends(job[1 - slow], 0)
             words = "--steps=10", "--origin=2"
             quick = self.start(1 - slow, *words)
-            quick.says("waits for the next" if slow == 0 else "starts when it has 2")
+            quick.says("waiting for the next" if slow == 0 else "starts when it has 2")
             go.touch()
             self.assert_ends(job[slow], 0)
             for launch in quick, self.start(slow, *words):
@@ -126,7 +126,7 @@ class Ends(JobTest):
     def test_a_machine_with_a_new_host_name_waits_for_the_next_job(self):
         self.start(0, "--steps=10", "--after", self.folder / "never")
         self.assert_ends(self.start(1, "--steps=10"), 0)
-        self.launch(*self.line(1), TRAINER, before=["-c", RENAMED]).says("waits for the next")
+        self.launch(*self.line(1), TRAINER, before=["-c", RENAMED]).says("waiting for the next")
 
     def test_the_others_wait_for_a_machine_that_fails_before_the_start(self):
         first, second = (self.start(k, "--steps=3", replicas=3) for k in range(2))
@@ -154,7 +154,7 @@ class Ends(JobTest):
         launch = self.launch(
             *self.line(0, "--local=2"), "sh", "-c", script, "sh", sys.executable, TRAINER
         )
-        self.assert_ends(launch, 1, "would wait for ever")
+        self.assert_ends(launch, 1, "would wait forever")
 
     def test_machines_that_wait_in_different_runs_are_told(self):
         for k, launch in enumerate([self.start(k, f"--run-id=day-{k}") for k in range(2)]):

@@ -16,7 +16,7 @@ from weightmesh.launcher.lines import LINE_BYTES_MAX, Lines
 from weightmesh.launcher.narrator import describe_progress
 from weightmesh.launcher.progress import describe_losses
 
-NO_MESH = "It must make a weightmesh.Mesh"
+NO_MESH = "It must create a weightmesh.Mesh"
 # after(name) waits until the test or another trainer has made that file.
 TURNS = """
 k = int(os.environ["WEIGHTMESH_LOCAL_REPLICA"])
@@ -111,7 +111,7 @@ class News(OutputTest):
     def test_the_summary_tells_a_cut_off_half_from_one_that_has_left(self):
         run = {"run_id": "r", "machines": [{"node_id": name, "steps": "5"} for name in "ab"]}
         nodes = [{"info": {"node_id": name}, "reachable": name == "a"} for name in "ab"]
-        for state, said in ("ACTIVE", "1 of 2 machines ended alone"), ("LEFT", "^$"):
+        for state, said in ("ACTIVE", "only 1 of 2 machines finished together"), ("LEFT", "^$"):
             other = {"run_id": "r", "node_id": "b", "info": {"state": f"REPLICA_STATE_{state}"}}
             lines = describe_losses(run, {"nodes": nodes, "replicas": [other]})
             self.assertRegex("".join(lines), said)

@@ -185,7 +185,7 @@ class Jobs(LauncherTest):
     def test_replicas_do_not_wait_for_one_that_has_failed_before_the_start(self):
         script = f'[ "$WEIGHTMESH_LOCAL_REPLICA" = 0 ] || exit 3; exec "{sys.executable}" "$0"'
         launch = self.launch("--local=2", "sh", "-c", script, TRAINER)
-        self.assert_ends(launch, 3, "the others would wait for ever")
+        self.assert_ends(launch, 3, "the others would wait forever")
 
     def test_replicas_train_on_when_one_fails_later(self):
         launch = self.launch("--local=3", TRAINER)
@@ -196,7 +196,7 @@ class Jobs(LauncherTest):
         launch.events("mixed", 5)
         launch.process.terminate()
         self.assert_ends(launch, 128 + signal.SIGKILL)
-        self.assertNotIn("for ever", launch.errors())
+        self.assertNotIn("forever", launch.errors())
 
 
 class Tokens(LauncherTest):
@@ -284,7 +284,7 @@ class Tokens(LauncherTest):
 
     def test_a_daemon_without_tls_is_named(self):
         launch = self.launch(f"--join={TOKEN}@{self.start_daemon().address}", "true")
-        self.assert_ends(launch, 1, "speaks no TLS")
+        self.assert_ends(launch, 1, "does not use TLS")
 
 
 class Ends(LauncherTest):
@@ -367,7 +367,7 @@ class Requests(unittest.TestCase):
         for line, text in (
             ("", "the command is missing"),
             ("--join host:1 a.py", "needs the job's token"),
-            (f"--join {TOKEN} a.py", "needs @HOST:PORT"),
+            (f"--join {TOKEN} a.py", "followed by @HOST:PORT"),
             (f"--join {TOKEN[1:]}@host a.py", "has 63 characters"),
             (f"--join {TOKEN}@host:65536 a.py", "a port from 1 to 65535"),
             (f"--join {TOKEN}@ a.py", "write HOST:PORT"),

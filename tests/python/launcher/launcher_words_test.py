@@ -138,7 +138,7 @@ class Networks(JobTest):
         line = f"$0 -m weightmesh run --replicas=1 {other_job}"
         launch = self.in_network(setup, "--replicas=1", "sh", "-c", line, python("")[0])
         launch.says("192.168.1.2 is a private address.* --address")
-        port = launch.says(r"port 7473 is in use, so this job has port (\d+)")[1]
+        port = launch.says(r"port 7473 is in use, so this job uses port (\d+)")[1]
         launch.says(f"--join \\w+@192.168.1.2:{port} ")
 
 

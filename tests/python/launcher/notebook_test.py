@@ -137,7 +137,9 @@ class Notebook(JobTest):
         self.assert_ends(other, 0)
         self.assertGreater(float(re.search(r"accuracy ([\d.]+)%", other.output())[1]), 95)
         self.assertIn(other.output().strip(), said)
-        self.assertNotRegex(said + other.errors(), "[Ww]arning|alone|lost machine")
+        self.assertNotRegex(
+            said + other.errors(), "[Ww]arning|alone|do not sync|(lost|unreachable) machine"
+        )
         self.assertEqual(self.children(), [])
 
 

@@ -33,7 +33,7 @@ def parse_address(text: str, default_port: int) -> Address:
         raise ValueError("write HOST:PORT or [IPV6]:PORT, with a port from 1 to 65535")
     host = found[1] or found[2]
     if not all(0 < len(label) < 64 for label in host.rstrip(".").split(".")):
-        raise ValueError("that is no host's name; a token needs @HOST:PORT behind it")
+        raise ValueError("that is not a host name; a token must be followed by @HOST:PORT")
     if host == "localhost" and not try_port(host, 0):  # /etc/hosts lacks the name
         host = LOOPBACK
     return Address(host, int(found[3] or default_port))

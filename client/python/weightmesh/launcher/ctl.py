@@ -32,7 +32,9 @@ class Ctl:
         if done.returncode != 0:
             is_old = "not expected" in done.stderr
             fix = ". It is older than this package: install the same release" if is_old else ""
-            raise RuntimeError(f"{self._program} makes no certificate: {done.stderr.strip()}{fix}")
+            raise RuntimeError(
+                f"{self._program} could not create a certificate: {done.stderr.strip()}{fix}"
+            )
         return self._folder / role / name
 
 

@@ -70,7 +70,7 @@ class Handshakes:
             return Contact(_explain_refusal(member, error.verify_code), is_final=True)
         except OSError as error:
             if isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER":
-                text = f"the server at {member} speaks no TLS, so `weightmesh run` has not"
+                text = f"the server at {member} does not use TLS, so `weightmesh run` has not"
                 return Contact(f"{text} started it: check the port", is_final=True)
             return Contact(
                 f"{member} does not answer: {_explain_silence(error)}",
@@ -99,7 +99,7 @@ def _explain_refusal(member: Address, verify_code: int) -> str:
         return f"the clocks of this machine and of {member} differ by more than a day: set them"
     fix = "Check the token, and the address and port that the job's first machine has printed"
     if member.port == CONTROL_PORT:
-        fix += ": it takes another port if another job has this one"
+        fix += ": it uses a different port if another job occupies this one"
     return f"the token is refused: {member} belongs to a job with another token. {fix}"
 
 
@@ -107,7 +107,7 @@ def _explain_silence(error: OSError) -> str:
     if isinstance(error, socket.gaierror):
         return f"the name is not found ({error.strerror}); give the address instead"
     if isinstance(error, ConnectionRefusedError):
-        return "its machine refuses the connection, as if nothing listens at that port"
+        return "the machine refuses the connection, so probably nothing listens on that port"
     if error.errno in (errno.ENETUNREACH, errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
         return "this machine has no route to that address, or no address of its kind (IPv4, IPv6)"
     if isinstance(error, socket.timeout) or error.errno == errno.EHOSTUNREACH:

@@ -41,8 +41,8 @@ from .watch import STOPPED, TOO_LATE, Watch
 _PAUSE_SECONDS = 0.25
 _DRAIN_SECONDS_MAX = 60
 _ONE_FOLDER = (
-    "the replicas start in the same folder, and each takes itself for rank 0: write files only "
-    "`if weightmesh.is_writer(folder)`. The mesh's own checkpoints need no such care"
+    "all replicas run in the same folder, and each believes that it is rank 0. Write files only "
+    "`if weightmesh.is_writer(folder)`. The checkpoints that Mesh writes are safe without that"
 )
 
 
@@ -111,7 +111,7 @@ class Launch:
             ended_job.raise_if_ended(request.token_file, self._token)
         if self._draws_token and (unused := unused_token.take(request)):
             self._token = unused
-            say("the last start here could not begin its job, so this one has the same token")
+            say("the previous launch failed before training began, so its token is used again")
         earlier = join_files.of_earlier_launch() if join_files else None
         members, target = request.members, earlier
         if join_files and not self._is_first:
@@ -170,7 +170,7 @@ class Launch:
         request = self._request
         say(f"run {self._run_id} starts when it has {replicas} replica{'s' * (replicas > 1)}")
         if node.page is not None:
-            say(f"{node.page} shows the mesh, and so does `weightmesh status`")
+            say(f"{node.page} shows the mesh live; in a terminal, use `weightmesh status`")
         client = DaemonClient(self._programs.ctl, node.inner_address, ctl.user_certificate)
         self._client = client
         say(f"to ask the daemon: {client.line_for_user()} topology")
@@ -180,13 +180,15 @@ class Launch:
             return
         port = node.inner_address.port
         if self._is_first and request.port is None and port != CONTROL_PORT and not request.task:
-            say(f"port {CONTROL_PORT} is in use, so this job has port {port}: name it in --join")
+            say(
+                f"port {CONTROL_PORT} is in use, so this job uses port {port}: include it in --join"
+            )
         if reach := ports.describe_reach(request, hosts):
             say(reach)
         if self._is_first:
             say(self._join_line(node))
         else:
-            say(f"joined; with the same token others can join here, too: --join {node.address}")
+            say(f"joined; others with the token can also join here: --join {node.address}")
 
     def _join_line(self, node: Node) -> str:
         """Shows the token only if the user cannot have it from elsewhere."""
@@ -231,7 +233,7 @@ class Launch:
             if request.ddp.nproc_per_node not in ("", "1"):  # as torchrun does
                 common.setdefault("OMP_NUM_THREADS", "1")
         elif is_speaker and plan.looks_like_ddp(request.command):
-            say(f"the script seems to make no Mesh, so it would share nothing. {plan.FLAG_ADVICE}")
+            say(f"the script seems to create no Mesh, so it trains alone. {plan.FLAG_ADVICE}")
         elif has_copies and is_speaker and own_files.may_collide(request.command):
             say(_ONE_FOLDER)
         self._console = console = Console(request.local, "rank" if request.ranks else "replica")
@@ -243,7 +245,9 @@ class Launch:
         def absent() -> str:
             is_late = time.monotonic() > late_at
             tasks = self._join_files.pending() if self._join_files and is_late else []
-            return f"task {tasks[0]} has not come within {request.join_seconds} s" if tasks else ""
+            return (
+                f"task {tasks[0]} has not joined within {request.join_seconds} s" if tasks else ""
+            )
 
         self._watch = Watch(trainers, node, self._job, signals, self._title, absent)
         return self._watch.run()
@@ -327,6 +331,6 @@ class Launch:
             self._job.poll()
             if self._job.flag("awaits_lost") and not has_logged:
                 has_logged = True
-                say("staying a few seconds, to tell a lost machine that the job has ended")
+                say("waiting a few seconds to notify an unreachable machine that the job has ended")
         self._job.poll()
         node.daemon.kill()

@@ -25,8 +25,8 @@ _STALE_SECONDS = 10.0
 _STEPS_MAX = 2**46  # the callbacks give a later stop to a run that has none
 _NO_MESH = (
     "no trainer on this machine has joined the run, so the script has shared nothing with other "
-    "replicas. It must make a weightmesh.Mesh (in C++ a weightmesh::Replica) and call step() after "
-    f"each optimizer step: see client/docs/python.md. {FLAG_ADVICE}"
+    "replicas. It must create a weightmesh.Mesh (in C++ a weightmesh::Replica) and call step() "
+    f"after each optimizer step: see client/docs/python.md. {FLAG_ADVICE}"
 )
 _NO_DDP = "the script has trained no DistributedDataParallel model, so no weights were shared"
 
@@ -77,7 +77,7 @@ class Narrator:
         if should_have_trained and not self._has_told_start and step is not None:
             say(
                 f"the job is finished: its checkpoint has all {step} steps, so nothing was "
-                "trained. To train anew and keep that file, give the first machine --start-over"
+                "trained. To train again and keep that file, pass --start-over on the first machine"
             )
         # A Mesh that stays alone says so itself.
         if should_have_trained and not has_trained and not self._read(_news.MESH):

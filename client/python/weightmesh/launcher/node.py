@@ -117,7 +117,7 @@ class Node:
                 self._pause_seconds = 0
             self._restart_at = now + self._pause_seconds
             self._pause_seconds = min(2 * self._pause_seconds + 0.5, _RESTART_PAUSE_SECONDS_MAX)
-            say(f"the daemon {describe_end(code)}. It starts again; until then trainers are alone")
+            say(f"the daemon {describe_end(code)}. Restarting it; until then trainers do not sync")
         if now >= self._restart_at:
             self._restart()
 
@@ -159,12 +159,12 @@ class Node:
         if re.search(" has left the mesh| is silent: ", warning) and self._job.is_ending:
             return
         if re.search("a caller was refused: .* authority", warning):
-            warning = "a machine with another token calls at this port"
+            warning = "a machine with another token is connecting to this port"
             if self._request.token is None and self._request.slurm is None:
                 warning += (
-                    ". It may be of an earlier job that still runs: this start has drawn a new "
-                    "token, so it is a new job. To come back into a job after a restart, give the "
-                    "first machine a --token-file"
+                    ". It may belong to an earlier job that is still running. This launch has "
+                    "generated a new token, so it is a new job. To rejoin a job after a restart, "
+                    "start the first machine with --token-file"
                 )
         elif self._request.local == 1 or "replica " not in warning:
             if self._repeats.is_first(warning, time.monotonic()):

@@ -31,7 +31,7 @@ def describe_pace(run: Any) -> str:
     end, speed = int(run["run_steps"]), run["steps_per_second"]
     parts = [f"step {run['step']}" + f" of {end}" * (end > 0)]
     digits = ".0f" if speed >= 100 else ".3g"
-    parts += [f"{speed:{digits}} steps a second" if speed else "no steps lately"]
+    parts += [f"{speed:{digits}} steps a second" if speed else "no recent steps"]
     parts += [f"{describe_time(run['seconds_left'])} left"] * (run["seconds_left"] > 0)
     return ", ".join(parts + _local_steps(run))
 
@@ -106,8 +106,8 @@ def describe_losses(run: Any, topology: Any) -> Iterator[str]:
     machines = {each["node_id"] for each in run["machines"] if int(each["steps"])}
     if machines - present and 2 * len(machines & present) <= len(machines):
         yield (
-            f"summary: {len(machines & present)} of {len(machines)} machines ended alone; the rest "
-            "died or were cut off, and their later steps are not in this model"
+            f"summary: only {len(machines & present)} of {len(machines)} machines finished "
+            "together; the rest died or were cut off, and their later steps are not in this model"
         )
 
 

@@ -58,7 +58,7 @@ class Rendezvous:
             now = time.monotonic()
             if job.flag("awaits_next_job") and not awaits_next:
                 awaits_next = True
-                say("this machine has finished the job that it finds there; it waits for the next")
+                say("this machine has finished the job there already; waiting for the next")
             is_refused = all(self._contacts.get(each, Contact()).is_final for each in self._members)
             if is_refused and now > began + min(_CALLED_SECONDS, self._seconds):
                 raise Stop(self._problems())
@@ -101,8 +101,10 @@ class Rendezvous:
                 JOB_IS_OVER,
             )
         if all(contact.problem for contact in contacts):
-            return Stop(f"{self._problems()}. The job may have ended; if not, any machine will do")
+            return Stop(
+                f"{self._problems()}. The job may have ended; if not, try another of its machines"
+            )
         return Stop(
-            f"the token is right, but after {self._seconds} s this machine's daemon has not met "
-            "the job's first machine or one that knows it. --log-file keeps the daemon's reasons"
+            f"the token is right, but after {self._seconds} s this machine's daemon has not "
+            "reached the job's first machine, even indirectly. Use --log-file to see why"
         )

@@ -62,12 +62,12 @@ def _name(request: Request) -> str:
         with contextlib.suppress(OSError, UnicodeError):
             if (earlier := path.read_text()).startswith(run_id):
                 say(
-                    "this line has started over before and was cut short, so it resumes that job. "
-                    f"To start over again, delete {path}"
+                    "this command has already started over and was interrupted, so it resumes that "
+                    f"job. To start over again, delete {path}"
                 )
                 return earlier
         with contextlib.suppress(OSError):  # the folder may be read-only
             path.write_text(name := f"{run_id}-{name}")
             return name
-    say("--start-over holds once for this token. To start over again, make a new token")
+    say("--start-over works only once per token. To start over again, make a new token")
     return request.token.run_id()

@@ -17,7 +17,7 @@ from .ports import Hosts
 from .progress import count, describe_findings, describe_pace, describe_time
 
 NO_JOB = (
-    "no job of yours runs on this machine; `weightmesh run` starts one. Ask other daemons with "
+    "no job of yours runs on this machine; `weightmesh run` starts one. For other daemons, use "
     "`weightmeshctl status`"
 )
 _RENEWAL_SECONDS = 1.0
@@ -180,7 +180,7 @@ def _describe(daemon: DaemonClient) -> str:
     stats = daemon.ask("stats")
     for run in runs:
         lines += _describe_run(run, progress.get(run["run_id"]), now, stats)
-    lines += [] if runs else ["no trainer has come"]
+    lines += [] if runs else ["no trainer has connected yet"]
     page = daemon.ask("config")["config"].get("http_address", "")
     lines += [f"the page: http://{page}"] if page not in ("", "none") else []
     rows = list(_describe_machines(now, daemon.ask("links"), {run["run_id"] for run in runs}))

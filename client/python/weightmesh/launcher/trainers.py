@@ -41,8 +41,8 @@ def resolve_command(command: Sequence[str]) -> list[str]:
         return list(command)
     if os.path.isfile(first):
         raise Stop(
-            f"{first} is no Python script (.py) and no program in PATH: make it executable and "
-            "write its folder before it, or name its interpreter",
+            f"{first} is neither a Python script (.py) nor a program in PATH: make it executable "
+            "and give its path, or name its interpreter",
             126,
         )
     raise Stop(f"there is no script or program {first}: check the name and the folder", 127)

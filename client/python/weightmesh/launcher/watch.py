@@ -27,14 +27,14 @@ _DDP_STOPPED = (
 _NOT_BACK = "the job has ended before this machine could return after its crash"
 _EVICTED = (
     "an operator has evicted this machine. To bring it back, run `weightmesh admit` on a machine "
-    "of the job, and start this line again"
+    "of the job, and run this command again"
 )
 
 
 def describe_wait(failure: str) -> str:
     return (
         f"{failure} before the run's start. This machine waits for it, by default for 10 minutes: "
-        "fix that one, and start its line again"
+        "fix the problem there, and run its command again"
     )
 
 
@@ -146,7 +146,7 @@ class Watch:
         elif job.flag("has_refused"):  # the others here may still save their model
             self._stop = Stop(TOO_LATE, JOB_IS_OVER)
         elif error := job.start_error or (awaits_ranks and job.final_failure):
-            text = f"{error} before the run's start, so the others would wait for ever"
+            text = f"{error} before the run's start, so the others would wait forever"
             self._end_trainers(Stop(text))
         elif not job.has_begun and not self.failure and (absent := self._absent()):
             self.failure = absent
