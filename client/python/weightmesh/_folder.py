@@ -167,14 +167,14 @@ def is_locked(path: Path) -> bool | None:
     return False
 
 
-def write_note(path: Path, value: Any, holder: int = 0) -> None:
+def write_json(path: Path, value: Any, holder: int = 0) -> None:
     """Replaces a small file of JSON, all or nothing. A preempted `holder` may do so, too."""
     draft = path.with_name(f"{path.name}.{holder}")
     draft.write_text(json.dumps(value))
     draft.replace(path)
 
 
-def read_note(path: Path) -> Any:
+def read_json(path: Path) -> Any:
     """None if it is missing or damaged."""
     with contextlib.suppress(FileNotFoundError, ValueError):
         return json.loads(path.read_text())

@@ -7,17 +7,17 @@ import logging
 from time import monotonic
 from typing import Any, Generator, Iterator
 
-from ._checkpoint.saver import Stop
-from ._lifecycle.no_keeper import NoKeeper
+from ._checkpoint.saver import LoopEnd
+from ._lifecycle.checkpoint_hooks import CheckpointHooks
 from ._model.samples import are_equal
 from ._state.epochs import EpochSchedules
 
 _log = logging.getLogger("weightmesh")
 
 # A loop without a step is reported after so many turns, or after so many seconds if it trains.
-_IDLE_TURNS_MAX = 1000
+_IDLE_ITERATIONS_MAX = 1000
 _IDLE_SECONDS_MAX = 5
-_TRAINING_TURNS_MIN = 3
+_TRAINING_ITERATIONS_MIN = 3
 
 
 class _StepWatch:
@@ -26,21 +26,24 @@ class _StepWatch:
 
     def __init__(self) -> None:
         self._began_at = monotonic()
-        self._turns = self._training_turns = 0
+        self._iterations = self._training_iterations = 0
         self._sample: list[Any] | None = None
 
     def has_warned(self, mesh: Any) -> bool:
         """Call it after each turn without a step."""
-        self._turns += 1
+        self._iterations += 1
         if monotonic() >= self._began_at + _IDLE_SECONDS_MAX:
             before, self._sample = self._sample, mesh._weights.sample(is_after_call=False)
-            self._training_turns += before is not None and not are_equal(before, self._sample)
-        if self._turns < _IDLE_TURNS_MAX and self._training_turns < _TRAINING_TURNS_MIN:
+            self._training_iterations += before is not None and not are_equal(before, self._sample)
+        if (
+            self._iterations < _IDLE_ITERATIONS_MAX
+            and self._training_iterations < _TRAINING_ITERATIONS_MIN
+        ):
             return False
         _log.warning(
             "the loop has repeated step %d for %d turns, and nothing is synced, because only "
             "mesh.step() moves it on. Call that after optimizer.step()",
-            *(mesh.steps, self._turns),
+            *(mesh.steps, self._iterations),
         )
         return True
 
@@ -48,10 +51,10 @@ class _StepWatch:
 class Loops:
     """Each method gets the Mesh, which must not outlive the script's last reference to it."""
 
-    def __init__(self, keeper: NoKeeper, schedules: EpochSchedules) -> None:
-        self._keeper, self._schedules = keeper, schedules
+    def __init__(self, checkpointer: CheckpointHooks, schedules: EpochSchedules) -> None:
+        self._checkpointer, self._schedules = checkpointer, schedules
         self.stop: int | None = None  # of the present loop; None: the script counts its steps
-        self.reached: Stop | None = None  # the end of the last loop, until the next step
+        self.reached: LoopEnd | None = None  # the end of the last loop, until the next step
         self._is_overrun = False
         self._awaits_first_step = True  # and has not warned of that
 
@@ -64,50 +67,52 @@ class Loops:
         self._is_overrun = self.stop is not None and step >= self.stop
 
     def until(self, mesh: Any, stop: int, total: int | None) -> Iterator[int]:
-        with self._keeper.busy():
+        with self._checkpointer.busy():
             last_stop = self.reached.step if self.reached is not None else 0
-            turns = yield from self._turns(mesh, last_stop, stop, total, is_epoch=False)
-            if not turns or (stop < mesh.steps and not self._is_overrun):
+            iterations = yield from self._iterations(mesh, last_stop, stop, total, is_epoch=False)
+            if not iterations or (stop < mesh.steps and not self._is_overrun):
                 self._schedules.note_past_stop(is_present_step=stop == mesh.steps)
             if total is None or stop >= total:
-                self._keeper.after_end()
+                self._checkpointer.after_end()
 
     def epochs(self, mesh: Any, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
         epoch, total = -1, count * steps
-        with self._keeper.busy():
+        with self._checkpointer.busy():
             while (epoch := max(epoch + 1, mesh.steps // steps)) < count:
                 self._schedules.begin_epoch(epoch)
-                turns = self._turns(mesh, epoch * steps, (epoch + 1) * steps, total, is_epoch=True)
-                with contextlib.closing(turns):
-                    yield epoch, turns
+                iterations = self._iterations(
+                    mesh, epoch * steps, (epoch + 1) * steps, total, is_epoch=True
+                )
+                with contextlib.closing(iterations):
+                    yield epoch, iterations
             # No epoch was left, or the script has not asked for the end of the last, as with `zip`.
             if mesh.steps >= total and (self.reached is None or self.reached.step < total):
-                self._end(mesh, Stop(total, 0, self._is_overrun), total, is_epoch=True)
-            self._keeper.after_end()
+                self._end(mesh, LoopEnd(total, 0, self._is_overrun), total, is_epoch=True)
+            self._checkpointer.after_end()
 
-    def _turns(
+    def _iterations(
         self, mesh: Any, last_stop: int, stop: int, total: int | None, is_epoch: bool
     ) -> Generator[int, None, int]:
         """Returns their number."""
-        turns, watch = 0, _StepWatch()
+        iterations, watch = 0, _StepWatch()
         if mesh.steps < stop:
             self._schedules.begin_loop(mesh.steps, last_stop)
         try:
             while mesh.steps < stop:
-                self.stop, turns = stop, turns + 1
-                self._keeper.before_turn()
+                self.stop, iterations = stop, iterations + 1
+                self._checkpointer.before_iteration()
                 yield mesh.steps
                 if self._awaits_first_step and watch.has_warned(mesh):
                     self._awaits_first_step = False
         finally:
             self.stop = None
-        self._end(mesh, Stop(stop, turns, self._is_overrun), total, is_epoch)
-        return turns
+        self._end(mesh, LoopEnd(stop, iterations, self._is_overrun), total, is_epoch)
+        return iterations
 
-    def _end(self, mesh: Any, stop: Stop, total: int | None, is_epoch: bool) -> None:
+    def _end(self, mesh: Any, stop: LoopEnd, total: int | None, is_epoch: bool) -> None:
         self.reached = stop
         if total is not None and stop.step < total:
-            self._keeper.at_stop(is_epoch)
-        elif stop.turns or stop.step == mesh.steps:
+            self._checkpointer.at_stop(is_epoch)
+        elif stop.iterations or stop.step == mesh.steps:
             self._schedules.undo_repeats()
-            self._keeper.at_end(total is not None)
+            self._checkpointer.at_end(total is not None)

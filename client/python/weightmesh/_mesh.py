@@ -11,23 +11,23 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
-from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption, Wishes, read_start_over
-from ._checkpoint.saver import Occasion, Saver
-from ._checkpoint.terms import check_terms
+from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption, ResumeOptions, read_start_over
+from ._checkpoint.saver import SaveReason, Saver
+from ._checkpoint.options import check_checkpoint_options
 from ._help import ARGUMENTS_AND_ATTRIBUTES
-from ._lifecycle.keeper import Keeper, retire_keepers
-from ._lifecycle.no_keeper import NoKeeper
+from ._lifecycle.checkpointer import Checkpointer, retire_checkpointers
+from ._lifecycle.checkpoint_hooks import CheckpointHooks
 from ._loops import Loops
 from ._state.handover import Handover
 from ._native.library import COPY_FIRST, LOCKSTEP
-from ._news import News
+from ._trainer_events import EventPublisher
 from ._options import find_names, library_options, make_options, place_global_model, respect_frozen_base
 from ._outer_optimizer import OuterOptimizer
 from ._native.course import STEP_MAX, Course, Mark
 from ._native.replica import Replica
 from ._state.parts import State
 from ._state.values import is_tensor
-from ._standing import Standing
+from ._model_version import VersionTracker
 from ._symptoms import Symptoms
 from ._training import Training
 from ._native.waiting import Waiting
@@ -140,11 +140,11 @@ class Mesh:
         self._why_left = "the replica has left its run: make a new Mesh"
         self._made_at = time.time()
         self._steps = int(start_step)
-        self._keeper = NoKeeper()
+        self._checkpointer = CheckpointHooks()
         self._weights = self._read_weights(model, frozen, group, master_weights, local, share_moments)
         if share_moments and (local_steps != "auto" or self._weights.moments is None):
             raise ValueError('share_moments needs local_steps="auto", and a PyTorch module without FSDP2')
-        self._news = News(self._weights.ranks.rank)
+        self._events = EventPublisher(self._weights.ranks.rank)
         self._untraced_step = self._weights.untraced(Mesh._step)
         self._state = State(state, self._weights.device_mesh, checkpoint)
         self._waiting = Waiting()
@@ -155,31 +155,31 @@ class Mesh:
         given = self._steps, self._knows_step, resume, init, slow_link, options
         self._steps, self._knows_step, resume, init, slow_link, options = self._weights.holders.on_first(lambda: given)
         is_sharded = self._weights.shard is not None
-        terms = self._weights.ranks.on_first(lambda: check_terms(checkpoint, checkpoint_every, checkpoint_frozen, is_sharded))
-        start_over = self._weights.ranks.on_first(lambda: self._read_start_over(start_over, terms))
-        retire_keepers(terms, self._weights.model)
-        self._origin = None
+        checkpoint_options = self._weights.ranks.on_first(lambda: check_checkpoint_options(checkpoint, checkpoint_every, checkpoint_frozen, is_sharded))
+        start_over = self._weights.ranks.on_first(lambda: self._read_start_over(start_over, checkpoint_options))
+        retire_checkpointers(checkpoint_options, self._weights.model)
+        self._initial_model = None
         if not isinstance(self._weights, ArrayWeights):
-            from ._checkpoint.origin import Origin  # it needs PyTorch
+            from ._checkpoint.initial_model import InitialModel  # it needs PyTorch
 
-            self._origin = Origin(self._weights)
+            self._initial_model = InitialModel(self._weights)
         self._weights.equalize(has_resumed=False)
-        wishes = Wishes(terms and terms.path, resume, start_over, self._steps, init == "own", local, self._starts_quantized)
-        self._resumption = Resumption(wishes, self._weights, self._state, self._origin)
+        resume_options = ResumeOptions(checkpoint_options and checkpoint_options.path, resume, start_over, self._steps, init == "own", local, self._starts_quantized)
+        self._resumption = Resumption(resume_options, self._weights, self._state, self._initial_model)
         try:
             self._act(lambda: self._enter(init, options, *slow_link))
         except BaseException:  # Ctrl-C, too. The exception may keep this object alive.
             self.leave()
             raise
-        shelf = self._resumption.shelve(self._training.standing, self._training.has_dropped_checkpoint)
-        self._saver = Saver(self._weights, self._state, self._origin, self._training, self._replica, shelf)
+        overwrite_guard = self._resumption.make_overwrite_guard(self._training.version_tracker, self._training.has_dropped_checkpoint)
+        self._saver = Saver(self._weights, self._state, self._initial_model, self._training, self._replica, overwrite_guard)
         self.seed = zlib.crc32(f"{self.run_id} {self.replica_name} {self._weights.ranks.rank} {self.steps}".encode())
-        if terms is not None:
-            saved = self._resumption.saved_version(self._training.standing)
+        if checkpoint_options is not None:
+            saved = self._resumption.saved_version(self._training.version_tracker)
             parts = self._saver, self._weights, self._replica, self.leave, self._agree_to_save
-            self._keeper = Keeper(terms, *parts, saved)
-        self._loops = Loops(self._keeper, self._state.epochs)
-        self._news.tell_start(self.steps, self.replicas, may_be_finished=terms is not None)
+            self._checkpointer = Checkpointer(checkpoint_options, *parts, saved)
+        self._loops = Loops(self._checkpointer, self._state.epochs)
+        self._events.publish_start(self.steps, self.replicas, may_be_finished=checkpoint_options is not None)
 
     def _read_weights(self, *arguments):
         return _read_weights(*arguments)
@@ -223,12 +223,12 @@ class Mesh:
         self.run_id = options.run_id.decode()
         self.replica_name = options.replica_name.decode()
         self._succeed(options.socket_path or os.environ.get("WEIGHTMESH_SOCKET", "").encode())
-        standing, resumption = Standing(self.run_id, self._steps - options.outside_steps, self._made_at), self._resumption
-        self._handover = handover = Handover(self._replica.options, self._weights, self._state, standing, resumption.has_paths)
-        self._waiting.prepare_join = lambda blob: handover.prepare_join(blob) and resumption.prepare_join(standing, blob)
+        tracker, resumption = VersionTracker(self.run_id, self._steps - options.outside_steps, self._made_at), self._resumption
+        self._handover = handover = Handover(self._replica.options, self._weights, self._state, tracker, resumption.has_paths)
+        self._waiting.prepare_join = lambda blob: handover.prepare_join(blob) and resumption.prepare_join(tracker, blob)
         self._waiting.open_state = handover.open_state
         parts = self._replica, self._weights, self._state, handover, course, outer, Symptoms(options)
-        self._training = Training(*parts, standing)
+        self._training = Training(*parts, tracker)
         self._training.has_own_file = self._resumed is not None and not self._resumed.is_agreed
         self._training.enter(self._steps, self._record, self._knows_step, resumption)
 
@@ -256,7 +256,7 @@ class Mesh:
 
     @property
     def should_stop(self) -> bool:
-        if self._weights.ranks.all_ask_to_stop(self._steps):
+        if self._weights.ranks.all_request_stop(self._steps):
             self._refresh()
         if self._assigned_stop is not None:
             return self._assigned_stop
@@ -281,11 +281,11 @@ class Mesh:
         return self._untraced_step(self, loss)
 
     def _step(self, loss) -> Round:
-        with self._keeper.busy():
+        with self._checkpointer.busy():
             self._loops.note_step(self._steps)
             done = self._act(lambda: self._count_step(loss))
-            self._news.tell_step(self._steps, max(self._training.run_steps, self._loops.stop or 0), self.replicas)
-            self._keeper.after_step(in_loop=self._loops.stop is not None)
+            self._events.publish_step(self._steps, max(self._training.run_steps, self._loops.stop or 0), self.replicas)
+            self._checkpointer.after_step(in_loop=self._loops.stop is not None)
         return Round(done.round, done.segments, done.arrived, done.rejoined, done.wait_seconds)
 
     def _count_step(self, loss):
@@ -311,7 +311,7 @@ class Mesh:
         """
         if total is not None:
             self._training.run_steps = total
-        self._news.tell_loop(self._steps, stop if total is None else total)
+        self._events.publish_loop(self._steps, stop if total is None else total)
         return self._loops.until(self, stop, total)
 
     def epochs(self, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
@@ -330,7 +330,7 @@ class Mesh:
             if not hasattr(value, "__index__") or value < least:
                 raise ValueError(f"{name} is {value!r}; it must be a whole number, {least} or more")
         self._training.run_steps = int(count * steps)
-        self._news.tell_loop(self._steps, count * steps)
+        self._events.publish_loop(self._steps, count * steps)
         return self._loops.epochs(self, int(count), int(steps))
 
     def consensus(self, epsilon: float | None = None, timeout: float | None = None) -> bool:
@@ -379,12 +379,12 @@ class Mesh:
         `state` that cannot be stored is left out, and an error in the log names it. Such an error also
         names what else a resume would not bring back.
         """
-        with self._keeper.busy():
+        with self._checkpointer.busy():
             self._state.epochs.undo_repeats()
             agreed = bool(average) and self.status != "left" and self._agree_to_save()
-            if not self._saver.spares(path, self._loops.reached if self._loops.stop is None else None):
-                with self._keeper.saving(path):
-                    saved = self._saver.save(path, frozen, agreed, Occasion.ASKED, wants_own=not average)
+            if not self._saver.already_saved_at(path, self._loops.reached if self._loops.stop is None else None):
+                with self._checkpointer.saving(path):
+                    saved = self._saver.save(path, frozen, agreed, SaveReason.EXPLICIT, wants_own=not average)
                 self._replica.report_checkpoint(0, *saved)
         return agreed
 
@@ -404,7 +404,7 @@ class Mesh:
         them call this, and otherwise in the next exchange or consensus. To tell the two apart, the next
         look at `should_stop` waits up to 5 s for the other ranks.
         """
-        self._weights.ranks.ask_to_stop()
+        self._weights.ranks.request_stop()
         self._refresh()
 
     def report(self, name: str, value: float) -> None:
@@ -433,11 +433,11 @@ class Mesh:
         if self._replica is not None:
             self._replica.leave()
         if self._training is not None:
-            self._training.standing.has_left = True
+            self._training.version_tracker.has_left = True
         self._weights.release()
         self._state.readers.release()
         self.status = "left"
-        self._keeper.close()
+        self._checkpointer.close()
 
     def __enter__(self) -> Mesh:
         return self
@@ -449,7 +449,7 @@ class Mesh:
         """Returns act(), which all ranks call together, and renews the attributes."""
         if self.status == "left":
             raise ValueError(self._why_left)
-        with self._keeper.busy():
+        with self._checkpointer.busy():
             try:
                 with self._weights.holders.only_first_logs():
                     return act()

@@ -43,13 +43,13 @@ class OuterOptimizer:
     def __init__(self, momentum: float | None, rate: float | None, local_steps: int = 30) -> None:
         self.slow: list[Any] | None = None  # None: there is no last exchange to compare with
         self.velocity: list[Any] = []
-        self._terms = _library.Streaming(local_steps=local_steps)
+        self._options = _library.Streaming(local_steps=local_steps)
         if momentum is None and rate is None:
-            self._terms.chosen = _library.CHOOSE_RATE | _library.CHOOSE_MOMENTUM
+            self._options.chosen = _library.CHOOSE_RATE | _library.CHOOSE_MOMENTUM
         else:
             usual = _MOMENTUM_OF_FEW if local_steps <= _FEW_STEPS else _MOMENTUM
             momentum, rate = usual if momentum is None else momentum, rate or _RATE
-            self._terms.outer_momentum, self._terms.outer_rate = float(momentum), float(rate)
+            self._options.outer_momentum, self._options.outer_rate = float(momentum), float(rate)
         self._rule = OuterRule()
 
     def forget(self) -> None:
@@ -83,7 +83,7 @@ class OuterOptimizer:
             slows[k][part], velocities[k][part] = values[k][part], 0
         pairs = {k: (slows[k], value) for k, value in enumerate(values) if len(value)}
         steps = {}
-        for k, step, has_zero in self._rule.choose(self._terms, labels, pairs):
+        for k, step, has_zero in self._rule.choose(self._options, labels, pairs):
             if step.warning:
                 _log.warning("%s", step.warning.decode(errors="replace"))
             if step.only_averages:
@@ -100,8 +100,8 @@ class OuterOptimizer:
             if has_zero:
                 is_pruned = (values[n] == 0) & (slows[n] != 0)
                 changes[n][is_pruned] = velocities[n][is_pruned] = 0
-        is_chosen, rate = self._terms.chosen, self._terms.outer_rate
-        momentum = self._terms.outer_momentum
+        is_chosen, rate = self._options.chosen, self._options.outer_rate
+        momentum = self._options.outer_momentum
         _each("mul_", velocities, [step.momentum if is_chosen else momentum for step, _ in steps])
         _each("add_", velocities, changes)
         # Nesterov's formula with slow = value + change.

@@ -17,11 +17,11 @@ from ._outer_optimizer import OuterOptimizer
 from ._state.handover import read_blob
 from ._state.packing import fingerprint
 from ._state.pretrained import SIGNAL_STEP, TAKEN, Pretrained
-from ._rates import Rates
+from ._lr_monitor import LearningRateMonitor
 from ._native.replica import Result
 from ._native.retry import RetryReason, Tries
 from ._native.transfer import TransferError
-from ._standing import Standing
+from ._model_version import VersionTracker
 from ._writer import announce
 
 _log = logging.getLogger("weightmesh")
@@ -44,9 +44,9 @@ class Training:
     """
 
     def __init__(
-        self, replica, weights, state, handover, course: Course, outer: OuterOptimizer | None, symptoms, standing: Standing
+        self, replica, weights, state, handover, course: Course, outer: OuterOptimizer | None, symptoms, tracker: VersionTracker
     ):
-        self.standing = standing
+        self.version_tracker = tracker
         self.has_dropped_checkpoint = False  # the entry has replaced weights that were trained outside the run
         self.has_own_file = False  # it resumes weights that no consensus has made equal to the others'
         self.course = course
@@ -58,7 +58,7 @@ class Training:
         self._handover = handover
         self._outer = outer
         self._symptoms = symptoms
-        self._rates = Rates()
+        self._rates = LearningRateMonitor()
         self._agreement = None  # the transfer_id and the size of the last consensus that succeeded
         self._united = None  # the result of `unite` since then
         self._counted_from = 0  # the step before the trainer's last one
@@ -93,12 +93,12 @@ class Training:
         copies_first = options.allow_different_init == _library.COPY_FIRST and options.replicas_min > 1
         if taken and not knows_step and copies_first:
             pretrained, entry = Pretrained(self._weights, taken), Result(False, SIGNAL_STEP)
-        tries, is_replaced, asks_run = Tries(RetryReason.FOUNDER_LOST), False, resumption.asks_run
+        tries, is_replaced, needs_run_job = Tries(RetryReason.FOUNDER_LOST), False, resumption.needs_run_job
         while True:
             with self._weights.lent():
                 self._weights.hide_infinities()
                 before = fingerprint(self._weights.all(), _SAMPLES)
-                result, entered = self._replica.enter(entry, asks_run), entry.step
+                result, entered = self._replica.enter(entry, needs_run_job), entry.step
                 has_changed = fingerprint(self._weights.all(), _SAMPLES) != before
                 is_replaced |= step in (0, result.step) and has_changed
             if step and any(self._replica.on_all(lambda: has_changed)):
@@ -107,7 +107,7 @@ class Training:
                     self.has_dropped_checkpoint = True
                     self.course.drive(Kind.RESUME, step=0)
             try:
-                if resumption.meet(self._replica, self._handover, self.standing, result, entered):
+                if resumption.resolve_start(self._replica, self._handover, self.version_tracker, result, entered):
                     self.course.drive(Kind.RESUME, step=0)
                     step, is_replaced = 0, False
                 record = self._replica.on_all(lambda: self._start(result, record, pretrained))[0]
@@ -195,7 +195,7 @@ class Training:
         if result.rejoined and stop is None:
             self._state.prepare_rewind()
         if results and result.in_mesh:
-            self._rates.judge(course)
+            self._rates.check_spread(course)
         if result.in_mesh and (monotonic() >= self._share_at or results and self._shares < _FIRST_SHARES):
             self._share(in_step=True)
         return result
@@ -204,9 +204,9 @@ class Training:
         """The course has counted a step."""
         course = self.course
         self._state.skip(course.step - self._counted_from - 1)
-        self.standing.step = course.step
+        self.version_tracker.step = course.step
         if self._rates.is_due(course.step) and self._weights.optimizers is not None:
-            self._rates.tell(self._weights.optimizers.rate(), course)
+            self._rates.publish(self._weights.optimizers.rate(), course)
 
     def _round_stages(self, results: list, in_step: bool):
         """The library resumes this four times for each round that is due."""
@@ -245,7 +245,7 @@ class Training:
 
     def is_untouched(self) -> bool:
         """Whether there is a global model, and the script has changed no weights since its last step."""
-        if self._sample is None or self.standing.has_left:
+        if self._sample is None or self.version_tracker.has_left:
             return False
         try:
             return all(self._replica.on_all(lambda: are_equal(self._sample, self._weights.sample(is_after_call=False))))
@@ -295,7 +295,7 @@ class Training:
                 )
             return False, False
         if result.is_unchanged:
-            return self.standing.version().is_agreed, False
+            return self.version_tracker.version().is_agreed, False
         self._agreement = self._united = None
         if result.agreed:
             totals = self._replica.totals
@@ -304,8 +304,8 @@ class Training:
         if result.agreed and result.agreed_replicas > 1 and result.marks[Mark.RATE_HIGH] & HAS_SHADOWS:
             self._among_all(self._sync_shadows)
         if is_equal:
-            self.standing.note_consensus(monotonic() - began, result.is_half)
-            announce(self.standing)
+            self.version_tracker.note_consensus(monotonic() - began, result.is_half)
+            announce(self.version_tracker)
         self._share(in_step=False)
         return is_equal, result.is_early
 
@@ -404,7 +404,7 @@ class Training:
         goes_back = course.step < step_before and not (result.rejoined or is_entry)
         self._state.skip(course.step - step_before if goes_back else course.plan.skipped)
         if goes_back and in_step:  # the steps beyond the run's end must not rank its checkpoint
-            self.standing.note_replaced()
+            self.version_tracker.note_replaced()
         self._follow_standing(result, is_entry)
         if result.rejoined:
             self._replica.on_all(lambda: self._handover.take(shared, course.step, in_step))
@@ -417,16 +417,16 @@ class Training:
         self._measure(result, train_seconds)
 
     def _follow_standing(self, result: Result, is_entry: bool) -> None:
-        standing, was_apart = self.standing, self.standing.is_apart
+        tracker, was_apart = self.version_tracker, self.version_tracker.is_apart
         if result.in_mesh or result.rejoined:
             self._replica.options.outside_steps = 0
         # The library lowers the shared step of a loop that outlasts the run's last consensus.
         if result.rejoined or (result.in_mesh and result.is_apart and result.shared_step < self._shared_step):
-            standing.note_replaced()
+            tracker.note_replaced()
         self._shared_step = result.shared_step
-        standing.follow(self.course.step, min(result.shared_step, self.course.step), result.is_apart or not result.in_mesh)
-        if is_entry or standing.is_apart != was_apart:
-            announce(standing)
+        tracker.follow(self.course.step, min(result.shared_step, self.course.step), result.is_apart or not result.in_mesh)
+        if is_entry or tracker.is_apart != was_apart:
+            announce(tracker)
 
     def _measure(self, result: Result, train_seconds: float) -> None:
         """All ranks give what the first one has measured, so their courses stay equal."""

@@ -15,23 +15,23 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from ._folder import FolderLock, read_note, write_note
-from ._standing import ModelVersion, Standing
+from ._folder import FolderLock, read_json, write_json
+from ._model_version import ModelVersion, VersionTracker
 
 _log = logging.getLogger("weightmesh")
 
-_NOTE = ".weightmesh-written"
+_STATUS_FILE = ".weightmesh-written"
 # A writer gets this time to show that it was in a consensus, or to end a write that it has begun.
 _GRACE_SECONDS = 5.0
-_NOTE_SECONDS = 1.0
+_STATUS_WAIT_SECONDS = 1.0
 _POLL_SECONDS = 0.02
 _STEPS_BEHIND = 16  # fewer are usual among replicas that train together
 
 _folders: dict[Path, _Folder] = {}
-_standing: Standing | None = None  # of this process's newest Mesh
+_tracker: VersionTracker | None = None  # of this process's newest Mesh
 
 
-class _Note(NamedTuple):
+class _WriterStatus(NamedTuple):
     version: ModelVersion
     is_apart: bool
     stands_still: bool  # it takes no steps, and a write is not the cause
@@ -52,21 +52,21 @@ def is_writer(folder: str | os.PathLike[str] = ".") -> bool:
     replicas. After the death of a writer on another machine, the call may take 20 s.
     """
     path = Path(os.path.realpath(folder))
-    return (_folders.get(path) or _folders.setdefault(path, _Folder(path))).ask(_standing)
+    return (_folders.get(path) or _folders.setdefault(path, _Folder(path))).try_acquire(_tracker)
 
 
-def announce(standing: Standing) -> None:
+def announce(tracker: VersionTracker) -> None:
     """A Mesh calls it when it begins, after a consensus, and when it loses or finds its run."""
-    global _standing
-    _standing = standing
+    global _tracker
+    _tracker = tracker
     for folder in list(_folders.values()):
-        folder.write_note()
+        folder.write_status()
 
 
 def _forget_mesh() -> None:
     """After a fork the Mesh and the locks belong to the parent."""
-    global _standing
-    _standing = None
+    global _tracker
+    _tracker = None
     _folders.clear()
 
 
@@ -77,19 +77,19 @@ class _Folder:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = FolderLock(path, "writer", self._watch_steps)
-        self._noting = threading.Lock()
+        self._status_lock = threading.Lock()
         self._has_warned = False
         self._granted_step: int | None = None  # in this step the script may be writing
         self._watched_step: int | None = None  # at the last beat
         self._stands_still = False
 
-    def ask(self, own: Standing | None) -> bool:
+    def try_acquire(self, own: VersionTracker | None) -> bool:
         is_behind = own is not None and self._has_later_model(own)
         if is_behind:
             self._lock.release()
         elif self._lock.take() or (own is not None and self._take_over(own)):
             self._granted_step = None if own is None else own.step
-            self.write_note()
+            self.write_status()
             return True
         if not self._has_warned and (is_behind or not self._has_writer_of_run(own)):
             self._has_warned = True
@@ -100,60 +100,62 @@ class _Folder:
             )
         return False
 
-    def write_note(self) -> None:
-        if _standing is None or not self._lock.is_held():
+    def write_status(self) -> None:
+        if _tracker is None or not self._lock.is_held():
             return
-        with self._noting, contextlib.suppress(OSError):  # a full disk shows when the script writes
-            state = _standing.version(), _standing.is_apart, self._stands_still
-            note = _Note(*state, time.time(), self._lock.number)
-            write_note(self._path / _NOTE, note, note.holder)
+        with self._status_lock, contextlib.suppress(
+            OSError
+        ):  # a full disk shows when the script writes
+            state = _tracker.version(), _tracker.is_apart, self._stands_still
+            status = _WriterStatus(*state, time.time(), self._lock.number)
+            write_json(self._path / _STATUS_FILE, status, status.holder)
 
-    def _read_note(self, own: ModelVersion) -> _Note | None:
+    def _read_status(self, own: ModelVersion) -> _WriterStatus | None:
         """None unless it is of the same run."""
         try:
-            version, *rest = read_note(self._path / _NOTE)
-            note = _Note(ModelVersion(*version), *rest)
+            version, *rest = read_json(self._path / _STATUS_FILE)
+            status = _WriterStatus(ModelVersion(*version), *rest)
         except (OSError, ValueError, TypeError):
             return None
-        return note if note.version.run_id == own.run_id else None
+        return status if status.version.run_id == own.run_id else None
 
-    def _has_writer_of_run(self, own: Standing | None) -> bool:
+    def _has_writer_of_run(self, own: VersionTracker | None) -> bool:
         """A writer leaves its note right after it has taken the lock."""
-        end = time.monotonic() + _NOTE_SECONDS
+        end = time.monotonic() + _STATUS_WAIT_SECONDS
         while own is not None and time.monotonic() < end:
-            if self._read_note(own.version()) is not None:
+            if self._read_status(own.version()) is not None:
                 return True
             time.sleep(_POLL_SECONDS)
         return False
 
     def _watch_steps(self) -> None:
-        if _standing is not None:
-            before, self._watched_step = self._watched_step, _standing.step
+        if _tracker is not None:
+            before, self._watched_step = self._watched_step, _tracker.step
             may_write = before == self._granted_step and not self._stands_still
             stands_still = before == self._watched_step and not may_write
             if stands_still != self._stands_still:
                 self._stands_still = stands_still
-                self.write_note()
+                self.write_status()
 
-    def _has_later_model(self, own: Standing) -> bool:
+    def _has_later_model(self, own: VersionTracker) -> bool:
         version = own.version()
-        note = self._read_note(version)
-        if note is None or note.written_at <= own.replaces_until():
+        status = self._read_status(version)
+        if status is None or status.written_at <= own.replaces_until():
             return False
-        if own.is_apart or own.has_left or (note.version.is_agreed and not version.is_agreed):
-            return note.version > version
-        return note.version.shared_step >= version.shared_step + _STEPS_BEHIND
+        if own.is_apart or own.has_left or (status.version.is_agreed and not version.is_agreed):
+            return status.version > version
+        return status.version.shared_step >= version.shared_step + _STEPS_BEHIND
 
-    def _take_over(self, own: Standing) -> bool:
+    def _take_over(self, own: VersionTracker) -> bool:
         """Takes the lock from a writer that does not have the run's model."""
         version, began = own.version(), time.monotonic()
-        while not own.is_apart and (note := self._read_note(version)) is not None:
-            behind = version.shared_step - note.version.shared_step
-            has_missed_consensus = version.is_agreed and note.version < version
-            hangs = note.stands_still and behind >= _STEPS_BEHIND
-            if not (note.is_apart or has_missed_consensus or hangs):
+        while not own.is_apart and (status := self._read_status(version)) is not None:
+            behind = version.shared_step - status.version.shared_step
+            has_missed_consensus = version.is_agreed and status.version < version
+            hangs = status.stands_still and behind >= _STEPS_BEHIND
+            if not (status.is_apart or has_missed_consensus or hangs):
                 break
             if time.monotonic() > began + _GRACE_SECONDS:
-                return self._lock.take(preempts=note.holder)
+                return self._lock.take(preempts=status.holder)
             time.sleep(_POLL_SECONDS)
         return False

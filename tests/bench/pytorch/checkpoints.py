@@ -95,8 +95,8 @@ def measure_writes(replicas, size, path, found):
         replicas.repeat(mesh.step, until=lambda _: mesh._training.global_copy())
         with measuring(found, "the stall of a timed checkpoint"):
             clock.seconds += 600
-            mesh._keeper.after_step(in_loop=False)
-        mesh._keeper.file.wait()
+            mesh._checkpointer.after_step(in_loop=False)
+        mesh._checkpointer.file.wait()
         saved = torch.load(path, mmap=True)["model"]
         assert not all(map(torch.equal, saved.values(), model)), "it is not the global model"
         del saved
@@ -110,7 +110,7 @@ def measure_writes(replicas, size, path, found):
         path.unlink()
         with measuring(found, "from SIGTERM to the exit"), replicas.assertRaises(SystemExit):
             signal.raise_signal(signal.SIGTERM)
-            mesh._keeper.after_step(in_loop=False)
+            mesh._checkpointer.after_step(in_loop=False)
     peer.result()
 
 

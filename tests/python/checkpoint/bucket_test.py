@@ -164,7 +164,7 @@ class Urls(CheckpointTest):
                 for _ in steps:
                     self.learn(mesh, seconds=600)
                 if epoch == 0:
-                    upload = mesh._keeper.writes._running.thread
+                    upload = mesh._checkpointer.writes._running.thread
                     eventually(lambda: not BUCKET.holds_once, str)
         upload.join(SECONDS_MAX)
         self.assertEqual((upload.is_alive(), in_bucket()), (False, (4, 4)))
@@ -180,7 +180,7 @@ class Urls(CheckpointTest):
             with mock.patch.object(lease.Lease, "wait", lambda *_: answers.wait(SECONDS_MAX)):
                 for _ in range(3):
                     self.learn(mesh, seconds=600)
-                self.assertFalse(mesh._keeper.file.election.is_over)
+                self.assertFalse(mesh._checkpointer.file.election.is_over)
             answers.set()
 
     def test_what_cannot_work_is_refused_at_the_start_and_shows_no_secret(self):

@@ -1,4 +1,5 @@
 """What the tests of checkpoints store. The files in checkpoints/ hold it too, and never change."""
+
 import collections
 import pathlib
 import unittest
@@ -7,7 +8,7 @@ import numpy
 
 import meshes  # noqa: F401
 from weightmesh._checkpoint.entries import Checkpoint
-from weightmesh._standing import ModelVersion
+from weightmesh._model_version import ModelVersion
 
 FOLDER = pathlib.Path(__file__).parents[1] / "checkpoints"
 

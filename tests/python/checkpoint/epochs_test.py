@@ -17,7 +17,7 @@ class Epochs(CheckpointTest):
                 seen.append((epoch, schedule.last_epoch))
                 for _ in steps:
                     self.learn(mesh, seconds=20)
-                    mesh._keeper.writes.wait()  # a real disk needs less than those 20 s
+                    mesh._checkpointer.writes.wait()  # a real disk needs less than those 20 s
                 if epoch == fails_after:
                     raise KeyError
                 schedule.step()

@@ -18,7 +18,7 @@ from daemons import DaemonTest
 
 import weightmesh
 from weightmesh import _folder, _writer
-from weightmesh._standing import Standing
+from weightmesh._model_version import VersionTracker
 
 FORK = multiprocessing.get_context("fork")
 logging.getLogger("weightmesh").addHandler(logging.NullHandler())
@@ -93,11 +93,11 @@ class Writer(DaemonTest):
 
     def test_only_a_writer_of_another_run_is_worth_a_warning(self) -> None:
         self.assertEqual(
-            self.ask(self.start(lambda: _writer.announce(Standing("a", 0, 0)))), [True]
+            self.ask(self.start(lambda: _writer.announce(VersionTracker("a", 0, 0)))), [True]
         )
         self.enterContext(mock.patch.dict(_writer._folders))
         for run_id, expected in ("a", self.assertNoLogs), ("b", self.assertLogs):
-            own = mock.patch.object(_writer, "_standing", Standing(run_id, 0, 0))
+            own = mock.patch.object(_writer, "_tracker", VersionTracker(run_id, 0, 0))
             with own, expected("weightmesh"):
                 self.assertFalse(weightmesh.is_writer(self.folder))
 
@@ -127,11 +127,13 @@ class Writer(DaemonTest):
         self.assertEqual((late.take(), second.is_held()), (False, True))
 
     def test_a_writer_that_has_missed_the_consensus_of_its_step_yields(self) -> None:
-        def ask(folder: Any, standing: Standing) -> bool:
-            with mock.patch.multiple(_writer, _standing=standing, _GRACE_SECONDS=0):
-                return folder.ask(standing)
+        def ask(folder: Any, tracker: VersionTracker) -> bool:
+            with mock.patch.multiple(_writer, _tracker=tracker, _GRACE_SECONDS=0):
+                return folder.try_acquire(tracker)
 
-        late, member = ((_writer._Folder(self.folder), Standing("run", 9, 0)) for _ in range(2))
+        late, member = (
+            (_writer._Folder(self.folder), VersionTracker("run", 9, 0)) for _ in range(2)
+        )
         self.addCleanup(_folder._release_all)
         self.assertTrue(ask(*late))
         member[1].note_consensus(0, is_half=False)

@@ -277,7 +277,7 @@ class Writes(JobTest):
             for gain, (mesh, weights, _) in zip((1, -1), jobs):
                 weights += gain
                 mesh.step()
-                mesh._keeper.file.wait()
+                mesh._checkpointer.file.wait()
         for mesh, _, _ in jobs:
             mesh.leave()
         self.assertEqual(self.files(), {"f": -4, "f.x-step-4": 4, "f.y-step-3": -3})

@@ -48,7 +48,7 @@ class CheckpointTest(MeshTest):
 
 class Keeper(CheckpointTest):
     def written(self, mesh):
-        mesh._keeper.file.wait()
+        mesh._checkpointer.file.wait()
         return stored(self.path)[0] if self.path.exists() else None
 
     def test_it_writes_every_ten_minutes_and_at_the_end(self):

@@ -15,10 +15,10 @@ from ranks.groups import GroupsTest
 
 from weightmesh._checkpoint.cancellation import Cancellation, Cancelled
 from weightmesh._checkpoint.capture import Capture
-from weightmesh._checkpoint.entries import Checkpoint, Replacing
+from weightmesh._checkpoint.entries import Checkpoint, ReplacePolicy
 from weightmesh._checkpoint.format import prepare_checkpoint
-from weightmesh._checkpoint.saver import Occasion
-from weightmesh._standing import ModelVersion
+from weightmesh._checkpoint.saver import SaveReason
+from weightmesh._model_version import ModelVersion
 
 
 def new_model():
@@ -40,7 +40,7 @@ class KeeperWithTorch(GroupsTest):
         rest = Checkpoint(ModelVersion("run", 1, 1), {})
         write = prepare_checkpoint(path, torch.nn.Linear(4, 4), rest, Capture())
         cancellation.cancel()
-        self.assertRaises(Cancelled, write, path, Replacing(0, cancellation=cancellation))
+        self.assertRaises(Cancelled, write, path, ReplacePolicy(0, cancellation=cancellation))
         self.assertEqual(list(path.parent.iterdir()), [])
 
     def setUp(self):
@@ -157,7 +157,7 @@ class KeeperWithTorch(GroupsTest):
         model = torch.nn.Sequential(*[torch.nn.Linear(4, 4)] * 2)
         with self.mesh(model, "r") as mesh:
             write = mesh._saver.prepare_own(
-                self.path, None, Occasion.REPEATABLE, in_step=False, won=None, goes_on=True
+                self.path, None, SaveReason.REPEATABLE, in_step=False, won_lease=None, goes_on=True
             )
             model[0].bias.data.zero_()
             write(Cancellation())

@@ -31,9 +31,7 @@ def train(mesh, number=0):
 """
 TERM, USR1, KILLED = 128 + signal.SIGTERM, 128 + signal.SIGUSR1, -signal.SIGTERM
 INTERRUPTED = -signal.SIGINT
-HASTY = (
-    "from weightmesh._lifecycle import interrupt as i; i._PATIENCE_SECONDS_MIN=i._ECHO_SECONDS=0"
-)
+HASTY = "from weightmesh._lifecycle import interrupt as i; i._DELAY_SECONDS_MIN=i._ECHO_SECONDS=0"
 
 
 class Signals(CheckpointTest):

@@ -81,8 +81,8 @@ class Writers(WritesTest):
             self.clock.seconds += 600
             for mesh in alive:
                 mesh.step()
-                mesh._keeper.file.wait()
-                self.assertEqual(mesh._keeper.writes.saved.step, step)  # what operators see
+                mesh._checkpointer.file.wait()
+                self.assertEqual(mesh._checkpointer.writes.saved.step, step)  # what operators see
             self.assertEqual([stored(path)[0] for path in paths], [step] * 3)
             self.assertEqual(copies.call_count, 2 * step)
 

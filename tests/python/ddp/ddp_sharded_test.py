@@ -6,7 +6,7 @@ import torch
 from ddp.ddp_jobs import NEWS, RESCUED
 from ddp.sharded_jobs import SHARDED, ShardedTest
 from weightmesh._ranks.ranks import Ranks
-from weightmesh.integrations._bookmark import Bookmark
+from weightmesh.integrations._resume_marker import ResumeMarker
 
 
 class Scripts(ShardedTest):
@@ -29,14 +29,14 @@ class Scripts(ShardedTest):
             self.assertIn(cure, refusal)
 
     def test_a_stop_leads_back_to_a_sharded_checkpoint_of_lightning(self):
-        def bookmark():
-            return Bookmark(str(self.folder), "", torch.nn.Linear(1, 1), Ranks())
+        def marker():
+            return ResumeMarker(str(self.folder), "", torch.nn.Linear(1, 1), Ranks())
 
         (path := self.folder / "last.ckpt").mkdir()
         (path / "meta.pt").write_text("step 8")
-        (first := bookmark()).place()
+        (first := marker()).activate()
         first.note_checkpoint(8, str(path))
-        self.assertEqual(bookmark().find(), str(path))
+        self.assertEqual(marker().find(), str(path))
 
 
 if __name__ == "__main__":

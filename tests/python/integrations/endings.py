@@ -10,7 +10,7 @@ from integrations.frameworks import Latecomer, ScriptedMesh
 
 from weightmesh._lifecycle import interrupt
 from weightmesh._native.replica import Replica, Request
-from weightmesh.integrations import _bookmark
+from weightmesh.integrations import _resume_marker
 
 NINE = {"max_steps": 9}
 
@@ -32,7 +32,7 @@ class Endings:
 
     def start_anew(self, settings=NINE, mesh=None, **more):
         """As a new process."""
-        _bookmark._finished.clear()
+        _resume_marker._finished.clear()
         usual = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
         for number, handler in usual.items():
             self.addCleanup(signal.signal, number, signal.signal(number, handler))
@@ -113,7 +113,7 @@ class Endings:
 
     def test_ctrl_c_in_a_step_that_hangs_saves_the_steps_before(self):
         hang = self.before_step(5, lambda: signal.raise_signal(signal.SIGINT) or time.sleep(600))
-        with mock.patch.multiple(interrupt, _PATIENCE_SECONDS_MIN=0, _PATIENCE_STEPS=0):
+        with mock.patch.multiple(interrupt, _DELAY_SECONDS_MIN=0, _DELAY_STEPS=0):
             found = self.start_anew(callbacks=[hang], ends=self.CTRL_C)
         self.assert_goes_on(found.folder, 4)
 

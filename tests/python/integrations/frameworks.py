@@ -1,4 +1,5 @@
 """What the tests of the frameworks' callbacks share: a scripted mesh, and a real run's joiner."""
+
 import copy
 import inspect
 import multiprocessing
@@ -14,7 +15,7 @@ from ranks.groups import GroupsTest
 from meshes import PATIENT, SECONDS_MAX, on_each_wait
 
 from weightmesh._native.replica import Request
-from weightmesh._standing import ModelVersion
+from weightmesh._model_version import ModelVersion
 
 torch.set_num_threads(1)
 FORK = multiprocessing.get_context("fork")
@@ -49,7 +50,7 @@ class ScriptedMesh:
         return self
 
     def patch(self):
-        return mock.patch("weightmesh.integrations._member.ResumedMesh", self)
+        return mock.patch("weightmesh.integrations._framework_replica.ResumedMesh", self)
 
     def until(self, stop, total=None):
         self.totals.add(total)

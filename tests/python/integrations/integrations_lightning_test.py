@@ -24,7 +24,7 @@ from integrations.lightning_models import Manual, Model, Normalized, Reloading, 
 from operators import Operator
 
 from weightmesh._native.replica import Replica, Request
-from weightmesh.integrations._member import NO_STOP
+from weightmesh.integrations._framework_replica import NO_STOP
 from weightmesh.integrations.lightning import MeshCallback
 
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)

@@ -12,7 +12,7 @@ import meshes  # noqa: F401
 import torch
 from torch.utils import data
 
-from weightmesh.integrations._order import give_own_order
+from weightmesh.integrations._data_order import give_own_order
 
 logging.getLogger("weightmesh").addHandler(logging.NullHandler())
 ITEMS = list(range(96))

@@ -11,9 +11,9 @@ from launcher.launcher_test import python
 from launcher.launches import eventually
 from launcher.terminal import Terminal, screen_of
 
-from weightmesh.launcher import own_files
+from weightmesh.launcher import file_collisions
 from weightmesh.launcher.lines import LINE_BYTES_MAX, Lines
-from weightmesh.launcher.narrator import describe_progress
+from weightmesh.launcher.reporter import describe_progress
 from weightmesh.launcher.progress import describe_losses
 
 NO_MESH = "It must create a weightmesh.Mesh"
@@ -235,8 +235,8 @@ class Advice(OutputTest):
             ("from . import loop", True),
             ("no Python", True),
         ):
-            self.assertEqual(own_files.may_collide([self.script(text)]), may_collide, text)
-        self.assertTrue(own_files.may_collide(["-m", "train"]))
+            self.assertEqual(file_collisions.may_collide([self.script(text)]), may_collide, text)
+        self.assertTrue(file_collisions.may_collide(["-m", "train"]))
         launch = self.run_here("--local=2", self.script(TRAINS))
         self.assert_ends(launch, 0)
         self.assertNotIn("is_writer", launch.errors())

@@ -18,7 +18,7 @@ from machine import needs
 
 from weightmesh.launcher import command_line
 from weightmesh.launcher.environments import trainer_environments
-from weightmesh.launcher.repeats import Repeats
+from weightmesh.launcher.repeats import RepeatFilter
 from weightmesh.launcher.slurm import SlurmTask
 
 
@@ -73,7 +73,7 @@ class Launches(JobTest):
         self.assertIn(launches[0].says(r"(http://\S+) shows")[1], status.output())
 
     def test_warnings_of_one_kind_become_one_line(self):
-        repeats = Repeats()
+        repeats = RepeatFilter()
         deaths = [f"node {secrets.token_hex(16)} at 10.0.0.{k}:7473 is dead" for k in range(40)]
         shown = [each for each in (*deaths, "disk 1 is full") if repeats.is_first(each, 0)]
         self.assertEqual(shown, [deaths[0], "disk 1 is full"])

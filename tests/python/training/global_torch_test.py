@@ -12,7 +12,7 @@ import torch
 from meshes import MeshTest, in_threads
 
 from weightmesh._checkpoint.cancellation import Cancellation
-from weightmesh._checkpoint.saver import Occasion
+from weightmesh._checkpoint.saver import SaveReason
 
 AUTO = {"local_steps": "auto", "start_step": 0}
 HALVES = torch.bfloat16, torch.float16
@@ -155,8 +155,8 @@ class Unanswered(GlobalTest):
                 for value in (*model.parameters(), *masters):
                     value.data -= 2
                 before = values(model.state_dict()), [value._version for value in model]
-                where = folder / name, None, Occasion.REPEATABLE
-                mesh._saver.prepare_own(*where, in_step=False, won=None, goes_on=True)(
+                where = folder / name, None, SaveReason.REPEATABLE
+                mesh._saver.prepare_own(*where, in_step=False, won_lease=None, goes_on=True)(
                     Cancellation()
                 )
                 barrier.wait(60)
@@ -183,9 +183,10 @@ class Unanswered(GlobalTest):
             terms = {"checkpoint": path, "checkpoint_every": 0, "bandwidth_mbit": 1e-9, **AUTO}
             with self.mesh(model, name, replicas_min=2, **terms) as mesh:
                 self.steps(mesh, 5, lambda _: model[0].data.add_(1))
-                mesh._keeper.file.wait()
+                mesh._checkpointer.file.wait()
                 timed = torch.load(path)["model"]["0"]
-                mesh._keeper.write_rest()  # as after a signal, while the other replica is there
+                # As after a signal, while the other replica is there.
+                mesh._checkpointer.write_unsaved_steps()
                 last = torch.load(path)["model"]["0"]
                 barrier.wait(60)
             return [round(float((each - matrix()[0].data).mean())) for each in (timed, last)]

@@ -210,7 +210,7 @@ class Header(unittest.TestCase):
             "const char*": ctypes.c_char_p,
             "const float*": ctypes.c_void_p,
         }
-        for kind in outer.Sight, outer.Step:
+        for kind in outer.TensorSummary, outer.Step:
             body = text.split(f"struct {kind.__doc__} {{")[1].split("}")[0]
             fields = [(name, types[type_]) for type_, name in re.findall(r"(\w.*) (\w+);", body)]
             self.assertEqual(fields, kind.__base__._fields_ + kind._fields_)

@@ -34,13 +34,13 @@ class Capturer(Simplifier):
         super().__init__(uses_torch, capture.copies)
         self._substitute, self._streams = capture.substitute, streams and not capture.copies
 
-    def _convert(self, value: Any, place: str) -> tuple[Any, ...]:
+    def _convert(self, value: Any, path: str) -> tuple[Any, ...]:
         if is_tensor(value) if self._uses_torch else is_array(value):
             if self._substitute is not None and (other := self._substitute(value)) is not None:
                 return (other,)
             if self._streams and _fills_gpu_storage(value.detach()):
                 return (value.detach(),)
-        return super()._convert(value, place)
+        return super()._convert(value, path)
 
 
 def check_room(values: Any) -> None:

@@ -8,10 +8,10 @@ import torch
 
 from .._model.entries import NotTaken, added_names, assign, buffers_of, hidden_parameters
 from .._model.unmixed import list_names
-from .._state.objects import Joiner, Split
+from .._state.objects import CodeRestorer, Split
 from .._state.packing import checksum
 from .entries import MODEL, Checkpoint, FatalCheckpoint, UnfitCheckpoint, check_model
-from .places import Place
+from .locations import Location
 
 
 class Contents:
@@ -33,7 +33,7 @@ class Contents:
         about.update({name: value for name, value in more.items() if value})
         return split.data, rest._replace(state={**rest.state, MODEL: about}) if about else rest
 
-    def check(self, path: Place, weights: Mapping[str, Any], rest: Checkpoint) -> None:
+    def check(self, path: Location, weights: Mapping[str, Any], rest: Checkpoint) -> None:
         """Raises UnfitCheckpoint. It reads only the shapes of the checkpoint's tensors."""
         about = rest.state.get(MODEL, {})
         base, buffers = about.get("base", {}), buffers_of(self._module)
@@ -58,10 +58,10 @@ class Contents:
                 "same seed"
             )
 
-    def load(self, path: Place, weights: Mapping[str, Any], rest: Checkpoint) -> None:
+    def load(self, path: Location, weights: Mapping[str, Any], rest: Checkpoint) -> None:
         """Call `check` first."""
         about = rest.state.get(MODEL, {})
-        joined = Joiner(dict(self.own), keeps_tensors=True).join(weights, about.get("notes"))
+        joined = CodeRestorer(dict(self.own), keeps_tensors=True).join(weights, about.get("notes"))
         try:
             assign(self._module, {**self.own, **joined})
         except NotTaken as error:

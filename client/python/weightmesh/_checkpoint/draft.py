@@ -16,7 +16,7 @@ from typing import Callable, ContextManager
 from .._folder import FolderLock, is_locked, lock, lock_domain
 
 # A process that is paused while it holds the lock of a path delays the other writers this long.
-_TURN_WAIT_SECONDS_MAX = 30
+_LOCK_WAIT_SECONDS_MAX = 30
 # Some network file systems do not show the locks of other machines. So the draft of another machine
 # counts as abandoned only if it has not changed for this long.
 _DRAFT_IDLE_SECONDS_MAX = 600
@@ -39,7 +39,7 @@ class Draft:
         self._is_folder = is_folder
         make_folders(path.parent)
         self.location = _draft_name(path)
-        with turn(path):
+        with writer_lock(path):
             _remove_abandoned_drafts(path)
             if is_folder:
                 self.location.mkdir()
@@ -60,7 +60,7 @@ class Draft:
         os.fsync(self._file.fileno())
         if self._is_folder:
             _sync_folder(self.location)
-        with turn(self._path):
+        with writer_lock(self._path):
             self._file.close()
             now = time.time()
             with contextlib.suppress(OSError):  # not all file systems can
@@ -102,9 +102,9 @@ class Draft:
 
 def find_folder(path: Path) -> Path | None:
     """Where the content is that a Draft of a folder has put at `path`. None if nothing is there."""
-    for place in path, _aside_name(path):
-        if os.path.lexists(place):
-            return Path(os.path.realpath(place))
+    for location in path, _aside_name(path):
+        if os.path.lexists(location):
+            return Path(os.path.realpath(location))
     return None
 
 
@@ -158,9 +158,9 @@ def _is_abandoned(draft: Path, is_local: bool) -> bool:
     return time.time() - max(file.stat().st_mtime for file in files) > _DRAFT_IDLE_SECONDS_MAX
 
 
-def turn(path: Path) -> ContextManager[None]:
+def writer_lock(path: Path) -> ContextManager[None]:
     """Keeps the other writers of `path` out."""
-    return FolderLock(path.parent, f"{path.name}.turn").held(_TURN_WAIT_SECONDS_MAX)
+    return FolderLock(path.parent, f"{path.name}.turn").held(_LOCK_WAIT_SECONDS_MAX)
 
 
 def make_folders(folder: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Callable
 
 from .entries import Header
 from .lease import Lease
-from .places import Place, resolved
+from .locations import Location, resolved
 from .url import Url
 
 # A disk answers at once unless it hangs, so the write can begin in the step in which it is due.
@@ -20,26 +20,26 @@ _DISK_WAIT_SECONDS_MAX = 5.0
 
 
 class Election:
-    """find_news() returns the header of another replica's write with steps that are news here.
+    """find_newer() returns the header of another replica's write with steps that are news here.
     That makes this write needless if it is younger than `every_seconds`, or has ended meanwhile."""
 
     def __init__(
-        self, place: Place, find_news: Callable[[], Header | None], every_seconds: float
+        self, location: Location, find_newer: Callable[[], Header | None], every_seconds: float
     ) -> None:
-        self.lease = Lease(resolved(place))
+        self.lease = Lease(resolved(location))
         self.is_over = False
         self.recent: Header | None = None  # once it is over; None: this replica has won
         self.write_seconds = 0.0  # of `recent`, if this replica has seen its end
-        self._find_news, self._every_seconds = find_news, every_seconds
+        self._find_newer, self._every_seconds = find_newer, every_seconds
         self._seen: set[Header | None] = set()
-        self._has_looked = threading.Event()
+        self._has_polled = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         try:
             self._thread.start()
         except RuntimeError:  # Python may start no thread during its exit
             self.is_over = True
         else:
-            self._has_looked.wait(0 if isinstance(place, Url) else _DISK_WAIT_SECONDS_MAX)
+            self._has_polled.wait(0 if isinstance(location, Url) else _DISK_WAIT_SECONDS_MAX)
 
     def cancel(self) -> None:
         self.lease.cancel()
@@ -49,13 +49,13 @@ class Election:
 
     def _run(self) -> None:
         try:
-            self.lease.wait(self._is_needless, self._has_looked.set)
+            self.lease.wait(self._is_needless, self._has_polled.set)
         finally:
             self.is_over = True
-            self._has_looked.set()
+            self._has_polled.set()
 
     def _is_needless(self) -> bool:
-        if (found := self._find_news()) is not None:
+        if (found := self._find_newer()) is not None:
             age, is_new = (
                 max(time.time() - found.saved_at, 0),
                 self._seen and found not in self._seen,

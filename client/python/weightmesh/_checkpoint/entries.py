@@ -10,12 +10,12 @@ from typing import Any, Callable, Container, Iterator, Mapping, NamedTuple
 
 from .._job import Job
 from .._secrets import without_url_secrets
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 from .._state.extra_state import EXTRA
 from .._state.objects import Split
 from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
 from .cancellation import Cancellation
-from .places import Place
+from .locations import Location
 
 FORMAT = 1
 HEADER = ("format", *ModelVersion._fields, "job")  # these can be read without the tensors
@@ -52,14 +52,14 @@ class Saved(NamedTuple):
         return Saved(step, without_url_secrets(path) if "://" in path else os.path.abspath(path))
 
 
-class Replacing(NamedTuple):
+class ReplacePolicy(NamedTuple):
     """How a write treats what is at its path."""
 
     since: float  # a later version of the run stays, if it was written after this time.time()
-    make_room: Callable[[Place], None] = lambda _: None  # may move it aside
+    make_room: Callable[[Location], None] = lambda _: None  # may move it aside
     cancellation: Cancellation = Cancellation()
 
-    def is_allowed(self, path: Place, is_superseded: bool) -> bool:
+    def is_allowed(self, path: Location, is_superseded: bool) -> bool:
         """Makes room if it is."""
         self.cancellation.commit()
         if not is_superseded:
@@ -67,7 +67,7 @@ class Replacing(NamedTuple):
         return not is_superseded
 
 
-Write = Callable[[Place, Replacing], bool]  # returns whether it has replaced the path
+Write = Callable[[Location, ReplacePolicy], bool]  # returns whether it has replaced the path
 
 
 class UnfitCheckpoint(ValueError):
@@ -102,7 +102,7 @@ def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpo
     return dict(weights), Checkpoint(_version(entries), dict(state), course, *_job(entries))
 
 
-def read_header(path: Place, entries: Any) -> ModelVersion:
+def read_header(path: Location, entries: Any) -> ModelVersion:
     """Raises UnfitCheckpoint if `entries` are foreign or of a later format."""
     if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
         raise foreign(path, "it has no number of a format")
@@ -117,7 +117,7 @@ def read_header(path: Place, entries: Any) -> ModelVersion:
     return _version(entries)
 
 
-def whole_header(path: Place, entries: Any, changed_at: float) -> Header:
+def whole_header(path: Location, entries: Any, changed_at: float) -> Header:
     """As read_header. `changed_at` is the time of the file."""
     version, (job, saved_at) = read_header(path, entries), _job(entries)
     return Header(version, job or Job.of_run(version.run_id), saved_at or changed_at)
@@ -135,7 +135,7 @@ def _version(entries: Mapping[str, Any]) -> ModelVersion:
     return ModelVersion(entries["run_id"], int(entries.get("shared_step", step)), step, *flags)
 
 
-def check_for_nan(path: Place, weights: Mapping[str, Any]) -> None:
+def check_for_nan(path: Location, weights: Mapping[str, Any]) -> None:
     for name, value in weights.items():
         if is_tensor(value):
             has_nan = any(map(_has_nan, tensors_in(Split(local_part(value)).data)))
@@ -159,7 +159,7 @@ def _has_nan(tensor: Any) -> bool:
 
 
 def check_model(
-    path: Place, saved: Mapping[str, Any], own: Mapping[str, Any], grown: Container[str] = ()
+    path: Location, saved: Mapping[str, Any], own: Mapping[str, Any], grown: Container[str] = ()
 ) -> None:
     """Raises UnfitCheckpoint unless both have the same names, and but for extra state and the
     `grown` buffers the same shapes."""
@@ -177,21 +177,21 @@ def check_model(
         )
 
 
-def foreign(path: Place, cause: str) -> UnfitCheckpoint:
+def foreign(path: Location, cause: str) -> UnfitCheckpoint:
     return UnfitCheckpoint(
         f"{path} is not a checkpoint of Mesh.save for this kind of model: {cause}. Name another "
         "path. To begin with its weights, load them yourself before you make the Mesh"
     )
 
 
-def damaged(path: Place, cause: str) -> UnfitCheckpoint:
+def damaged(path: Location, cause: str) -> UnfitCheckpoint:
     return UnfitCheckpoint(
         f"the checkpoint {path} is damaged: {cause}. Another replica's file can take its place"
     )
 
 
 @contextlib.contextmanager
-def parsing(path: Place) -> Iterator[None]:
+def parsing(path: Location) -> Iterator[None]:
     """Reports errors as damage. The parsers of zip, pickle and JSON raise many kinds of them."""
     try:
         yield

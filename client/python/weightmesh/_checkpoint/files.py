@@ -13,7 +13,7 @@ import types
 import zipfile
 from typing import IO, Any, Mapping, cast
 
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import is_array
 from .cancellation import Cancellation
@@ -23,7 +23,7 @@ from .entries import (
     Checkpoint,
     FatalCheckpoint,
     Header,
-    Replacing,
+    ReplacePolicy,
     UnfitCheckpoint,
     Write,
     check_for_nan,
@@ -37,7 +37,7 @@ from .entries import (
     whole_header,
 )
 from .draft import Draft
-from .places import Place, read_file, resolved
+from .locations import Location, read_file, resolved
 from .upload import Upload
 from .url import StoreError, Url
 
@@ -45,7 +45,7 @@ _ZIP_START = b"PK\x03\x04"
 _DOS_FOLDER = 0x10  # in the attributes of a zip file's member
 
 
-def new_draft(path: Place, cancellation: Cancellation) -> Draft | Upload:
+def new_draft(path: Location, cancellation: Cancellation) -> Draft | Upload:
     return Upload(path, cancellation) if isinstance(path, Url) else Draft(path)
 
 
@@ -57,7 +57,7 @@ class ZipCheckpoint(abc.ABC):
     def __init__(self, weights: Mapping[str, Any]) -> None:
         self._weights = weights
 
-    def prepare(self, path: Place, rest: Checkpoint, capture: Capture) -> Write:
+    def prepare(self, path: Location, rest: Checkpoint, capture: Capture) -> Write:
         weights, stored = self._to_store(rest)
         if capture.copies:
             check_room([weights, stored.state])
@@ -66,22 +66,22 @@ class ZipCheckpoint(abc.ABC):
         if not capture.copies:
             check_for_nan(path, entries["model"])
 
-        def write(target: Place, terms: Replacing) -> bool:
+        def write(target: Location, policy: ReplacePolicy) -> bool:
             if capture.copies:  # here the training does not wait for it
                 check_for_nan(path, entries["model"])
-            return self._write(entries, rest.version, target, terms)
+            return self._write(entries, rest.version, target, policy)
 
         return write
 
-    def version(self, path: Place) -> ModelVersion | None:
+    def version(self, path: Location) -> ModelVersion | None:
         return None if _is_no_file(path) else self._version_after(path, -math.inf)
 
     @classmethod
-    def header(cls, path: Place) -> Header:
+    def header(cls, path: Location) -> Header:
         return cls._dated_header(path)[0]
 
     @classmethod
-    def _dated_header(cls, path: Place) -> tuple[Header, float]:
+    def _dated_header(cls, path: Location) -> tuple[Header, float]:
         """With the time of the write. That of a bucket is coarse, and by another clock."""
 
         def parse(file: IO[bytes]) -> tuple[Header, float]:
@@ -94,24 +94,26 @@ class ZipCheckpoint(abc.ABC):
             raise foreign(path, "it is not a file")
         return read_file(path, parse, is_whole=False)
 
-    def _write(self, entries: Any, version: ModelVersion, path: Place, terms: Replacing) -> bool:
+    def _write(
+        self, entries: Any, version: ModelVersion, path: Location, policy: ReplacePolicy
+    ) -> bool:
         if _is_no_file(path):
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
         target = resolved(path)
-        is_superseded = functools.partial(self._is_superseded, target, version, terms.since)
+        is_superseded = functools.partial(self._is_superseded, target, version, policy.since)
         if is_superseded():
             return False
-        with contextlib.closing(new_draft(target, terms.cancellation)) as draft:
+        with contextlib.closing(new_draft(target, policy.cancellation)) as draft:
 
             def write(data: bytes) -> int:
-                terms.cancellation.check()
+                policy.cancellation.check()
                 return draft.write(data)
 
             stream = types.SimpleNamespace(write=write, flush=lambda: None)  # it cannot seek
             self._dump(entries, cast(IO[bytes], stream))
-            return draft.commit(lambda: terms.is_allowed(target, is_superseded()))
+            return draft.commit(lambda: policy.is_allowed(target, is_superseded()))
 
-    def read(self, path: Place) -> Checkpoint | None:
+    def read(self, path: Location) -> Checkpoint | None:
         if _is_no_file(path):
             cause = "it is not a file; only a model under FSDP2 is saved as a folder"
             raise FatalCheckpoint(*foreign(path, cause).args)
@@ -130,11 +132,11 @@ class ZipCheckpoint(abc.ABC):
         self._assign(path, weights, checkpoint)
         return checkpoint
 
-    def _is_superseded(self, path: Place, header: ModelVersion, since: float) -> bool:
+    def _is_superseded(self, path: Location, header: ModelVersion, since: float) -> bool:
         found = self._version_after(path, since)
         return found is not None and found.is_ahead_of(header)
 
-    def _version_after(self, path: Place, since: float) -> ModelVersion | None:
+    def _version_after(self, path: Location, since: float) -> ModelVersion | None:
         try:
             header, written_at = self._dated_header(path)
         except StoreError:
@@ -150,7 +152,7 @@ class ZipCheckpoint(abc.ABC):
         return self._weights, rest
 
     @abc.abstractmethod
-    def _assign(self, path: Place, weights: dict[str, Any], rest: Checkpoint) -> None:
+    def _assign(self, path: Location, weights: dict[str, Any], rest: Checkpoint) -> None:
         """Checks the weights, and gives them to the model."""
 
     @abc.abstractmethod
@@ -158,18 +160,18 @@ class ZipCheckpoint(abc.ABC):
 
     @staticmethod
     @abc.abstractmethod
-    def _peek(path: Place, archive: zipfile.ZipFile) -> Any:
+    def _peek(path: Location, archive: zipfile.ZipFile) -> Any:
         """The entries, without reading any tensor."""
 
     @abc.abstractmethod
-    def _parse(self, path: Place, file: IO[bytes]) -> Any:
+    def _parse(self, path: Location, file: IO[bytes]) -> Any:
         """The entries."""
 
 
 class ArrayFile(ZipCheckpoint):
     """The checkpoint of a mapping from names to NumPy arrays."""
 
-    def _assign(self, path: Place, weights: dict[str, Any], rest: Checkpoint) -> None:
+    def _assign(self, path: Location, weights: dict[str, Any], rest: Checkpoint) -> None:
         check_model(path, weights, self._weights)
         for name, value in weights.items():
             self._weights[name][...] = value
@@ -194,7 +196,7 @@ class ArrayFile(ZipCheckpoint):
                     numpy.save(member, value, allow_pickle=False)
 
     @staticmethod
-    def _peek(path: Place, archive: zipfile.ZipFile) -> Any:
+    def _peek(path: Location, archive: zipfile.ZipFile) -> Any:
         import numpy
 
         if not {"format.npy", "run_id.npy", "step.npy"} <= set(archive.namelist()):
@@ -205,14 +207,14 @@ class ArrayFile(ZipCheckpoint):
             if f"{name}.npy" in archive.namelist()
         }
 
-    def _parse(self, path: Place, file: IO[bytes]) -> Any:
+    def _parse(self, path: Location, file: IO[bytes]) -> Any:
         import numpy
 
         with numpy.load(file, allow_pickle=False) as members:
             return decode(json.loads(members["outline"].item()), {"tensor": members.__getitem__})
 
 
-def _is_no_file(path: Place) -> bool:
+def _is_no_file(path: Location) -> bool:
     """Whether something else than a file is there."""
     try:
         return not isinstance(path, Url) and not stat.S_ISREG(path.stat().st_mode)
@@ -220,7 +222,7 @@ def _is_no_file(path: Place) -> bool:
         return False
 
 
-def _open_whole_archive(path: Place, file: IO[bytes]) -> zipfile.ZipFile:
+def _open_whole_archive(path: Location, file: IO[bytes]) -> zipfile.ZipFile:
     """Compares every member with its CRC, which torch.load does not."""
     start = file.read(len(_ZIP_START))
     if not start:

@@ -7,8 +7,8 @@ these entries:
   run_id  the run that wrote it.
   step    the steps that the run had done.
   shared_step, is_agreed
-          how much of the run's training the model has: see _standing.py. They may be missing, and
-          then count as `step` and False.
+          how much of the run's training the model has: see _model_version.py. They may be missing,
+          and then count as `step` and False.
   is_quantized
           only if true: the replica has trained from an 8-bit copy of the global model.
   job     a JSON list: the number of the job (_job.py), the name by which it has started over, and
@@ -49,21 +49,21 @@ from __future__ import annotations
 import contextlib
 from typing import Any, Callable, Iterator, Mapping
 
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 from .capture import Capture
-from .entries import Checkpoint, FatalCheckpoint, Header, Replacing, UnfitCheckpoint, Write
+from .entries import Checkpoint, FatalCheckpoint, Header, ReplacePolicy, UnfitCheckpoint, Write
 from .files import ArrayFile, ZipCheckpoint
-from .places import Named, Place, locate
+from .locations import LocationLike, Location, locate
 from .url import StoreError, Url
 
-URL_CURE = (
+URL_ADVICE = (
     "Check the network and the endpoint, that the bucket exists, and that the keys may list, read, "
     "write and delete there"
 )
-_DISK_CURE = "Its folder must be writable, and have room for a second one"
+_DISK_ADVICE = "Its folder must be writable, and have room for a second one"
 
 
-def write_checkpoint(path: Named, model: Any, rest: Checkpoint, since: float) -> bool:
+def write_checkpoint(path: LocationLike, model: Any, rest: Checkpoint, since: float) -> bool:
     """Replaces the checkpoint at `path`. Several processes may do so at once.
 
     `model` is an unwrapped torch.nn.Module, or a mapping from names to NumPy arrays. Under FSDP2
@@ -75,12 +75,12 @@ def write_checkpoint(path: Named, model: Any, rest: Checkpoint, since: float) ->
     Raises ValueError if a weight is NaN, TypeError if the state holds what cannot be stored, and
     OSError if the disk refuses. The earlier checkpoint then stays.
     """
-    place = locate(path)
-    with writing(place):
-        return prepare_checkpoint(place, model, rest, Capture())(place, Replacing(since))
+    location = locate(path)
+    with writing(location):
+        return prepare_checkpoint(location, model, rest, Capture())(location, ReplacePolicy(since))
 
 
-def prepare_checkpoint(path: Place, model: Any, rest: Checkpoint, capture: Capture) -> Write:
+def prepare_checkpoint(path: Location, model: Any, rest: Checkpoint, capture: Capture) -> Write:
     """The part of write_checkpoint that reads the model. The result does the rest, for any path.
     If `capture` copies, model and state may change before that, and this may raise NoRoom."""
     write: Write = _storage(model, path).prepare(path, rest, capture)
@@ -88,41 +88,41 @@ def prepare_checkpoint(path: Place, model: Any, rest: Checkpoint, capture: Captu
 
 
 @contextlib.contextmanager
-def writing(path: Place) -> Iterator[None]:
+def writing(path: Location) -> Iterator[None]:
     """Adds the checkpoint and the cure to an OSError."""
     try:
         yield
     except OSError as error:
         text = (
             f"cannot write the checkpoint {path}: {error.strerror or error}. An earlier one there "
-            f"is unchanged. {URL_CURE if isinstance(path, Url) else _DISK_CURE}"
+            f"is unchanged. {URL_ADVICE if isinstance(path, Url) else _DISK_ADVICE}"
         )
         raise (OSError(error.errno, text) if error.errno else OSError(text)) from error
 
 
 @contextlib.contextmanager
-def reading(path: Place) -> Iterator[None]:
+def reading(path: Location) -> Iterator[None]:
     """A store that fails must not look like a missing or damaged file, or the job begins anew."""
     try:
         yield
     except StoreError as error:
-        raise FatalCheckpoint(f"cannot read the checkpoint {path}: {error}. {URL_CURE}") from None
+        raise FatalCheckpoint(f"cannot read the checkpoint {path}: {error}. {URL_ADVICE}") from None
 
 
-def stored_version(path: Place, model: Any) -> ModelVersion | None:
+def stored_version(path: Location, model: Any) -> ModelVersion | None:
     """Reads no tensor. None if no checkpoint is at `path`. Under FSDP2 all ranks call this."""
     version: ModelVersion | None = _storage(model, path).version(path)
     return version
 
 
-def header_reader(model: Any) -> Callable[[Place], Header]:
+def header_reader(model: Any) -> Callable[[Location], Header]:
     """The result reads no tensor, and any thread of one rank may call it. It raises ValueError and
     OSError."""
-    peek: Callable[[Place], Header] = _kind(model).header
+    peek: Callable[[Location], Header] = _kind(model).header
     return peek
 
 
-def find_header(peek: Callable[[Place], Header], path: Place) -> Header | None:
+def find_header(peek: Callable[[Location], Header], path: Location) -> Header | None:
     """None if no checkpoint is there. `peek` is a header_reader. Raises StoreError."""
     try:
         return peek(path)
@@ -132,7 +132,7 @@ def find_header(peek: Callable[[Place], Header], path: Place) -> Header | None:
         return None
 
 
-def read_checkpoint(path: Named, model: Any) -> Checkpoint | None:
+def read_checkpoint(path: LocationLike, model: Any) -> Checkpoint | None:
     """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
 
     Under FSDP2 all ranks call this. The state's tensors are on the CPU, but DTensors are sharded
@@ -141,13 +141,13 @@ def read_checkpoint(path: Named, model: Any) -> Checkpoint | None:
     Raises ValueError if the checkpoint is damaged, foreign, of a later format or of another model.
     The model is then unchanged.
     """
-    place = locate(path)
-    with reading(place):
-        found: Checkpoint | None = _storage(model, place).read(place)
+    location = locate(path)
+    with reading(location):
+        found: Checkpoint | None = _storage(model, location).read(location)
     return found
 
 
-def refuse_shards_at_url(path: Place) -> None:
+def refuse_shards_at_url(path: Location) -> None:
     if isinstance(path, Url):
         raise ValueError(
             f"under FSDP2 a checkpoint is a folder, so it cannot be at {path}. Name a folder that "
@@ -155,7 +155,7 @@ def refuse_shards_at_url(path: Place) -> None:
         )
 
 
-def _storage(model: Any, path: Place) -> Any:
+def _storage(model: Any, path: Location) -> Any:
     kind = _kind(model)
     if not issubclass(kind, ZipCheckpoint):
         refuse_shards_at_url(path)

@@ -28,7 +28,7 @@ class Report(NamedTuple):
     run_id: str = ""  # that has written the file
     saved_at: float = 0.0
     path: str = ""
-    trouble: str = ""  # why the file is unusable
+    problem: str = ""  # why the file is unusable
     continues_job: bool = True  # False: the weights are only the base of a new job
     starts_over: str = ""
     is_first: bool = False
@@ -52,8 +52,8 @@ class Report(NamedTuple):
         )
 
     def describe(self) -> str:
-        if self.trouble:
-            return f"{self.replica}: {self.trouble}"
+        if self.problem:
+            return f"{self.replica}: {self.problem}"
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.saved_at))
         job = f"run {self.run_id}" if self.job_is_guessed else f"job {self.job >> 40:06x}"
         return f"{self.replica}: {self.path} has step {self.step} of {job}, from {when}"
@@ -84,19 +84,19 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
     if count < 2:
         return [own]
     reports = [Report(*broadcast(0, own.entered_step, own.encode()))]
-    objects = _objects(reports[0], own, run_id, step)
+    disagrees = _disagrees(reports[0], own, run_id, step)
     while len(reports) < count:
         is_known = any(each.replica == own.replica for each in reports)
-        has_news = objects if len(reports) == 1 else True
-        rank = 0 if is_known else 1 + has_news
-        found, found_has_news = broadcast(len(reports), rank, [own.encode(), has_news])
-        if not found_has_news:
+        must_report = disagrees if len(reports) == 1 else True
+        rank = 0 if is_known else 1 + must_report
+        found, found_must_report = broadcast(len(reports), rank, [own.encode(), must_report])
+        if not found_must_report:
             break
         reports.append(Report(*found))
     return reports
 
 
-def _objects(highest: Report, own: Report, run_id: str, step: int) -> bool:
+def _disagrees(highest: Report, own: Report, run_id: str, step: int) -> bool:
     if own.replica == highest.replica:
         return False
     choice = choose([highest, own], run_id, step)
@@ -120,7 +120,7 @@ def describe_refusal(reports: Sequence[Report], choice: Choice) -> str:
         )
     if choice.verdict == Verdict.NONE_USABLE:
         best = reports[choice.best]
-        cause = best.trouble if len(reports) == 1 else best.describe()
+        cause = best.problem if len(reports) == 1 else best.describe()
         return f"{cause}. No replica has a usable checkpoint, so nothing has started. {keeps}"
     if choice.verdict == Verdict.WHICH_REQUEST:
         names = sorted({each.starts_over for each in reports} - {""})

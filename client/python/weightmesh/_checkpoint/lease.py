@@ -17,7 +17,7 @@ from typing import Callable
 
 from .._folder import machine
 from .draft import make_folders
-from .places import Place
+from .locations import Location
 from .url import Url
 
 _BEAT_SECONDS = 2.0
@@ -32,9 +32,9 @@ class Lease:
     A note has four words: the lease's name, the holder's system and process, and a count.
     """
 
-    def __init__(self, place: Place, purpose: str = "writer") -> None:
-        self._note = place.with_name(f".{place.name}.{purpose}")
-        self._poll_seconds = _URL_POLL_SECONDS if isinstance(place, Url) else _DISK_POLL_SECONDS
+    def __init__(self, location: Location, purpose: str = "writer") -> None:
+        self._file = location.with_name(f".{location.name}.{purpose}")
+        self._poll_seconds = _URL_POLL_SECONDS if isinstance(location, Url) else _DISK_POLL_SECONDS
         self._name, self._process = secrets.token_hex(8).encode(), os.getpid()
         self._counts = itertools.count()
         self._is_over = threading.Event()
@@ -49,19 +49,19 @@ class Lease:
         seen, seen_at = None, time.monotonic()
         holders: set[bytes] = set()
         with contextlib.suppress(OSError):  # the write itself will show what is wrong
-            while not self._is_own(note := self._read()):
-                if note != seen:
-                    if seen and note:
-                        self._see_life()
-                    seen, seen_at = note, time.monotonic()
-                holder = (note or b"").partition(b" ")[0]
-                is_new = note is None or holder not in holders
+            while not self._is_own(content := self._read()):
+                if content != seen:
+                    if seen and content:
+                        self._on_heartbeat_seen()
+                    seen, seen_at = content, time.monotonic()
+                holder = (content or b"").partition(b" ")[0]
+                is_new = content is None or holder not in holders
                 if self._is_over.is_set() or (is_new and is_needless()):
                     return False
                 holders.add(holder)
                 is_silent = time.monotonic() > seen_at + _SILENT_SECONDS
-                is_lapsed = is_silent or _has_died(note) or len(holders) > _HOLDERS_MAX
-                if (note is None or is_lapsed) and self._claim(note, is_lapsed):
+                is_lapsed = is_silent or _has_died(content) or len(holders) > _HOLDERS_MAX
+                if (content is None or is_lapsed) and self._claim(content, is_lapsed):
                     break
                 on_wait()
                 self._is_over.wait(self._poll_seconds)
@@ -85,49 +85,49 @@ class Lease:
         has_claimed, self._has_claimed = self._has_claimed, False
         with contextlib.suppress(OSError):
             if has_claimed and self._is_own(self._read()):
-                self._note.unlink()
+                self._file.unlink()
 
-    def _see_life(self) -> None:
+    def _on_heartbeat_seen(self) -> None:
         """Another holder has changed the note."""
 
     def _claim(self, earlier: bytes | None, is_lapsed: bool) -> bool:
         began, self._has_claimed = time.monotonic(), True
         try:
-            if not (is_lapsed or isinstance(self._note, Url)):
-                make_folders(self._note.parent)
-                with open(self._note, "xb") as file:
-                    file.write(self._text())
+            if not (is_lapsed or isinstance(self._file, Url)):
+                make_folders(self._file.parent)
+                with open(self._file, "xb") as file:
+                    file.write(self._next_content())
                 return True
             if self._read() != earlier:
                 return False
-            self._note.write_bytes(self._text())
+            self._file.write_bytes(self._next_content())
         except FileExistsError:
             return False
         except OSError:  # a full disk leaves an empty note, and another user's cannot be changed
-            self._note.unlink()
+            self._file.unlink()
             raise
         # Of the replicas that have written a note at the same time, the last one wins.
         time.sleep(min(self._poll_seconds + time.monotonic() - began, _BEAT_SECONDS))
-        note = self._read()
-        return note == earlier or self._is_own(note)
+        content = self._read()
+        return content == earlier or self._is_own(content)
 
     def _keep_beating(self) -> None:
         while not self._is_over.wait(_BEAT_SECONDS):
             with contextlib.suppress(OSError):
                 if self._is_own(self._read()):
-                    self._note.write_bytes(self._text())
+                    self._file.write_bytes(self._next_content())
 
-    def _text(self) -> bytes:
+    def _next_content(self) -> bytes:
         return b"%s %s %d %d\n" % (self._name, _system(), self._process, next(self._counts))
 
     def _read(self) -> bytes | None:
         try:
-            return self._note.read_bytes()
+            return self._file.read_bytes()
         except FileNotFoundError:
             return None
 
-    def _is_own(self, note: bytes | None) -> bool:
-        return note is not None and note.startswith(self._name)
+    def _is_own(self, content: bytes | None) -> bool:
+        return content is not None and content.startswith(self._name)
 
 
 class UrlLock(Lease):
@@ -142,7 +142,7 @@ class UrlLock(Lease):
     def release(self) -> None:
         self.close()
 
-    def _see_life(self) -> None:
+    def _on_heartbeat_seen(self) -> None:
         self.cancel()
 
 
@@ -151,9 +151,9 @@ def _system() -> bytes:
     return b"%s/%d" % (machine(), os.stat("/proc/self/ns/pid").st_ino)
 
 
-def _has_died(note: bytes | None) -> bool:
+def _has_died(content: bytes | None) -> bool:
     with contextlib.suppress(ValueError, OverflowError, PermissionError):
-        _, system, process, _ = (note or b"").split()
+        _, system, process, _ = (content or b"").split()
         try:
             if system == _system():
                 os.getpgid(int(process))

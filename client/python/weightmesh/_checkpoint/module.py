@@ -19,7 +19,7 @@ from .cancellation import Cancelled
 from .contents import Contents
 from .entries import Checkpoint, foreign
 from .files import ZipCheckpoint
-from .places import Place
+from .locations import Location
 
 # Before this release `weights_only` could easily be made to run code, and at first it refused
 # floats. A crafted file can still corrupt memory before 2.10, so a checkpoint must be trusted.
@@ -65,7 +65,7 @@ class ModuleFile(ZipCheckpoint):
     def _to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
         return self._contents.to_store(rest)
 
-    def _assign(self, path: Place, weights: dict[str, Any], rest: Checkpoint) -> None:
+    def _assign(self, path: Location, weights: dict[str, Any], rest: Checkpoint) -> None:
         self._contents.check(path, weights, rest)
         self._contents.load(path, weights, rest)
 
@@ -78,7 +78,7 @@ class ModuleFile(ZipCheckpoint):
         lacks_checksums = not getattr(torch.serialization, "get_crc32_options", lambda: True)()
         if lacks_checksums:
             torch.serialization.set_crc32_options(True)
-        writer = _ErrorKeeper(file)
+        writer = _DeferredErrorWriter(file)
         try:
             torch.save(entries, cast(IO[bytes], writer))
         finally:
@@ -89,7 +89,7 @@ class ModuleFile(ZipCheckpoint):
             raise writer.error
 
     @staticmethod
-    def _peek(path: Place, archive: zipfile.ZipFile) -> Any:
+    def _peek(path: Location, archive: zipfile.ZipFile) -> Any:
         names = {name.partition("/")[2]: name for name in archive.namelist()}
         if "data.pkl" not in names or "constants.pkl" in names:  # the second is TorchScript's
             raise foreign(path, "torch.save has not written it")
@@ -98,7 +98,7 @@ class ModuleFile(ZipCheckpoint):
         except (pickle.UnpicklingError, AttributeError, TypeError) as error:
             raise foreign(path, "it holds objects that are not data") from error
 
-    def _parse(self, path: Place, file: IO[bytes]) -> Any:
+    def _parse(self, path: Location, file: IO[bytes]) -> Any:
         try:
             return _load(file, self._weights)
         except pickle.UnpicklingError as error:
@@ -145,7 +145,7 @@ def _load(file: IO[bytes], own: Any) -> Any:
         return torch.serialization._load(archive, "cpu", reader)
 
 
-class _ErrorKeeper:
+class _DeferredErrorWriter:
     """Hides a failed write from torch.save, which would lose the error, or abort the process."""
 
     def __init__(self, file: IO[bytes]) -> None:

@@ -22,7 +22,7 @@ from .._job import FIRST_VARIABLE, START_OVER_VARIABLE, Job, number_of
 from .._native.course import STEP_MAX
 from .._native.resume import Holder, Holding, Verdict, count_steps
 from .._native.transfer import TransferError
-from .._standing import ModelVersion, Standing
+from .._model_version import ModelVersion, VersionTracker
 from .._state.handover import read_blob
 from .._state.parts import State
 from .._state.values import is_tensor
@@ -30,25 +30,25 @@ from .entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
 from .format import find_header, header_reader, read_checkpoint, reading
 from .founders import Report, choose, describe_refusal, discounted_step, gather, report_of
 from .lease import UrlLock
-from .places import Place, locate, resolved
-from .shelf import Shelf
-from .spares import find_best
+from .locations import Location, locate, resolved
+from .overwrite_guard import OverwriteGuard
+from .fallbacks import find_best
 from .url import Url
 
 if TYPE_CHECKING:
-    from .origin import Origin
+    from .initial_model import InitialModel
 
 _log = logging.getLogger("weightmesh")
 
 ENTRIES_MAX = 5
 # The founders meet only if one has a step. The first lets all other weights win, the second none.
-_TROUBLE_STEP, _START_OVER_STEP = 1, STEP_MAX // 2
+_UNUSABLE_STEP, _START_OVER_STEP = 1, STEP_MAX // 2
 
 
-class Wishes(NamedTuple):
+class ResumeOptions(NamedTuple):
     """Arguments of Mesh."""
 
-    checkpoint: Place | None
+    checkpoint: Location | None
     resume: Any
     start_over: str
     start_step: int
@@ -88,9 +88,16 @@ def read_start_over(name: Any, checkpoint: Any) -> str:
 class Resumption:
     """All ranks have one, and call its methods together. Only `prepare_join` is an exception."""
 
-    def __init__(self, wishes: Wishes, weights: Any, state: State, origin: Origin | None) -> None:
-        self._wishes, self._weights, self._state, self._origin = wishes, weights, state, origin
-        self._request = wishes.start_over  # until it is clear that the job is under way
+    def __init__(
+        self, options: ResumeOptions, weights: Any, state: State, initial_model: InitialModel | None
+    ) -> None:
+        self._options, self._weights, self._state, self._initial_model = (
+            options,
+            weights,
+            state,
+            initial_model,
+        )
+        self._request = options.start_over  # until it is clear that the job is under way
         self._report = Report()
         self._start: Start | None = None  # None: `load` must read the disk
         self._outside_steps: int | None = None  # None: as the name of the run tells
@@ -98,9 +105,9 @@ class Resumption:
         self._started_over = ""  # the request that the founders have followed
         self._needs_donor = False  # the weights may be of another job
         self._local: dict[str, Any] | None = None  # what no peer can give back, before any load
-        self.has_paths = wishes.checkpoint is not None or wishes.resume is not None
-        self.asks_run = False  # as a joiner it must first learn the run's job
-        self._has_yielded = self._has_read_spare = False
+        self.has_paths = options.checkpoint is not None or options.resume is not None
+        self.needs_run_job = False  # as a joiner it must first learn the run's job
+        self._has_yielded = self._has_read_fallback = False
         self._header: Header | None = None  # of the file that it has loaded, or tried to
 
     # --- before an entry ---
@@ -111,8 +118,8 @@ class Resumption:
             self._start = self._read()
             self._weights.take_loads()  # an earlier entry watches for the script's loads
             self._weights.note_buffers()
-            self.asks_run = self._start.step > 0 and self._report.holds != Holding.WEIGHTS
-            self.asks_run |= self._start.step == _START_OVER_STEP or self._is_discounted()
+            self.needs_run_job = self._start.step > 0 and self._report.holds != Holding.WEIGHTS
+            self.needs_run_job |= self._start.step == _START_OVER_STEP or self._is_discounted()
         return self._start
 
     def _is_discounted(self) -> bool:
@@ -122,29 +129,29 @@ class Resumption:
         if self._outside_steps is not None:
             return self._outside_steps
         if self._report.holds == Holding.UNUSABLE:
-            return _TROUBLE_STEP
+            return _UNUSABLE_STEP
         return version.steps_outside(run_id) if version else 0
 
     def _read(self) -> Start:
-        wishes, request = self._wishes, self._request
-        header = self._peek(self._best_file(wishes.checkpoint)) if request else None
+        options, request = self._options, self._request
+        header = self._peek(self._best_file(options.checkpoint)) if request else None
         starts_over = bool(request) and not (
             header and header.version.step and header.job.start_over == request
         )
         start = None if starts_over else self._read_checkpoint()
-        if start is None and wishes.resume is not None:
-            start = self._read_file(locate(wishes.resume), Holding.NAMED_FILE)
+        if start is None and options.resume is not None:
+            start = self._read_file(locate(options.resume), Holding.NAMED_FILE)
         if start is None:
-            start = Start(wishes.start_step)
+            start = Start(options.start_step)
             holds = Holding.WEIGHTS if start.step else Holding.NOTHING
-            self._report = Report(holds, start.step, start.step, is_quantized=wishes.is_quantized)
+            self._report = Report(holds, start.step, start.step, is_quantized=options.is_quantized)
         self._own_start = start
-        if wishes.is_quantized and not wishes.keeps_own:
+        if options.is_quantized and not options.keeps_own:
             return Start(discounted_step(start.step))
         return Start(_START_OVER_STEP) if starts_over else start
 
     def _read_checkpoint(self) -> Start | None:
-        path = self._wishes.checkpoint
+        path = self._options.checkpoint
         try:
             return None if path is None else self._read_file(path, Holding.CHECKPOINT)
         except FatalCheckpoint:
@@ -153,15 +160,15 @@ class Resumption:
             self._header = self._peek(path)
             report = report_of(self._header, Holding.UNUSABLE, str(path))
             is_own_text = isinstance(error, UnfitCheckpoint)
-            trouble = str(error) if is_own_text else f"cannot read the checkpoint: {error}"
-            self._report = report._replace(trouble=trouble)
-            return Start(_TROUBLE_STEP)
+            problem = str(error) if is_own_text else f"cannot read the checkpoint: {error}"
+            self._report = report._replace(problem=problem)
+            return Start(_UNUSABLE_STEP)
 
-    def _read_file(self, named: Place, holds: Holding) -> Start | None:
+    def _read_file(self, named: Location, holds: Holding) -> Start | None:
         weights, state, path = self._weights, self._state, self._best_file(named)
-        if path != named and not self._has_read_spare and weights.ranks.rank == 0:
+        if path != named and not self._has_read_fallback and weights.ranks.rank == 0:
             _log.warning("this replica reads %s, which has more training than %s", path, named)
-        self._has_read_spare = path != named
+        self._has_read_fallback = path != named
         if self._local is None:
             self._local = {name: value.clone() for name, value in self._local_tensors().items()}
         found: Checkpoint | None = weights.holders.on_first(
@@ -170,13 +177,13 @@ class Resumption:
         state.readers.claim(_lock_of_readers(named), weights.ranks)
         if found is None:
             return None
-        if self._origin is not None:
-            self._origin.note_resume(found.state)
+        if self._initial_model is not None:
+            self._initial_model.note_resume(found.state)
         weights.equalize(has_resumed=True)
         with weights.masters_follow():
             state.resume(found.state, follows_edits=holds == Holding.CHECKPOINT)
-        is_base = holds == Holding.NAMED_FILE and self._wishes.checkpoint is not None
-        if holds == Holding.NAMED_FILE and self._wishes.keeps_own:
+        is_base = holds == Holding.NAMED_FILE and self._options.checkpoint is not None
+        if holds == Holding.NAMED_FILE and self._options.keeps_own:
             holds = Holding.WEIGHTS  # the script may mix the models of several jobs
         header = self._peek(path)
         if found.job is not None or header is None:  # a peer may have replaced the file since
@@ -187,10 +194,10 @@ class Resumption:
         self._report = report._replace(continues_job=not is_base)
         return Start(found.version.step, found.course, found.version)
 
-    def _best_file(self, named: Any) -> Place:
+    def _best_file(self, named: Any) -> Location:
         find = functools.partial(find_header, header_reader(self._weights.model))
         with reading(named):
-            best: Place = self._weights.ranks.on_first(lambda: find_best(named, find))
+            best: Location = self._weights.ranks.on_first(lambda: find_best(named, find))
         return best
 
     def _peek(self, path: Any) -> Header | None:
@@ -205,11 +212,11 @@ class Resumption:
 
     # --- as a joiner ---
 
-    def prepare_join(self, standing: Standing, blob: bytes) -> bool:
+    def prepare_join(self, tracker: VersionTracker, blob: bytes) -> bool:
         """True, or raises EnterAgain if this replica may have more steps than the run."""
-        if not self.asks_run or self._start is None or self._weights.ranks.rank > 0:
+        if not self.needs_run_job or self._start is None or self._weights.ranks.rank > 0:
             return True
-        record, run_id = read_blob(blob), standing.run_id
+        record, run_id = read_blob(blob), tracker.run_id
         if record is None or self._start.step > record["step"]:
             (number, request, _), is_resumed = (record or {}).get("job", (Job(0), False))
             began_with = Holding.CHECKPOINT if is_resumed else Holding.NOTHING
@@ -226,11 +233,11 @@ class Resumption:
                 _log.warning("this replica joins a run that trains, instead of starting over")
             self._request, self._start = "", None
         elif self._is_discounted():
-            self._start, self.asks_run = self._own_start, False
-        elif self._report.trouble:
-            self._start, self._outside_steps, self.asks_run = Start(0), 0, False
+            self._start, self.needs_run_job = self._own_start, False
+        elif self._report.problem:
+            self._start, self._outside_steps, self.needs_run_job = Start(0), 0, False
         elif self._start is not None:
-            self._outside_steps, self.asks_run = self._start.step - counted, False
+            self._outside_steps, self.needs_run_job = self._start.step - counted, False
             if not counted:
                 self._forget_file()
 
@@ -241,11 +248,13 @@ class Resumption:
         if self._is_discounted():
             self._report = self._report._replace(holds=Holding.NOTHING)
 
-    def meet(self, replica: Any, handover: Any, standing: Standing, entry: Any, step: int) -> bool:
+    def resolve_start(
+        self, replica: Any, handover: Any, tracker: VersionTracker, entry: Any, step: int
+    ) -> bool:
         """The replica has come with `step`, and `entry` is the Result. Returns whether it yields.
 
         Raises EnterAgain, TransferError, and ValueError if nothing may start."""
-        self.asks_run, ranks = False, self._weights.ranks
+        self.needs_run_job, ranks = False, self._weights.ranks
         number = ranks.on_first(lambda: entry.start_id or secrets.randbits(64))
         own = self._report._replace(
             starts_over=self._request,
@@ -255,33 +264,33 @@ class Resumption:
         )
         if step and self._start == Start(0):  # it ranks by its optimizer: see pretrained.py
             own = own._replace(holds=Holding.WEIGHTS, step=step, continues_job=False)
-        standing.request = self._wishes.start_over
+        tracker.request = self._options.start_over
         if entry.in_mesh and not entry.start_id:  # a join brings the run's job with its weights
-            self._take_job(standing, own, number)
+            self._take_job(tracker, own, number)
             return False
         if not entry.step:
             if self._needs_donor:
                 raise RuntimeError(_LOST_WEIGHTS)
-            standing.take_job(Job(number, self._started_over), is_resumed=False)
+            tracker.take_job(Job(number, self._started_over), is_resumed=False)
             return False
         try:
-            reports = ranks.on_first(lambda: self._gather(own, replica, handover, standing, entry))
+            reports = ranks.on_first(lambda: self._gather(own, replica, handover, tracker, entry))
         except TransferError as error:
             if own.holds not in (Holding.CHECKPOINT, Holding.NAMED_FILE):
                 raise
             self._start = None  # the weights may be another founder's by now
             raise EnterAgain from error
-        place = next((k for k, x in enumerate(reports) if x.replica == own.replica), None)
-        if place is None:  # it has no objection to the only report
-            place, reports = 1, [*reports, own]
-        choice = choose(reports, standing.run_id, entry.step)
+        own_index = next((k for k, x in enumerate(reports) if x.replica == own.replica), None)
+        if own_index is None:  # it has no objection to the only report
+            own_index, reports = 1, [*reports, own]
+        choice = choose(reports, tracker.run_id, entry.step)
         if refusal := describe_refusal(reports, choice):
             raise UnfitCheckpoint(refusal)
-        yields, best = choice.yields[place], reports[choice.best]
+        yields, best = choice.yields[own_index], reports[choice.best]
         if yields and not self._has_yielded:
             self._forget_file()
         if choice.verdict == Verdict.RESUME and not choice.enters_again:
-            self._take_job(standing, best, number)
+            self._take_job(tracker, best, number)
             return yields
         if choice.verdict == Verdict.START_OVER:
             replica.on_all(lambda: self._copy_state(replica, handover, entry, step))
@@ -299,20 +308,23 @@ class Resumption:
             raise RuntimeError(_LOST_WEIGHTS)
         raise EnterAgain
 
-    def shelve(self, standing: Standing, has_dropped: bool) -> Shelf:
+    def make_overwrite_guard(self, tracker: VersionTracker, has_dropped: bool) -> OverwriteGuard:
         """The entry is over. `has_dropped`: the run has replaced weights with more steps."""
-        shelf, report = Shelf(standing, header_reader(self._weights.model)), self._report
-        path = self._wishes.checkpoint
-        is_outranked = report.is_quantized and report.job == standing.job.number
-        if ((self._has_yielded or has_dropped) and not is_outranked) or report.trouble:
-            shelf.rejected = self._header
-        shelf.loaded, self._local = self._header, None
+        overwrite_guard, report = (
+            OverwriteGuard(tracker, header_reader(self._weights.model)),
+            self._report,
+        )
+        path = self._options.checkpoint
+        is_outranked = report.is_quantized and report.job == tracker.job.number
+        if ((self._has_yielded or has_dropped) and not is_outranked) or report.problem:
+            overwrite_guard.rejected = self._header
+        overwrite_guard.loaded, self._local = self._header, None
         if self._weights.ranks.rank > 0:
-            return shelf
-        is_asked = standing.job.start_over not in ("", report.started_over)
-        if report.trouble:
-            _log.warning("this replica does without its file, and keeps it: %s", report.trouble)
-        elif shelf.rejected and report.path and report.continues_job and not is_asked:
+            return overwrite_guard
+        is_explicit = tracker.job.start_over not in ("", report.started_over)
+        if report.problem:
+            _log.warning("this replica does without its file, and keeps it: %s", report.problem)
+        elif overwrite_guard.rejected and report.path and report.continues_job and not is_explicit:
             _log.warning(
                 "the run keeps its own model, because %s is of another job or was trained alone "
                 "(run %s, step %d). That file is kept. To go on from it, start a new job in which "
@@ -320,26 +332,28 @@ class Resumption:
                 *(report.path, report.run_id, report.step),
             )
         if path is not None:
-            shelf.clear(resolved(path))
-        return shelf
+            overwrite_guard.clear(resolved(path))
+        return overwrite_guard
 
-    def saved_version(self, standing: Standing) -> ModelVersion | None:
+    def saved_version(self, tracker: VersionTracker) -> ModelVersion | None:
         """What the file of `checkpoint` holds of the run's job."""
         is_own = self._report.holds == Holding.CHECKPOINT and not self._has_yielded
-        is_of_job = is_own and self._report.job == standing.job.number
-        is_there = is_of_job and not self._has_read_spare
+        is_of_job = is_own and self._report.job == tracker.job.number
+        is_there = is_of_job and not self._has_read_fallback
         return self._header.version if is_there and self._header else None
 
     def _gather(
-        self, own: Report, replica: Any, handover: Any, standing: Standing, entry: Any
+        self, own: Report, replica: Any, handover: Any, tracker: VersionTracker, entry: Any
     ) -> list[Report]:
         count = replica.replicas() if entry.start_id else 1
 
-        def broadcast(meeting: int, rank: int, value: Any) -> Any:
-            return handover.broadcast(entry.start_id ^ (meeting + 1) << 48, count, rank, value)
+        def broadcast(transfer_number: int, rank: int, value: Any) -> Any:
+            return handover.broadcast(
+                entry.start_id ^ (transfer_number + 1) << 48, count, rank, value
+            )
 
         with replica.waiting:
-            return gather(own, count, standing.run_id, entry.step, broadcast)
+            return gather(own, count, tracker.run_id, entry.step, broadcast)
 
     def _copy_state(self, replica: Any, handover: Any, entry: Any, step: int) -> None:
         """All have the new weights. The state of their old files must go, too."""
@@ -354,20 +368,20 @@ class Resumption:
         holds = Holding.NOTHING if yields else Holding.WEIGHTS
         self._report = Report(holds, step, step, job.number, started_over=job.start_over)
 
-    def _take_job(self, standing: Standing, best: Report, new_number: int) -> None:
+    def _take_job(self, tracker: VersionTracker, best: Report, new_number: int) -> None:
         is_file = best.holds in (Holding.CHECKPOINT, Holding.NAMED_FILE)
         if best.job and best.continues_job and best.holds != Holding.UNUSABLE:
-            standing.take_job(Job(best.job, best.started_over), is_resumed=is_file)
+            tracker.take_job(Job(best.job, best.started_over), is_resumed=is_file)
         elif best.holds == Holding.WEIGHTS and best.continues_job:
             # Only the run's name outlasts a restart of a script that loads its own files.
-            standing.take_job(Job(number_of(standing.run_id)), is_resumed=False)
+            tracker.take_job(Job(number_of(tracker.run_id)), is_resumed=False)
         else:
-            standing.take_job(Job(new_number), is_resumed=False)
+            tracker.take_job(Job(new_number), is_resumed=False)
 
     def _forget_file(self) -> None:
         """Undoes those effects of the load that the run's weights and state would not replace."""
         self._has_yielded = True
-        self._state.readers.start_anew()
+        self._state.readers.restore_initial()
         with self._weights.masters_follow():
             for name, value in self._local_tensors().items():
                 first = (self._local or {}).get(name)
@@ -375,7 +389,7 @@ class Resumption:
                     value.copy_(first)
 
     def _local_tensors(self) -> dict[str, Any]:
-        local = self._wishes.local
+        local = self._options.local
         if not local:
             return {}
         from .._model.unmixed import matches  # it needs PyTorch
@@ -385,12 +399,12 @@ class Resumption:
         return {k: value for k, value in entries if matches(k, patterns) and is_tensor(value)}
 
     def _warn_of_beginning(self, reports: list[Report]) -> None:
-        names = ", ".join(each.replica for each in reports if each.trouble)
-        if not self._report.trouble and self._weights.ranks.rank == 0:
+        names = ", ".join(each.replica for each in reports if each.problem)
+        if not self._report.problem and self._weights.ranks.rank == 0:
             _log.warning("the job begins at step 0: the only files, of %s, are unusable", names)
 
 
-def _lock_of_readers(path: Place) -> FolderLock | UrlLock:
+def _lock_of_readers(path: Location) -> FolderLock | UrlLock:
     if isinstance(path, Url):
         return UrlLock(path, "data")
     file = Path(os.path.abspath(path))

@@ -14,8 +14,8 @@ from .._ranks.ranks import Ranks
 from .cancellation import Cancellation, Cancelled
 from .entries import Saved
 from .format import writing
-from .places import Place
-from .spares import local_places
+from .locations import Location
+from .fallbacks import local_locations
 from .url import StoreError, Url
 
 _log = logging.getLogger("weightmesh")
@@ -49,18 +49,22 @@ class Retries:
         self._give_up_at = math.inf
 
     def write(
-        self, place: Place, write: Callable[[], Saved], write_copy: WriteCopy, may_be_killed: bool
+        self,
+        location: Location,
+        write: Callable[[], Saved],
+        write_copy: WriteCopy,
+        may_be_killed: bool,
     ) -> Saved:
-        """Raises OSError if `place` stays without the model, even if there is a local copy."""
-        paths = self._writers.on_first(lambda: local_places(place))
-        copy = _LocalCopy(paths, write_copy, is_early=may_be_killed and isinstance(place, Url))
+        """Raises OSError if `location` stays without the model, even if there is a local copy."""
+        paths = self._writers.on_first(lambda: local_locations(location))
+        copy = _LocalCopy(paths, write_copy, is_early=may_be_killed and isinstance(location, Url))
         try:
-            with writing(place), contextlib.closing(copy):
+            with writing(location), contextlib.closing(copy):
                 try:
                     saved = try_twice(write)
                 except OSError as error:
                     copy.complete()
-                    saved = self._await_store(place, write, error)
+                    saved = self._await_store(location, write, error)
         except OSError as error:
             if copy.path is None:
                 raise
@@ -73,10 +77,10 @@ class Retries:
             copy.path.unlink(missing_ok=True)
         return saved
 
-    def _await_store(self, place: Place, write: Callable[[], Saved], error: OSError) -> Saved:
+    def _await_store(self, location: Location, write: Callable[[], Saved], error: OSError) -> Saved:
         if isinstance(error, StoreError) and self._give_up_at == math.inf:
             self._give_up_at = time.monotonic() + _OUTAGE_SECONDS_MAX
-            _log.warning("the write to %s is tried again for two minutes: %s", place, str(error))
+            _log.warning("the write to %s is tried again for two minutes: %s", location, str(error))
         while isinstance(error, StoreError) and time.monotonic() < self._give_up_at:
             time.sleep(_PAUSE_SECONDS)
             with contextlib.suppress(StoreError):
@@ -91,14 +95,14 @@ class _LocalCopy:
         self._paths, self._write = paths, write
         self._cancellation = Cancellation(is_possible=True)
         self.path: Path | None = None  # once it is written
-        self._timer = threading.Timer(_QUICK_UPLOAD_SECONDS, self._try_places)
+        self._timer = threading.Timer(_QUICK_UPLOAD_SECONDS, self._try_locations)
         if is_early:
             with contextlib.suppress(RuntimeError):  # Python may start no thread during its exit
                 self._timer.start()
 
     def complete(self) -> None:
         self._await_thread()
-        self._try_places()
+        self._try_locations()
 
     def close(self) -> None:
         self._cancellation.cancel()
@@ -109,7 +113,7 @@ class _LocalCopy:
         if self._timer.is_alive():
             self._timer.join()
 
-    def _try_places(self) -> None:
+    def _try_locations(self) -> None:
         for path in self._paths:
             # ValueError: the shards' ranks are on several machines, which do not share this folder.
             with contextlib.suppress(OSError, ValueError, Cancelled):

@@ -13,17 +13,17 @@ from .._state.parts import State
 from .cancellation import Cancellation
 from .capture import Capture
 from .election import Election
-from .entries import Checkpoint, Header, Replacing, Saved
+from .entries import Checkpoint, Header, ReplacePolicy, Saved
 from .format import find_header, header_reader, prepare_checkpoint, stored_version, writing
 from .lease import Lease
-from .placer import Placer, PreparedModel
-from .places import Named, Place, locate, resolved
+from .write_policy import WritePolicy, PreparedModel
+from .locations import LocationLike, Location, locate, resolved
 from .retries import Retries, try_twice
-from .shelf import Shelf
+from .overwrite_guard import OverwriteGuard
 from .url import Url
 
 if TYPE_CHECKING:
-    from .origin import Origin
+    from .initial_model import InitialModel
 
 _log = logging.getLogger("weightmesh")
 
@@ -36,20 +36,20 @@ class Progress(NamedTuple):
     counts: tuple[Any, ...]  # of the schedulers
 
 
-class Stop(NamedTuple):
+class LoopEnd(NamedTuple):
     """The end of the last loop over Mesh.until."""
 
     step: int
-    turns: int
+    iterations: int
     is_overrun: bool  # the script itself has stepped beyond it
 
 
-class Occasion(enum.Enum):
+class SaveReason(enum.Enum):
     """It decides how much is tried if a write fails."""
 
     REPEATABLE = enum.auto()  # the training goes on then
     LAST = enum.auto()
-    ASKED = enum.auto()  # the script has called Mesh.save, and gets the error
+    EXPLICIT = enum.auto()  # the script has called Mesh.save, and gets the error
 
 
 class Saver:
@@ -59,51 +59,56 @@ class Saver:
         self,
         weights: Any,
         state: State,
-        origin: Origin | None,
+        initial_model: InitialModel | None,
         training: Any,
         replica: Any,
-        shelf: Shelf,
+        overwrite_guard: OverwriteGuard,
     ) -> None:
-        self._weights, self._state, self._origin, self._training = weights, state, origin, training
-        self._standing, self._replica = training.standing, replica
+        self._weights, self._state, self._initial_model, self._training = (
+            weights,
+            state,
+            initial_model,
+            training,
+        )
+        self._tracker, self._replica = training.version_tracker, replica
         self.has_global_model = bool(replica.options.has_global_model)
-        self._shelf = shelf
+        self._overwrite_guard = overwrite_guard
         self._find_header = functools.partial(find_header, header_reader(weights.model))
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks  # of one file
         self._misnamed: tuple[int, int, str] | None = None  # a past stop, the true step, a new file
         self._paths: set[str] = set()  # that were saved to at that stop
-        self._has_told_misnamed = False
+        self._has_warned_misnamed = False
         name = replica.options.replica_name.decode()
-        self._placer = Placer(self._standing, name, self.writers, self._find_header)
+        self._write_policy = WritePolicy(self._tracker, name, self.writers, self._find_header)
         self._retries = Retries(self.writers)
 
     def progress(self) -> Progress:
-        version = self._standing.version()
+        version = self._tracker.version()
         return Progress(version.step, version.is_agreed, self._state.epochs.counts())
 
     def has_epoch_schedule(self) -> bool:
         return self._state.epochs.has_schedule()
 
-    def spares(self, path: Named, stop: Stop | None) -> bool:
+    def already_saved_at(self, path: LocationLike, stop: LoopEnd | None) -> bool:
         """Whether the run is past that stop, and `path` holds the model of the stop already."""
         if stop is None:
             return False
-        own, place = self._standing.version(), locate(path)
+        own, location = self._tracker.version(), locate(path)
         is_past = stop.step < own.step and not stop.is_overrun
-        find = functools.partial(stored_version, place, self._weights.model)
+        find = functools.partial(stored_version, location, self._weights.model)
         found = self._weights.holders.on_first(find) if is_past else None
-        self._watch_names(str(place), stop.step, is_new_and_late=is_past and found is None)
+        self._watch_names(str(location), stop.step, is_new_and_late=is_past and found is None)
         if found is None or not stop.step <= found.step < own.step:
             return False
         # A resume gives the run a new name.
-        return not stop.turns or bool(found.run_id == own.run_id)
+        return not stop.iterations or bool(found.run_id == own.run_id)
 
     def save(
         self,
-        path: Named,
+        path: LocationLike,
         frozen: bool | None,
         agreed: bool,
-        occasion: Occasion,
+        reason: SaveReason,
         wants_own: bool = False,
         in_step: bool = False,
     ) -> Saved:
@@ -114,19 +119,19 @@ class Saver:
         holders.on_first(
             lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step))
         )
-        self._add_origin(state, frozen, agreed, occasion == Occasion.ASKED)
+        self._add_frozen_base(state, frozen, agreed, reason == SaveReason.EXPLICIT)
         is_global = not (agreed or wants_own) and self._training.is_untouched()
         return holders.on_first(
-            lambda: self._prepare(locate(path), state, occasion, is_global)(Cancellation())
+            lambda: self._prepare(locate(path), state, reason, is_global)(Cancellation())
         )
 
     def prepare_own(
         self,
-        path: Place,
+        path: Location,
         frozen: bool | None,
-        occasion: Occasion,
+        reason: SaveReason,
         in_step: bool,
-        won: Lease | None,
+        won_lease: Lease | None,
         goes_on: bool,
     ) -> Callable[[Cancellation], Saved]:
         """Returns a write that needs no other replica. Of a group only rank 0 calls this.
@@ -135,64 +140,70 @@ class Saver:
         then has a copy of everything, or this raises NoRoom. Otherwise nothing may change until the
         write has ended."""
         state = self._state.for_checkpoint(self._weights.model, in_step)
-        self._add_origin(state, frozen, agreed=False, is_asked=False)
+        self._add_frozen_base(state, frozen, agreed=False, is_explicit=False)
         copies = goes_on and self._weights.shard is None
-        return self._prepare(path, state, occasion, goes_on, copies, won)
+        return self._prepare(path, state, reason, goes_on, copies, won_lease)
 
-    def elect(self, path: Place, known_step: int, every_seconds: float) -> Election:
+    def elect(self, path: Location, known_step: int, every_seconds: float) -> Election:
         """Only rank 0 calls this. A recent write of the run beyond `known_step` ends it."""
         is_quantized = self._replica.is_quantized()
 
-        def find_news() -> Header | None:
-            found = None if self._standing.is_apart else self._find_header(path)
-            if found is None or not self._placer.is_of_run(found):
+        def find_newer() -> Header | None:
+            found = None if self._tracker.is_apart else self._find_header(path)
+            if found is None or not self._write_policy.is_of_run(found):
                 return None
-            has_news = known_step < found.version.shared_step == found.version.step
-            return found if has_news and found.version.is_quantized <= is_quantized else None
+            is_newer = known_step < found.version.shared_step == found.version.step
+            return found if is_newer and found.version.is_quantized <= is_quantized else None
 
-        return Election(path, find_news, every_seconds)
+        return Election(path, find_newer, every_seconds)
 
-    def _add_origin(self, state: Any, frozen: bool | None, agreed: bool, is_asked: bool) -> None:
-        if self._origin is not None:
+    def _add_frozen_base(
+        self, state: Any, frozen: bool | None, agreed: bool, is_explicit: bool
+    ) -> None:
+        if self._initial_model is not None:
             if frozen is None:
-                self._origin.warn_if_mostly_base(state, is_asked)
+                self._initial_model.warn_if_mostly_base(state, is_explicit)
             elif not frozen:
-                state.update(self._origin.without_base(self._training.unite if agreed else None))
-            self._origin.warn_of_losses(state)
+                state.update(
+                    self._initial_model.without_base(self._training.unite if agreed else None)
+                )
+            self._initial_model.warn_of_losses(state)
 
     def _prepare(
         self,
-        path: Place,
+        path: Location,
         state: Any,
-        occasion: Occasion,
+        reason: SaveReason,
         is_global: bool,
         copies: bool = False,
-        won: Lease | None = None,
+        won_lease: Lease | None = None,
     ) -> Callable[[Cancellation], Saved]:
-        version, course = self._standing.version(), self._training.course
+        version, course = self._tracker.version(), self._training.course
         if not version.is_agreed and self.writers.holds_on_any(self._replica.is_quantized()):
             version = version._replace(is_quantized=True)
-        is_asked, since = occasion == Occasion.ASKED, self._standing.replaces_until()
-        make_room = functools.partial(self._shelf.make_room, is_asked=is_asked)
+        is_explicit, since = reason == SaveReason.EXPLICIT, self._tracker.replaces_until()
+        make_room = functools.partial(self._overwrite_guard.make_room, is_explicit=is_explicit)
         record = course.record() if course.has_local_steps else None
-        rest = Checkpoint(version, state, record, self._standing.job)
+        rest = Checkpoint(version, state, record, self._tracker.job)
         capture = Capture(copies, self._training.global_copy() if is_global else None)
         write_to = prepare_checkpoint(path, self._weights.model, rest, capture)
-        leases = [won] if won else []
+        leases = [won_lease] if won_lease else []
 
-        def write_at(place: Place, cancellation: Cancellation) -> bool:
-            return write_to(place, Replacing(since, make_room, cancellation))
+        def write_at(location: Location, cancellation: Cancellation) -> bool:
+            return write_to(location, ReplacePolicy(since, make_room, cancellation))
 
         def write(cancellation: Cancellation) -> Saved:
-            model = PreparedModel(version, lambda place: write_at(place, cancellation), is_asked)
+            model = PreparedModel(
+                version, lambda location: write_at(location, cancellation), is_explicit
+            )
 
             def attempt() -> Saved:
                 lease = leases.pop() if leases else Lease(resolved(path))
                 with contextlib.closing(lease), cancellation.aborted_by(lease.close):
-                    return self._placer.place(model, path, lease)
+                    return self._write_policy.write(model, path, lease)
 
-            if occasion == Occasion.LAST or (is_asked and isinstance(path, Url)):
-                return self._retries.write(path, attempt, write_at, may_be_killed=not is_asked)
+            if reason == SaveReason.LAST or (is_explicit and isinstance(path, Url)):
+                return self._retries.write(path, attempt, write_at, may_be_killed=not is_explicit)
             with writing(path):
                 return try_twice(attempt)
 
@@ -201,14 +212,14 @@ class Saver:
     def _watch_names(self, path: str, stop: int, is_new_and_late: bool) -> None:
         """A script may read the file that it has saved, so a missing one is written at a past stop,
         too. That misleads only if each stop has its own file, which the next stop shows."""
-        if self._has_told_misnamed or self._weights.ranks.rank > 0:
+        if self._has_warned_misnamed or self._weights.ranks.rank > 0:
             return
         if self._misnamed is None and is_new_and_late:
-            self._misnamed = stop, self._standing.step, path
+            self._misnamed = stop, self._tracker.step, path
         if self._misnamed is None or stop == self._misnamed[0]:
             self._paths.add(path)
         elif path not in self._paths:
-            self._has_told_misnamed = True
+            self._has_warned_misnamed = True
             _log.warning(
                 "the stop %d was over when this replica came, so the model of step %d is in its "
                 "new file %s, and in those of other past stops. Loop over mesh.epochs",

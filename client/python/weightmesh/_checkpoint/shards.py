@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.state_dict_saver import save
 
 from .._model.sharded_module import sharded_parts
 from .._ranks.process_group import ProcessGroupRanks
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 from .._state.encoding import decode, to_outline
 from .._state.values import torch_dtype
 from .capture import Capture, Capturer
@@ -30,7 +30,7 @@ from .entries import (
     HEADER,
     Checkpoint,
     Header,
-    Replacing,
+    ReplacePolicy,
     UnfitCheckpoint,
     Write,
     check_for_nan,
@@ -75,7 +75,7 @@ class ShardFolder:
 
     def prepare(self, path: Path, rest: Checkpoint, capture: Capture) -> Write:
         """`capture` must not copy, because the ranks talk while they write."""
-        return lambda target, terms: self._write(cast(Path, target), rest, terms, capture)
+        return lambda target, policy: self._write(cast(Path, target), rest, policy, capture)
 
     def version(self, path: Path) -> ModelVersion | None:
         def read() -> ModelVersion | None:
@@ -91,12 +91,12 @@ class ShardFolder:
         with parsing(path):
             return whole_header(path, _read_manifest(path, path), path.stat().st_mtime)
 
-    def _write(self, path: Path, rest: Checkpoint, terms: Replacing, capture: Capture) -> bool:
+    def _write(self, path: Path, rest: Checkpoint, policy: ReplacePolicy, capture: Capture) -> bool:
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}
         drafts: list[Draft] = []
-        is_superseded = functools.partial(_is_superseded, path, rest.version, terms.since)
+        is_superseded = functools.partial(_is_superseded, path, rest.version, policy.since)
 
         def begin() -> Path | None:
             if path.is_dir() and not (path / _MANIFEST).exists() and any(path.iterdir()):
@@ -110,7 +110,7 @@ class ShardFolder:
             header = {name: entries[name] for name in HEADER if name in entries}
             manifest = {**header, "files": files, "outline": to_outline(entries, _about)}
             _write_manifest(drafts[0].location, manifest)
-            return drafts[0].commit(lambda: terms.is_allowed(path, is_superseded()))
+            return drafts[0].commit(lambda: policy.is_allowed(path, is_superseded()))
 
         weights, rest = self._contents.to_store(rest)
         capturer = Capturer(True, capture, streams=False)

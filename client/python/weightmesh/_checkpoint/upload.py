@@ -30,7 +30,7 @@ class Upload:
             _remove_old_drafts(url)
             stamp = f"{int(time.time())}-{secrets.token_hex(6)}"
             self._draft = url.with_name(f".{url.name}.draft-{stamp}")
-        with self._draft.reached(True, is_abortable=cancellation.is_possible) as (system, path):
+        with self._draft.connection(True, is_abortable=cancellation.is_possible) as (system, path):
             self._is_abortable = system.async_impl
             self._file = system.open(path, "wb", autocommit=not self._is_direct)
 
@@ -48,7 +48,7 @@ class Upload:
         if not may_replace():
             return False
         if self._is_direct:
-            with self._url.reached(writes=True):
+            with self._url.connection(writes=True):
                 self._file.commit()
         else:
             self._draft.rename(self._url)
@@ -59,7 +59,7 @@ class Upload:
         """Removes what was not committed, if the store answers."""
         if self._is_committed:
             return
-        with contextlib.suppress(OSError), self._url.reached(writes=True):
+        with contextlib.suppress(OSError), self._url.connection(writes=True):
             if self._is_direct:
                 self._file.closed = True  # or it would send the rest when it is dropped
                 self._file.discard()
@@ -69,7 +69,7 @@ class Upload:
 
     def _send(self, call: Callable[..., object], *data: bytes) -> None:
         """One part of an upload can take minutes."""
-        with self._cancellation.aborted_by(self._abort), self._url.reached(writes=True):
+        with self._cancellation.aborted_by(self._abort), self._url.connection(writes=True):
             call(*data)
 
     def _abort(self) -> None:
@@ -79,7 +79,7 @@ class Upload:
 
 def _remove_old_drafts(url: Url) -> None:
     pattern = re.compile(rf"\.{re.escape(url.name)}\.draft-(\d+)-[0-9a-f]{{12}}")
-    with contextlib.suppress(OSError), url.reached(writes=True) as (system, path):
+    with contextlib.suppress(OSError), url.connection(writes=True) as (system, path):
         for other in system.ls(path.rpartition("/")[0], detail=False):
             match = pattern.fullmatch(other.rpartition("/")[2])
             if match and int(match[1]) < time.time() - _DRAFT_SECONDS_MAX:

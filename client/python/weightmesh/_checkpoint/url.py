@@ -67,7 +67,7 @@ class Url:
             raise ValueError(f"cannot use {self}: {error}. Run pip install {needed}") from None
 
     @contextlib.contextmanager
-    def reached(
+    def connection(
         self, writes: bool = False, is_abortable: bool = False
     ) -> Iterator[tuple[Any, str]]:
         """Surrounds calls of fsspec, and gives the file system and the object's path in it."""
@@ -94,21 +94,24 @@ class Url:
         return self._describe() is not None
 
     def read_bytes(self) -> bytes:
-        with self.reached() as (system, path):
+        with self.connection() as (system, path):
             return bytes(system.cat_file(path))
 
     def write_bytes(self, content: bytes) -> None:
-        with self.reached(writes=True) as (system, path):
+        with self.connection(writes=True) as (system, path):
             system.pipe_file(path, content)
 
     def unlink(self, missing_ok: bool = False) -> None:
         if not missing_ok or self.exists():
-            with self.reached(writes=True) as (system, path):
+            with self.connection(writes=True) as (system, path):
                 system.rm_file(path)
 
     def rename(self, target: Url) -> None:
         """Within one folder. A bucket copies the object, and then removes it."""
-        with self.reached(writes=True) as (system, path), target.reached(True) as (_, new_path):
+        with self.connection(writes=True) as (system, path), target.connection(True) as (
+            _,
+            new_path,
+        ):
             if system.async_impl:  # its `mv` takes a name with brackets for a pattern
                 system.cp_file(path, new_path)
                 system.rm_file(path)
@@ -136,7 +139,7 @@ class Url:
 
     def _describe(self) -> Any:
         """It changes with the object. None if that is missing."""
-        with contextlib.suppress(FileNotFoundError), self.reached() as (system, path):
+        with contextlib.suppress(FileNotFoundError), self.connection() as (system, path):
             about = system.info(path)
             return {key: about[key] for key in about.keys() - {"time", "atime", "url"}}
 
@@ -147,7 +150,7 @@ class Url:
         if disk.f_blocks and size > disk.f_bavail * disk.f_frsize:
             raise StoreError(f"{folder} has no room for its {size / 1e6:.0f} MB, so set TMPDIR")
         with tempfile.TemporaryFile() as file:  # it has no name, so a kill leaves nothing behind
-            with self.reached() as (system, path):
+            with self.connection() as (system, path):
                 # One request gets one version of the object, even if a writer replaces it.
                 options = {"max_concurrency": 1} if self.scheme in S3 else {}
                 system.get_file(path, f"/proc/self/fd/{file.fileno()}", **options)
@@ -155,7 +158,7 @@ class Url:
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[IO[bytes]]:
-        with self.reached() as (system, path):
+        with self.connection() as (system, path):
             reader = _Reader(self, system.open(path, "rb", block_size=_PEEK_BYTES))
         with contextlib.closing(reader):
             yield cast(IO[bytes], reader)
@@ -188,14 +191,14 @@ class _Reader:
 
     def read(self, size: int = -1) -> bytes:
         try:
-            with self._url.reached():
+            with self._url.connection():
                 return bytes(self._file.read(size))
         except OSError as error:
             self._error = error
             raise
 
     def close(self) -> None:
-        with self._url.reached():
+        with self._url.connection():
             self._file.close()
         if self._error is not None:
             raise self._error from None

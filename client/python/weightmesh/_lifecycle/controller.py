@@ -2,7 +2,8 @@
 
 It collects signals and requests, agrees on them among the ranks, and asks the library's policy
 (saving.h). An *adapter* says where a step ends, and how to average and save. There are three:
-`keeper` for the loops of a Mesh, `integrations/_ending` for the callbacks, and `ddp/ending`.
+`checkpointer` for the loops of a Mesh, `integrations/_stop_handler` for the callbacks, and
+`ddp/ending`.
 At each boundary an adapter calls `decide`, and then, as the plan says, `write` and `conclude`.
 """
 
@@ -56,7 +57,7 @@ class Controller:
         request = self._operator.poll_request()
         self.events = own = Events(
             signal=signals.received(),
-            has_handler=signals.script_awaits() and not self.handled_signal,
+            has_handler=signals.has_deferred_handler() and not self.handled_signal,
             is_interrupted=signals.is_interrupted(),
             checkpoint=bool(request.ticket),
             stop=request.stops,
@@ -98,13 +99,13 @@ class Controller:
             announce(self._name_cause(sequel))
         if sequel == Sequel.CALL_HANDLER:
             self.handled_signal = self.events.signal
-            signals.tell_script()
+            signals.run_script_handlers()
         elif sequel == Sequel.INTERRUPT:
             self.events = self.events._replace(is_interrupted=False)
             signals.pass_interrupt_on()
         elif sequel == Sequel.EXIT or (sequel == Sequel.STOP and has_saved):
             try:
-                signals.tell_script()
+                signals.run_script_handlers()
             finally:
                 release()
             end_script(

@@ -19,17 +19,19 @@ from typing import Iterator
 
 _log = logging.getLogger("weightmesh")
 
-_PATIENCE_SECONDS_MIN = 2.0
-_PATIENCE_STEPS = 3  # the ranks of a group need two steps to agree on it
+_DELAY_SECONDS_MIN = 2.0
+_DELAY_STEPS = 3  # the ranks of a group need two steps to agree on it
 _REMINDER_SECONDS = 0.05
 # A wrapper such as torchrun passes on a signal that the terminal has sent to both processes.
 _ECHO_SECONDS, _TORCHRUN_ECHO_SECONDS = 0.2, 1.0
 # An exception in these modules could leave half-changed weights, or half a checkpoint.
-_DELICATE = "weightmesh._", "weightmesh.integrations._shared_folder"
+_CRITICAL_MODULES = "weightmesh._", "weightmesh.integrations._shared_folder"
 
 
-def is_delicate(frame: FrameType | None) -> bool:
-    while frame is not None and not frame.f_globals.get("__name__", "").startswith(_DELICATE):
+def is_in_critical_section(frame: FrameType | None) -> bool:
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith(
+        _CRITICAL_MODULES
+    ):
         frame = frame.f_back
     return frame is not None
 
@@ -60,7 +62,7 @@ class Interrupt:
         times = self._stepped_at
         step = min((late - early for early, late in zip(times, times[1:])), default=0)
         self.is_pending, self._came_at = True, now
-        self._due_at = now + max(_PATIENCE_SECONDS_MIN, _PATIENCE_STEPS * step)
+        self._due_at = now + max(_DELAY_SECONDS_MIN, _DELAY_STEPS * step)
         # The module `threading` takes locks, which the interrupted code may hold.
         with contextlib.suppress(RuntimeError):  # Python is ending
             _thread.start_new_thread(self._remind, (now, threading.get_ident()))
@@ -87,7 +89,7 @@ class Interrupt:
             self.is_pending, self.has_cut_step, self._came_at = False, has_cut_step, math.inf
 
     def _remind(self, came_at: float, main_thread: int) -> None:
-        has_told = False
+        has_logged = False
         while self._came_at == came_at:
             time.sleep(_REMINDER_SECONDS)
             with self._lock:
@@ -96,6 +98,6 @@ class Interrupt:
                 if self.is_overdue() and not self._is_reminded:
                     self._is_reminded = True
                     signal.pthread_kill(main_thread, signal.SIGINT)
-            if not has_told and time.monotonic() > came_at + _PATIENCE_SECONDS_MIN / 2:
-                has_told = True
+            if not has_logged and time.monotonic() > came_at + _DELAY_SECONDS_MIN / 2:
+                has_logged = True
                 _log.warning("Ctrl-C: this replica saves first. Press it again to end at once")

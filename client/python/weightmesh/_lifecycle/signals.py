@@ -16,7 +16,7 @@ import threading
 from typing import Any, NoReturn, Protocol, Sequence
 
 from ..launcher.children import CHECKPOINT_MARK
-from .interrupt import Interrupt, is_delicate
+from .interrupt import Interrupt, is_in_critical_section
 
 ENDING = signal.SIGTERM, signal.SIGHUP, signal.SIGINT
 _NUMBERS = signal.SIGUSR1, *ENDING
@@ -29,7 +29,7 @@ class Holder(Protocol):
     def is_busy(self) -> bool:
         """True: it cannot write now, and will ask for `received` later."""
 
-    def write_rest(self) -> None: ...
+    def write_unsaved_steps(self) -> None: ...
 
     def at_exit(self) -> None: ...
 
@@ -67,7 +67,7 @@ class HeldSignals:
         self._number = 0
         self._held: dict[int, Any] = {}  # the script's handlers that have yet to run
         self._on_interrupt: Any = None  # the same for `interrupt`
-        self._told: set[int] = set()  # the script's handlers are running for these
+        self._running_handlers: set[int] = set()  # the script's handlers are running for these
         self._pipes: dict[int, tuple[int, int]] = {}
         self._mark: int | None = None
         self._is_acting = False
@@ -92,7 +92,7 @@ class HeldSignals:
                 self.received()
                 self._close_files()
 
-    def give_back(self, holder: Holder) -> None:
+    def detach(self, holder: Holder) -> None:
         """The holder has ended. A signal that waits has its effect, unless another one is busy."""
         self.release(holder)
         try:
@@ -114,20 +114,20 @@ class HeldSignals:
         """Whether Ctrl-C waits for a checkpoint of this thread."""
         return self.interrupt.is_pending and is_main_thread()
 
-    def is_cause(self) -> bool:
+    def is_signalled(self) -> bool:
         """Whether a signal may have caused the present exception, as by killing a data loader's
         worker. Any other exception may have spoiled the model."""
         return bool(self.received() or self.interrupt.is_pending or self.interrupt.has_cut_step)
 
-    def script_awaits(self) -> bool:
-        """Whether `tell_script` would run a handler."""
+    def has_deferred_handler(self) -> bool:
+        """Whether `run_script_handlers` would run a handler."""
         return is_main_thread() and any(map(callable, tuple(self._held.values())))
 
-    def tell_script(self) -> None:
+    def run_script_handlers(self) -> None:
         while self._held and is_main_thread():
             number, handler = self._held.popitem()
             try:
-                self._tell(number, handler)
+                self._call_handler(number, handler)
             except SystemExit as end:  # 0 would say that the job is complete
                 raise SystemExit(end.code or 128 + number) from None
 
@@ -137,7 +137,7 @@ class HeldSignals:
             self.interrupt.end(has_cut_step)
             if not callable(self._on_interrupt):
                 _die_of(signal.SIGINT)
-            self._tell(signal.SIGINT, self._on_interrupt)
+            self._call_handler(signal.SIGINT, self._on_interrupt)
 
     def act_if_idle(self) -> None:
         """Outside the training a signal has its usual effect. SIGUSR1 only warns, so it waits for
@@ -156,18 +156,20 @@ class HeldSignals:
         try:
             with self.interrupt.saving():
                 for each in holders:
-                    each.write_rest()
+                    each.write_unsaved_steps()
         finally:
             self._is_acting = False
         for number in signal.SIGTERM, signal.SIGHUP:
             if number in self._held and not callable(self._held[number]):
                 _die_of(number)
-        self.tell_script()
+        self.run_script_handlers()
         self.pass_interrupt_on()
 
     def handle(self, number: int, frame: Any, replaced: Any) -> None:
         """For a _Catcher."""
-        if number in self._told:  # a script's handler may call the one that it has replaced
+        if (
+            number in self._running_handlers
+        ):  # a script's handler may call the one that it has replaced
             if callable(replaced):
                 replaced(number, frame)
         elif number == signal.SIGINT:
@@ -184,19 +186,21 @@ class HeldSignals:
         interrupt, self._on_interrupt = self.interrupt, replaced
         if interrupt.note_signal():
             self.pass_interrupt_on()
-            self._tell(signal.SIGINT, replaced)  # a handler that has returned may count the signals
+            self._call_handler(
+                signal.SIGINT, replaced
+            )  # a handler that has returned may count the signals
         elif interrupt.is_pending and not interrupt.is_saving:
             self.act_if_idle()
-            if interrupt.is_overdue() and not is_delicate(frame):
+            if interrupt.is_overdue() and not is_in_critical_section(frame):
                 self.pass_interrupt_on(has_cut_step=True)
 
-    def _tell(self, number: int, handler: Any) -> None:
-        self._told.add(number)
+    def _call_handler(self, number: int, handler: Any) -> None:
+        self._running_handlers.add(number)
         try:
             if callable(handler):
                 handler(number, sys._getframe())
         finally:
-            self._told.discard(number)
+            self._running_handlers.discard(number)
 
     def _restore(self) -> None:
         if self._holders:

@@ -110,14 +110,14 @@ class Writes:
         self.wait()
 
     def _report(self, write: _Write) -> None:
-        is_news = str(write.error) != str(self.error)
+        is_new_error = str(write.error) != str(self.error)
         self.saved, self.error, self.seconds = write.saved or self.saved, write.error, write.seconds
         self.is_incomplete = write.error is not None
         ticket = self._operator.poll_request().ticket if write.ticket is None else write.ticket
         if write.error is not None:
             cause = without_url_secrets(str(write.error)) or "no memory"
             self._operator.report_checkpoint(ticket, 0, "", cause)
-            if is_news and self._logs_errors:
+            if is_new_error and self._logs_errors:
                 _log.error("the checkpoint lags behind the training: %s", cause)
         elif write.saved is not None:
             self._operator.report_checkpoint(ticket, *write.saved)

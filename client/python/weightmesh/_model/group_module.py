@@ -7,7 +7,7 @@ from typing import Any, Callable, Sequence
 import torch
 
 from .._ranks.process_group import ProcessGroupRanks
-from .._state.objects import Joiner, Split
+from .._state.objects import CodeRestorer, Split
 from .entries import assign
 from .layout import permuted, views_of
 from .module import ModuleWeights
@@ -63,7 +63,7 @@ class GroupWeights(ModuleWeights):
     def _take_rest(self, data: Any, notes: Any) -> None:
         if self.ranks.rank > 0:
             own = dict(self.model.state_dict())
-            assign(self.model, {**own, **Joiner(own).join(data, notes)})
+            assign(self.model, {**own, **CodeRestorer(own).join(data, notes)})
 
     def _everything(self) -> list[tuple[str, torch.Tensor]]:
         return [*self.model.named_parameters(), *self.model.named_buffers()]

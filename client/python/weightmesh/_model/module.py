@@ -14,18 +14,18 @@ from .._state.values import local_part
 from .copies import Copies, check_types
 from .devices import HOST, choose_device, wait_for
 from .layout import memory_order
-from .loads import Loads
+from .load_tracker import LoadTracker
 from .mapped import move_mapped
 from .moments import Moments
 from .optimizers import Optimizers
-from .outside import Outside
+from .unsynced_changes import UnsyncedChanges
 from .samples import Samples
 from .shadows import Shadows
 from .tables import find_tables
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
-from .updates import Updates
+from .update_tracker import UpdateTracker
 from .weights import Tensor, Weights
 
 _log = logging.getLogger("weightmesh")
@@ -60,8 +60,8 @@ class ModuleWeights(Weights):
                 raise ValueError(f"local names {pattern!r}, and the model has no such tensor or submodule")
         self.optimizers = Optimizers(module, master_weights is not None)
         self._find_master = master_weights
-        self._undoing, self._outside, self._steps = Undoing(), Outside(module), 0
-        self._loads = Loads()
+        self._undoing, self._outside, self._steps = Undoing(), UnsyncedChanges(module), 0
+        self._loads = LoadTracker()
         self._includes_frozen = frozen
         self._first_names = {name for name, _ in module.named_parameters()}
         self._shares_moments = share_moments
@@ -69,7 +69,7 @@ class ModuleWeights(Weights):
         super().__init__(self._describe())
         tables = find_tables(module)
         self.tables = [k for k, value in enumerate(self._owners) if id(value) in tables]
-        self._updates = Updates(self.optimizers, len(self._owners))
+        self._updates = UpdateTracker(self.optimizers, len(self._owners))
         self._device, self._why_copies = choose_device(self._homes)
         self.has_host_copies = bool(self._why_copies)
         self._devices = [value.device for value in self._values]
@@ -309,9 +309,9 @@ class ModuleWeights(Weights):
         self._outside.note(self.unmixed())
 
     def look_outside(self):
-        self._outside.look_at_model(self.unmixed())
+        self._outside.check_model(self.unmixed())
         if self._find_master is None:  # otherwise an optimizer may hold the copies in any form
-            self._outside.look_at_optimizers(self.optimizers.all_parameters())
+            self._outside.check_optimizers(self.optimizers.all_parameters())
 
     # --- for local steps ---
 

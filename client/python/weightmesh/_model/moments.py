@@ -18,7 +18,7 @@ _log = logging.getLogger("weightmesh")
 # A late replica's moments may come alone, and must not make the steps of the others huge.
 _SHRINK_MIN = 0.25
 # A GradScaler skips the first steps, so the state may be missing until this one.
-_JUDGED_STEP = 64
+_WARNING_STEP = 64
 
 
 class Moments:
@@ -38,7 +38,7 @@ class Moments:
             matrix = moment.reshape(_shape(moment)).float()
             means.copy_(torch.cat([matrix.mean(1), matrix.mean(0)]))
         self._measured.copy_(self.means)
-        if not found and self._steps == _JUDGED_STEP:
+        if not found and self._steps == _WARNING_STEP:
             _log.warning(
                 "share_moments has no effect: no optimizer keeps `exp_avg_sq` for the model's "
                 "parameters, as torch.optim.Adam and AdamW do"

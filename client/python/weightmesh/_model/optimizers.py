@@ -12,7 +12,7 @@ import torch
 from .._advice import ABOUT_MESH_CALLS
 from .._state.values import local_part
 from . import step_calls
-from .followed import Followed
+from .tracked_optimizer import TrackedOptimizer
 from .masters import MasterSearch
 from .shadows import Shadows
 
@@ -25,9 +25,9 @@ _IDLE_STEPS_MIN = 2
 # The steps of an optimizer after which the replica looks for copies of the weights in it.
 _COPY_STEPS = (1, 2, 4, 8, 64, 512)
 # An optimizer is out of use when others have updated its parameters in this many steps without it.
-_PASSED_OVER_MAX = 16
+_SUPERSEDED_STEPS_MAX = 16
 # This many steps show whether the trainer calls the mesh after each of several optimizers.
-_TURN_STEPS = 128
+_ALTERNATION_STEPS = 128
 # State that is known to be no copy of the weights which the optimizer writes back.
 _MOMENTS = ("avg", "momentum", "sum", "acc_delta", "exp_inf", "grad", "ax")
 
@@ -37,44 +37,48 @@ class Optimizers:
 
     def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
         self._module = module
-        self.followed: list[Followed] = []
-        self._by_id: weakref.WeakValueDictionary[int, Followed] = weakref.WeakValueDictionary()
+        self.tracked: list[TrackedOptimizer] = []
+        self._by_id: weakref.WeakValueDictionary[int, TrackedOptimizer] = (
+            weakref.WeakValueDictionary()
+        )
         # Those of other models, by their id and their number of groups.
         self._others: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
         self.idle_steps = 0  # since the last one in which an optimizer has shown an update
         self._search_after = _IDLE_STEPS_MIN
         self._of_process: list[weakref.ref[Any]] = []
-        self._looks_for_copies = not has_masters
+        self._searches_copies = not has_masters
         self.masters = MasterSearch()
         self.state_parts: Mapping[Any, Any] = {}  # of the Mesh's `state`
         self._master_ids: set[int] = set()
         self.are_several = False  # there are optimizers with different parameters
-        self._versions: dict[Followed, int] = {}  # of their parameters, in the last step
-        self._movers: set[Followed] | None = set()  # those that stepped then; None: warned
-        self._past_movers: set[Followed] = set()
+        self._versions: dict[TrackedOptimizer, int] = {}  # of their parameters, in the last step
+        self._updaters: set[TrackedOptimizer] | None = (
+            set()
+        )  # those that stepped then; None: warned
+        self._past_updaters: set[TrackedOptimizer] = set()
 
     def watch(self, step: int) -> None:
         """Call it in each step of this replica, counted from 1."""
-        if step == _FIRST_SEARCH or (step == _SECOND_SEARCH and not self.followed):
+        if step == _FIRST_SEARCH or (step == _SECOND_SEARCH and not self.tracked):
             self._search()
             step_calls.listeners[id(self)] = self
         self._note_updates()
         if self._search_after <= self.idle_steps < step:  # a new one may step without a call
             self._search_after = _IDLE_STEPS_MIN if self._search() else 2 * self.idle_steps
-        if self._looks_for_copies and self.masters.found is None:
-            self._look_for_copies(_alive(x for x in self.followed if x.steps in _COPY_STEPS))
-        self.are_several = len({each.ids for each in self.followed}) > 1
-        if self.are_several and self.followed[-1].steps <= _TURN_STEPS:
-            self._look_for_turns()
+        if self._searches_copies and self.masters.found is None:
+            self._find_weight_copies(_alive(x for x in self.tracked if x.steps in _COPY_STEPS))
+        self.are_several = len({each.ids for each in self.tracked}) > 1
+        if self.are_several and self.tracked[-1].steps <= _ALTERNATION_STEPS:
+            self._detect_alternation()
 
     def note_call(self, optimizer: Any, is_wrapper: bool) -> None:
         """For step_calls."""
-        if not self._follows(optimizer):
+        if not self._is_tracked(optimizer):
             key = id(optimizer), len(vars(optimizer).get("param_groups", ()))
             if key in self._others or not self._own([optimizer]):
                 self._others[key] = optimizer
                 return
-            self._follow(optimizer)
+            self._track(optimizer)
         self._by_id[id(optimizer)].note_call(is_wrapper)
 
     def note_masters(self, masters: Iterable[torch.Tensor | None]) -> None:
@@ -85,16 +89,16 @@ class Optimizers:
     def release(self) -> None:
         step_calls.listeners.pop(id(self), None)
 
-    def in_use(self) -> list[Followed]:
+    def in_use(self) -> list[TrackedOptimizer]:
         """Equal on all ranks, whenever each frees an old optimizer."""
-        return [each for each in self.followed if each.passed_over < _PASSED_OVER_MAX]
+        return [each for each in self.tracked if each.superseded_steps < _SUPERSEDED_STEPS_MAX]
 
     def alive(self) -> list[Any]:
         return _alive(self.in_use())
 
     def all_parameters(self) -> list[torch.Tensor]:
         """The parameters of all optimizers of the process, also of other models."""
-        alive = [*filter(None, (each() for each in self._of_process)), *_alive(self.followed)]
+        alive = [*filter(None, (each() for each in self._of_process)), *_alive(self.tracked)]
         return [value for optimizer in alive for value in _parameters(optimizer)]
 
     def steps_taken(self) -> int:
@@ -113,7 +117,7 @@ class Optimizers:
     @torch.no_grad()
     def heal(self) -> None:
         """The weights were unusable, and are replaced. The optimizer must not spoil them again."""
-        for optimizer in _alive(self.followed):
+        for optimizer in _alive(self.tracked):
             for parameter, state in _state(optimizer).items():
                 for name, value in state.items():
                     if not _is_like(value, parameter):
@@ -124,20 +128,22 @@ class Optimizers:
                         value.zero_()
 
     def _note_updates(self) -> None:
-        for each in self.followed:
+        for each in self.tracked:
             each.watch()
-        movers = [each for each in self.followed if each.has_updated]
-        self.idle_steps = 0 if movers else self.idle_steps + 1
-        for each in list(self.followed):
+        updaters = [each for each in self.tracked if each.has_updated]
+        self.idle_steps = 0 if updaters else self.idle_steps + 1
+        for each in list(self.tracked):
             if each.has_updated:
-                each.passed_over = 0
-            elif each.passed_over < _PASSED_OVER_MAX:
-                each.passed_over += any(not each.ids.isdisjoint(other.ids) for other in movers)
+                each.superseded_steps = 0
+            elif each.superseded_steps < _SUPERSEDED_STEPS_MAX:
+                each.superseded_steps += any(
+                    not each.ids.isdisjoint(other.ids) for other in updaters
+                )
             elif each.optimizer() is None:
-                self.followed.remove(each)
+                self.tracked.remove(each)
 
     @torch.no_grad()
-    def _look_for_copies(self, optimizers: list[Any]) -> None:
+    def _find_weight_copies(self, optimizers: list[Any]) -> None:
         for optimizer in optimizers:
             trained = [value for value in _state(optimizer) if isinstance(value, torch.Tensor)]
             if not trained:
@@ -151,7 +157,7 @@ class Optimizers:
                     continue
                 weights = local_part(parameter).float()
                 if (local_part(value).to(weights) - weights).norm() < 0.5 * weights.norm():
-                    self._looks_for_copies = False
+                    self._searches_copies = False
                     if value.dtype == parameter.dtype and self._is_in_state(value):
                         return
                     _log.warning(
@@ -170,17 +176,17 @@ class Optimizers:
         shadows = Shadows(self.state_parts, self._module).values()
         return any(each.tensor.data_ptr() == local_part(value).data_ptr() for each in shadows)
 
-    def _look_for_turns(self) -> None:
-        before, moved_before = self._versions, self._movers
-        if moved_before is None:
+    def _detect_alternation(self) -> None:
+        before, updated_before = self._versions, self._updaters
+        if updated_before is None:
             return
-        self._versions = now = {each: each.version() for each in self.followed}
-        self._movers = {x for x in now if x.has_updated or now[x] != before.get(x, now[x])}
+        self._versions = now = {each: each.version() for each in self.tracked}
+        self._updaters = {x for x in now if x.has_updated or now[x] != before.get(x, now[x])}
         # After a change of phase the earlier optimizer does not come back.
-        comes_back = not self._past_movers.isdisjoint(self._movers)
-        self._past_movers = {each for each in self._past_movers | self._movers if each in now}
-        if moved_before and comes_back and moved_before.isdisjoint(self._movers):
-            self._movers = None
+        comes_back = not self._past_updaters.isdisjoint(self._updaters)
+        self._past_updaters = {each for each in self._past_updaters | self._updaters if each in now}
+        if updated_before and comes_back and updated_before.isdisjoint(self._updaters):
+            self._updaters = None
             _log.warning(
                 "mesh.step() follows each of several optimizers. Each call counts as a step, and "
                 "changes all weights, also between a forward pass and its backward pass. Call it "
@@ -188,19 +194,19 @@ class Optimizers:
                 extra=ABOUT_MESH_CALLS,
             )
 
-    def _follows(self, optimizer: Any) -> bool:
+    def _is_tracked(self, optimizer: Any) -> bool:
         known = self._by_id.get(id(optimizer))
         return known is not None and known.optimizer() is optimizer
 
-    def _follow(self, optimizer: Any) -> None:
-        self._by_id[id(optimizer)] = new = Followed(optimizer)
-        self.followed.append(new)
+    def _track(self, optimizer: Any) -> None:
+        self._by_id[id(optimizer)] = new = TrackedOptimizer(optimizer)
+        self.tracked.append(new)
 
     def _search(self) -> bool:
         """Returns whether it has found a new one."""
-        new = [each for each in self._present() if not self._follows(each)]
+        new = [each for each in self._present() if not self._is_tracked(each)]
         for each in new:
-            self._follow(each)
+            self._track(each)
         return bool(new)
 
     def _present(self) -> list[torch.optim.Optimizer]:
@@ -224,8 +230,8 @@ def highest_step(optimizers: Iterable[torch.optim.Optimizer]) -> int:
     return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)
 
 
-def _alive(followed: Iterable[Followed]) -> list[Any]:
-    return [found for each in followed if (found := each.optimizer()) is not None]
+def _alive(tracked: Iterable[TrackedOptimizer]) -> list[Any]:
+    return [found for each in tracked if (found := each.optimizer()) is not None]
 
 
 def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:

@@ -12,7 +12,7 @@ import torch
 
 from .._state.encoding import encode, is_plain_tensor
 from .._state.extra_state import EXTRA, holds_bytes, may_replace
-from .._state.objects import Joiner
+from .._state.objects import CodeRestorer
 from .._state.values import local_part
 
 _log = logging.getLogger("weightmesh")
@@ -93,7 +93,7 @@ def write_values(
         path, _, leaf = name.rpartition(".")
         if leaf == EXTRA:
             if name in own and may_replace(name, own[name][0], value[0]):
-                state = Joiner(own[name][0]).join(value[0], notes=None)
+                state = CodeRestorer(own[name][0]).join(value[0], notes=None)
                 module.get_submodule(path).set_extra_state(state)
         elif _describe(value) == _describe(own.get(name)):
             with torch.inference_mode(own[name].is_inference()):

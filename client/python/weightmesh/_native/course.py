@@ -28,7 +28,7 @@ class Mark(enum.IntEnum):
     """A number that travels with the weights. Every replica keeps the largest that it has heard.
     The first three belong to the library."""
 
-    RATE_HIGH = 3  # see _rates.py
+    RATE_HIGH = 3  # see _lr_monitor.py
     RATE_LOW = 4
     STOP = 5  # 1: a replica has asked all to stop
 

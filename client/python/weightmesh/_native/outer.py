@@ -12,12 +12,12 @@ from .._model.pieces import batches
 from .._state.values import address_of, is_tensor
 from . import library as _library
 
-_PLACES_MAX = 512
+_SAMPLES_MAX = 512
 
 Label = Tuple[str, bool]  # a tensor's name, and whether it is untrained
 
 
-class Sight(_library.Sized):
+class TensorSummary(_library.Sized):
     """weightmesh_outer_sight"""
 
     _fields_ = _library.fields(
@@ -50,15 +50,15 @@ class OuterRule:
         self._known: dict[int, tuple[int, Any]] = {}  # the library's number, and the places
 
     def choose(
-        self, terms: Any, labels: Sequence[Label], pairs: Mapping[int, tuple[Any, Any]]
+        self, options: Any, labels: Sequence[Label], pairs: Mapping[int, tuple[Any, Any]]
     ) -> Iterator[tuple[int, Step, bool]]:
-        """Yields each key of `pairs` with its step, and whether its average holds a 0. `terms` is a
-        Streaming. A pair has the values after the last outer step, and their average now."""
+        """Yields each key of `pairs` with its step, and whether its average holds a 0. `options` is
+        a Streaming. A pair has the values after the last outer step, and their average now."""
         samples, extremes, are_nonzero, ends = [], [], [], [0]
         for key, (before, after) in pairs.items():
             arrays = importlib.import_module("torch" if is_tensor(after) else "numpy")
             if key not in self._known:
-                self._known[key] = len(self._known), self._places(arrays, after)
+                self._known[key] = len(self._known), self._sample_positions(arrays, after)
             samples += [each[self._known[key][1]] for each in (before, after)]
             extremes += _extremes(after)
             for [(_, begin, end)] in batches([(key, 0, len(after))]):
@@ -74,24 +74,29 @@ class OuterRule:
         address = address_of(found[len(numbers) :])
         for n, (key, (_, after)) in enumerate(pairs.items()):
             name, is_untrained = labels[key] if labels else (str(key), False)
-            number, places = self._known[key]
-            sight = Sight(tensor=number, name=name.encode(), parameters=len(after))
-            sight.before, sight.after, address = (address + 4 * len(places) * k for k in range(3))
-            sight.lowest, sight.highest, *moves = numbers[ends[n] : ends[n + 1]]
-            sight.largest_move = math.nan if any(map(math.isnan, moves)) else max(map(abs, moves))
-            sight.untrained = is_untrained
+            number, positions = self._known[key]
+            summary = TensorSummary(tensor=number, name=name.encode(), parameters=len(after))
+            summary.before, summary.after, address = (
+                address + 4 * len(positions) * k for k in range(3)
+            )
+            summary.lowest, summary.highest, *moves = numbers[ends[n] : ends[n + 1]]
+            summary.largest_move = math.nan if any(map(math.isnan, moves)) else max(map(abs, moves))
+            summary.untrained = is_untrained
             step = Step()
-            if self._calls.weightmesh_outer_choose(self._outer, terms, sight, step) != _library.OK:
+            if (
+                self._calls.weightmesh_outer_choose(self._outer, options, summary, step)
+                != _library.OK
+            ):
                 raise RuntimeError((step.warning or b"no memory for the outer step").decode())
             yield key, step, not numbers[len(extremes) + n]
 
-    def _places(self, arrays: Any, value: Any) -> Any:
+    def _sample_positions(self, arrays: Any, value: Any) -> Any:
         """An index for `value`. `arrays` is the module of its type."""
-        room = (c_uint64 * _PLACES_MAX)()
-        places = room[: self._calls.weightmesh_outer_places(len(value), room)]
+        room = (c_uint64 * _SAMPLES_MAX)()
+        positions = room[: self._calls.weightmesh_outer_places(len(value), room)]
         if is_tensor(value):
-            return arrays.tensor(places, device=value.device)
-        return arrays.array(places)
+            return arrays.tensor(positions, device=value.device)
+        return arrays.array(positions)
 
 
 def _extremes(value: Any) -> Any:

@@ -34,14 +34,14 @@ class Tries:
         self.next = Retry()
         self._reason = reason
         self._first_failure = 0.0
-        self._ask(0, 0)
+        self._query_policy(0, 0)
 
     def note_failure(self, seconds: float = 0) -> bool:
         """The last try took so long. Returns whether another one follows."""
         now = time.monotonic()
         self._first_failure = self._first_failure if self.failures else now
         self.failures += 1
-        self._ask(now - self._first_failure, seconds)
+        self._query_policy(now - self._first_failure, seconds)
         return bool(self.next.again)
 
     def await_next(self) -> bool:
@@ -50,6 +50,6 @@ class Tries:
             time.sleep(self.next.pause_ms / 1000)
         return bool(self.next.again)
 
-    def _ask(self, elapsed: float, seconds: float) -> None:
+    def _query_policy(self, elapsed: float, seconds: float) -> None:
         numbers = self.failures, int(1000 * elapsed), int(1000 * seconds)
         library().weightmesh_next_try(self._reason, *numbers, self.next)

@@ -23,7 +23,7 @@ from .ranks import Ranks, T
 _TIMEOUT = datetime.timedelta(days=20)
 # A rank that has asked to stop waits this long for the same request of the others.
 _STOP_WAIT_SECONDS = 5.0
-_LOOK_SECONDS = 0.005
+_POLL_SECONDS = 0.005
 _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 _thread = threading.local()
@@ -91,12 +91,12 @@ class ProcessGroupRanks(Ranks):
         dist.all_reduce(count, group=self.gloo)
         return bool(count)
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         self._has_new_request |= not self._wants_stop
         self._wants_stop = True
         self.knows_of_stop |= self.count == 1
 
-    def all_ask_to_stop(self, step: int) -> bool:
+    def all_request_stop(self, step: int) -> bool:
         """The others may never come, so this is no collective call. It goes through the store of
         torch.distributed, where the first verdict counts for all."""
         is_new, self._has_new_request = self._has_new_request, False
@@ -105,10 +105,10 @@ class ProcessGroupRanks(Ranks):
         store, key = dist.distributed_c10d._get_default_store(), f"weightmesh {self._name} {step}"
         requests, end = store.add(key, 1), time.monotonic() + _STOP_WAIT_SECONDS
         while requests < self.count and time.monotonic() < end:
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
             requests = store.add(key, 0)
-        verdict = store.compare_set(f"{key} all", "", str(requests == self.count))
-        self.knows_of_stop = verdict == b"True"
+        decision = store.compare_set(f"{key} all", "", str(requests == self.count))
+        self.knows_of_stop = decision == b"True"
         return self.knows_of_stop
 
     @contextlib.contextmanager

@@ -17,7 +17,7 @@ class Ranks:
 
     rank = 0
     count = 1
-    knows_of_stop = False  # a rank has called ask_to_stop; all ranks learn that in the same call
+    knows_of_stop = False  # a rank has called request_stop; all ranks learn that in the same call
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
         """The results of act() by rank. They must be small."""
@@ -31,11 +31,11 @@ class Ranks:
         """Whether any rank gives True. It sends one number, so each step may call it."""
         return flag
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """One rank may call this alone. It sends nothing: the next message has the request."""
         self.knows_of_stop = True
 
-    def all_ask_to_stop(self, step: int) -> bool:
+    def all_request_stop(self, step: int) -> bool:
         """Whether all ranks have newly asked, and call this in one step. Sets `knows_of_stop`."""
         return False
 

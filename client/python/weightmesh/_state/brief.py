@@ -25,16 +25,16 @@ class Shortener:
     def __init__(self, find_weight: Callable[[Any], int | None], is_brief: bool) -> None:
         self._find_weight, self._is_brief = find_weight, is_brief
 
-    def shorten(self, data: Any, notes: Container[str], place: str = "") -> Any:
+    def shorten(self, data: Any, notes: Container[str], path: str = "") -> Any:
         """A copy of the containers in a Split's `data`, with stand-ins."""
         if _is_dense(data) and (number := self._find_weight(local_part(data))) is not None:
             return _stand_in(data, "weight", number)
-        data = _mapped(data, lambda key, item: self.shorten(item, notes, f"{place}[{key!r}]"))
+        data = _mapped(data, lambda key, item: self.shorten(item, notes, f"{path}[{key!r}]"))
         if self._is_brief and isinstance(data, dict) and "param_groups" in data:
             states = data.get("state")
             for key, state in states.items() if isinstance(states, dict) else ():
                 # The values of a subclass of Tensor may mean anything.
-                is_noted = f"{place}['state'][{key!r}][{_SECOND!r}]" in notes
+                is_noted = f"{path}['state'][{key!r}][{_SECOND!r}]" in notes
                 if isinstance(state, dict) and not is_noted:
                     state.update(_brief_moments(state))
         return data

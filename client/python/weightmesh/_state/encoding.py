@@ -36,7 +36,7 @@ def to_outline(value: Any, finish: Callable[[str, Any], Any], name: str = "") ->
     return finish(name, value)
 
 
-def encode(value: Any, place: str, attach: Callable[[Any], Any] | None = None) -> Any:
+def encode(value: Any, path: str, attach: Callable[[Any], Any] | None = None) -> Any:
     """`attach` takes a tensor or an array, and returns what stands for it in the text. Without it
     a large one raises NeedsTransfer. Raises a TypeError that names what cannot be sent."""
     simplifier, numbers = Simplifier(uses_torch=None), itertools.count()
@@ -48,7 +48,7 @@ def encode(value: Any, place: str, attach: Callable[[Any], Any] | None = None) -
         if is_tensor(array) and array.is_sparse:
             return ["sparse", *map(of_array, (array._indices(), array._values())), [*array.shape]]
         if is_tensor(array) and not is_plain_tensor(array):
-            raise unfit(f"a part of {place}", "tensor without ordinary memory")
+            raise unfit(f"a part of {path}", "tensor without ordinary memory")
         return _inline(array) if attach is None else ["attached", attach(array)]
 
     def finish(_name: str, node: Any) -> Any:
@@ -56,7 +56,7 @@ def encode(value: Any, place: str, attach: Callable[[Any], Any] | None = None) -
         kind = simplifier.types.get(next(numbers))
         return node if kind is None else _with_type(node, *kind)
 
-    return to_outline(simplifier.simplify(value, place), finish)
+    return to_outline(simplifier.simplify(value, path), finish)
 
 
 def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any = None) -> Any:

@@ -33,7 +33,7 @@ class EpochSchedules:
         self._repeated: dict[Any, int] | None = None  # moves at past stops
         self._has_earlier_stop = False  # among those, one lies before the present step
         self._expected: dict[Any, int] = {}
-        self._told: set[Any] = set()
+        self._warned: set[Any] = set()
         self._passed = 0  # the last stop whose moves the state has
         self._moved: list[Any] = []  # of a loaded state, the names of those that move at stops
         self._held: dict[Any, _Snapshot] = {}  # while the training approaches that stop again
@@ -111,8 +111,8 @@ class EpochSchedules:
         if wrong:
             self._move(targets)
         self._expected = {name: self._all[name].last_epoch for name in repeated}
-        for name in set(wrong) - self._told:
-            self._told.add(name)
+        for name in set(wrong) - self._warned:
+            self._warned.add(name)
             _log.warning(
                 "the script moves the scheduler state[%r] at stops that are over, so the mesh sets "
                 "it and the learning rate back. Loop over mesh.epochs, which leaves them out",

@@ -16,7 +16,7 @@ from .._model.weights import Weights
 from .._native import library as _library
 from .._native.retry import RetryReason, Tries
 from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
-from .._standing import Standing
+from .._model_version import VersionTracker
 from .packing import STATE, Packed
 from .parts import State
 from .pretrained import SIGNAL_STEP, TAKEN, Pretrained
@@ -35,11 +35,11 @@ class Handover:
         options: _library.Options,
         weights: Weights,
         state: State,
-        standing: Standing,
+        tracker: VersionTracker,
         needs_job: bool,
     ) -> None:
         self._options = options
-        self._standing, self._needs_job = standing, needs_job
+        self._tracker, self._needs_job = tracker, needs_job
         self._weights = weights
         self._state = state
         self._fetched: Packed | None = None  # in a join
@@ -56,7 +56,7 @@ class Handover:
         """`record` has at least "id" and "step"."""
         if self._weights.holders.rank > 0:
             return b""
-        job = self._standing.job, self._standing.is_resumed
+        job = self._tracker.job, self._tracker.is_resumed
         return json.dumps({**record, "job": job, "state": self._state.dump(in_step)}).encode()
 
     def open_state(self, sends: bool, address: int) -> bool:
@@ -140,7 +140,7 @@ class Handover:
             self._weights.optimizers.masters.of_donor = fetched.pop(_MASTERS, set())
         self._weights.take(fetched)
         if record is not None and "job" in record:
-            self._standing.take_job(Job(*record["job"][0]), record["job"][1])
+            self._tracker.take_job(Job(*record["job"][0]), record["job"][1])
         if record is not None:
             with self._weights.masters_follow():
                 self._state.load(record["state"], large, max(step - record["step"], 0), in_step)

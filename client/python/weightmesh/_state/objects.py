@@ -1,7 +1,7 @@
 """The functions and classes in a state_dict. They are code, so no checkpoint or replica gets them.
 
-`Split` takes them out, and leaves data and notes. `Joiner` puts those of this process back. The
-notes are stored beside the data, so a reader that does not know them can still use the data.
+`Split` takes them out, and leaves data and notes. `CodeRestorer` puts those of this process back.
+The notes are stored beside the data, so a reader that does not know them can still use the data.
 A note is [kind, name, *details]. Its key is the place of the value, such as "['groups'][0]".
 """
 
@@ -36,50 +36,50 @@ class Split:
         self._keeps_tensors = keeps_tensors
         self.data = self._visit(value, "")
 
-    def _note(self, place: str, kind: str, code: Any, *details: Any) -> None:
-        self.notes[place], self.code[place] = [kind, _name(code), *details], code
+    def _note(self, path: str, kind: str, code: Any, *details: Any) -> None:
+        self.notes[path], self.code[path] = [kind, _name(code), *details], code
 
-    def _visit(self, value: Any, place: str) -> Any:
+    def _visit(self, value: Any, path: str) -> Any:
         kind = type(value)
         if kind in _SCALARS or _name(kind) == "torch.Size":
             return value
         if is_tensor(value):
-            return value if self._keeps_tensors else self._visit_tensor(value, place)
+            return value if self._keeps_tensors else self._visit_tensor(value, path)
         if isinstance(value, enum.Enum):
             by_value = type(value.value) in _SCALARS
-            self._note(place, "enum", kind, by_value)
+            self._note(path, "enum", kind, by_value)
             return value.value if by_value else value.name
         if _is_function(value):
-            self._note(place, "function", value, _attributes(value))
+            self._note(path, "function", value, _attributes(value))
             return None
         if isinstance(value, Mapping):
-            return self._visit_mapping(value, place)
+            return self._visit_mapping(value, path)
         base = next((each for each in _COLLECTIONS if isinstance(value, each)), None)
         if base is None or base in _SETS and any(map(_is_function, value)):
             return value
         if kind is not base:
-            self._note(place, "named tuple" if hasattr(kind, "_fields") else "container", kind)
-        return _like(value, base, [self._visit(*each) for each in _items(value, place)])
+            self._note(path, "named tuple" if hasattr(kind, "_fields") else "container", kind)
+        return _like(value, base, [self._visit(*each) for each in _items(value, path)])
 
-    def _visit_mapping(self, mapping: Mapping[Any, Any], place: str) -> Any:
+    def _visit_mapping(self, mapping: Mapping[Any, Any], path: str) -> Any:
         base = next((each for each in _MAPPINGS if isinstance(mapping, each)), dict)
         if type(mapping) is collections.defaultdict:
-            self._note(place, "defaultdict", mapping.default_factory or type(None))
+            self._note(path, "defaultdict", mapping.default_factory or type(None))
         elif type(mapping) is not base:
-            self._note(place, "container", type(mapping))
+            self._note(path, "container", type(mapping))
         keys = [Split(key, keeps_tensors=True).data for key in mapping]
         if len(set(keys)) < len(keys) or any(map(_is_function, mapping)):
             return mapping  # Simplifier names the key
         data: Any = base()
         for position, (key, (own_key, item)) in enumerate(zip(keys, mapping.items())):
-            self._visit(own_key, f"{place}[{key!r}]{_KEY}")
-            data[key] = self._visit(item, f"{place}[{key!r}]")
+            self._visit(own_key, f"{path}[{key!r}]{_KEY}")
+            data[key] = self._visit(item, f"{path}[{key!r}]")
             if _is_function(item):
                 del data[key]
-                self.notes.setdefault(place + _GAPS, ["gaps", ""]).append([position, key])
+                self.notes.setdefault(path + _GAPS, ["gaps", ""]).append([position, key])
         return data
 
-    def _visit_tensor(self, tensor: Any, place: str) -> Any:
+    def _visit_tensor(self, tensor: Any, path: str) -> Any:
         torch, kind = sys.modules["torch"], type(tensor)
         if kind in (torch.Tensor, torch.nn.Parameter) or hasattr(tensor, "placements"):
             return tensor
@@ -87,15 +87,15 @@ class Split:
             names, context = tensor.__tensor_flatten__()
             if not _is_data(Split(context).data):
                 return tensor
-            self._note(place, "wrapper", kind, list(tensor.shape), list(tensor.stride()))
-            return self._visit([{name: getattr(tensor, name) for name in names}, context], place)
+            self._note(path, "wrapper", kind, list(tensor.shape), list(tensor.stride()))
+            return self._visit([{name: getattr(tensor, name) for name in names}, context], path)
         if inspect.ismethod(kind.__torch_dispatch__):  # its values may be anywhere
             return tensor
-        self._note(place, "tensor", kind, _attributes(tensor))
+        self._note(path, "tensor", kind, _attributes(tensor))
         return tensor.as_subclass(torch.Tensor)
 
 
-class Joiner:
+class CodeRestorer:
     """Undoes a Split with the code of `own`, which is this process's version of the value."""
 
     def __init__(self, own: Any, keeps_tensors: bool = False) -> None:
@@ -103,57 +103,57 @@ class Joiner:
         self.has_code = bool(split.code)
         self._by_name: dict[tuple[str, str], Any] = {}
         self._by_kind: dict[str, dict[str, Any]] = {}
-        for place, code in split.code.items():
-            self._by_kind.setdefault(split.notes[place][0], {})[place] = code
+        for path, code in split.code.items():
+            self._by_kind.setdefault(split.notes[path][0], {})[path] = code
         self.faults: list[str] = []  # what `join` could not put back
         # Data without notes is taken to have the functions and classes of `own`.
         self._own_notes = {
-            place: [*note[:2], {}] if note[0] == "function" else note
-            for place, note in split.notes.items()
+            path: [*note[:2], {}] if note[0] == "function" else note
+            for path, note in split.notes.items()
             if note[0] not in ("tensor", "wrapper")
         }
 
     def lacks(self, later: Split) -> list[str]:
         """The code of `later` that `join` would not put back."""
         return [
-            _describe(place, later.notes[place])
-            for place, code in later.code.items()
-            if _identity(self._find(place, *later.notes[place][:2])) != _identity(code)
+            _describe(path, later.notes[path])
+            for path, code in later.code.items()
+            if _identity(self._find(path, *later.notes[path][:2])) != _identity(code)
         ]
 
-    def join(self, data: Any, notes: Mapping[str, Any] | None, place: str = "") -> Any:
+    def join(self, data: Any, notes: Mapping[str, Any] | None, path: str = "") -> Any:
         """Callable objects get the attributes that the notes have."""
         notes = self._own_notes if notes is None else notes
         if not notes:
             return data
         if isinstance(data, dict):
             pairs, joined = list(data.items()), type(data)()
-            for position, key in notes.get(place + _GAPS, ())[2:]:
+            for position, key in notes.get(path + _GAPS, ())[2:]:
                 if key not in data:
                     pairs.insert(position, (key, None))
             for key, item in pairs:
-                item = self.join(item, notes, f"{place}[{key!r}]")
+                item = self.join(item, notes, f"{path}[{key!r}]")
                 if key in data or item is not None:
-                    joined[self.join(key, notes, f"{place}[{key!r}]{_KEY}")] = item
+                    joined[self.join(key, notes, f"{path}[{key!r}]{_KEY}")] = item
             data = joined
         elif type(data) in _COLLECTIONS:
-            items = [self.join(item, notes, inner) for item, inner in _items(data, place)]
+            items = [self.join(item, notes, inner) for item, inner in _items(data, path)]
             data = _like(data, type(data), items)
-        if place not in notes:
+        if path not in notes:
             return data
-        kind, name, *details = notes[place]
+        kind, name, *details = notes[path]
         try:
-            return _make(data, kind, self._find(place, kind, name), *details)
+            return _make(data, kind, self._find(path, kind, name), *details)
         except (TypeError, ValueError, LookupError):
             if notes is not self._own_notes:
-                self.faults.append(_describe(place, notes[place]))
+                self.faults.append(_describe(path, notes[path]))
             return data
 
-    def _find(self, place: str, kind: str, name: str) -> Any:
+    def _find(self, path: str, kind: str, name: str) -> Any:
         """Imports nothing. A name selects only the own value's code, or a class for data."""
         own = self._by_kind.get(kind, {})
-        if place in own and _name(own[place]) == name:
-            return own[place]
+        if path in own and _name(own[path]) == name:
+            return own[path]
         if (kind, name) not in self._by_name:
             others: list[Any] = [type(None), *_FACTORIES] if kind == "defaultdict" else []
             if kind in ("named tuple", "enum"):
@@ -162,7 +162,7 @@ class Joiner:
                 others = _subclasses(sys.modules["torch"].Tensor)
             for code in (*others, *own.values()):
                 self._by_name[kind, _name(code)] = code
-        return self._by_name.get((kind, name), own.get(place))  # the script may have renamed it
+        return self._by_name.get((kind, name), own.get(path))  # the script may have renamed it
 
 
 def _make(data: Any, kind: str, code: Any, *details: Any) -> Any:
@@ -213,11 +213,11 @@ def _is_data(value: Any) -> bool:
     return type(value) in _SCALARS or _name(type(value)) in of_torch
 
 
-def _items(collection: Any, place: str) -> list[tuple[Any, str]]:
+def _items(collection: Any, path: str) -> list[tuple[Any, str]]:
     """With their places. The order of a set differs between processes."""
     if isinstance(collection, _SETS):
-        return [(item, f"{place}[{Split(item).data!r}]") for item in collection]
-    return [(item, f"{place}[{k}]") for k, item in enumerate(collection)]
+        return [(item, f"{path}[{Split(item).data!r}]") for item in collection]
+    return [(item, f"{path}[{k}]") for k, item in enumerate(collection)]
 
 
 def _like(collection: Any, base: Any, items: list[Any]) -> Any:
@@ -247,5 +247,5 @@ def _subclasses(base: type) -> list[Any]:
     return kinds
 
 
-def _describe(place: str, note: list[Any]) -> str:
-    return f"{place} ({note[0]} {note[1]})"
+def _describe(path: str, note: list[Any]) -> str:
+    return f"{path} ({note[0]} {note[1]})"

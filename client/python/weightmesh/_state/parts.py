@@ -11,9 +11,9 @@ from .._native import library as _library
 from .encoding import NeedsTransfer, decode, encode
 from .epochs import EpochSchedules
 from .extra_state import keep_own
-from .objects import Joiner, Split
+from .objects import CodeRestorer, Split
 from .optimizer import is_optimizer, keeping_tensors, load_optimizer, note_types
-from .readers import Readers
+from .data_loaders import DataLoaders
 from .schedules import Schedule, get_rates, set_rates, unwrap
 from .settings import Settings
 from .values import Simplifier, unfit
@@ -45,11 +45,11 @@ class State:
                 )
             own = part.state_dict()
             Simplifier(None).simplify(Split(own).data, f"state[{name!r}]")
-            self._first_code[name], self._first_groups[name] = Joiner(own), _group_sizes(part, own)
+            self._first_code[name], self._first_groups[name] = CodeRestorer(own), _group_sizes(part, own)
         self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(unwrap(part))}
         self.has_scheduler = bool(self._schedules)
         self.epochs = EpochSchedules(self._parts, self._schedules)
-        self.readers = Readers(self._parts)
+        self.readers = DataLoaders(self._parts)
         self._settings = Settings(self._parts, checkpoint)
         self._large = []  # the names of parts that have outgrown the blob
         self._told_unfit = set()
@@ -198,7 +198,7 @@ class State:
             if self.readers.keeps_own(name, dicts[name], is_from_peer):
                 continue
             own, notes = part.state_dict(), dicts.get(_notes_of(name))
-            joiner = Joiner(own)
+            joiner = CodeRestorer(own)
             state = joiner.join(dicts[name], notes)
             for fault in joiner.faults[:1]:
                 _log.warning("the run's state[%r]%s is code that this replica lacks: set it before the Mesh is made", name, fault)

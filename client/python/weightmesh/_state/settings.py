@@ -20,7 +20,7 @@ import warnings
 import weakref
 from typing import Any, Iterator, Mapping, NamedTuple
 
-from .objects import Joiner, Split
+from .objects import CodeRestorer, Split
 from .schedules import copy_containers, get_rates, unwrap
 from .values import is_tensor, tensors_in
 
@@ -221,7 +221,7 @@ class _Unit:
         for name, state in values.schedulers.items():
             if name in self.schedulers:
                 own = self.schedulers[name].state_dict()
-                state = _with_tensors(Joiner(own).join(copy_containers(state), None), own)
+                state = _with_tensors(CodeRestorer(own).join(copy_containers(state), None), own)
                 self.schedulers[name].load_state_dict(state)
         for group, settings in zip(self.optimizer.param_groups, values.groups):
             for key, value in settings.items():

@@ -77,16 +77,16 @@ class Simplifier:
         self._numbers = itertools.count()
         self._on_cpu: dict[tuple[Any, ...], Any] = {}  # keeps tied weights tied
 
-    def simplify(self, value: Any, place: str) -> Any:
+    def simplify(self, value: Any, path: str) -> Any:
         """Drops functions from dictionaries, because objects.py puts them back. Raises a
         TypeError that names the place of what cannot be stored."""
-        plain, *kind = self._convert(value, place)
+        plain, *kind = self._convert(value, path)
         number = next(self._numbers)
         if kind:
             self.types[number] = tuple(kind)
         return plain
 
-    def _convert(self, value: Any, place: str) -> tuple[Any, ...]:
+    def _convert(self, value: Any, path: str) -> tuple[Any, ...]:
         """The plain value, followed by its entry in `types`."""
         if is_tensor(value):
             if self._uses_torch is None:
@@ -97,7 +97,7 @@ class Simplifier:
         if "numpy" in sys.modules and (
             is_array(value) or isinstance(value, sys.modules["numpy"].generic)
         ):
-            return self._convert_numpy(value, place)
+            return self._convert_numpy(value, path)
         if value is None or isinstance(value, bool):
             return (value,)
         if isinstance(value, str):
@@ -105,41 +105,41 @@ class Simplifier:
         if isinstance(value, (int, float)):
             return (int(value) if isinstance(value, int) else float(value),)
         if isinstance(value, Mapping):
-            return self._convert_mapping(value, place)
+            return self._convert_mapping(value, path)
         if isinstance(value, (list, tuple, set, frozenset, collections.deque)):
-            return self._convert_collection(value, place)
+            return self._convert_collection(value, path)
         if isinstance(value, (bytes, bytearray)):
             return value.decode("latin-1"), "bytes" if isinstance(value, bytes) else "bytearray"
         if isinstance(value, complex):
-            return self._simplify_all((value.real, value.imag), place), "complex"
+            return self._simplify_all((value.real, value.imag), path), "complex"
         if isinstance(value, range):
-            return self._simplify_all((value.start, value.stop, value.step), place), "range"
+            return self._simplify_all((value.start, value.stop, value.step), path), "range"
         if isinstance(value, pathlib.Path):
             return str(value), "Path"
         if _full_name(value) in ("torch.dtype", "torch.device"):
             return str(value), _full_name(value)
         if hasattr(value, "__array__") and hasattr(value, "dtype"):  # as of JAX
-            return self._convert_numpy(value.__array__(), place)
-        raise unfit(place, type(value).__name__)
+            return self._convert_numpy(value.__array__(), path)
+        raise unfit(path, type(value).__name__)
 
-    def _simplify_all(self, items: Iterable[Any], place: str) -> tuple[Any, ...]:
-        return tuple(self.simplify(item, f"{place}[{k}]") for k, item in enumerate(items))
+    def _simplify_all(self, items: Iterable[Any], path: str) -> tuple[Any, ...]:
+        return tuple(self.simplify(item, f"{path}[{k}]") for k, item in enumerate(items))
 
-    def _convert_mapping(self, mapping: Mapping[Any, Any], place: str) -> tuple[Any, ...]:
+    def _convert_mapping(self, mapping: Mapping[Any, Any], path: str) -> tuple[Any, ...]:
         plain = {}
         for key, item in mapping.items():
             if not callable(item):
-                plain_key = self.simplify(key, f"a key of {place}")
+                plain_key = self.simplify(key, f"a key of {path}")
                 if _may_hold_tensors(plain_key) or plain_key in plain:
-                    raise unfit(f"a key of {place}", type(key).__name__)
-                plain[plain_key] = self.simplify(item, f"{place}[{key!r}]")
+                    raise unfit(f"a key of {path}", type(key).__name__)
+                plain[plain_key] = self.simplify(item, f"{path}[{key!r}]")
         for kind in collections.Counter, collections.OrderedDict:
             if isinstance(mapping, kind):
                 return plain, kind.__name__
         return (plain,)
 
-    def _convert_collection(self, collection: Any, place: str) -> tuple[Any, ...]:
-        items = self._simplify_all(collection, place)
+    def _convert_collection(self, collection: Any, path: str) -> tuple[Any, ...]:
+        items = self._simplify_all(collection, path)
         if isinstance(collection, list):
             return (list(items),)
         if isinstance(collection, collections.deque):
@@ -152,20 +152,20 @@ class Simplifier:
             return (items,)
         return items, "set" if isinstance(collection, set) else "frozenset"
 
-    def _convert_numpy(self, value: Any, place: str) -> tuple[Any, ...]:
+    def _convert_numpy(self, value: Any, path: str) -> tuple[Any, ...]:
         dtype = value.dtype
         is_simple = dtype.kind in "SU" or dtype.kind in "biuf" and dtype.itemsize <= 8
         if not is_simple and dtype.str not in _TENSOR_TYPES:
-            raise unfit(place, f"NumPy value of type {dtype}")
+            raise unfit(path, f"NumPy value of type {dtype}")
         if not is_array(value):
-            plain = self._convert(value.item(), place)
+            plain = self._convert(value.item(), path)
             return plain[0], "numpy.generic", dtype.str, *plain[1:]
         if not self._uses_torch:
             return (value.copy() if self._copies else value,)
         if dtype.str in _TENSOR_TYPES:
             plain = sys.modules["torch"].from_numpy(value.copy())
         else:
-            plain = self._simplify_all(value.ravel().tolist(), place)
+            plain = self._simplify_all(value.ravel().tolist(), path)
         return plain, "numpy.ndarray", dtype.str, value.shape
 
     def _to_cpu(self, tensor: Any) -> Any:
@@ -240,8 +240,8 @@ def _full_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__name__}"
 
 
-def unfit(place: str, kind: str) -> TypeError:
+def unfit(path: str, kind: str) -> TypeError:
     return TypeError(
-        f"neither a checkpoint nor another replica can get {place}, which is a {kind}. Let "
+        f"neither a checkpoint nor another replica can get {path}, which is a {kind}. Let "
         "state_dict() return only numbers, texts, tensors, arrays, and containers of them"
     )

@@ -15,8 +15,8 @@ import time
 from pathlib import Path
 from typing import Any, Mapping, Sequence
 
-from .. import _names, _news, _once
-from .._folder import read_note, write_note
+from .. import _names, _trainer_events, _once
+from .._folder import read_json, write_json
 from .._native.transfer import TransferError
 from ..launcher import gpus, torchrun
 from ..launcher.addresses import LOOPBACK
@@ -105,7 +105,7 @@ class Agent:
 
     def _start_once(self) -> bool:
         """Returns whether another start follows."""
-        parent, restarts = os.environ.get(_news.FOLDER_VARIABLE), False
+        parent, restarts = os.environ.get(_trainer_events.FOLDER_VARIABLE), False
         with tempfile.TemporaryDirectory(prefix="weightmesh-ddp-", dir=parent) as self._folder:
             try:
                 self._serve(self._folder)
@@ -150,7 +150,7 @@ class Agent:
             node_rank=own.node_rank, nproc_per_node=str(own.local_world_size)
         )
         run_info = self._daemon.run_info if own.first_step_barrier == NONE else b""
-        write_note(Path(folder, START_INFO), self._prepare_files(own.node_rank, run_info))
+        write_json(Path(folder, START_INFO), self._prepare_files(own.node_rank, run_info))
         node = NodeInfo(
             plan,
             own.node_rank,
@@ -288,7 +288,7 @@ class Agent:
 
     def _take_signal(self, number: int, frame: object) -> None:
         is_last = self._daemon.has_begun and len(self._daemon.present) == 1
-        if is_last and not self._is_evicted and _news.is_evicted():
+        if is_last and not self._is_evicted and _trainer_events.is_evicted():
             self._is_evicted = True  # no other machine has the model
             return
         if number not in (signal.SIGUSR1, signal.SIGUSR2):
@@ -303,7 +303,7 @@ class Agent:
         ready = select.select(sockets, [], [], seconds)[0]
         if self._is_evicted:
             raise Stop("this was the job's last machine", JOB_IS_OVER)
-        if not ready and (needed := read_note(Path(self._folder, RESTART_REQUEST))) is not None:
+        if not ready and (needed := read_json(Path(self._folder, RESTART_REQUEST))) is not None:
             self._checkpoints.insist(needed)
             raise Restart
         for k, rank in enumerate(self._ranks):

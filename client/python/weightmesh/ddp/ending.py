@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from typing import Callable
 
-from .. import _news
+from .. import _trainer_events
 from .._checkpoint.entries import Saved
 from .._lifecycle.controller import Controller, Interval
 from .._native.saving import Boundary, SavePlan, Sequel, WriteKind
@@ -73,7 +73,7 @@ class Ending:
     def at_run_end(self) -> None:
         """A script may catch SIGTERM, agree on it, and end with 0 on all machines."""
         if self._signalled_step == self._agent.passes.step:
-            _news.tell_preemption()
+            _trainer_events.publish_preemption()
 
     def close(self) -> None:
         """Also undoes the cycles of references, so that the run's memory is freed at once."""

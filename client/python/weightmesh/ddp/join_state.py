@@ -11,7 +11,7 @@ import json
 from typing import Callable, Mapping, TypeVar
 
 from .._state.encoding import NeedsTransfer, decode, encode
-from .._state.objects import Joiner, Split
+from .._state.objects import CodeRestorer, Split
 from .agent_client import AgentClient
 from .collectives import Recording
 from .errors import refuse, refuse_other_release
@@ -67,4 +67,4 @@ def read_position(data: bytes, agent: AgentClient, loop: Loop) -> Position:
     if isinstance(found := json.loads(data), str):
         refuse(f"it cannot come back, because {found}", "Resume with all machines")
     agent.collective_count, agent.run_count, position = found
-    return Joiner(loop.position()).join(*decode(position))
+    return CodeRestorer(loop.position()).join(*decode(position))

@@ -19,7 +19,7 @@ from ..integrations import _lightning_position as positions
 from ..integrations._saving import replaced, save_with_lightning, save_with_transformers
 from .call_site import CallSite
 
-BOOKMARK = "_weightmesh_bookmark"  # the attribute of a Trainer that resume_hooks.py sets
+RESUME_MARKER = "_weightmesh_resume_marker"  # the attribute of a Trainer that resume_hooks.py sets
 _TRAINING_LOSS = re.compile(r"(train(ing)?.)?loss(.train)?(_step)?", re.IGNORECASE)
 # A tree of plain values and tensors, whose form each Loop chooses.
 Position = Any
@@ -70,9 +70,9 @@ def find_loop() -> Loop:
     return Loop()
 
 
-def _bookmarked(trainer: Any, is_last: bool) -> ContextManager[None]:
-    bookmark = getattr(trainer, BOOKMARK, None)
-    return replaced(bookmark, is_placed=is_last) if bookmark else contextlib.nullcontext()
+def _marked(trainer: Any, is_last: bool) -> ContextManager[None]:
+    marker = getattr(trainer, RESUME_MARKER, None)
+    return replaced(marker, is_active=is_last) if marker else contextlib.nullcontext()
 
 
 def _rates(optimizers: list[Optimizer]) -> list[Any]:
@@ -109,7 +109,7 @@ class _Transformers(Loop):
             ranks.rank == 0 and not trainer.args.should_save
         )
         settings = replaced(trainer.args, save_only_model=False, save_on_each_node=saves_here)
-        with settings, _bookmarked(trainer, is_last):
+        with settings, _marked(trainer, is_last):
             return save_with_transformers(
                 trainer, ranks, lambda: trainer._save_checkpoint(trainer.model, None)
             )
@@ -196,7 +196,7 @@ class _Lightning(Loop):
         trainer = self._trainer
         folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
         path = os.path.join(folder, "last.ckpt")
-        with _bookmarked(trainer, is_last):
+        with _marked(trainer, is_last):
             save_with_lightning(trainer, ranks, path)
         return path
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from .. import _news
+from .. import _trainer_events
 from .._checkpoint.cancellation import Cancellation
 from .._checkpoint.capture import NoRoom, check_room
 from .._checkpoint.draft import Draft
@@ -193,7 +193,7 @@ class Rescue:
             except (OSError, RuntimeError) as error:
                 errors.append(error)
             else:
-                _news.tell_save(str(path), step)
+                _trainer_events.publish_save(str(path), step)
                 return Saved(step, str(path))
         raise RuntimeError(f"{self.path} is not written: {errors[0]}. Check the disk")
 

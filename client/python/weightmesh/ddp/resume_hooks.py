@@ -12,16 +12,16 @@ import torch
 
 from .._ranks.ranks import Ranks
 from .._secrets import without_url_secrets
-from ..integrations._bookmark import Bookmark, first_rates, scale_rates
-from ..integrations._lightning_resume import use_bookmark
+from ..integrations._resume_marker import ResumeMarker, first_rates, scale_rates
+from ..integrations._lightning_resume import use_resume_marker
 from ..integrations._saving import replaced
 from ..launcher.messages import say
-from .loops import BOOKMARK
+from .loops import RESUME_MARKER
 from .patching import Function, around, by_name
 from .rank import Rank
 
 
-class _JobBookmark(Bookmark):
+class _JobResumeMarker(ResumeMarker):
     """Each machine may have a disk of its own, so the lowest rank's file counts for all. A late
     machine needs none, because it gets the others' state."""
 
@@ -33,7 +33,7 @@ class _JobBookmark(Bookmark):
 
     def find(self, after_step: int = 0) -> str | None:
         def find_here() -> str | None:
-            if (path := Bookmark.find(self, after_step)) is not None:
+            if (path := ResumeMarker.find(self, after_step)) is not None:
                 say(
                     f"the job was stopped, and resumes from {without_url_secrets(path)}. To start "
                     f"over instead, remove {self._file}"
@@ -59,39 +59,39 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
         given = by_name(inner, (trainer, *arguments), named)
         if not torch.distributed.is_initialized() or given.get("trial") is not None:
             return inner(trainer, *arguments, **named)
-        bookmark = _JobBookmark(rank, str(trainer.args.output_dir), "", trainer.model)
+        marker = _JobResumeMarker(rank, str(trainer.args.output_dir), "", trainer.model)
         start, rest = given.get("resume_from_checkpoint"), arguments[1:]
         named.pop("resume_from_checkpoint", None)
         if rank.agent.is_joining:
             start = None
         else:
             if rank.world().on_first(lambda: start in (None, True)):
-                start = bookmark.find() or start
+                start = marker.find() or start
             start = _as_on_lowest_rank(rank, start, str(trainer.args.output_dir))
         rates = first_rates(filter(None, [trainer.optimizer])) or [trainer.args.learning_rate]
-        factors, load = bookmark.common_rate_factors(rates), trainer._load_optimizer_and_scheduler
+        factors, load = marker.common_rate_factors(rates), trainer._load_optimizer_and_scheduler
 
         def load_and_scale(*arguments: object, **named: object) -> None:
             load(*arguments, **named)
             scale_rates(factors, [trainer.optimizer], [trainer.lr_scheduler])
 
         with replaced(
-            trainer, _load_optimizer_and_scheduler=load_and_scale, **{BOOKMARK: bookmark}
+            trainer, _load_optimizer_and_scheduler=load_and_scale, **{RESUME_MARKER: marker}
         ):
             result = inner(trainer, start, *rest, **named)
-        bookmark.finish()
+        marker.finish()
         return result
 
     @around(module.Trainer, "_save_checkpoint")
     def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
         inner(trainer, *arguments, **named)
-        step, bookmark = trainer.state.global_step, getattr(trainer, BOOKMARK, None)
+        step, marker = trainer.state.global_step, getattr(trainer, RESUME_MARKER, None)
         if (
-            bookmark is not None
+            marker is not None
             and trainer.args.should_save
             and not getattr(trainer.args, "save_only_model", False)
         ):
-            bookmark.note_checkpoint(
+            marker.note_checkpoint(
                 step, os.path.join(trainer.args.output_dir, f"checkpoint-{step}")
             )
 
@@ -115,37 +115,39 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
     def fit(inner: Function, trainer: Any, *arguments: object, **named: object) -> object:
         rates: list[float] = []
 
-        def make_bookmark(folder: str, name: str) -> Bookmark | None:
+        def make_marker(folder: str, name: str) -> ResumeMarker | None:
             if (
                 trainer.strategy.restore_checkpoint_after_setup
             ):  # it loads optimizers with the model
                 rates[:] = first_rates(trainer.optimizers)
             if torch.distributed.is_initialized() and trainer.world_size > 1:
                 setattr(
-                    trainer, BOOKMARK, _JobBookmark(rank, folder, name, trainer.lightning_module)
+                    trainer,
+                    RESUME_MARKER,
+                    _JobResumeMarker(rank, folder, name, trainer.lightning_module),
                 )
-            return getattr(trainer, BOOKMARK, None)
+            return getattr(trainer, RESUME_MARKER, None)
 
         connector = trainer._checkpoint_connector
-        use_bookmark(trainer, make_bookmark)
+        use_resume_marker(trainer, make_marker)
         restore = functools.partial(_restore_and_scale, trainer, connector, rates)
         connector.restore_training_state = restore
-        with replaced(trainer, **{BOOKMARK: None}):
+        with replaced(trainer, **{RESUME_MARKER: None}):
             result = inner(trainer, *arguments, **named)
-            if (bookmark := getattr(trainer, BOOKMARK)) is not None:
-                bookmark.finish()
+            if (marker := getattr(trainer, RESUME_MARKER)) is not None:
+                marker.finish()
         return result
 
     @around(module.Trainer, "save_checkpoint")
     def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
         inner(trainer, *arguments, **named)
-        given, bookmark = (
+        given, marker = (
             by_name(inner, (trainer, *arguments), named),
-            getattr(trainer, BOOKMARK, None),
+            getattr(trainer, RESUME_MARKER, None),
         )
-        is_written = bookmark is not None and (trainer.is_global_zero or bookmark.is_placed)
-        if bookmark is not None and is_written and not given.get("weights_only"):
-            bookmark.note_checkpoint(trainer.global_step, str(given["filepath"]))
+        is_written = marker is not None and (trainer.is_global_zero or marker.is_active)
+        if marker is not None and is_written and not given.get("weights_only"):
+            marker.note_checkpoint(trainer.global_step, str(given["filepath"]))
 
 
 def _note_sigterm(inner: Function, *arguments: object) -> None:
@@ -156,8 +158,8 @@ def _note_sigterm(inner: Function, *arguments: object) -> None:
 
 def _restore_and_scale(trainer: Any, connector: Any, rates: list[float]) -> None:
     del connector.restore_training_state
-    rates, bookmark = rates or first_rates(trainer.optimizers), getattr(trainer, BOOKMARK, None)
+    rates, marker = rates or first_rates(trainer.optimizers), getattr(trainer, RESUME_MARKER, None)
     connector.restore_training_state()
-    if bookmark is not None:
+    if marker is not None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        scale_rates(bookmark.common_rate_factors(rates), trainer.optimizers, schedulers)
+        scale_rates(marker.common_rate_factors(rates), trainer.optimizers, schedulers)

@@ -15,7 +15,7 @@ import shutil
 from pathlib import Path
 from typing import Any, Dict, Iterable, NamedTuple
 
-from .._folder import read_note, write_note
+from .._folder import read_json, write_json
 
 KEPT_FOLDER = ".weightmesh-kept"
 _SAVES_MAX = 32
@@ -47,7 +47,7 @@ class SaveRecord:
     def read(path: str) -> SaveRecord:
         """An empty one if the file is missing or damaged."""
         with contextlib.suppress(OSError, LookupError, TypeError):
-            note = read_note(Path(path))
+            note = read_json(Path(path))
             saves = [ScriptSave(*each) for each in note["saves"]]
             return SaveRecord(note["job"], note["is_finished"], saves, note["received"])
         return SaveRecord()
@@ -55,7 +55,7 @@ class SaveRecord:
     def write(self, path: str) -> None:
         with contextlib.suppress(OSError):
             Path(path).parent.mkdir(parents=True, exist_ok=True)
-            write_note(Path(path), vars(self), secrets.randbits(32))
+            write_json(Path(path), vars(self), secrets.randbits(32))
 
     def add(self, job: int, save: ScriptSave) -> None:
         """Machines with a shared disk add to one file, so saves of one step are merged."""

@@ -17,7 +17,7 @@ import zlib
 from pathlib import Path
 from typing import Any, Callable, NoReturn
 
-from .._folder import read_note, write_note
+from .._folder import read_json, write_json
 from .._secrets import without_url_secrets
 from ..launcher.messages import say
 from .save_record import (
@@ -42,7 +42,7 @@ class ScriptFiles:
 
     def __init__(self, agent_folder: str) -> None:
         self._agent_folder, self._process = agent_folder, os.getpid()
-        self.info = StartInfo(*read_note(Path(agent_folder, START_INFO)))
+        self.info = StartInfo(*read_json(Path(agent_folder, START_INFO)))
         self._record = SaveRecord.read(self.info.record_path)
         self._keeps_record = os.environ.get("LOCAL_RANK") == "0"
         self._lock, self._is_busy = threading.RLock(), False
@@ -143,7 +143,7 @@ class ScriptFiles:
         self.flush()
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
-        write_note(Path(self._agent_folder, RESTART_REQUEST), needed, os.getpid())
+        write_json(Path(self._agent_folder, RESTART_REQUEST), needed, os.getpid())
         while os.path.exists(os.path.join(self._agent_folder, RESTART_REQUEST)):
             time.sleep(0.05)
         os._exit(1)  # the script's own handlers would take the restart for the end of the job
@@ -161,8 +161,8 @@ class ScriptFiles:
         folders |= {os.path.dirname(each) for each in folders - {self.info.folder}}
 
         def belongs(path: str) -> bool:
-            is_bookmark = os.path.basename(path).startswith(".weightmesh-stopped-")
-            return is_bookmark or os.path.dirname(path) in folders or path.startswith(own_folders)
+            is_marker = os.path.basename(path).startswith(".weightmesh-stopped-")
+            return is_marker or os.path.dirname(path) in folders or path.startswith(own_folders)
 
         return list(dict.fromkeys([*self._models, *filter(belongs, self._others)]))
 

@@ -8,7 +8,7 @@ from typing import Any, Iterable, Iterator, Mapping, Sequence
 
 import torch
 
-from .._model.outside import ChangingState
+from .._model.unsynced_changes import ChangingState
 from .._model.unmixed import matches
 
 _log = logging.getLogger("weightmesh")

@@ -9,15 +9,15 @@ from typing import Any
 
 import torch
 
-from ._member import BEST_NAME, Member
+from ._framework_replica import BEST_NAME, FrameworkReplica
 
 _log = logging.getLogger("weightmesh")
 
 
-def take_best(trainer: Any, saver: Any, member: Member) -> None:
+def take_best(trainer: Any, saver: Any, replica: FrameworkReplica) -> None:
     """Gives a joiner a file with the run's best model. The module keeps the last weights."""
     module = trainer.lightning_module
-    if member.mesh.replicas() < 2:
+    if replica.mesh.replicas() < 2:
         return
     last = {
         name: value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
@@ -27,7 +27,7 @@ def take_best(trainer: Any, saver: Any, member: Member) -> None:
         sign = 1 if saver.mode == "max" else -1
         has_own = trainer.is_global_zero and _load_best(trainer, saver)
         own = sign * float(saver.best_model_score) if has_own else None
-        better = member.take_best(own)
+        better = replica.take_best(own)
         if better is not None:
             name = f"{BEST_NAME}-{saver.monitor.replace('/', '-')}{saver.FILE_EXTENSION}"
             saver.best_model_path = os.path.join(saver.dirpath, name)

@@ -10,12 +10,12 @@ import sys
 from typing import Any, Callable
 
 from .._lifecycle.signals import is_main_thread
-from ._bookmark import Bookmark
+from ._resume_marker import ResumeMarker
 
 
-def use_bookmark(
+def use_resume_marker(
     trainer: Any,
-    make: Callable[[str, str], Bookmark | None],
+    make: Callable[[str, str], ResumeMarker | None],
     run_id: str = "",
     start_over: str = "",
 ) -> None:
@@ -34,15 +34,11 @@ def use_bookmark(
 
     def resume_start(checkpoint_path: Any = None, *arguments: Any, **named: Any) -> None:
         del connector.resume_start
-        bookmark = make(folder, name)
-        if bookmark and start_over:
+        marker = make(folder, name)
+        if marker and start_over:
             patterns = ["*.ckpt"] if is_own else ["last-signal.ckpt", "checkpoints/*.ckpt"]
-            checkpoint_path = bookmark.start_over(start_over, patterns, checkpoint_path)
-        if (
-            bookmark
-            and not checkpoint_path
-            and (checkpoint_path := bookmark.find(trainer.global_step))
-        ):
+            checkpoint_path = marker.start_over(start_over, patterns, checkpoint_path)
+        if marker and not checkpoint_path and (checkpoint_path := marker.find(trainer.global_step)):
             # The Trainer has written this file itself, and its hyperparameters may be any objects.
             takes_flag = "weights_only" in inspect.signature(connector.resume_start).parameters
             if takes_flag and not arguments and named.get("weights_only") is None:

@@ -11,7 +11,7 @@ from typing import Any, Callable
 import torch
 
 from .._ranks.ranks import Ranks
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 from ._shared_folder import Notes, SharedFolder
 
 # The methods that write and remove files, and the attributes in which they note that.

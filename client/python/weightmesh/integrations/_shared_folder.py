@@ -9,9 +9,9 @@ import secrets
 from pathlib import Path
 from typing import Any, Callable, ContextManager, Dict
 
-from .._folder import FolderLock, read_note, write_note
+from .._folder import FolderLock, read_json, write_json
 from .._ranks.ranks import Ranks
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 
 _log = logging.getLogger("weightmesh")
 
@@ -68,10 +68,10 @@ class SharedFolder:
             notes = write()
             if notes is not None and self._is_first:
                 saves[kind] = {"version": version, "notes": notes, "id": secrets.token_hex(8)}
-                write_note(self._file, saves)
+                write_json(self._file, saves)
             if notes is not None:
                 self._known[kind] = self._read().get(kind)
         return True
 
     def _read(self) -> dict[str, Any]:
-        return self._ranks.on_first(lambda: read_note(self._file) or {})
+        return self._ranks.on_first(lambda: read_json(self._file) or {})

@@ -9,39 +9,39 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from ._member import BEST_NAME, Member
+from ._framework_replica import BEST_NAME, FrameworkReplica
 from ._saving import save_with_transformers
 from ._shared_folder import Notes, SharedFolder
 
-RECORD = "weightmesh"  # the place of Member.record in TrainerState.stateful_callbacks
+RECORD = "weightmesh"  # the place of FrameworkReplica.record in TrainerState.stateful_callbacks
 
 
 class Saver:
-    """Writes the checkpoints of one training. Make `folder` before `member`."""
+    """Writes the checkpoints of one training. Make `folder` before `replica`."""
 
-    def __init__(self, trainer: Any, folder: SharedFolder, member: Member) -> None:
-        self._trainer, self._folder, self._member = trainer, folder, member
+    def __init__(self, trainer: Any, folder: SharedFolder, replica: FrameworkReplica) -> None:
+        self._trainer, self._folder, self._replica = trainer, folder, replica
         self._args, self._state = trainer.args, trainer.state
         self._sign = 1 if self._args.greater_is_better else -1
         self._trainers_save = trainer._save_checkpoint
-        folder.begin(member.steps)
-        self._dropped_run = member.mesh.dropped_run  # until its checkpoints are out of the way
+        folder.begin(replica.steps)
+        self._dropped_run = replica.mesh.dropped_run  # until its checkpoints are out of the way
 
     def save_checkpoint(self, *arguments: Any, **named: Any) -> None:
         """Takes the place of Trainer._save_checkpoint."""
         write = functools.partial(self._write, *arguments, **named)
-        self._folder.save("checkpoint", self._member.version, write, self._follow)
+        self._folder.save("checkpoint", self._replica.version, write, self._follow)
 
     def save_unshared(self, *arguments: Any, **named: Any) -> None:
         """For a folder to which no other replica writes."""
-        self._state.stateful_callbacks[RECORD] = self._member.record()
+        self._state.stateful_callbacks[RECORD] = self._replica.record()
         save = functools.partial(self._trainers_save, *arguments, **named)
-        save_with_transformers(self._trainer, self._member.ranks, save)
+        save_with_transformers(self._trainer, self._replica.ranks, save)
 
     def remove_all_but_best(self) -> None:
         """The Trainer does so at its end, and fails if another one removes the same files."""
         # A replica that has joined after the last save has not yet learned which one is the best.
-        self._folder.save("checkpoint", self._member.version, lambda: None, self._follow)
+        self._folder.save("checkpoint", self._replica.version, lambda: None, self._follow)
         best = self._state.best_model_checkpoint
         if self._args.save_total_limit != 1 or best is None or not self._args.should_save:
             return
@@ -54,7 +54,7 @@ class Saver:
         """The Trainer has loaded its own best checkpoint by now."""
         state = self._state
         own = None if state.best_model_checkpoint is None else self._sign * float(state.best_metric)
-        better = self._member.take_best(own)
+        better = self._replica.take_best(own)
         if better is not None:
             folder = os.path.join(self._args.output_dir, BEST_NAME)
             with self._folder.held():
@@ -66,7 +66,7 @@ class Saver:
         """The Trainer would overwrite and rotate its checkpoints, and resume from the highest."""
         folder = Path(self._args.output_dir)
         for path in list(folder.glob("checkpoint-[0-9]*")):
-            aside = folder / self._member.dropped_folder / path.name
+            aside = folder / self._replica.dropped_folder / path.name
             # Other replicas of this folder may have begun the run from one of them.
             is_best = path == Path(self._state.best_model_checkpoint or "")
             if _run_of(path) == self._dropped_run and not is_best and not aside.exists():

@@ -20,13 +20,13 @@ from .._ranks.process_group import world_ranks
 from . import _lightning_position as positions
 from . import _time_limit
 from ._averages import Average
-from ._bookmark import Bookmark, first_rates, scale_rates
+from ._resume_marker import ResumeMarker, first_rates, scale_rates
 from ._lightning_best import take_best
 from ._lightning_deferred import Deferred
 from ._lightning_position import Position
-from ._lightning_resume import make_exit, take_sigterm, use_bookmark
+from ._lightning_resume import make_exit, take_sigterm, use_resume_marker
 from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
-from ._member import NO_STOP, Member, Settings, check_options, next_multiple
+from ._framework_replica import NO_STOP, FrameworkReplica, Settings, check_options, next_multiple
 from ._saving import save_with_lightning
 
 # Lightning comes under two names, and their classes do not mix.
@@ -76,7 +76,7 @@ class MeshCallback(pl.Callback):
         self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
         self._record: Any = None  # from a checkpoint, or from the end of the last training
         self._training: _Training | None = None
-        self._bookmark: Bookmark | None = None  # of the present call of Trainer.fit
+        self._marker: ResumeMarker | None = None  # of the present call of Trainer.fit
         self._rates: list[float] = []
 
     def state_dict(self) -> dict[str, Any]:
@@ -87,13 +87,13 @@ class MeshCallback(pl.Callback):
         self._record = state_dict.get("record")
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        def make(folder: str, name: str) -> Bookmark:
-            self._bookmark = Bookmark(folder, name, pl_module, world_ranks(trainer.world_size))
-            return self._bookmark
+        def make(folder: str, name: str) -> ResumeMarker:
+            self._marker = ResumeMarker(folder, name, pl_module, world_ranks(trainer.world_size))
+            return self._marker
 
         if stage == "fit":
-            self._bookmark, settings = None, self._settings
-            use_bookmark(trainer, make, settings.options["run_id"] or "", settings.start_over)
+            self._marker, settings = None, self._settings
+            use_resume_marker(trainer, make, settings.options["run_id"] or "", settings.start_over)
 
     def on_fit_start(self, trainer: Any, *unused: Any) -> None:
         self._rates = first_rates(trainer.optimizers)  # before a checkpoint replaces them
@@ -106,17 +106,17 @@ class MeshCallback(pl.Callback):
 
     def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
         # A checkpoint has been loaded by now.
-        bookmark = self._bookmark
-        if bookmark is not None:
+        marker = self._marker
+        if marker is not None:
             schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-            scale_rates(bookmark.rate_factors(self._rates), trainer.optimizers, schedulers)
+            scale_rates(marker.rate_factors(self._rates), trainer.optimizers, schedulers)
         take_sigterm(trainer)
-        self._training = _Training(trainer, self._settings, self._record, bookmark)
+        self._training = _Training(trainer, self._settings, self._record, marker)
         self.mesh = self._training.mesh
 
     def on_train_epoch_start(self, *unused: Any) -> None:
         if self._training is not None:
-            self._training.shuffle_apart()
+            self._training.give_own_data_order()
 
     def on_train_batch_start(self, *unused: Any) -> None:
         if self._training is not None:
@@ -128,7 +128,7 @@ class MeshCallback(pl.Callback):
 
     def on_validation_start(self, *unused: Any) -> None:
         if self._training is not None:
-            self._training.agree()
+            self._training.average()
 
     def on_validation_batch_end(self, *unused: Any) -> None:
         if self._training is not None:
@@ -144,12 +144,12 @@ class MeshCallback(pl.Callback):
         self._leave()
 
     def on_fit_end(self, *unused: Any) -> None:
-        bookmark, self._bookmark = self._bookmark, None
-        if bookmark is not None:
-            bookmark.finish()
+        marker, self._marker = self._marker, None
+        if marker is not None:
+            marker.finish()
 
     def on_exception(self, *unused: Any) -> None:
-        self._bookmark = None
+        self._marker = None
         try:
             if self._training is not None:
                 self._training.abort()
@@ -167,9 +167,9 @@ class _Training:
     """One call of Trainer.fit. It is itself a part of `state`, and gives joiners the position."""
 
     def __init__(
-        self, trainer: Any, settings: Settings, record: Any, bookmark: Bookmark | None
+        self, trainer: Any, settings: Settings, record: Any, marker: ResumeMarker | None
     ) -> None:
-        self._bookmark = bookmark
+        self._marker = marker
         self._trainer, self._module = trainer, trainer.lightning_module
         self._savers = self._callbacks(pl.callbacks.ModelCheckpoint)
         self._averages_checkpoints = settings.averages_checkpoints
@@ -186,21 +186,21 @@ class _Training:
         self._loaders: Any = None  # those that have their own order
         self._ranks = world_ranks(trainer.world_size)
         self._shared = {
-            id(saver): SharedSaver(saver, self._ranks, lambda: self._member.version)
+            id(saver): SharedSaver(saver, self._ranks, lambda: self._replica.version)
             for saver in self._savers
             if "://" not in str(saver.dirpath)
         }
-        self._member = self._enter(settings, record if self._own.step else None)
-        self.mesh, self.record = self._member.mesh, self._member.record
+        self._replica = self._enter(settings, record if self._own.step else None)
+        self.mesh, self.record = self._replica.mesh, self._replica.record
         if self.mesh.dropped_run is not None:
             self._forget_dropped_run()
         for shared in self._shared.values():
             shared.begin()
         if trainer.max_epochs > 0:
-            self._member.tell_epochs(trainer.max_epochs)
-        self.shuffle_apart()
+            self._replica.explain_epochs(trainer.max_epochs)
+        self.give_own_data_order()
         if self._is_consensus_step():  # the others may be about to save
-            self._member.agree()
+            self._replica.average()
         if self._has_run_ended():
             target = self._target()
             positions.set_counts(trainer, target._replace(epoch=self._epochs_ended(target)))
@@ -212,12 +212,12 @@ class _Training:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._known = Position(**state)
 
-    def shuffle_apart(self) -> None:
+    def give_own_data_order(self) -> None:
         """Lightning may make new loaders for each epoch."""
         loop = self._trainer.fit_loop
         if loop._combined_loader is not self._loaders:
             self._loaders = loop._combined_loader
-            if sum(map(self._member.shuffle_apart, self._loaders.flattened)):
+            if sum(map(self._replica.give_own_data_order, self._loaders.flattened)):
                 iter(loop._data_fetcher)  # its workers have drawn the first order already
 
     def _show_loss(self, loss: Any, step: int) -> None:
@@ -235,8 +235,8 @@ class _Training:
             if path and saver._last_global_step_saved > self._noted_save:
                 self._noted_save = saver._last_global_step_saved
                 self.mesh.report_checkpoint(0, *Saved.at(self._noted_save, path))
-                if self._bookmark is not None and not saver.save_weights_only:
-                    self._bookmark.note_checkpoint(self._noted_save, path)
+                if self._marker is not None and not saver.save_weights_only:
+                    self._marker.note_checkpoint(self._noted_save, path)
 
     def end_batch(self, loss: Any) -> None:
         position = positions.read_position(self._trainer)
@@ -245,33 +245,33 @@ class _Training:
             self._has_stepped = True
             self._show_loss(loss, position.step)
             self._note_saves()
-            self._member.step(loss, self._next_stop(position))
-            if self._is_consensus_step() and not self._member.ending.is_urgent:
-                self._member.agree()  # now, because a consensus may change the step
+            self._replica.step(loss, self._next_stop(position))
+            if self._is_consensus_step() and not self._replica.stop_handler.is_urgent:
+                self._replica.average()  # now, because a consensus may change the step
             self.follow_run(is_before_batch=False)
-            if (plan := self._member.ending.plan).write == WriteKind.LAST:
-                self._place_bookmark()
+            if (plan := self._replica.stop_handler.plan).write == WriteKind.LAST:
+                self._activate_marker()
                 self._save_for_resume(plan.averages)
                 own_exit = functools.partial(make_exit, self._trainer)
-                self._trainer.should_stop |= self._member.ending.conclude(own_exit)
+                self._trainer.should_stop |= self._replica.stop_handler.conclude(own_exit)
             elif plan.write:
                 self._save_for_resume(self._averages_checkpoints)
         if any(map(self._is_time_to_save, self._averaged_savers)):
-            self.agree()
+            self.average()
             self.follow_run(is_before_batch=False)
 
     def end_validation_batch(self) -> None:
-        if self._member.ending.is_cause():
-            self._place_bookmark()
-            self._member.ending.leave_evaluation(functools.partial(make_exit, self._trainer))
+        if self._replica.stop_handler.is_signalled():
+            self._activate_marker()
+            self._replica.stop_handler.leave_evaluation(functools.partial(make_exit, self._trainer))
 
     def end_epoch(self) -> None:
-        if self._agrees_after_epoch(self._trainer.current_epoch):
-            self.agree()
+        if self._averages_after_epoch(self._trainer.current_epoch):
+            self.average()
 
-    def agree(self) -> None:
+    def average(self) -> None:
         if self._has_stepped:  # a resumed Trainer may repeat a validation, which no other one does
-            self._member.agree()
+            self._replica.average()
             self._trainer.should_stop |= self.mesh.should_stop
 
     def follow_run(self, is_before_batch: bool) -> None:
@@ -293,35 +293,37 @@ class _Training:
         # A Timer also sets should_stop, but only for this replica.
         has_triggered = self._trainer.should_stop and any(map(_has_triggered, self._stoppers))
         if has_triggered and not self._has_run_ended():
-            self._member.stop_run()
-        self._member.agree()
+            self._replica.stop_run()
+        self._replica.average()
         whole = pl.strategies.SingleDeviceStrategy, pl.strategies.DDPStrategy
         is_whole = isinstance(self._trainer.strategy, whole)
-        if is_whole and self._has_run_ended() and self._member.has_agreed:
+        if is_whole and self._has_run_ended() and self._replica.has_averaged:
             for saver in self._savers:
                 if saver.monitor is not None and saver.save_top_k != 0:
-                    take_best(self._trainer, saver, self._member)
-        if self._member.ending.is_cause():  # that signal ends the script before its last lines
-            self._place_bookmark()
-        elif self._bookmark is not None and self._has_run_ended():
-            self._bookmark.is_placed = False
+                    take_best(self._trainer, saver, self._replica)
+        if (
+            self._replica.stop_handler.is_signalled()
+        ):  # that signal ends the script before its last lines
+            self._activate_marker()
+        elif self._marker is not None and self._has_run_ended():
+            self._marker.is_active = False
 
     def abort(self) -> None:
         """An exception ends the training."""
-        if self._member.ending.is_cause():
-            self._place_bookmark()
-            if self._member.ending.may_save_at_error() and self._has_stepped:
+        if self._replica.stop_handler.is_signalled():
+            self._activate_marker()
+            if self._replica.stop_handler.may_save_at_error() and self._has_stepped:
                 self._save_for_resume(averages=False)
 
-    def _place_bookmark(self) -> None:
+    def _activate_marker(self) -> None:
         self._note_saves()
-        if self._bookmark is not None:
-            self._bookmark.place()
+        if self._marker is not None:
+            self._marker.activate()
 
     def leave(self) -> None:
         for shared in self._shared.values():
             shared.release()
-        self._member.leave()
+        self._replica.leave()
 
     def _forget_dropped_run(self) -> None:
         """Its scores would stop this run early, and make its model this run's best one."""
@@ -337,7 +339,7 @@ class _Training:
 
     def _save_for_resume(self, averages: bool) -> None:
         if averages:
-            self.agree()
+            self.average()
             self.follow_run(is_before_batch=False)
         trainer, saver = self._trainer, next(iter(self._savers), None)
         usual = str(saver.dirpath if saver else trainer.default_root_dir)
@@ -345,17 +347,17 @@ class _Training:
         def save(folder: str) -> Saved:
             path = os.path.join(folder, _SIGNAL_NAME)
             if self._dropped_file and self._ranks.rank == 0:
-                move_aside(path, self._dropped_file, self._member.dropped_folder)
+                move_aside(path, self._dropped_file, self._replica.dropped_folder)
             write = functools.partial(save_with_lightning, trainer, self._ranks, path)
             shared = self._shared.get(id(saver)) if folder == usual else None
             shared.save_as(path, write) if shared else write()
-            if self._bookmark is not None:
-                self._bookmark.note_checkpoint(trainer.global_step, path)
-            return Saved.at(self._member.steps, path)
+            if self._marker is not None:
+                self._marker.note_checkpoint(trainer.global_step, path)
+            return Saved.at(self._replica.steps, path)
 
-        self._member.ending.save(usual, save)
+        self._replica.stop_handler.save(usual, save)
 
-    def _enter(self, settings: Settings, record: Any) -> Member:
+    def _enter(self, settings: Settings, record: Any) -> FrameworkReplica:
         trainer, model = self._trainer, self._module
         local = settings.options.get("local", ())
         local = [local] if isinstance(local, str) else local
@@ -366,7 +368,9 @@ class _Training:
             settings = settings._replace(options={**settings.options, "local": local})
         others = [each for each in trainer.callbacks if not Average.fits(each)]
         start = self._own.step, record
-        return Member(model, settings, self._state(), start, self._ranks, others, self._run_steps)
+        return FrameworkReplica(
+            model, settings, self._state(), start, self._ranks, others, self._run_steps
+        )
 
     def _callbacks(self, kind: type) -> list[Any]:
         return [each for each in self._trainer.callbacks if isinstance(each, kind)]
@@ -398,7 +402,7 @@ class _Training:
 
     def _target(self) -> Position:
         batches = self._trainer.num_training_batches
-        return positions.position_at(self._member.steps, self._known, batches)
+        return positions.position_at(self._replica.steps, self._known, batches)
 
     def _epochs_ended(self, position: Position) -> int:
         return positions.epochs_ended(position, self._trainer.num_training_batches)
@@ -434,7 +438,7 @@ class _Training:
         trainer, now = self._trainer, self._target()
         if now.batch == 0:
             return False
-        if now.batch >= trainer.num_training_batches and self._agrees_after_epoch(now.epoch):
+        if now.batch >= trainer.num_training_batches and self._averages_after_epoch(now.epoch):
             return True
         savers = self._averaged_savers
         if any(_divides(saver._every_n_train_steps, now.global_step) for saver in savers):
@@ -446,7 +450,7 @@ class _Training:
             validates &= _divides(trainer.val_check_batch, now.batch)
         return validates and bool(trainer.enable_validation)
 
-    def _agrees_after_epoch(self, epoch: int) -> bool:
+    def _averages_after_epoch(self, epoch: int) -> bool:
         saves = any(_divides(saver.every_n_epochs, epoch + 1) for saver in self._averaged_savers)
         return saves or any(stopper._check_on_train_epoch_end for stopper in self._stoppers)
 

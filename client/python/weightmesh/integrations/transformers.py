@@ -17,8 +17,8 @@ from .._mesh import Mesh
 from .._native.saving import SavePlan, WriteKind
 from .._ranks.process_group import world_ranks
 from . import _time_limit
-from ._bookmark import Bookmark, first_rates, scale_rates
-from ._member import Member, Settings, check_options, next_multiple
+from ._resume_marker import ResumeMarker, first_rates, scale_rates
+from ._framework_replica import FrameworkReplica, Settings, check_options, next_multiple
 from ._saving import replaced
 from ._shared_folder import SharedFolder
 from ._transformers_saver import RECORD, Saver
@@ -70,23 +70,25 @@ class MeshCallback(transformers.TrainerCallback):
                 _HOOKS_SINCE,
             )
         self._training: _Training | None = None
-        self._bookmark: Bookmark | None = None  # of the present call of Trainer.train
+        self._marker: ResumeMarker | None = None  # of the present call of Trainer.train
         self._rate_factors: list[float] = []
 
     def _train(self, trainer: Any, train: Callable[..., Any], given: dict[str, Any]) -> Any:
         """Surrounds Trainer.train, which has no hook before it reads a checkpoint."""
         args, name = trainer.args, self._settings.options["run_id"] or ""
-        bookmark = Bookmark(str(args.output_dir), name, trainer.model, world_ranks(args.world_size))
+        marker = ResumeMarker(
+            str(args.output_dir), name, trainer.model, world_ranks(args.world_size)
+        )
         start = given.get("resume_from_checkpoint")
         if request := self._settings.start_over:
-            start = bookmark.start_over(request, ["checkpoint-[0-9]*"], start)
+            start = marker.start_over(request, ["checkpoint-[0-9]*"], start)
             if start is True:  # the Trainer would refuse a folder without checkpoints
                 start = transformers.trainer_utils.get_last_checkpoint(args.output_dir)
-        given["resume_from_checkpoint"] = bookmark.find() if start is None else start
+        given["resume_from_checkpoint"] = marker.find() if start is None else start
         # The Trainer keeps an optimizer that it has made, for the next call.
         rates = first_rates(filter(None, [trainer.optimizer]))
         rates = vars(trainer).setdefault("_weightmesh_rates", rates) or [args.learning_rate]
-        self._bookmark, self._rate_factors = bookmark, bookmark.rate_factors(rates)
+        self._marker, self._rate_factors = marker, marker.rate_factors(rates)
         try:
             return train(**given)
         except BaseException:
@@ -94,7 +96,7 @@ class MeshCallback(transformers.TrainerCallback):
                 self._training.abort()
             raise
         finally:
-            self._bookmark, self._rate_factors = None, []
+            self._marker, self._rate_factors = None, []
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
@@ -105,7 +107,7 @@ class MeshCallback(transformers.TrainerCallback):
         variables, loader = _trainers_variables(), parts["train_dataloader"]
         trainer = variables["self"]
         scale_rates(self._rate_factors, [trainer.optimizer], [trainer.lr_scheduler])
-        self._training = _Training(variables, self._settings, loader, self._bookmark)
+        self._training = _Training(variables, self._settings, loader, self._marker)
         self.mesh = self._training.mesh
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
@@ -123,10 +125,14 @@ class _Training(transformers.TrainerCallback):
     other callbacks have decided. `variables` are those of the Trainer's loop over the epochs."""
 
     def __init__(
-        self, variables: dict[str, Any], settings: Settings, loader: Any, bookmark: Bookmark | None
+        self,
+        variables: dict[str, Any],
+        settings: Settings,
+        loader: Any,
+        marker: ResumeMarker | None,
     ) -> None:
         self._trainer = trainer = variables["self"]
-        self._bookmark = bookmark
+        self._marker = marker
         self._is_cut_short = False  # by SIGUSR1, or by a stop after which `train` returns
         self._saved_step = trainer.state.global_step
         self._averages_checkpoints = settings.averages_checkpoints
@@ -140,16 +146,16 @@ class _Training(transformers.TrainerCallback):
         start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
         ranks, callbacks = world_ranks(self._args.world_size), trainer.callback_handler.callbacks
         folder = SharedFolder(self._args.output_dir, ranks)
-        self._member = Member(
+        self._replica = FrameworkReplica(
             trainer.model, settings, state, start, ranks, callbacks, lambda: self._state.max_steps
         )
-        self.mesh = self._member.mesh
+        self.mesh = self._replica.mesh
         if self.mesh.dropped_run is not None:
             self._forget_dropped_run()
-        self._member.shuffle_apart(loader)
+        self._replica.give_own_data_order(loader)
         if self._args.max_steps <= 0:
-            self._member.tell_epochs(self._args.num_train_epochs)
-        self._saver = Saver(trainer, folder, self._member)
+            self._replica.explain_epochs(self._args.num_train_epochs)
+        self._saver = Saver(trainer, folder, self._replica)
         self._trainers_epoch: Any = getattr(trainer, "_run_epoch", None)
         if self._trainers_epoch is not None:
             trainer._run_epoch = self._run_epoch
@@ -158,9 +164,9 @@ class _Training(transformers.TrainerCallback):
         self._set_step()
         if self.mesh.steps >= self._state.max_steps or self.mesh.should_stop:
             trainer.control.should_training_stop = True
-            self._member.agree()
+            self._replica.average()
         elif self.mesh.steps > 0 and self._is_consensus_step():  # the others may be about to save
-            self._member.agree()
+            self._replica.average()
             self._set_step()
         has_no_epoch = variables.get("epochs_trained", -1) >= self._state.num_train_epochs
         if has_no_epoch and self._has_gone_back and self._trainers_epoch is not None:
@@ -168,29 +174,34 @@ class _Training(transformers.TrainerCallback):
 
     def step(self) -> None:
         loss = None if self._loss_sum is None else self._trainer._tr_loss - self._loss_sum
-        self._member.step(loss, self._next_stop())
+        self._replica.step(loss, self._next_stop())
         self._follow_run()
 
     def finish(self) -> None:
         try:
             has_run_ended = self.mesh.steps >= self._state.max_steps or self.mesh.should_stop
-            if self._args.load_best_model_at_end and has_run_ended and self._member.has_agreed:
+            if self._args.load_best_model_at_end and has_run_ended and self._replica.has_averaged:
                 self._saver.take_best()
-            if self._member.ending.is_cause():  # that signal ends the script before its last lines
-                self._place_bookmark()
-            elif self._bookmark is not None:
-                self._bookmark.is_placed &= not has_run_ended
-                self._bookmark.finish()
+            if (
+                self._replica.stop_handler.is_signalled()
+            ):  # that signal ends the script before its last lines
+                self._activate_marker()
+            elif self._marker is not None:
+                self._marker.is_active &= not has_run_ended
+                self._marker.finish()
         finally:
             self.leave()
 
     def abort(self) -> None:
         """An exception ends the training. The Trainer has no hook for that."""
         try:
-            if self in self._trainer.callback_handler.callbacks and self._member.ending.is_cause():
-                self._place_bookmark()
+            if (
+                self in self._trainer.callback_handler.callbacks
+                and self._replica.stop_handler.is_signalled()
+            ):
+                self._activate_marker()
                 if (
-                    self._member.ending.may_save_at_error()
+                    self._replica.stop_handler.may_save_at_error()
                     and self._saved_step != self._state.global_step
                 ):
                     self._trainer._save_checkpoint(self._trainer.model, None)
@@ -205,7 +216,7 @@ class _Training(transformers.TrainerCallback):
             if self._trainers_epoch is not None:
                 del self._trainer._run_epoch
                 vars(self._trainer).pop("_finalize_training", None)
-            self._member.leave()
+            self._replica.leave()
 
     def on_log(self, *unused: Any, **parts: Any) -> None:
         if "loss" in parts["logs"]:
@@ -216,21 +227,25 @@ class _Training(transformers.TrainerCallback):
             self._loss_sum = self._trainer._tr_loss.clone()
 
     def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
-        control, ending = self._trainer.control, self._member.ending
-        if ending.is_urgent and ending.has_told_script and control.should_training_stop:
-            ending.plan = SavePlan()  # the script ends the training by itself
-        plan = ending.plan
+        control, stop_handler = self._trainer.control, self._replica.stop_handler
+        if (
+            stop_handler.is_urgent
+            and stop_handler.has_run_script_handler
+            and control.should_training_stop
+        ):
+            stop_handler.plan = SavePlan()  # the script ends the training by itself
+        plan = stop_handler.plan
         if plan.write == WriteKind.LAST:
-            self._place_bookmark()
-        if not ending.is_urgent:
+            self._activate_marker()
+        if not stop_handler.is_urgent:
             control.should_save |= bool(plan.write)
-            self._agree_if_needed()
+            self._average_if_needed()
         control.should_save |= bool(plan.write)  # a consensus may have moved the step
         if plan.write == WriteKind.LAST:  # an evaluation may take too long, and may veto the save
             control.should_evaluate = False
 
     def on_save(self, *unused: Any, **unused_too: Any) -> None:
-        if not self._is_cut_short and self._member.ending.conclude():
+        if not self._is_cut_short and self._replica.stop_handler.conclude():
             self._is_cut_short = self._trainer.control.should_training_stop = True
             if self._args.save_total_limit == 1:
                 self._state.best_model_checkpoint = None  # or the Trainer's end removes the new one
@@ -241,20 +256,20 @@ class _Training(transformers.TrainerCallback):
         if self._is_cut_short or self._has_jumped and self._epoch_steps and not is_wanted:
             # This replica's time or data has ended in the middle of the run's epoch.
             control.should_log = control.should_evaluate = control.should_save = False
-        self._agree_if_needed()
+        self._average_if_needed()
 
     def on_prediction_step(self, *unused: Any, **unused_too: Any) -> None:
-        if self._member.ending.is_cause():
-            self._place_bookmark()
-            self._member.ending.leave_evaluation()
+        if self._replica.stop_handler.is_signalled():
+            self._activate_marker()
+            self._replica.stop_handler.leave_evaluation()
 
     def on_evaluate(self, *unused: Any, **unused_too: Any) -> None:
         if self._trainer.control.should_training_stop and not self._was_ending:
-            self._member.stop_run()
+            self._replica.stop_run()
 
     def _save_checkpoint(self, *arguments: Any, **named: Any) -> None:
         """Takes the place of the Trainer's method."""
-        ending, usual = self._member.ending, str(self._args.output_dir)
+        stop_handler, usual = self._replica.stop_handler, str(self._args.output_dir)
 
         def save(folder: str) -> Saved:
             if folder == usual and self._trainers_epoch is not None:
@@ -266,18 +281,18 @@ class _Training(transformers.TrainerCallback):
             path = os.path.join(folder, f"checkpoint-{self._saved_step}")
             if not os.path.isdir(path) and os.path.isdir(folder):  # another replica's is better
                 path = transformers.trainer_utils.get_last_checkpoint(folder) or path
-            if self._bookmark is not None:
-                self._bookmark.note_checkpoint(self._saved_step, path)
+            if self._marker is not None:
+                self._marker.note_checkpoint(self._saved_step, path)
             return Saved.at(self._saved_step, path)
 
-        if ending.plan.write or ending.is_cause():
-            ending.save(usual, save)
+        if stop_handler.plan.write or stop_handler.is_signalled():
+            stop_handler.save(usual, save)
         else:
             self.mesh.report_checkpoint(0, *save(usual))
 
-    def _place_bookmark(self) -> None:
-        if self._bookmark is not None:
-            self._bookmark.place()
+    def _activate_marker(self) -> None:
+        if self._marker is not None:
+            self._marker.activate()
 
     def _forget_dropped_run(self) -> None:
         """Its scores would stop this run early, and make its model this run's best one."""
@@ -288,14 +303,14 @@ class _Training(transformers.TrainerCallback):
             if isinstance(each, transformers.EarlyStoppingCallback):
                 each.early_stopping_patience_counter = 0
 
-    def _agree_if_needed(self) -> None:
+    def _average_if_needed(self) -> None:
         control = self._trainer.control
         saves_average = control.should_save and self._averages_checkpoints
-        saves_average |= self._member.ending.plan.averages
+        saves_average |= self._replica.stop_handler.plan.averages
         if saves_average or control.should_evaluate or control.should_training_stop:
-            self._member.agree()
+            self._replica.average()
             self._follow_run()
-        if self._member.stopped_at is not None:  # that step has had its evaluation and checkpoint
+        if self._replica.stopped_at is not None:  # that step has had its evaluation and checkpoint
             control.should_log = control.should_evaluate = control.should_save = False
         self._was_ending = control.should_training_stop
 
@@ -322,7 +337,7 @@ class _Training(transformers.TrainerCallback):
     def _follow_run(self) -> None:
         """Gives the Trainer the run's step, and makes its decisions again for that step."""
         args, state, control = self._args, self._state, self._trainer.control
-        counted, steps = state.global_step, self._member.steps
+        counted, steps = state.global_step, self._replica.steps
         if counted != steps:
             flow = transformers.DefaultFlowCallback()
             outdated = flow.on_step_end(args, state, TrainerControl())
@@ -339,7 +354,7 @@ class _Training(transformers.TrainerCallback):
         control.should_training_stop |= self.mesh.should_stop
 
     def _set_step(self) -> None:
-        jump = self._member.steps - self._state.global_step
+        jump = self._replica.steps - self._state.global_step
         if jump == 0:
             return
         self._state.global_step += jump
@@ -371,7 +386,7 @@ class _Training(transformers.TrainerCallback):
                     handler = trainer.callback_handler
                     handler.on_epoch_begin(self._args, self._state, trainer.control)
             if trainer.control.should_training_stop:  # perhaps by the evaluation after the epoch
-                self._member.agree()
+                self._replica.average()
                 if not self._is_cut_short:
                     self._saver.remove_all_but_best()
         except BaseException:

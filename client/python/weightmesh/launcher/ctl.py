@@ -43,7 +43,7 @@ class DaemonClient(NamedTuple):
     address: Address
     certificate: Path
 
-    def ask(self, command: str) -> Any:
+    def query(self, command: str) -> Any:
         """The command's JSON. RuntimeError: the daemon does not answer."""
         done = _run(self.program, *self._options(), "--output=json", command)
         if done.returncode != 0:
@@ -53,7 +53,7 @@ class DaemonClient(NamedTuple):
     def progress(self) -> dict[str, Any]:
         """By run. Empty if the daemon does not answer, or is too old for it."""
         try:
-            return {run["run_id"]: run for run in self.ask("status")["runs"]}
+            return {run["run_id"]: run for run in self.query("status")["runs"]}
         except (RuntimeError, OSError):
             return {}
 

@@ -22,7 +22,7 @@ from .messages import JOB_IS_OVER, say
 from .node import Node
 from .programs import Programs
 from .signals import Signals
-from .watch import describe_wait
+from .trainer_monitor import describe_wait
 
 _WATCH_SECONDS = 0.25
 
@@ -32,12 +32,14 @@ class _KernelLaunch(Launch):
         job, failure = self._job, ""
         variables = {**self._variables(node, replicas), "WEIGHTMESH_REPLICA_PREFIX": self._machine}
         say(json.dumps(variables), speaker=READY)
-        while STOP not in (asked := signals.wait(_WATCH_SECONDS)):
+        while STOP not in (received := signals.wait(_WATCH_SECONDS)):
             job.poll()
-            if FINISH in asked or (AGAIN in asked and (job.is_ending or job.flag("is_stopped"))):
+            if FINISH in received or (
+                AGAIN in received and (job.is_ending or job.flag("is_stopped"))
+            ):
                 job.update(trainers=0, trainers_finished=1)
                 return JOB_IS_OVER
-            if AGAIN in asked:
+            if AGAIN in received:
                 say(self._join_line(node) if self._is_first else "still in the job")
                 say(json.dumps(variables), speaker=READY)
             if job.awaited_failure != failure and (failure := job.awaited_failure):

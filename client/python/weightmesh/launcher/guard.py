@@ -13,7 +13,7 @@ from typing import Callable
 
 from .children import adopt_orphans, end_children, list_children
 from .messages import describe_end, say
-from .signals import Signals, passed_on
+from .signals import Signals, forwarded_signals
 
 
 def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) -> int:
@@ -23,7 +23,7 @@ def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) ->
         inherited = list_children()  # of a shell that has replaced itself by the launcher
         reader, writer = os.pipe()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # with SIG_IGN exit codes would be lost
-        signal.pthread_sigmask(signal.SIG_BLOCK, passed_on())
+        signal.pthread_sigmask(signal.SIG_BLOCK, forwarded_signals())
         inner = os.fork()
         adopt_orphans()
         if inner == 0:
@@ -51,7 +51,7 @@ def _pass_signals_to(pipe: int) -> None:
         if number == signal.SIGTSTP:
             os.kill(os.getpid(), signal.SIGSTOP)
 
-    for number in passed_on():
+    for number in forwarded_signals():
         signal.signal(number, pass_on)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
 

@@ -17,7 +17,7 @@ _ANSWER_SECONDS_MAX = 2
 _WRONG_TIME = 9, 10  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 
 
-class Contact(NamedTuple):
+class HandshakeResult(NamedTuple):
     """What a handshake has shown."""
 
     problem: str = ""  # with the fix; empty: the member has the same token
@@ -43,7 +43,7 @@ class Handshakes:
         context.load_verify_locations(certificate / "authority.pem")
         context.load_cert_chain(certificate / "certificate.pem", certificate / "private_key.pem")
 
-    def contact(self, member: Address) -> Contact:
+    def contact(self, member: Address) -> HandshakeResult:
         """Directly, or else through the proxy. A proxy that is not needed changes no verdict."""
         direct = self._contact(member, socket.create_connection)
         if not direct.problem or not proxy.serves(member):
@@ -62,22 +62,22 @@ class Handshakes:
 
     def _contact(
         self, member: Address, connect: Callable[[Address, float], ContextManager[socket.socket]]
-    ) -> Contact:
+    ) -> HandshakeResult:
         try:
             with connect(member, _ANSWER_SECONDS_MAX) as plain:
                 return self._shake_hands(member, plain)
         except ssl.SSLCertVerificationError as error:
-            return Contact(_explain_refusal(member, error.verify_code), is_final=True)
+            return HandshakeResult(_explain_refusal(member, error.verify_code), is_final=True)
         except OSError as error:
             if isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER":
                 text = f"the server at {member} does not use TLS, so `weightmesh run` has not"
-                return Contact(f"{text} started it: check the port", is_final=True)
-            return Contact(
+                return HandshakeResult(f"{text} started it: check the port", is_final=True)
+            return HandshakeResult(
                 f"{member} does not answer: {_explain_silence(error)}",
                 is_closed=isinstance(error, ConnectionRefusedError),
             )
 
-    def _shake_hands(self, member: Address, plain: socket.socket) -> Contact:
+    def _shake_hands(self, member: Address, plain: socket.socket) -> HandshakeResult:
         with self._context.wrap_socket(plain) as tls:
             certificate: Any = tls.getpeercert()
             own_host = tls.getsockname()[0]
@@ -86,9 +86,9 @@ class Handshakes:
         for _, name in certificate.get("subjectAltName", ()):
             if found := re.fullmatch(r"spiffe://.*/peer/.*\.(?:of-(\d+)|joins)", name):
                 anew = re.search(r"\.anew-([0-9a-f]{8})\.[^.]+$", name)
-                contact = Contact(own_host=own_host, replicas=int(found[1] or 0))
+                contact = HandshakeResult(own_host=own_host, replicas=int(found[1] or 0))
                 return contact._replace(start_over=anew[1] if anew else "")
-        return Contact(
+        return HandshakeResult(
             f"`weightmesh run` has not started the daemon at {member}: join through another one",
             is_final=True,
         )

@@ -12,12 +12,12 @@ import socket
 import time
 from pathlib import Path
 
-from .. import _news, _once
+from .. import _trainer_events, _once
 from .. import _regime
 from .._job import JOB_START_OVER_VARIABLE
 from .._secrets import without_url_secrets
 from ..ddp import plan
-from . import ended_job, job_token, own_files, ports, slurm, start_over, unused_token
+from . import ended_job, job_token, file_collisions, ports, slurm, start_over, unused_token
 from .addresses import CONTROL_PORT
 from .children import end_children
 from .command_line import Request
@@ -29,14 +29,14 @@ from .job_link import JobLink
 from .job_token import Token
 from .join_files import JoinFiles, JoinTarget
 from .messages import JOB_IS_OVER, Stop, report_error, say
-from .narrator import Narrator
+from .reporter import Reporter
 from .node import Node
 from .programs import Programs
 from .progress import describe_losses, describe_survivors, summarize
 from .rendezvous import Rendezvous
 from .signals import ENDING, Signals
 from .trainers import Trainers
-from .watch import STOPPED, TOO_LATE, Watch
+from .trainer_monitor import STOPPED, TOO_LATE, TrainerMonitor
 
 _PAUSE_SECONDS = 0.25
 _DRAIN_SECONDS_MAX = 60
@@ -64,7 +64,7 @@ class Launch:
     """One `weightmesh run` on one machine. It goes through these phases:
 
     enter  `_node` is None until the daemon runs. No trainer runs, so an ending signal raises.
-    train  `_watch` supervises the trainers, and passes signals on. A notebook has no `_watch`.
+    train  `_monitor` supervises the trainers, and passes signals on. A notebook has no `_monitor`.
     leave  Follows either phase, also after an error. The trainers end before the daemon does.
     """
 
@@ -80,11 +80,11 @@ class Launch:
         self._start_over: dict[str, str] = {}  # variables for the trainers
         self._job = JobLink()
         self._node: Node | None = None
-        self._watch: Watch | None = None
+        self._monitor: TrainerMonitor | None = None
         self._client: DaemonClient | None = None  # unless another task speaks for the job
         self._summary: list[str] = []
         self._console: Console | None = None
-        self._narrator: Narrator | None = None
+        self._reporter: Reporter | None = None
         host = re.sub(r"[^A-Za-z0-9_-]", "_", socket.gethostname().partition(".")[0]) or "machine"
         self._title = f"task {task.number} on {host}" if task else host
         # Containers and clones may have the same name.
@@ -234,12 +234,12 @@ class Launch:
                 common.setdefault("OMP_NUM_THREADS", "1")
         elif is_speaker and plan.looks_like_ddp(request.command):
             say(f"the script seems to create no Mesh, so it trains alone. {plan.FLAG_ADVICE}")
-        elif has_copies and is_speaker and own_files.may_collide(request.command):
+        elif has_copies and is_speaker and file_collisions.may_collide(request.command):
             say(_ONE_FOLDER)
         self._console = console = Console(request.local, "rank" if request.ranks else "replica")
-        self._narrator = narrator = Narrator(self._folder / "news", console)
-        common[_news.FOLDER_VARIABLE] = str(narrator.folder)
-        trainers = Trainers(request, common, self._machine, console, narrator)
+        self._reporter = reporter = Reporter(self._folder / "news", console)
+        common[_trainer_events.FOLDER_VARIABLE] = str(reporter.folder)
+        trainers = Trainers(request, common, self._machine, console, reporter)
         late_at = time.monotonic() + request.join_seconds
 
         def absent() -> str:
@@ -249,26 +249,26 @@ class Launch:
                 f"task {tasks[0]} has not joined within {request.join_seconds} s" if tasks else ""
             )
 
-        self._watch = Watch(trainers, node, self._job, signals, self._title, absent)
-        return self._watch.run()
+        self._monitor = TrainerMonitor(trainers, node, self._job, signals, self._title, absent)
+        return self._monitor.run()
 
     def _leave(self, code: int, failure: str, signals: Signals) -> None:
         """Ends all children. The daemon sends the result to the other machines before it ends."""
-        watch, job = self._watch, self._job
-        is_stopped = watch.is_stopped if watch else not failure
+        monitor, job = self._monitor, self._job
+        is_stopped = monitor.is_stopped if monitor else not failure
         has_finished = code == JOB_IS_OVER or (code == 0 and not is_stopped)
-        if watch is None and failure and not has_finished:
+        if monitor is None and failure and not has_finished:
             job.update(failure=f"the launcher of {self._title} has failed ({failure})")
         if self._join_files:
-            reason = failure or (watch.failure if watch else "") or "task 0 has finished"
+            reason = failure or (monitor.failure if monitor else "") or "task 0 has finished"
             self._join_files.withdraw("" if is_stopped and not failure else reason)
             self._join_files.acknowledge()
         if self._node is not None:
             end_children(spared=[self._node.daemon.pid])
             self._node.show_repeats()
-            if watch and code in (0, JOB_IS_OVER) and job.has_trained:
+            if monitor and code in (0, JOB_IS_OVER) and job.has_trained:
                 self._summary = self._summarize(self._node)
-            if watch and watch.is_interrupted:
+            if monitor and monitor.is_interrupted:
                 self._summary += self._describe_others(self._node)
             job.update(trainers=0, has_finished=has_finished, leaves=True)
             self._await_daemon(self._node, signals)
@@ -276,15 +276,15 @@ class Launch:
         if self._join_files and (has_finished or is_stopped or not job.has_begun):
             self._join_files.kept.unlink(missing_ok=True)
         is_lost = not has_finished if self._is_first else job.flag("opener_is_lost")
-        was_steered = job.flag("is_stopped") or (watch is not None and watch.was_steered)
-        was_preempted = self._narrator is not None and self._narrator.was_preempted
+        was_steered = job.flag("is_stopped") or (monitor is not None and monitor.was_steered)
+        was_preempted = self._reporter is not None and self._reporter.was_preempted
         has_ended = job.flag("is_over") and not (was_steered or was_preempted)
         if has_ended and is_lost and self._request.token_file and not self._join_files:
             ended_job.note_end(self._request.token_file, self._token)
-        has_mistake = watch is not None and (job.awaited_failure or (code and not is_stopped))
+        has_mistake = monitor is not None and (job.awaited_failure or (code and not is_stopped))
         if self._draws_token and has_mistake and not job.has_begun:
             unused_token.keep(self._request, self._token)
-        if self._is_first and watch is not None:
+        if self._is_first and monitor is not None:
             start_over.conclude(self._request, code)
         self._conclude(code == 0 and not is_stopped, signals)
 
@@ -295,7 +295,7 @@ class Launch:
         client = self._client._replace(address=node.inner_address)
         run = max(client.progress().values(), key=lambda each: each["seconds"], default=None)
         try:
-            return [*summarize(run), *describe_losses(run, client.ask("topology"))] if run else []
+            return [*summarize(run), *describe_losses(run, client.query("topology"))] if run else []
         except (RuntimeError, OSError):  # the daemon has ended meanwhile
             return []
 
@@ -303,18 +303,18 @@ class Launch:
         """Ctrl-C ends only this machine, and the others may be rented by the hour."""
         with contextlib.suppress(RuntimeError, OSError):
             if self._client is not None and self._task is None:
-                topology = self._client._replace(address=node.inner_address).ask("topology")
+                topology = self._client._replace(address=node.inner_address).query("topology")
                 return describe_survivors(topology, bool(self._request.ddp and self._is_first))
         return []
 
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:
         """Says the last words, and waits until the trainers' output is written."""
-        if self._narrator is None or self._console is None or self._node is None:
+        if self._reporter is None or self._console is None or self._node is None:
             return
         knows_all = self._node.daemon.poll() == 0  # otherwise its last state may be missing
         asks_for_help = not {"-h", "--help"}.isdisjoint(self._request.command)
         should_have_trained = has_succeeded and knows_all and not asks_for_help
-        self._narrator.conclude(self._job.has_trained, should_have_trained, bool(self._request.ddp))
+        self._reporter.conclude(self._job.has_trained, should_have_trained, bool(self._request.ddp))
         for line in self._summary:
             say(line)
         while not self._console.finish(_PAUSE_SECONDS):

@@ -19,7 +19,7 @@ from .daemon import Daemon
 from .job_link import JobLink
 from .messages import describe_end, say
 from .ports import Hosts
-from .repeats import Repeats
+from .repeats import RepeatFilter
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
 _RESTART_PAUSE_SECONDS_MAX = 30.0
@@ -60,7 +60,7 @@ class Node:
         self._pause_seconds = 0.0
         self._restart_at: float | None = None
         self._logged_at: dict[str, float] = {}
-        self._repeats = Repeats()
+        self._repeats = RepeatFilter()
         self._own_host = OwnHost(hosts.advertised, may_change_interface=request.address is None)
         self._unmoved_at = time.monotonic()
         self.page: str | None = None
@@ -73,7 +73,7 @@ class Node:
             page = try_port(LOOPBACK, PAGE_PORT) if attempt == 0 else 0
             http = [] if "--http" in given else [f"--http={LOOPBACK}:{page}"]
             self._options = *http, *options, *request.daemon_options
-            self._place(hosts, port)
+            self._configure(hosts, port)
             self._log_read = self.daemon.log.stat().st_size if self.daemon.log.exists() else 0
             try:
                 self._start()
@@ -84,7 +84,7 @@ class Node:
                     break
         raise failure
 
-    def _place(self, hosts: Hosts, port: int) -> None:
+    def _configure(self, hosts: Hosts, port: int) -> None:
         given = self._request.address
         self._hosts = hosts
         self.address = Address(hosts.advertised, (given and given.port) or port)
@@ -99,7 +99,7 @@ class Node:
             self._unmoved_at = time.monotonic()
         elif time.monotonic() > self._unmoved_at + _MOVE_SECONDS:
             self.daemon.kill()
-            self._place(
+            self._configure(
                 Hosts(host if listen == advertised else listen, host), self.inner_address.port
             )
             say(f"this machine has another address now; its daemon moves to {self.address}")

@@ -6,7 +6,7 @@ import time
 from typing import Sequence
 
 from .addresses import Address, address_towards
-from .handshakes import Contact, Handshakes
+from .handshakes import HandshakeResult, Handshakes
 from .job_link import JobLink
 from .join_files import JoinFiles
 from .messages import JOB_IS_OVER, Stop, say
@@ -27,7 +27,7 @@ class Rendezvous:
         self._handshakes = handshakes
         self._seconds = seconds
         self._began = time.monotonic()
-        self._contacts: dict[Address, Contact] = {}
+        self._contacts: dict[Address, HandshakeResult] = {}
         self._logged: set[Address] = set()
         self._try_members()
 
@@ -59,7 +59,9 @@ class Rendezvous:
             if job.flag("awaits_next_job") and not awaits_next:
                 awaits_next = True
                 say("this machine has finished the job there already; waiting for the next")
-            is_refused = all(self._contacts.get(each, Contact()).is_final for each in self._members)
+            is_refused = all(
+                self._contacts.get(each, HandshakeResult()).is_final for each in self._members
+            )
             if is_refused and now > began + min(_CALLED_SECONDS, self._seconds):
                 raise Stop(self._problems())
             if now > max(self._began + self._seconds, began + 1):

@@ -10,7 +10,7 @@ from .. import _once
 _SECONDS = 10.0
 
 
-class Repeats:
+class RepeatFilter:
     """The first warning of a kind shows at once. Those of the next seconds share one later line."""
 
     def __init__(self) -> None:

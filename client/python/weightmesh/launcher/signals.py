@@ -21,7 +21,7 @@ _BYTES_MAX = 4096
 _PAUSE_MILLISECONDS = 5
 
 
-def passed_on() -> list[signal.Signals]:
+def forwarded_signals() -> list[signal.Signals]:
     """A signal that is ignored, as under nohup, stays ignored."""
     return [each for each in ENDING + _OTHERS if signal.getsignal(each) != signal.SIG_IGN]
 
@@ -42,11 +42,11 @@ class Signals:
         self._pipe = pipe
         self._wakeups, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        for number in (*passed_on(), signal.SIGCHLD, signal.SIGIO):
+        for number in (*forwarded_signals(), signal.SIGCHLD, signal.SIGIO):
             signal.signal(number, _do_nothing)
-        self._witnessed = [each for each in passed_on() if each in ENDING + WARNING]
+        self._blocked = [each for each in forwarded_signals() if each in ENDING + WARNING]
         self._reached_at: dict[int, float] = {}
-        signal.pthread_sigmask(signal.SIG_SETMASK, self._witnessed)
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
         fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
 
@@ -58,7 +58,7 @@ class Signals:
         poll.poll(1000 * seconds)
         with contextlib.suppress(BlockingIOError):
             os.read(self._wakeups, _BYTES_MAX)
-        while self._witness(0):
+        while self._take_direct(0):
             pass
         numbers = self._take()
         if numbers[-1:] == [signal.SIGTSTP]:
@@ -75,16 +75,16 @@ class Signals:
     def has_reached_all(self, number: int) -> bool:
         """Whether the sender of this new signal, such as Slurm, has sent it to the trainers."""
         now = time.monotonic()
-        end = now + _SPREAD_SECONDS * (number in self._witnessed)
+        end = now + _SPREAD_SECONDS * (number in self._blocked)
         while self._reached_at.get(number, -1) < now - 2 * _SPREAD_SECONDS:
-            if not self._witness(max(0, end - time.monotonic())):
+            if not self._take_direct(max(0, end - time.monotonic())):
                 return False
         del self._reached_at[number]
         return True
 
-    def _witness(self, seconds: float) -> bool:
+    def _take_direct(self, seconds: float) -> bool:
         """Takes one signal that was sent to this process. False: none has come."""
-        sent = signal.sigtimedwait(self._witnessed, seconds)
+        sent = signal.sigtimedwait(self._blocked, seconds)
         if sent is None:
             return False
         # A user's `pkill` or `kill` may hit the launcher alone. 0 is outside this container.

@@ -169,21 +169,21 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
 def _describe(daemon: DaemonClient) -> str:
     daemon.progress()  # it renews what it knows of the others
     time.sleep(_RENEWAL_SECONDS)
-    progress, now = daemon.progress(), daemon.ask("topology")
+    progress, now = daemon.progress(), daemon.query("topology")
     runs = [
         run
-        for run in daemon.ask("runs")["runs"]
+        for run in daemon.query("runs")["runs"]
         if not run["founding"]["config"].get("is_transfer") and int(run["live_replicas"])
     ]
     machines = count(sum(node["reachable"] for node in now["nodes"]), "machine")
     lines = [f"a job of {machines}"]
-    stats = daemon.ask("stats")
+    stats = daemon.query("stats")
     for run in runs:
         lines += _describe_run(run, progress.get(run["run_id"]), now, stats)
     lines += [] if runs else ["no trainer has connected yet"]
-    page = daemon.ask("config")["config"].get("http_address", "")
+    page = daemon.query("config")["config"].get("http_address", "")
     lines += [f"the page: http://{page}"] if page not in ("", "none") else []
-    rows = list(_describe_machines(now, daemon.ask("links"), {run["run_id"] for run in runs}))
+    rows = list(_describe_machines(now, daemon.query("links"), {run["run_id"] for run in runs}))
     widths = [max(map(len, column)) for column in zip(*rows)]
     lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     return "\n".join(lines)

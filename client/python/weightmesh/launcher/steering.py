@@ -18,7 +18,7 @@ def _choose_daemon(ctl: Path, run_id: str | None) -> DaemonClient:
     problem = NO_JOB
     for daemon in find_daemons(ctl):
         try:
-            topology = daemon.ask("topology")
+            topology = daemon.query("topology")
         except RuntimeError as error:  # it may be starting, or ending
             problem = f"the daemon at {daemon.address} does not answer: {error}"
             continue

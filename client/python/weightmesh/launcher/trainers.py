@@ -13,14 +13,14 @@ import sys
 import time
 from typing import Callable, Collection, Mapping, Sequence
 
-from .. import _news
+from .. import _trainer_events
 from . import torchrun
 from .children import ends_with_parent, started_at
 from .command_line import Request
 from .console import Console
 from .environments import trainer_environments
 from .messages import JOB_IS_OVER, Stop, describe_end, say
-from .narrator import Narrator
+from .reporter import Reporter
 from .signals import WARNING
 
 # `kill` sends these to one process. A trainer that saves a checkpoint then still has its workers.
@@ -61,10 +61,10 @@ class Trainers:
         common: Mapping[str, str],
         machine: str,
         console: Console,
-        narrator: Narrator,
+        reporter: Reporter,
     ) -> None:
         self._console = console
-        self._narrator = narrator
+        self._reporter = reporter
         self._command = resolve_command(request.command)
         self.ddp = request.ddp
         self.has_torchrun = not self.ddp and torchrun.is_in(self._command)
@@ -91,7 +91,7 @@ class Trainers:
 
     def poll(self, may_restart: Callable[[int], bool], has_trained: bool) -> None:
         """Updates `running` and `ended`. `may_restart` gets the return code."""
-        self._narrator.follow(has_trained)
+        self._reporter.follow(has_trained)
         for k in list(self.running):
             code = self.running[k].poll()
             if code is None:
@@ -119,11 +119,11 @@ class Trainers:
         """Whether it has surely not entered a run since its start, or since torchrun's restart."""
         pid = self.running[k].pid
         began = max(map(started_at, [pid, *torchrun.workers_of(pid)]))
-        return self._narrator.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"]) < began
+        return self._reporter.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"]) < began
 
     def is_waiting(self, k: int) -> bool:
         """Whether it has crashed, and has not trained again since."""
-        entered = self._narrator.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"])
+        entered = self._reporter.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"])
         return k in self._crashes and not self._started_at[k] < entered < math.inf
 
     def crash_code(self) -> int:
@@ -133,9 +133,9 @@ class Trainers:
         code = self._crashes[min(self.running)]
         return code if code >= 0 else 128 - code
 
-    def tell_eviction(self) -> None:
+    def announce_eviction(self) -> None:
         with contextlib.suppress(OSError):
-            (self._narrator.folder / _news.EVICTED).touch()
+            (self._reporter.folder / _trainer_events.EVICTED).touch()
 
     def send(self, number: int, only: Collection[int] | None = None) -> None:
         if number == signal.SIGWINCH:

@@ -1,4 +1,4 @@
-"""Keeper: the Controller's adapter for `Mesh(checkpoint=)`. It lives on the Mesh's thread.
+"""Checkpointer: the Controller's adapter for `Mesh(checkpoint=)`. It lives on the Mesh's thread.
 
 A loop saves between two of its turns, where the script has stepped its schedulers, too. Unlike a
 framework's loop, the script's may also end unannounced: by a `break`, an exception, or its exit.
@@ -14,32 +14,32 @@ import threading
 import weakref
 from typing import Any, Callable, Iterator
 
-from .._checkpoint.places import Named, Place, locate, resolved
+from .._checkpoint.locations import LocationLike, Location, locate, resolved
 from .._checkpoint.saver import Progress, Saver
-from .._checkpoint.terms import Terms
+from .._checkpoint.options import CheckpointOptions
 from .._native.saving import Boundary, SavePlan, Sequel
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 from .controller import Controller, Interval
-from .kept_file import KeptFile
-from .no_keeper import NoKeeper
+from .checkpoint_file import CheckpointFile
+from .checkpoint_hooks import CheckpointHooks
 from .signals import force_exit_code, is_main_thread, signals
 from .writes import Operator
 
-_keepers: weakref.WeakSet[Keeper] = weakref.WeakSet()
+_checkpointers: weakref.WeakSet[Checkpointer] = weakref.WeakSet()
 
 
-def retire_keepers(terms: Terms | None, model: Any) -> None:
+def retire_checkpointers(options: CheckpointOptions | None, model: Any) -> None:
     """A new Mesh takes this file and this model, so earlier ones of this thread write no more."""
-    for keeper in tuple(_keepers):
-        keeper.yield_to(terms and terms.path, model)
+    for checkpointer in tuple(_checkpointers):
+        checkpointer.yield_to(options and options.path, model)
 
 
-class Keeper(NoKeeper):
+class Checkpointer(CheckpointHooks):
     """`leave` and `agree` are methods of the Mesh. `saved` is what the file holds of this job."""
 
     def __init__(
         self,
-        terms: Terms,
+        options: CheckpointOptions,
         saver: Saver,
         weights: Any,
         operator: Operator,
@@ -47,20 +47,20 @@ class Keeper(NoKeeper):
         agree: Callable[[], bool],
         saved: ModelVersion | None,
     ) -> None:
-        self._path, self._saver, self._weights = terms.path, saver, weights
+        self._path, self._saver, self._weights = options.path, saver, weights
         self._leave = weakref.WeakMethod(leave)  # a Mesh that is dropped leaves its run
         self._agree = weakref.WeakMethod(agree)
-        interval = Interval(terms.every_seconds, terms.has_interval)
+        interval = Interval(options.every_seconds, options.has_interval)
         self._controller = Controller(weights.ranks, operator, interval)
         self.writes = self._controller.writes
-        self.file = KeptFile(terms, saver, weights, self._controller, saved)
+        self.file = CheckpointFile(options, saver, weights, self._controller, saved)
         self._process, self._thread = os.getpid(), threading.get_ident()
         self._ended_with: Progress | None = None  # of the write at a loop's end, until a turn
         self._depth = 0  # of `busy`
-        self._steps_in_turn = 0
+        self._steps_in_iteration = 0
         self._awaits_step = False  # the training goes on outside a loop
         self._is_closed = False
-        _keepers.add(self)
+        _checkpointers.add(self)
         with self.busy():  # catches the signals before a data loader forks its workers
             pass
 
@@ -76,39 +76,39 @@ class Keeper(NoKeeper):
             if self._is_open() and not (self._depth or self._awaits_step or sys.is_finalizing()):
                 self._become_idle()
 
-    def before_turn(self) -> None:
-        self._steps_in_turn, self._awaits_step = 0, False
+    def before_iteration(self) -> None:
+        self._steps_in_iteration, self._awaits_step = 0, False
         is_outdated = self._ended_with not in (None, self._saver.progress())
         self._ended_with = None
-        self._pass(Boundary.BETWEEN_STEPS, is_outdated)
+        self._handle_boundary(Boundary.BETWEEN_STEPS, is_outdated)
 
     def after_step(self, in_loop: bool) -> None:
-        self._steps_in_turn += 1
+        self._steps_in_iteration += 1
         self._awaits_step, self._ended_with = not in_loop, None
         # Ctrl-C raises here, inside the loop's body. Several ranks must have agreed on it before.
         is_interrupted = self._weights.ranks.count == 1 and signals.is_interrupted()
         is_interrupted |= bool(self._controller.events.is_interrupted)
         signals.interrupt.note_step()
-        if not in_loop or self._steps_in_turn > 1 or is_interrupted:
-            self._pass(Boundary.AFTER_STEP)
+        if not in_loop or self._steps_in_iteration > 1 or is_interrupted:
+            self._handle_boundary(Boundary.AFTER_STEP)
 
     def at_stop(self, is_epoch: bool) -> None:
         self._awaits_step = not is_epoch
-        if is_epoch and self._pass(Boundary.EPOCH_END).write:
+        if is_epoch and self._handle_boundary(Boundary.EPOCH_END).write:
             self.file.mark_outdated()  # the work that follows may change any state
 
     def at_end(self, is_sure: bool) -> None:
-        self._pass(Boundary.RUN_END)
+        self._handle_boundary(Boundary.RUN_END)
         self._ended_with = self._saver.progress()
         # The script is about to step that scheduler, and a resume needs the result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
 
     def after_end(self) -> None:
         if not self._awaits_step:
-            self._pass(Boundary.AFTER_RUN)
+            self._handle_boundary(Boundary.AFTER_RUN)
 
     @contextlib.contextmanager
-    def saving(self, path: Named) -> Iterator[None]:
+    def saving(self, path: LocationLike) -> Iterator[None]:
         if is_own := resolved(locate(path)) == resolved(self._path):
             self.file.cancel()
         yield
@@ -129,7 +129,7 @@ class Keeper(NoKeeper):
         if self.writes.error is not None and error is None:
             raise self.writes.error
 
-    def yield_to(self, path: Place | None, model: Any) -> None:
+    def yield_to(self, path: Location | None, model: Any) -> None:
         is_taken = path == self._path or model is self._weights.model
         if is_taken and self._is_open() and self._thread == threading.get_ident():
             self.file.wait()
@@ -141,14 +141,14 @@ class Keeper(NoKeeper):
     def is_busy(self) -> bool:
         return bool(self._depth or self._awaits_step) or self._weights.shard is not None
 
-    def write_rest(self) -> None:
-        self.file.write_rest()
+    def write_unsaved_steps(self) -> None:
+        self.file.write_unsaved_steps()
 
     def at_exit(self) -> None:
         has_failed = hasattr(sys, "last_value")
         if self._weights.shard is not None and self.file.is_behind() and not has_failed:
             has_failed = True  # the other ranks may never come
-            self.file.warn_of_rest("under FSDP2 one rank cannot write at its exit")
+            self.file.warn_of_unsaved_steps("under FSDP2 one rank cannot write at its exit")
         try:
             number = self._finish(has_failed)
         except SystemExit:  # of the script's handler
@@ -163,7 +163,7 @@ class Keeper(NoKeeper):
     def _is_open(self) -> bool:
         return not self._is_closed and self._process == os.getpid()
 
-    def _pass(self, boundary: Boundary, is_outdated: bool = False) -> SavePlan:
+    def _handle_boundary(self, boundary: Boundary, is_outdated: bool = False) -> SavePlan:
         if not self._is_open():
             return SavePlan()
         signals.hold(self)
@@ -192,33 +192,33 @@ class Keeper(NoKeeper):
         try:
             self._leave_run()
         finally:
-            signals.give_back(self)
+            signals.detach(self)
 
     def _finish(self, has_failed: bool) -> int:
         """Returns the signal that ends the script."""
         self._depth += 1
         is_cut = self.file.is_behind() or self._awaits_step
-        if not has_failed or (signals.is_cause() and self._weights.shard is None):
-            self.write_rest()
+        if not has_failed or (signals.is_signalled() and self._weights.shard is None):
+            self.write_unsaved_steps()
         self.file.wait()
         number = self._controller.handled_signal or signals.received() * is_cut
         self._is_closed = True
         try:
             if number:
-                signals.tell_script()
+                signals.run_script_handlers()
         finally:
-            signals.give_back(self)
+            signals.detach(self)
         return number
 
     def _become_idle(self) -> None:
         controller = self._controller
-        if signals.is_cause() and self.file.is_behind():
+        if signals.is_signalled() and self.file.is_behind():
             controller.handled_signal = signals.received()
             if self._weights.shard is None:
                 with signals.interrupt.saving():
-                    self.write_rest()
-        has_duty = self.writes.is_running() or self.file.is_behind() or controller.handled_signal
-        if not has_duty or not is_main_thread():  # that thread may never look again
+                    self.write_unsaved_steps()
+        is_needed = self.writes.is_running() or self.file.is_behind() or controller.handled_signal
+        if not is_needed or not is_main_thread():  # that thread may never look again
             signals.release(self)
         if signals.is_interrupted() and isinstance(sys.exc_info()[1], GeneratorExit):
             signals.interrupt.hurry()  # Python ignores an exception of a loop that it closes

@@ -13,12 +13,12 @@ from .weights import Load
 _HABIT_EXCHANGES = 2
 
 
-class Loads:
+class LoadTracker:
     def __init__(self) -> None:
         self._modules: dict[int, torch.nn.Module] = {}  # that were loaded, by id
         self._tensors: set[int] | None = None  # the ids of those from `add`
         self._earlier: deque[frozenset[int]] = deque([frozenset()], _HABIT_EXCHANGES)  # those ids
-        self._places: list[tuple[Any, Any]] = []  # a module's hooks, and the handle of this one
+        self._registered: list[tuple[Any, Any]] = []  # a module's hooks, and the handle of this one
 
     def __call__(self, module: torch.nn.Module, *unused: Any) -> None:
         self._modules[id(module)] = module
@@ -48,18 +48,18 @@ class Loads:
         for module in model.modules():
             if module._parameters or module._buffers:
                 hooks: Any = module._load_state_dict_post_hooks
-                self._places.append((hooks, module.register_load_state_dict_post_hook(self)))
+                self._registered.append((hooks, module.register_load_state_dict_post_hook(self)))
                 # Otherwise the file of torch.save(model) would need this package.
                 hooks.__reduce_ex__ = functools.partial(_reduce_to_others, hooks)
 
     def release(self) -> None:
-        while self._places:
-            hooks, handle = self._places.pop()
+        while self._registered:
+            hooks, handle = self._registered.pop()
             handle.remove()
-            if not any(isinstance(hook, Loads) for hook in hooks.values()):
+            if not any(isinstance(hook, LoadTracker) for hook in hooks.values()):
                 del hooks.__reduce_ex__
 
 
 def _reduce_to_others(hooks: Any, protocol: int) -> tuple[Any, ...]:
-    others = [item for item in hooks.items() if not isinstance(item[1], Loads)]
+    others = [item for item in hooks.items() if not isinstance(item[1], LoadTracker)]
     return OrderedDict, (), None, None, iter(others)

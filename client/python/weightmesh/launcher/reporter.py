@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from .. import _news
-from .._folder import read_note
+from .. import _trainer_events
+from .._folder import read_json
 from ..ddp.plan import FLAG_ADVICE
 from .console import Console
 from .messages import say
@@ -44,80 +44,80 @@ def describe_progress(step: int, total: int, replicas: int, steps_per_second: fl
     return ", ".join([*parts, count(replicas, "replica") if replicas else "alone"])
 
 
-class Narrator:
+class Reporter:
     """Makes `folder`, in which Python trainers leave their news. Of other trainers it only knows
     `has_trained`, the daemon's word that one of them has been in a run."""
 
     def __init__(self, folder: Path, console: Console) -> None:
         self.folder = folder
         self._console = console
-        self._has_told_start = False
-        self._told_save: Any = None
-        self._told_save_at = -math.inf
+        self._has_reported_start = False
+        self._reported_save: Any = None
+        self._reported_save_at = -math.inf
         self._reports: collections.deque[Any] = collections.deque(maxlen=_REPORTS_MAX)
         folder.mkdir()
         if console.shows_progress:
-            (folder / _news.PROGRESS).touch()
+            (folder / _trainer_events.PROGRESS).touch()
 
     def follow(self, has_trained: bool) -> None:
         """Call it a few times a second while the trainers run."""
-        save = self._read(_news.SAVE)  # first, so that the start before it is not missed
-        self._tell_start(has_trained)
-        if time.monotonic() > self._told_save_at + _SAVE_LINE_SECONDS:
-            self._tell_save(save)
+        save = self._read(_trainer_events.SAVE)  # first, so that the start before it is not missed
+        self._report_start(has_trained)
+        if time.monotonic() > self._reported_save_at + _SAVE_LINE_SECONDS:
+            self._report_save(save)
         if self._console.shows_progress:
             self._console.show_progress(self._describe_progress())
 
     def conclude(self, has_trained: bool, should_have_trained: bool, is_ddp: bool = False) -> None:
         """Call it when the trainers have ended."""
         self._console.show_progress("")
-        self._tell_start(has_trained=False)  # the daemon's word would come too late now
-        self._tell_save(self._read(_news.SAVE))
-        step = self._read(_news.FINISHED)
-        if should_have_trained and not self._has_told_start and step is not None:
+        self._report_start(has_trained=False)  # the daemon's word would come too late now
+        self._report_save(self._read(_trainer_events.SAVE))
+        step = self._read(_trainer_events.FINISHED)
+        if should_have_trained and not self._has_reported_start and step is not None:
             say(
                 f"the job is finished: its checkpoint has all {step} steps, so nothing was "
                 "trained. To train again and keep that file, pass --start-over on the first machine"
             )
         # A Mesh that stays alone says so itself.
-        if should_have_trained and not has_trained and not self._read(_news.MESH):
+        if should_have_trained and not has_trained and not self._read(_trainer_events.MESH):
             say(_NO_DDP if is_ddp else _NO_MESH)
 
     @property
     def was_preempted(self) -> bool:
-        return bool(self._read(_news.PREEMPTED))
+        return bool(self._read(_trainer_events.PREEMPTED))
 
     def entered_at(self, trainer: str) -> float:
         """When the trainer of this WEIGHTMESH_LOCAL_REPLICA has last entered a run, by
         CLOCK_BOOTTIME. -inf: never. inf: trainers here tell no news."""
-        if not self._read(_news.MESH):
+        if not self._read(_trainer_events.MESH):
             return math.inf
-        return float(self._read(_news.ENTERED + trainer) or -math.inf)
+        return float(self._read(_trainer_events.ENTERED + trainer) or -math.inf)
 
     def _read(self, name: str) -> Any:
         with contextlib.suppress(OSError):
-            return read_note(self.folder / name)
+            return read_json(self.folder / name)
 
-    def _tell_start(self, has_trained: bool) -> None:
-        if self._has_told_start:
+    def _report_start(self, has_trained: bool) -> None:
+        if self._has_reported_start:
             return
-        step = self._read(_news.START)
-        if step is not None or (has_trained and not self._read(_news.MESH)):
-            self._has_told_start = True
-            if kept := self._read(_news.KEPT):
+        step = self._read(_trainer_events.START)
+        if step is not None or (has_trained and not self._read(_trainer_events.MESH)):
+            self._has_reported_start = True
+            if kept := self._read(_trainer_events.KEPT):
                 say(f"the job has started over, and the old checkpoint is kept as {kept}")
             say(f"training goes on from step {step}" if step else "training begins")
 
-    def _tell_save(self, save: Any) -> None:
-        if save is not None and save != self._told_save:
-            self._told_save, self._told_save_at = save, time.monotonic()
+    def _report_save(self, save: Any) -> None:
+        if save is not None and save != self._reported_save:
+            self._reported_save, self._reported_save_at = save, time.monotonic()
             path, step = save
             with contextlib.suppress(OSError, ValueError):
                 path = Path(path).relative_to(os.getcwd())
             say(f"saved the model of step {step} to {path}")
 
     def _describe_progress(self) -> str:
-        report, reports = self._read(_news.PROGRESS), self._reports
+        report, reports = self._read(_trainer_events.PROGRESS), self._reports
         if report is None:
             return ""
         if not reports or report != reports[-1]:

@@ -30,7 +30,7 @@ class _Group:
         self.sums: list[float] | None = None
 
 
-class Followed:
+class TrackedOptimizer:
     """It does not keep the optimizer alive, whose state is larger than the model."""
 
     def __init__(self, optimizer: Any) -> None:
@@ -38,7 +38,9 @@ class Followed:
         self.name = type(optimizer).__name__
         self.steps = 0  # of the replica, since it was found
         self.has_updated = False  # in the last step
-        self.passed_over = 0  # steps since its last update in which others updated its parameters
+        self.superseded_steps = (
+            0  # steps since its last update in which others updated its parameters
+        )
         self.may_be_wrapper = True  # then its decay may be that of another optimizer
         self.ids: frozenset[int] = frozenset()  # of its parameters
         self._sizes: list[int] = []
@@ -68,18 +70,18 @@ class Followed:
         """Of some parameters. An optimizer without state may leave no other trace."""
         return sum(x._version for _, options in self._read_groups() for x in _watched(options))
 
-    def take_decays(self, blind_steps: int) -> list[tuple[list[Any], float]]:
+    def take_decays(self, unobserved_steps: int) -> list[tuple[list[Any], float]]:
         """Parameters, and the share that they have lost since the last call. May wait for a GPU.
 
-        `blind_steps`: the steps since then, if no optimizer has shown an update in any of them.
+        `unobserved_steps`: the steps since then, if no optimizer has shown an update in any.
         A replayed CUDA graph shows none, so the values of the state decide.
         """
         found = []
         for group, options in self._read_groups(renews_ids=True):  # a parameter may be replaced
-            is_blind = blind_steps and self._factors(options)
-            before, group.sums = group.sums, self._sums(options) if is_blind else None
+            is_unobserved = unobserved_steps and self._factors(options)
+            before, group.sums = group.sums, self._sums(options) if is_unobserved else None
             if before and group.sums and before != group.sums:
-                group.unread_updates += blind_steps
+                group.unread_updates += unobserved_steps
             if group.unread_updates and (factors := self._factors(options)):
                 group.decay += group.unread_updates * float(factors[0] * factors[1])
             if group.decay:

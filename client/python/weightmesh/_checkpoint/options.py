@@ -10,28 +10,30 @@ from typing import Any, NamedTuple
 
 from .cancellation import Cancellation
 from .files import new_draft
-from .format import URL_CURE, refuse_shards_at_url
-from .places import Place, locate, resolved
-from .spares import local_copies
+from .format import URL_ADVICE, refuse_shards_at_url
+from .locations import Location, locate, resolved
+from .fallbacks import local_copies
 from .url import Url
 
 _EVERY_SECONDS = 600
 _TRIAL = b"weightmesh tries whether it can write a checkpoint here\n"
-_DISK_CURE = (
+_DISK_ADVICE = (
     "Name a writable folder with room, in which files can be renamed. In place of a bucket's "
     "mount, name its URL, such as s3://bucket/run.pt"
 )
-_SHARDS_CURE = "Name a writable folder with room, which allows renaming and symbolic links"
+_SHARDS_ADVICE = "Name a writable folder with room, which allows renaming and symbolic links"
 
 
-class Terms(NamedTuple):
-    path: Place
+class CheckpointOptions(NamedTuple):
+    path: Location
     every_seconds: float
     has_interval: bool  # the user has chosen `every_seconds`
     frozen: bool | None  # as for Mesh.save
 
 
-def check_terms(path: Any, every: Any, frozen: bool | None, is_sharded: bool) -> Terms | None:
+def check_checkpoint_options(
+    path: Any, every: Any, frozen: bool | None, is_sharded: bool
+) -> CheckpointOptions | None:
     """Takes the arguments of Mesh. Raises ValueError and TypeError."""
     has_interval, every = every is not None, _EVERY_SECONDS if every is None else every
     if isinstance(every, bool) or not hasattr(every, "__float__") or not every >= 0:
@@ -40,25 +42,27 @@ def check_terms(path: Any, every: Any, frozen: bool | None, is_sharded: bool) ->
         return None
     if not isinstance(path, (str, os.PathLike)):
         raise TypeError(f"checkpoint is {path!r}; it must be a path, such as 'run.pt'")
-    place, cure = locate(path), URL_CURE
+    location, advice = locate(path), URL_ADVICE
     if is_sharded:
-        refuse_shards_at_url(place)
-    if not isinstance(place, Url):
-        folder = os.path.dirname(os.path.realpath(place))
+        refuse_shards_at_url(location)
+    if not isinstance(location, Url):
+        folder = os.path.dirname(os.path.realpath(location))
         if not os.path.isdir(folder):
             raise ValueError(f"the checkpoint {path} has no folder: make or mount {folder} first")
-        place, cure = place.absolute(), _SHARDS_CURE if is_sharded else _DISK_CURE
+        location, advice = location.absolute(), _SHARDS_ADVICE if is_sharded else _DISK_ADVICE
     try:
-        _try_write(resolved(place), is_sharded)
+        _try_write(resolved(location), is_sharded)
     except OSError as error:
         cause = error.strerror or error
-        cure += "".join(f". Its last model is safe in {copy}" for copy in local_copies(place))
-        raise ValueError(f"the checkpoint {place} cannot be written: {cause}. {cure}") from None
-    return Terms(place, float(every), has_interval, frozen)
+        advice += "".join(f". Its last model is safe in {copy}" for copy in local_copies(location))
+        raise ValueError(
+            f"the checkpoint {location} cannot be written: {cause}. {advice}"
+        ) from None
+    return CheckpointOptions(location, float(every), has_interval, frozen)
 
 
-def _try_write(place: Place, is_sharded: bool) -> None:
-    trial = place.with_name(f".weightmesh-trial-{secrets.token_hex(6)}")
+def _try_write(location: Location, is_sharded: bool) -> None:
+    trial = location.with_name(f".weightmesh-trial-{secrets.token_hex(6)}")
     with contextlib.closing(new_draft(trial, Cancellation())) as draft:
         draft.write(_TRIAL)
         draft.commit(lambda: True)
@@ -68,5 +72,5 @@ def _try_write(place: Place, is_sharded: bool) -> None:
     finally:
         trial.unlink()
     if is_sharded and isinstance(trial, Path):
-        trial.symlink_to(place.name)
+        trial.symlink_to(location.name)
         trial.unlink()

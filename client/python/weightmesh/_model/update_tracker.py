@@ -17,7 +17,7 @@ _FIRST_STEP, _LAST_STEP = 17, 48
 _SEEN_STEPS_MAX = 1024
 
 
-class Updates:
+class UpdateTracker:
     """The mesh has so many `tensors`."""
 
     def __init__(self, optimizers: Optimizers, tensors: int) -> None:
@@ -39,7 +39,7 @@ class Updates:
     def note_versions(self) -> None:
         """Call it when the mesh has raised them."""
         if self._updates is not None:
-            self._version = sum(each.version() for each in self._optimizers.followed)
+            self._version = sum(each.version() for each in self._optimizers.tracked)
 
     def decays(self, tensors: Sequence[Any], masters: Sequence[Any]) -> int | None:
         """weightmesh_weights.decay. `masters` has the float32 copy of each tensor, or None."""
@@ -49,10 +49,10 @@ class Updates:
         return ctypes.addressof(self._decays) if self.sums_decay else None
 
     def _add_decays(self, tensors: Sequence[Any], masters: Sequence[Any], steps: int) -> None:
-        blind_steps = steps if self._optimizers.idle_steps >= steps else 0
+        unobserved_steps = steps if self._optimizers.idle_steps >= steps else 0
         lost: dict[int, float] = {}
-        for each in sorted(self._optimizers.followed, key=lambda one: one.may_be_wrapper):
-            for parameters, share in each.take_decays(blind_steps):
+        for each in sorted(self._optimizers.tracked, key=lambda one: one.may_be_wrapper):
+            for parameters, share in each.take_decays(unobserved_steps):
                 for key in map(id, parameters):
                     known = lost.get(key, 0.0)
                     lost[key] = max(known, share) if each.may_be_wrapper else known + share

@@ -1,21 +1,21 @@
-"""NoKeeper: the events that a Mesh tells its Keeper."""
+"""CheckpointHooks: the events that a Mesh tells its Checkpointer."""
 
 from __future__ import annotations
 
 import contextlib
 from typing import ContextManager, Iterator
 
-from .._checkpoint.places import Named
+from .._checkpoint.locations import LocationLike
 
 
-class NoKeeper:
+class CheckpointHooks:
     """The events of a Mesh, which need nothing without `checkpoint`. All ranks call each."""
 
     def busy(self) -> ContextManager[None]:
         """Surrounds each loop and each call of the Mesh."""
         return contextlib.nullcontext()
 
-    def before_turn(self) -> None:
+    def before_iteration(self) -> None:
         """A loop is about to yield a step."""
 
     def after_step(self, in_loop: bool) -> None:
@@ -31,7 +31,7 @@ class NoKeeper:
         """The script's loop is about to end."""
 
     @contextlib.contextmanager
-    def saving(self, path: Named) -> Iterator[None]:
+    def saving(self, path: LocationLike) -> Iterator[None]:
         """Surrounds the write of Mesh.save."""
         yield
 

@@ -26,7 +26,7 @@ class ChangingState(torch.nn.Module):
     """Its extra state is meant to change without being mixed."""
 
 
-class Outside:
+class UnsyncedChanges:
     """Compares values, because a change through `data` or NumPy leaves no other trace."""
 
     def __init__(self, module: torch.nn.Module) -> None:
@@ -49,7 +49,7 @@ class Outside:
             if name not in self._reported and not name.endswith("num_batches_tracked")
         }
 
-    def look_at_model(self, unmixed: Mapping[str, Any]) -> None:
+    def check_model(self, unmixed: Mapping[str, Any]) -> None:
         before = self._unmixed
         self.note(unmixed)
         changed = [name for name, now in self._unmixed.items() if now != before.get(name)]
@@ -63,7 +63,7 @@ class Outside:
                 extra=ABOUT_MESH_CALLS,
             )
 
-    def look_at_optimizers(self, trained: Iterable[torch.Tensor]) -> None:
+    def check_optimizers(self, trained: Iterable[torch.Tensor]) -> None:
         """`trained` has the parameters of all optimizers of the process. Some may be out of use."""
         modules = [reference() for reference in _modules.valuerefs()]
         known = {id(value) for each in modules if each is not None for value in each.parameters()}

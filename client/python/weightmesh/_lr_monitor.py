@@ -14,16 +14,16 @@ _EVERY_STEPS = 4
 # A rate travels as a level. Both marks hold a step, and below it the level or its complement.
 _LEVELS = 2**16
 _LEVELS_A_DOUBLING = 64
-_APART_MIN = 1.2
+_MISMATCH_RATIO_MIN = 1.2
 # At a milestone of a schedule, one step of difference changes the rate once.
-_TIMES = 3
+_MISMATCHES_TO_WARN = 3
 _SLOWNESS = "this replica is slower than others"
 
 
-class Rates:
+class LearningRateMonitor:
     def __init__(self) -> None:
-        self._judged_step = -1
-        self._times = 0
+        self._checked_step = -1
+        self._mismatches = 0
         self._first_rate = 0.0
         self._has_changed = False
         self._advice = ""  # it waits for a change of the rate
@@ -41,9 +41,9 @@ class Rates:
             _log.warning("%s", text, extra=ABOUT_MESH_CALLS)
 
     def is_due(self, step: int) -> bool:
-        return step % _EVERY_STEPS == 0 and self._times < _TIMES
+        return step % _EVERY_STEPS == 0 and self._mismatches < _MISMATCHES_TO_WARN
 
-    def tell(self, rate: float, progress: Course) -> None:
+    def publish(self, rate: float, course: Course) -> None:
         if not 0 < rate < math.inf:
             return
         self._first_rate = self._first_rate or rate
@@ -53,19 +53,21 @@ class Rates:
             self._advice = ""
         level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
         level = min(max(level, 0), _LEVELS - 1)
-        flag = progress.marks[Mark.RATE_HIGH] & HAS_SHADOWS
-        progress.raise_mark(Mark.RATE_HIGH, flag | progress.step * _LEVELS + level)
-        progress.raise_mark(Mark.RATE_LOW, progress.step * _LEVELS + _LEVELS - 1 - level)
+        flag = course.marks[Mark.RATE_HIGH] & HAS_SHADOWS
+        course.raise_mark(Mark.RATE_HIGH, flag | course.step * _LEVELS + level)
+        course.raise_mark(Mark.RATE_LOW, course.step * _LEVELS + _LEVELS - 1 - level)
 
-    def judge(self, progress: Course) -> None:
+    def check_spread(self, course: Course) -> None:
         """Call it after an exchange."""
-        step, high = divmod(progress.marks[Mark.RATE_HIGH] & ~HAS_SHADOWS, _LEVELS)
-        if step in (0, self._judged_step) or self._times >= _TIMES:
+        step, high = divmod(course.marks[Mark.RATE_HIGH] & ~HAS_SHADOWS, _LEVELS)
+        if step in (0, self._checked_step) or self._mismatches >= _MISMATCHES_TO_WARN:
             return
-        self._judged_step = step
-        low = _LEVELS - 1 - progress.marks[Mark.RATE_LOW] % _LEVELS
-        self._times = self._times + 1 if _rate(high) >= _APART_MIN * _rate(low) else 0
-        if self._times == _TIMES:
+        self._checked_step = step
+        low = _LEVELS - 1 - course.marks[Mark.RATE_LOW] % _LEVELS
+        self._mismatches = (
+            self._mismatches + 1 if _rate(high) >= _MISMATCH_RATIO_MIN * _rate(low) else 0
+        )
+        if self._mismatches == _MISMATCHES_TO_WARN:
             _log.warning(
                 "in step %d the learning rates of the replicas range from %.2g to %.2g. Give Mesh "
                 "the scheduler in `state`, or compute the rate from mesh.steps",

@@ -16,10 +16,10 @@ from .._job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .._mesh import Mesh
 from .._native.replica import Request
 from .._ranks.ranks import Ranks
-from .._standing import ModelVersion
+from .._model_version import ModelVersion
 from ._averages import warn_of_copies
-from ._ending import Ending
-from ._order import give_own_order
+from ._stop_handler import StopHandler
+from ._data_order import give_own_order
 
 _log = logging.getLogger("weightmesh")
 
@@ -88,12 +88,12 @@ class ResumedMesh(Mesh):
         cast(Any, self._replica).report_checkpoint(ticket, step, path, error)
 
     def version(self) -> ModelVersion:
-        version: ModelVersion = cast(Any, self._training).standing.version()
+        version: ModelVersion = cast(Any, self._training).version_tracker.version()
         is_quantized = not version.is_agreed and cast(Any, self._replica).is_quantized()
         return version._replace(is_quantized=is_quantized)
 
 
-class Member:
+class FrameworkReplica:
     """One replica's part in a run. Every process of the framework's trainer has one.
 
     `state` has the framework's own parts. `start` is the step of its checkpoint, and what `record`
@@ -129,11 +129,11 @@ class Member:
         self._model, self._callbacks = model, list(callbacks)
         self.ranks = ranks
         self._own_order = settings.own_order
-        self._has_agreed: bool | None = None  # in this step; None: it has not tried
-        self._agreed_at: int | None = None  # the last consensus, until an exchange follows
-        self._has_asked_to_stop = False  # with several ranks, mesh.should_stop lags behind
+        self._has_averaged: bool | None = None  # in this step; None: it has not tried
+        self._averaged_at: int | None = None  # the last consensus, until an exchange follows
+        self._has_requested_stop = False  # with several ranks, mesh.should_stop lags behind
         self.stopped_at: int | None = None  # the step at which other replicas have stopped the run
-        self.ending = Ending(ranks, self.mesh)
+        self.stop_handler = StopHandler(ranks, self.mesh)
 
     @property
     def steps(self) -> int:
@@ -141,24 +141,24 @@ class Member:
         return self.mesh.steps if self.stopped_at is None else self.stopped_at
 
     @property
-    def has_agreed(self) -> bool:
+    def has_averaged(self) -> bool:
         """Whether the model is the common one: no step has followed a successful consensus."""
-        return bool(self._has_agreed)
+        return bool(self._has_averaged)
 
     @property
     def version(self) -> ModelVersion:
         """Of a checkpoint that is saved now; for SharedFolder. All ranks read it together."""
         own = self.mesh.version()
-        is_quantized = not self.has_agreed and self.ranks.holds_on_any(own.is_quantized)
+        is_quantized = not self.has_averaged and self.ranks.holds_on_any(own.is_quantized)
         steps = min(own.shared_step, self.steps), self.steps
-        return ModelVersion(self.mesh.run_id, *steps, self.has_agreed, is_quantized)
+        return ModelVersion(self.mesh.run_id, *steps, self.has_averaged, is_quantized)
 
     @property
     def dropped_folder(self) -> str:
         """The name of the subfolder for checkpoints of mesh.dropped_run."""
         return "run-" + urllib.parse.quote_plus(self.mesh.dropped_run or "")[-_LABEL_LENGTH_MAX:]
 
-    def tell_epochs(self, epochs: float) -> None:
+    def explain_epochs(self, epochs: float) -> None:
         """For a run that is counted in epochs. Under DDP the machines would share each."""
         if self.ranks.rank == 0 and (replicas := self.mesh.replicas()) > 1:
             _once.say(
@@ -167,7 +167,7 @@ class Member:
                 "or use `weightmesh run --ddp` without the callback"
             )
 
-    def shuffle_apart(self, loader: Any) -> bool:
+    def give_own_data_order(self, loader: Any) -> bool:
         """Returns whether the loader has changed."""
         mesh = self.mesh
         # Unlike Mesh.seed this is equal on the ranks of one replica, and after a restart.
@@ -183,36 +183,36 @@ class Member:
         for _ in self._until(max(stop, self.mesh.steps + 1)):
             done = self.mesh.step(loss)
             break
-        self._has_agreed = None
+        self._has_averaged = None
         self._note_stop(was_stopping, has_exchanged=done.round != 0 or done.rejoined)
         # A replica learns of a consensus one step early, so that it can reach the others' step.
         if self.mesh.consensus_is_due and (was_due or self.mesh.steps >= stop):
-            self.agree()
-        self.ending.decide()  # that consensus may have been the one of a stop
+            self.average()
+        self.stop_handler.decide()  # that consensus may have been the one of a stop
 
     def leave(self) -> None:
         try:
             self.mesh.leave()
         finally:
-            self.ending.close()
+            self.stop_handler.close()
 
-    def agree(self) -> None:
+    def average(self) -> None:
         """Gives all replicas the common model, at most once in a step."""
-        if self._has_agreed is None:
+        if self._has_averaged is None:
             self._callbacks = warn_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
             # After a finished `until`, a consensus that the others have left returns at once.
             next(self._until(self.mesh.steps), None)
-            self._has_agreed = self.mesh.consensus()
+            self._has_averaged = self.mesh.consensus()
             self._note_stop(was_stopping, has_exchanged=True)
-            self._agreed_at = self.mesh.steps if self._has_agreed else None
+            self._averaged_at = self.mesh.steps if self._has_averaged else None
 
     def stop_run(self) -> None:
-        """Stops all replicas early. The next `agree` sends that."""
-        if not self.mesh.should_stop and not self._has_asked_to_stop:
+        """Stops all replicas early. The next `average` sends that."""
+        if not self.mesh.should_stop and not self._has_requested_stop:
             self.mesh.request_stop()
-            self._has_asked_to_stop = True
-            self._has_agreed = None
+            self._has_requested_stop = True
+            self._has_averaged = None
 
     def take_best(self, score: float | None) -> float | None:
         """All replicas call it, each with its best checkpoint in the model, and get the best of
@@ -227,10 +227,10 @@ class Member:
     def _note_stop(self, was_stopping: bool, has_exchanged: bool) -> None:
         """A joiner has seen fewer evaluations, so its patience outlasts the others'. It trains on
         until its next exchange shows that they have stopped after the last consensus."""
-        if self.mesh.should_stop and not was_stopping and not self._has_asked_to_stop:
-            self.stopped_at = self._agreed_at
+        if self.mesh.should_stop and not was_stopping and not self._has_requested_stop:
+            self.stopped_at = self._averaged_at
         if has_exchanged:
-            self._agreed_at = None
+            self._averaged_at = None
 
 
 def _record_for(start_step: int | None, step: int, record: Any) -> Any:

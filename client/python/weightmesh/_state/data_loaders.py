@@ -15,7 +15,7 @@ from .._ranks.ranks import Ranks
 _log = logging.getLogger("weightmesh")
 
 _SHARED = ".shared"  # see _checkpoint/format.py
-_READER = re.compile("(?i)loader|sampler|dataset|reader|stream")
+_LOADER = re.compile("(?i)loader|sampler|dataset|reader|stream")
 # PyTorch's loaders have a _base_seed and a _shared_seed even if their order is fixed.
 _ORDER = re.compile(
     "(?i)(?<!_base_)(?<!_shared_)seed|rng|generator|random|permutation|^_?(perm|order|indices)$"
@@ -23,14 +23,14 @@ _ORDER = re.compile(
 _DATA = re.compile("(?i)(?<!meta)data|batch|position|cursor|shuffle|rng|random")
 
 
-class Readers:
+class DataLoaders:
     """A *reader* is a part that can be iterated, or whose name or class says so. Its state has a
     position, and perhaps also the *order* of the data: a seed, a generator or a permutation."""
 
     def __init__(self, parts: Mapping[Any, Any]) -> None:
         others = "param_groups", "named_parameters", "last_epoch"
         self._parts = {k: x for k, x in parts.items() if not any(hasattr(x, n) for n in others)}
-        self._placed: set[Any] = set()  # these have a position of their own
+        self._positioned: set[Any] = set()  # these have a position of their own
         self._lock: Any = None
         self._owns_file = True
         self._ranks = 1
@@ -45,7 +45,7 @@ class Readers:
 
     def _take_lock(self, lock: Any) -> bool:
         self.release()
-        if any(self._is_reader(k, x.state_dict()) for k, x in self._parts.items()):
+        if any(self._is_loader(k, x.state_dict()) for k, x in self._parts.items()):
             self._lock = lock
             weakref.finalize(self, self._lock.release)
             with contextlib.suppress(OSError):  # the folder may be read-only
@@ -62,19 +62,19 @@ class Readers:
     def keep_first(self) -> None:
         """A file is about to be loaded, which may turn out to be of another job."""
         for name, part in self._parts.items():
-            if name not in self._first and self._is_reader(name, state := part.state_dict()):
+            if name not in self._first and self._is_loader(name, state := part.state_dict()):
                 self._first[name] = copy.deepcopy(state)
 
-    def start_anew(self) -> None:
+    def restore_initial(self) -> None:
         """Forgets the positions of that file."""
-        self._placed.clear()
+        self._positioned.clear()
         self._fresh.clear()
         for name, state in self._first.items():
             self._parts[name].load_state_dict(copy.deepcopy(state))
 
     def before_resume(self, states: Mapping[Any, Any]) -> None:
         for name, part in self._parts.items() if _SHARED in states else ():
-            if self._is_reader(name, states.get(name)) and _order_of(states.get(name)):
+            if self._is_loader(name, states.get(name)) and _order_of(states.get(name)):
                 self._fresh[name] = copy.deepcopy(part.state_dict())
 
     def before_join(self) -> None:
@@ -86,14 +86,14 @@ class Readers:
     def note_step(self) -> None:
         self._fresh.clear()
         self._first.clear()
-        self._placed.update(self._parts)
+        self._positioned.update(self._parts)
 
     def keeps_own(self, name: Any, state: Any, is_from_peer: bool) -> bool:
         """Whether the part must not load `state`."""
         if name not in self._parts:
             return False
         has_order = bool(_order_of(state))
-        if not self._is_reader(name, state):
+        if not self._is_loader(name, state):
             if is_from_peer and _order_of(state) != _order_of(self._parts[name].state_dict()):
                 _log.warning(
                     "state[%r] has taken another replica's seed. If that orders the data, both "
@@ -102,10 +102,10 @@ class Readers:
                 )
             return False
         is_foreign = is_from_peer or not self._owns_file
-        if is_foreign and (has_order or name in self._placed):
+        if is_foreign and (has_order or name in self._positioned):
             _log.info("state[%r] reads data, so this replica keeps its own", name)
             return True
-        self._placed.add(name)
+        self._positioned.add(name)
         if is_from_peer or (has_order and self._ranks > 1):
             _log.warning(
                 "state[%r] has taken the place in the data of %s. Both read the same batches, "
@@ -114,11 +114,11 @@ class Readers:
             )
         return False
 
-    def _is_reader(self, name: Any, state: Any) -> bool:
+    def _is_loader(self, name: Any, state: Any) -> bool:
         part = self._parts[name]
         names = f"{name} {type(part).__name__}"
         iterates = hasattr(part, "__iter__") or hasattr(part, "__next__")
-        if (iterates and not isinstance(part, (Mapping, list))) or _READER.search(names):
+        if (iterates and not isinstance(part, (Mapping, list))) or _LOADER.search(names):
             return True
         return bool(_DATA.search(names) and _order_of(state))
 

@@ -1,4 +1,4 @@
-"""Bookmark: a small file that names the checkpoint from which a stopped training goes on.
+"""ResumeMarker: a small file that names the checkpoint from which a stopped training goes on.
 
 Only a stop or a signal makes one. Later checkpoints move it on, and the training's end removes it.
 So a script starts at step 0 in the folder of a finished job, as it does without the callback.
@@ -17,8 +17,8 @@ from typing import Any, Iterable, Sequence
 
 import torch
 
-from .._checkpoint.spares import local_places
-from .._folder import FolderLock, read_note, write_note
+from .._checkpoint.fallbacks import local_locations
+from .._folder import FolderLock, read_json, write_json
 from .._ranks.ranks import Ranks
 from .._secrets import without_url_secrets
 
@@ -29,7 +29,7 @@ _STAMP_BYTES = 1 << 20
 _finished: collections.Counter[tuple[Path, str]] = collections.Counter()
 
 
-class Bookmark:
+class ResumeMarker:
     """Of one training. `name` tells it from others in `folder`. Replicas may share the file.
 
     All `ranks` make the object, before the framework loads a checkpoint, and call `find`. Only
@@ -41,7 +41,10 @@ class Bookmark:
         self._key = self._folder, name
         self._label = _digest(name.encode())
         self._file = self._folder / f".weightmesh-stopped-{self._label}-{_finished[self._key]}"
-        self._files = [self._file, *local_places(self._file)]  # in case the folder refuses a write
+        self._files = [
+            self._file,
+            *local_locations(self._file),
+        ]  # in case the folder refuses a write
         self._file = next(filter(os.path.exists, reversed(self._files)), self._file)
         self._ranks, self._writes = ranks, ranks.rank == 0 and "://" not in folder
         self._model = _digest(
@@ -51,7 +54,7 @@ class Bookmark:
         self._last: tuple[int, str] | None = None  # this replica's checkpoint: its step and path
         self._rates: list[float] = []
         self._has_resumed = False
-        self.is_placed = False  # a signal has come, and the run has not ended in spite of it
+        self.is_active = False  # a signal has come, and the run has not ended in spite of it
 
     def start_over(self, request: str, patterns: Sequence[str], given: Any) -> Any:
         """Once for each `request`, removes the bookmarks and moves the checkpoints that match
@@ -91,18 +94,18 @@ class Bookmark:
     def note_checkpoint(self, step: int, path: str) -> None:
         """The checkpoint must be complete."""
         self._last = step, path
-        if self._writes and (self.is_placed or self._file.exists()):
+        if self._writes and (self.is_active or self._file.exists()):
             self._write(step, path)
 
-    def place(self) -> None:
+    def activate(self) -> None:
         """The training is being cut short."""
-        was_placed, self.is_placed = self.is_placed, True
-        if self._last is not None and not was_placed:
+        was_active, self.is_active = self.is_active, True
+        if self._last is not None and not was_active:
             self.note_checkpoint(*self._last)
 
     def finish(self) -> None:
         """The training has returned."""
-        if not self.is_placed:
+        if not self.is_active:
             _finished[self._key] += 1
             self._remove()
 
@@ -114,7 +117,7 @@ class Bookmark:
     def _move_aside(self, patterns: Sequence[str], aside: Path, request: str) -> None:
         folder = self._folder
         file = folder / ".weightmesh-started-over"
-        note = read_note(file)
+        note = read_json(file)
         # The trainings that have started over here. The first has moved the checkpoints of all.
         labels = note.get(request, []) if isinstance(note, dict) else []
         if self._label in labels:
@@ -129,14 +132,14 @@ class Bookmark:
         for path, new in moves.items():
             new.parent.mkdir(parents=True, exist_ok=True)
             path.rename(new)
-        write_note(file, {request: [*labels, self._label]})
+        write_json(file, {request: [*labels, self._label]})
         if old:
             _log.warning("the job starts over, and its old checkpoints are kept in %s", aside)
 
     def _read(self) -> Any:
         """None if it is missing or damaged."""
         with contextlib.suppress(OSError):
-            note = read_note(self._file) if self._writes else None
+            note = read_json(self._file) if self._writes else None
             if isinstance(note, dict) and {"model", "rates", "checkpoints"} <= note.keys():
                 return note
         return None
@@ -177,7 +180,7 @@ class Bookmark:
         for file in self._files[self._files.index(self._file) :]:
             with contextlib.suppress(OSError):
                 file.parent.mkdir(parents=True, exist_ok=True)
-                write_note(file, note, secrets.randbits(32))
+                write_json(file, note, secrets.randbits(32))
                 self._file = file
                 return
         _log.error(

@@ -38,7 +38,7 @@ def describe_wait(failure: str) -> str:
     )
 
 
-class Watch:
+class TrainerMonitor:
     """`machine` is a name for messages. absent() names a remote trainer that will not come.
 
     running  A trainer that fails may start again.
@@ -71,7 +71,7 @@ class Watch:
         self._seen: set[int] = set()
         self._finished = 0
         self._dismissed_at: dict[int, float] = {}
-        self._told_failure = ""  # of another machine
+        self._reported_failure = ""  # of another machine
         self.was_steered = False  # a trainer has ended at an operator's stop
         self.is_interrupted = False  # by Ctrl-C
         self._exit_code = 0  # of the first trainer that has failed
@@ -135,7 +135,7 @@ class Watch:
             return
         awaits_ranks = self._trainers.ddp and self._trainers.running
         if job.flag("is_evicted"):
-            self._trainers.tell_eviction()
+            self._trainers.announce_eviction()
             self._end_trainers(Stop(_EVICTED, JOB_IS_OVER))
         elif job.flag("is_stopped") or self._dismissed_at:
             self._dismiss_others()
@@ -151,10 +151,10 @@ class Watch:
         elif not job.has_begun and not self.failure and (absent := self._absent()):
             self.failure = absent
             job.update(failure=absent)
-        elif job.awaited_failure != self._told_failure:
-            self._told_failure = job.awaited_failure
-            if self._told_failure:
-                say(describe_wait(self._told_failure))
+        elif job.awaited_failure != self._reported_failure:
+            self._reported_failure = job.awaited_failure
+            if self._reported_failure:
+                say(describe_wait(self._reported_failure))
 
     def _dismiss_others(self) -> None:
         trainers, now = self._trainers, time.monotonic()

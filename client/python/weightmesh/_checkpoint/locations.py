@@ -11,15 +11,15 @@ from typing import IO, Callable, TypeVar, Union
 from .url import Url
 
 T = TypeVar("T")
-Place = Union[Path, Url]
-Named = Union[str, "os.PathLike[str]", Url]  # as the script has given it, or a Place
+Location = Union[Path, Url]
+LocationLike = Union[str, "os.PathLike[str]", Url]  # as the script has given it, or a Place
 
 _URL = re.compile(r"[A-Za-z][\w+.:-]*://")
 _URL_AS_PATH = re.compile(r"(s3a?|gc?s|az|abfss?|https?|s?ftp|hdfs):/(?!/)")
 _LABEL_LENGTH_MAX = 80
 
 
-def locate(named: Named) -> Place:
+def locate(named: LocationLike) -> Location:
     """Raises ValueError for a URL that cannot work."""
     if isinstance(named, Url):
         return named
@@ -38,28 +38,28 @@ def locate(named: Named) -> Place:
     return url
 
 
-def full_name(place: Place) -> str:
+def full_name(location: Location) -> str:
     """For people. It has no secret."""
-    return str(place) if isinstance(place, Url) else os.path.abspath(place)
+    return str(location) if isinstance(location, Url) else os.path.abspath(location)
 
 
-def resolved(place: Place) -> Place:
+def resolved(location: Location) -> Location:
     """What a write replaces. A link to a file stays, and a link to a folder of shards does not."""
-    if isinstance(place, Url):
-        return place
-    if os.path.isdir(place):
-        return Path(os.path.realpath(place.parent), place.name)
-    return Path(os.path.realpath(place))
+    if isinstance(location, Url):
+        return location
+    if os.path.isdir(location):
+        return Path(os.path.realpath(location.parent), location.name)
+    return Path(os.path.realpath(location))
 
 
-def beside(place: Place, label: str) -> Place:
+def beside(location: Location, label: str) -> Location:
     safe = urllib.parse.quote(label.replace("/", "-"))[-_LABEL_LENGTH_MAX:]
-    return place.with_name(f"{place.name}.{safe}")
+    return location.with_name(f"{location.name}.{safe}")
 
 
-def read_file(place: Place, parse: Callable[[IO[bytes]], T], is_whole: bool) -> T:
+def read_file(location: Location, parse: Callable[[IO[bytes]], T], is_whole: bool) -> T:
     """As Url.read."""
-    if isinstance(place, Url):
-        return place.read(parse, is_whole)
-    with open(place, "rb") as file:
+    if isinstance(location, Url):
+        return location.read(parse, is_whole)
+    with open(location, "rb") as file:
         return parse(file)

@@ -1,4 +1,4 @@
-"""KeptFile: what the file of `Mesh(checkpoint=)` holds, and how each kind of write gets there.
+"""What the file of `Mesh(checkpoint=)` holds, and how each kind of write gets there.
 
 While the training goes on, a write holds a copy of the global model, if there is one. A last write
 needs no copy. It holds the replica's own weights, which also have the steps since its last sync.
@@ -15,30 +15,30 @@ from .._checkpoint.capture import NoRoom
 from .._checkpoint.election import Election
 from .._checkpoint.entries import Header, Saved
 from .._checkpoint.lease import Lease
-from .._checkpoint.places import full_name
-from .._checkpoint.saver import Occasion, Saver
-from .._checkpoint.terms import Terms
+from .._checkpoint.locations import full_name
+from .._checkpoint.saver import SaveReason, Saver
+from .._checkpoint.options import CheckpointOptions
 from .._native.saving import SavePlan, Sequel, WriteKind
-from .._news import tell_save
-from .._standing import ModelVersion
+from .._trainer_events import publish_save
+from .._model_version import ModelVersion
 from .controller import Controller
 from .writes import Save
 
 _log = logging.getLogger("weightmesh")
 
 
-class KeptFile:
+class CheckpointFile:
     """`in_step` says that the script has yet to step its schedulers."""
 
     def __init__(
         self,
-        terms: Terms,
+        options: CheckpointOptions,
         saver: Saver,
         weights: Any,
         controller: Controller,
         saved: ModelVersion | None,
     ) -> None:
-        self._terms, self._saver, self._weights = terms, saver, weights
+        self._options, self._saver, self._weights = options, saver, weights
         self._controller, self._writes = controller, controller.writes
         progress = saver.progress()
         # What the file holds once the last write has succeeded.
@@ -48,9 +48,9 @@ class KeptFile:
         self._known_step = progress.step  # of the last write, by any replica
         self._lacks_local_steps = False  # that write was of the global model
         self._shapes = _shapes_of(weights.model)
-        self._has_told_stall = False
+        self._has_warned_of_stall = False
         self.election: Election | None = None
-        self._writes.saved = saved and Saved(saved.step, full_name(terms.path))
+        self._writes.saved = saved and Saved(saved.step, full_name(options.path))
 
     def is_behind(self) -> bool:
         self._writes.is_running()
@@ -90,24 +90,24 @@ class KeptFile:
         self.mark_saved()
         stops = plan.sequel == Sequel.STOP
         if stops or self._final != self._saver.progress()._replace(is_agreed=False):
-            where = self._terms.path, self._terms.frozen, is_agreed
-            occasion = Occasion.REPEATABLE if stops else Occasion.LAST
-            save = functools.partial(self._saver.save, *where, occasion, True, in_step)
+            where = self._options.path, self._options.frozen, is_agreed
+            reason = SaveReason.REPEATABLE if stops else SaveReason.LAST
+            save = functools.partial(self._saver.save, *where, reason, True, in_step)
             self._controller.write(plan, lambda _: save())
 
-    def write_rest(self) -> None:
+    def write_unsaved_steps(self) -> None:
         """Writes the steps of a loop that has not reached its end."""
         if self.is_behind() and _shapes_of(self._weights.model) != self._shapes:
-            self.warn_of_rest("the script has changed the model's parameters since")
+            self.warn_of_unsaved_steps("the script has changed the model's parameters since")
         else:
             self.write(SavePlan(write=WriteKind.LAST), in_step=False)
         self.wait()
 
-    def warn_of_rest(self, cause: str) -> None:
+    def warn_of_unsaved_steps(self, cause: str) -> None:
         if self._weights.ranks.rank == 0:
             _log.warning(
                 "%s lacks the last steps: %s. Call mesh.leave() right after the training",
-                *(self._terms.path, cause),
+                *(self._options.path, cause),
             )
 
     def _end_election(self) -> None:
@@ -117,11 +117,13 @@ class KeptFile:
 
     def _start_if_elected(self, plan: SavePlan, in_step: bool) -> None:
         """Each step calls it, until this replica or another one has done the write that is due."""
-        path = self._terms.path
+        path = self._options.path
 
         def poll() -> tuple[bool, Header | None, float]:
             if self.election is None:
-                self.election = self._saver.elect(path, self._known_step, self._terms.every_seconds)
+                self.election = self._saver.elect(
+                    path, self._known_step, self._options.every_seconds
+                )
             return self.election.is_over, self.election.recent, self.election.write_seconds
 
         is_over, recent, seconds = self._saver.writers.on_first(poll)
@@ -135,17 +137,17 @@ class KeptFile:
         self._writes.note(
             Saved(step, full_name(path)), max(time.time() - recent.saved_at, 0), seconds
         )
-        tell_save(full_name(path), step)
+        publish_save(full_name(path), step)
 
-    def _start(self, plan: SavePlan, in_step: bool, won: Lease | None = None) -> None:
+    def _start(self, plan: SavePlan, in_step: bool, won_lease: Lease | None = None) -> None:
         self._end_election()
         self.mark_outdated()  # if a second Ctrl-C ends this
-        occasion = Occasion.LAST if plan.write == WriteKind.LAST else Occasion.REPEATABLE
+        reason = SaveReason.LAST if plan.write == WriteKind.LAST else SaveReason.REPEATABLE
         try:
-            save, has_copy = self._prepare(occasion, in_step, won)
+            save, has_copy = self._prepare(reason, in_step, won_lease)
         except Exception as error:  # such as NaN; a running write is then the best that there is
-            if won is not None:
-                won.close()
+            if won_lease is not None:
+                won_lease.close()
             self.wait()
             save, has_copy = functools.partial(_raise, error), False
         # A replica that exits leaves its run meanwhile. A second Ctrl-C needs the main thread.
@@ -154,22 +156,24 @@ class KeptFile:
             self._weights.wait()  # the thread has another CUDA stream
         self._controller.write(plan, save, in_background)
         self.mark_saved()
-        self._lacks_local_steps = occasion != Occasion.LAST and self._saver.has_global_model
+        self._lacks_local_steps = reason != SaveReason.LAST and self._saver.has_global_model
 
-    def _prepare(self, occasion: Occasion, in_step: bool, won: Lease | None) -> tuple[Save, bool]:
+    def _prepare(
+        self, reason: SaveReason, in_step: bool, won_lease: Lease | None
+    ) -> tuple[Save, bool]:
         """Returns the write, and whether the training may go on beside it."""
         if self._weights.holders.rank > 0:
             return lambda _: None, False
-        arguments = self._terms.path, self._terms.frozen, occasion, in_step, won
-        if occasion != Occasion.LAST:
+        arguments = self._options.path, self._options.frozen, reason, in_step, won_lease
+        if reason != SaveReason.LAST:
             try:
                 return self._saver.prepare_own(*arguments, goes_on=True), True
             except NoRoom as error:
-                if not self._has_told_stall:
+                if not self._has_warned_of_stall:
                     _log.warning(
                         "the training waits for each checkpoint: %s. Add memory", str(error)
                     )
-                self._has_told_stall = True
+                self._has_warned_of_stall = True
         return self._saver.prepare_own(*arguments, goes_on=False), False
 
 

@@ -6,13 +6,13 @@ from __future__ import annotations
 import logging
 from typing import Callable, NamedTuple
 
-from .._news import tell_save
+from .._trainer_events import publish_save
 from .._ranks.ranks import Ranks
-from .._standing import ModelVersion, Standing
+from .._model_version import ModelVersion, VersionTracker
 from .entries import Header, Saved
 from .lease import Lease
-from .places import Place, beside, full_name
-from .spares import FindHeader, quantized_place, remove_local_copies
+from .locations import Location, beside, full_name
+from .fallbacks import FindHeader, quantized_location, remove_local_copies
 
 _log = logging.getLogger("weightmesh")
 
@@ -23,55 +23,55 @@ _EXACT_SHARE_MIN = 0.9
 
 class PreparedModel(NamedTuple):
     version: ModelVersion
-    write: Callable[[Place], bool]  # returns False if a later version of the run stays there
-    is_asked: bool  # the script has called Mesh.save
+    write: Callable[[Location], bool]  # returns False if a later version of the run stays there
+    is_explicit: bool  # the script has called Mesh.save
 
 
-class Placer:
-    """All `writers` call `place` together, on the thread that writes."""
+class WritePolicy:
+    """All `writers` call `location` together, on the thread that writes."""
 
     def __init__(
-        self, standing: Standing, replica_name: str, writers: Ranks, find_header: FindHeader
+        self, tracker: VersionTracker, replica_name: str, writers: Ranks, find_header: FindHeader
     ) -> None:
-        self._standing, self._replica_name = standing, replica_name
+        self._tracker, self._replica_name = tracker, replica_name
         self._writers, self._find_header = writers, find_header
 
     def is_of_run(self, header: Header) -> bool:
-        own = self._standing
+        own = self._tracker
         return (header.version.run_id, header.job.number) == (own.run_id, own.job.number)
 
-    def place(self, model: PreparedModel, path: Place, lease: Lease) -> Saved:
+    def write(self, model: PreparedModel, path: Location, lease: Lease) -> Saved:
         version, on_first = model.version, self._writers.on_first
-        is_needed = on_first(lambda: self._await_turn(lease, path, version))
+        is_needed = on_first(lambda: self._acquire_lease(lease, path, version))
         exact_step = on_first(lambda: self._exact_step(path)) if version.is_quantized else 0
         if exact_step:
             lease.close()  # the replicas with exact weights must not wait for a slow link
             if exact_step < _EXACT_SHARE_MIN * version.step:
-                model.write(quantized_place(path))
-            if model.is_asked:
+                model.write(quantized_location(path))
+            if model.is_explicit:
                 _log.warning("%s stays as it is: this replica's weights are quantized", path)
             return Saved(exact_step, full_name(path))
         if not is_needed or model.write(path):
-            tell_save(full_name(path), version.step)
-            remove_local_copies(path, self._standing.job.number, version.step, self._find_header)
+            publish_save(full_name(path), version.step)
+            remove_local_copies(path, self._tracker.job.number, version.step, self._find_header)
         elif not version.is_agreed:
             text = f"{path} stays as it is: another replica has saved a later step there"
             if version.steps_outside(version.run_id):
                 model.write(path := beside(path, f"alone-{self._replica_name}"))
                 lost = f"This one has lost the run in step {version.shared_step}"
                 _log.warning("%s", f"{text}. {lost}, and saves to {path}")
-            elif model.is_asked:
+            elif model.is_explicit:
                 _log.warning("%s", text)
         return Saved(version.step, full_name(path))
 
-    def _exact_step(self, path: Place) -> int:
+    def _exact_step(self, path: Location) -> int:
         """Of this job's checkpoint; 0 if there is none, or only a quantized one."""
         found = self._find_header(path)
-        if found is None or found.job.number != self._standing.job.number:
+        if found is None or found.job.number != self._tracker.job.number:
             return 0
         return 0 if found.version.is_quantized else found.version.step
 
-    def _await_turn(self, lease: Lease, path: Place, version: ModelVersion) -> bool:
+    def _acquire_lease(self, lease: Lease, path: Location, version: ModelVersion) -> bool:
         """Returns False if another replica has written this very version meanwhile. An earlier file
         of it does not count, because the script may have changed the weights since."""
         before = found = self._find_header(path)

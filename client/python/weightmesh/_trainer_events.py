@@ -1,7 +1,7 @@
 """What a Mesh tells its launcher, which shows it to the user.
 
 Each kind of news is one small file in the launcher's private folder, and the last writer wins. So a
-trainer never waits for the launcher. launcher/narrator.py reads the files.
+trainer never waits for the launcher. launcher/reporter.py reads the files.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Callable
 
-from ._folder import write_note
+from ._folder import write_json
 
 _log = logging.getLogger("weightmesh")
 
@@ -37,66 +37,66 @@ def _path(name: str) -> Path | None:
     return Path(folder, name) if folder else None
 
 
-def _tell(name: str, value: object) -> None:
+def _publish(name: str, value: object) -> None:
     if (path := _path(name)) is not None:
         with contextlib.suppress(OSError):  # the folder may be hidden from a container
-            write_note(path, value, threading.get_native_id())
+            write_json(path, value, threading.get_native_id())
 
 
-def tell_save(path: str, step: int) -> None:
+def publish_save(path: str, step: int) -> None:
     """Any thread may call it."""
-    _tell(SAVE, [path, step])
+    _publish(SAVE, [path, step])
 
 
-def tell_preemption() -> None:
-    _tell(PREEMPTED, True)
+def publish_preemption() -> None:
+    _publish(PREEMPTED, True)
 
 
 def is_evicted() -> bool:
     return os.path.exists(_path(EVICTED) or "")
 
 
-def tell_kept(path: str) -> None:
-    _tell(KEPT, path)
+def publish_moved_checkpoint(path: str) -> None:
+    _publish(KEPT, path)
 
 
-class News:
+class EventPublisher:
     """Of one Mesh. Only rank 0 tells its steps."""
 
     def __init__(self, rank: int) -> None:
-        _tell(MESH, True)
+        _publish(MESH, True)
         self._is_first = rank == 0
-        self._untold_start: int | None = None  # until it is clear that the training goes on
+        self._pending_start: int | None = None  # until it is clear that the training goes on
         progress = _path(PROGRESS)
         is_wanted = self._is_first and progress is not None and os.path.exists(progress)
         self._due_at = 0.0 if is_wanted else math.inf
 
-    def tell_start(self, step: int, replicas: Callable[[], int], may_be_finished: bool) -> None:
+    def publish_start(self, step: int, replicas: Callable[[], int], may_be_finished: bool) -> None:
         """replicas() is 0 if this one is alone."""
         trainer = os.environ.get("WEIGHTMESH_LOCAL_REPLICA", "")
-        _tell(ENTERED + trainer, time.clock_gettime(time.CLOCK_BOOTTIME))
+        _publish(ENTERED + trainer, time.clock_gettime(time.CLOCK_BOOTTIME))
         if self._is_first and replicas():
-            self._untold_start = step
+            self._pending_start = step
             if not (step and may_be_finished):
-                self._tell_start()
+                self._flush_start()
 
-    def tell_loop(self, step: int, end: float) -> None:
+    def publish_loop(self, step: int, end: float) -> None:
         """The script asks for a loop. As far as it has said, its training ends at `end`."""
-        if self._untold_start is None or step < end:
-            self._tell_start()
+        if self._pending_start is None or step < end:
+            self._flush_start()
         else:
             _log.info("the job has done %d steps, so the loop to step %s trains nothing", step, end)
-            _tell(FINISHED, step)
+            _publish(FINISHED, step)
 
-    def _tell_start(self) -> None:
-        if self._untold_start is not None:
-            _tell(START, self._untold_start)
-            self._untold_start = None
+    def _flush_start(self) -> None:
+        if self._pending_start is not None:
+            _publish(START, self._pending_start)
+            self._pending_start = None
 
-    def tell_step(self, step: int, total: float, replicas: Callable[[], int]) -> None:
+    def publish_step(self, step: int, total: float, replicas: Callable[[], int]) -> None:
         """`total` is the length of the run, or 0."""
-        self._tell_start()
+        self._flush_start()
         now = time.monotonic()
         if now >= self._due_at:
             self._due_at = now + _PROGRESS_SECONDS
-            _tell(PROGRESS, [step, int(total) if total < math.inf else 0, replicas(), now])
+            _publish(PROGRESS, [step, int(total) if total < math.inf else 0, replicas(), now])

@@ -27,7 +27,7 @@ class ModelVersion(NamedTuple):
         return max(self.step - self.shared_step, 0) if run_id == self.run_id else self.step
 
 
-class Standing:
+class VersionTracker:
     """Follows the version of a Mesh's model. The library says whether the replica is apart."""
 
     def __init__(self, run_id: str, shared_step: int, began_at: float) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Callable, Iterator, Mapping
 from .._model.entries import added_names, buffers_of, members, memory_of
 from .._model.sharded_module import sharded_parts
 from .._model.unmixed import list_names
-from .._state.objects import Joiner, Split
+from .._state.objects import CodeRestorer, Split
 from .._state.packing import checksum
 from .._state.values import tensors_in
 from .contents import has_own_loader, whole_checksum
@@ -25,7 +25,7 @@ _REPORTED_BASE_BYTES_MIN = 10_000_000
 _first_seen: weakref.WeakKeyDictionary[Any, dict[str, str | None]] = weakref.WeakKeyDictionary()
 
 
-class Origin:
+class InitialModel:
     """Make it before the mesh changes the module. All ranks call each method. Of a group rank 0
     may call them alone, unless it gives `unite`.
 
@@ -41,7 +41,7 @@ class Origin:
         own = self._entries()
         self._names = set(own)
         self._buffers = set(buffers_of(self._module))
-        self._joiner = Joiner(own, keeps_tensors=True)
+        self._restorer = CodeRestorer(own, keeps_tensors=True)
         self._unloaded = self._find_unloaded(own)
         self._base: dict[str, str | None] = {}  # checksums of this rank's parts
         has_frozen = not all(value.requires_grad for value in self._module.parameters())
@@ -74,8 +74,8 @@ class Origin:
         }
         return {MODEL: {"base": base}}
 
-    def warn_if_mostly_base(self, state: Mapping[str, Any], is_asked: bool) -> None:
-        """`is_asked`: the script has called Mesh.save."""
+    def warn_if_mostly_base(self, state: Mapping[str, Any], is_explicit: bool) -> None:
+        """`is_explicit`: the script has called Mesh.save."""
         if self._has_weighed_base:
             return
         self._has_weighed_base, own = True, self._entries()
@@ -87,8 +87,8 @@ class Origin:
                 "%s leaves them out, and %s=True keeps them silently",
                 base / 1e6,
                 whole / 1e6,
-                "save(path, frozen=False)" if is_asked else "Mesh(checkpoint_frozen=False)",
-                "frozen" if is_asked else "checkpoint_frozen",
+                "save(path, frozen=False)" if is_explicit else "Mesh(checkpoint_frozen=False)",
+                "frozen" if is_explicit else "checkpoint_frozen",
             )
 
     def warn_of_losses(self, state: Mapping[str, Any]) -> None:
@@ -107,7 +107,7 @@ class Origin:
                 name for name, now in unloaded.items() if now != self._unloaded.get(name, now)
             },
             "code is not stored, and the model lacked this when the Mesh was made. Set it before "
-            "that, or store a name in its place": set(self._joiner.lacks(Split(own, True))),
+            "that, or store a name in its place": set(self._restorer.lacks(Split(own, True))),
             "torch.load refuses such a tensor, because it could run code. Name its classes in "
             "torch.serialization.add_safe_globals, from PyTorch 2.6 on": unreadable,
         }

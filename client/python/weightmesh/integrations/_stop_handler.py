@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Callable
 
 from .._checkpoint.entries import Saved
-from .._checkpoint.spares import local_places
+from .._checkpoint.fallbacks import local_locations
 from .._lifecycle.controller import Controller, MakeExit, end_script
 from .._lifecycle.signals import ENDING, signals
 from .._lifecycle.writes import Operator
@@ -27,7 +27,7 @@ RETURN_VARIABLE = "WEIGHTMESH_STOP_RETURNS"
 _RETURN_ADVICE = f". The script ends here; with {RETURN_VARIABLE}=1 the training returns to it"
 
 
-class Ending:
+class StopHandler:
     """For one training. All ranks call `decide`, `save` and `conclude` together."""
 
     def __init__(self, ranks: Ranks, operator: Operator) -> None:
@@ -41,7 +41,7 @@ class Ending:
         return self.plan.write == WriteKind.LAST and not self.plan.averages
 
     @property
-    def has_told_script(self) -> bool:
+    def has_run_script_handler(self) -> bool:
         """Its handler for a signal has run, and has returned."""
         return bool(self._controller.handled_signal)
 
@@ -62,10 +62,12 @@ class Ending:
             except Exception as error:
                 if self.plan.write == WriteKind.OWN or self.plan.sequel == Sequel.STOP:
                     raise
-                for spare in local_places(Path(without_url_secrets(folder))):
+                for fallback in local_locations(Path(without_url_secrets(folder))):
                     with contextlib.suppress(Exception):
-                        saved, cause = save(str(spare)), without_url_secrets(str(error))
-                        _log.error("the checkpoint is on the local disk, in %s: %s", spare, cause)
+                        saved, cause = save(str(fallback)), without_url_secrets(str(error))
+                        _log.error(
+                            "the checkpoint is on the local disk, in %s: %s", fallback, cause
+                        )
                         return saved
                 raise
 
@@ -87,32 +89,32 @@ class Ending:
             self.plan = SavePlan()
         return ends_loop
 
-    def is_cause(self) -> bool:
+    def is_signalled(self) -> bool:
         """Whether a signal ends the training between two steps."""
-        return signals.is_cause() or isinstance(sys.exc_info()[1], KeyboardInterrupt)
+        return signals.is_signalled() or isinstance(sys.exc_info()[1], KeyboardInterrupt)
 
     def may_save_at_error(self) -> bool:
         """Whether the checkpoint for such a signal is still owed, and needs no other rank."""
-        return signals.is_cause() and self._ranks.count == 1 and not self.is_urgent
+        return signals.is_signalled() and self._ranks.count == 1 and not self.is_urgent
 
     def leave_evaluation(self, make_exit: MakeExit = SystemExit) -> None:
         """SIGKILL may come before the next step, so this raises after SIGTERM. The checkpoint then
         follows as after an error."""
-        is_unhandled = not (signals.script_awaits() or self.has_told_script)
+        is_unhandled = not (signals.has_deferred_handler() or self.has_run_script_handler)
         if signals.received() and is_unhandled and self.may_save_at_error():
-            signals.tell_script()
+            signals.run_script_handlers()
             end_script(make_exit(128 + signals.received()))
 
     def close(self) -> None:
         signals.interrupt.is_saving = False
-        signals.give_back(self)
+        signals.detach(self)
 
     # --- as a holder of signals ---
 
     def is_busy(self) -> bool:
         return True
 
-    def write_rest(self) -> None:
+    def write_unsaved_steps(self) -> None:
         """Never called, because it is always busy."""
 
     def at_exit(self) -> None:
