@@ -1,8 +1,12 @@
-"""Lets one live process write to a folder that several replicas share.
+"""A lock, and small JSON files, for a folder that processes on several machines may share.
 
-The holder has made the file with the highest number, and only one process can make a file. It keeps
-that file locked, and rewrites it every second. The lock shows at once that the holder has died. The
-rewriting serves where locks do not reach other machines, as on some mounts of NFS and Lustre.
+flock alone is not enough, because some mounts of NFS and Lustre do not show locks to other
+machines. So the lock is a series of numbered files, `.weightmesh-NAME-1`, `-2` and so on. The
+holder is the process that created the file with the highest number, and exclusive creation lets
+only one succeed.
+
+The holder keeps its file locked with flock, and also rewrites it every second as a heartbeat. Where
+flock works, it shows at once that the holder has died. Elsewhere the missing heartbeat does.
 """
 
 from __future__ import annotations
@@ -21,16 +25,21 @@ import time
 from pathlib import Path
 from typing import Any, Callable, Iterator
 
-_BEAT_SECONDS = 1.0
-_FRESH_SECONDS = 3.0  # a holder that has rewritten its file within this time lives
-_SILENT_SECONDS = 20.0  # one that does not for this long has died
+_BEAT_SECONDS = 1.0  # the interval of the heartbeat
+# A holder whose heartbeat was seen this recently counts as alive without a new wait.
+_FRESH_SECONDS = 3.0
+# A holder without a heartbeat for this long counts as dead. It is long, because network file
+# systems cache reads, and a wrong verdict would create a second writer.
+_SILENT_SECONDS = 20.0
 _POLL_SECONDS = 0.05
 
-_held: set[FolderLock] = set()
+_held: set[FolderLock] = set()  # the locks that this process holds
 
 
 class FolderLock:
-    """At most one object holds it, among all with the same folder and name.
+    """A lock that at most one object holds, among all with the same folder and name.
+
+    Its states are:
 
     free       `_file` is None.
     held       Its file has the highest number. A thread calls `on_beat` every second.
@@ -44,11 +53,14 @@ class FolderLock:
         self.number = 0  # of its file, while it is held
         self._released = threading.Event()
         self._heartbeat: threading.Thread | None = None
-        self._seen = b""  # in another holder's file
-        self._read_at = self._beat_at = -math.inf
+        self._seen = b""  # the last content of another holder's file
+        self._read_at = self._beat_at = -math.inf  # when that was last read, and last changed
 
     def take(self, preempts: int = 0) -> bool:
-        """Returns False if a live process holds it, unless that one has the number `preempts`."""
+        """Takes the lock, or returns False if a live process holds it.
+
+        If the holder's file has the number `preempts`, the lock is taken from it by force.
+        """
         self._folder.mkdir(parents=True, exist_ok=True)
         is_new = False
         while True:
@@ -72,7 +84,7 @@ class FolderLock:
 
     @contextlib.contextmanager
     def held(self, wait_seconds_max: float = math.inf) -> Iterator[None]:
-        """Waits for the holder, and preempts it after this time."""
+        """Holds the lock for the block. After `wait_seconds_max` it is taken by force."""
         end = time.monotonic() + wait_seconds_max
         try:
             while not self.take(max(self._numbers(), default=0) if time.monotonic() > end else 0):
@@ -91,7 +103,7 @@ class FolderLock:
             self.forget()
 
     def forget(self) -> None:
-        """In a fork this leaves the lock with the parent."""
+        """Closes the file without removing it. In a forked child the parent keeps the lock."""
         if self._file is not None:
             os.close(self._file)
         self._file = None
@@ -167,15 +179,15 @@ def is_locked(path: Path) -> bool | None:
     return False
 
 
-def write_json(path: Path, value: Any, holder: int = 0) -> None:
-    """Replaces a small file of JSON, all or nothing. A preempted `holder` may do so, too."""
+def write_json(path: Path, value: object, holder: int = 0) -> None:
+    """Atomically replaces a small JSON file. Concurrent writers must pass different `holder`s."""
     draft = path.with_name(f"{path.name}.{holder}")
     draft.write_text(json.dumps(value))
     draft.replace(path)
 
 
 def read_json(path: Path) -> Any:
-    """None if it is missing or damaged."""
+    """The file's value, or None if it is missing or damaged."""
     with contextlib.suppress(FileNotFoundError, ValueError):
         return json.loads(path.read_text())
 
@@ -187,6 +199,7 @@ def lock_domain(folder: Path) -> bytes:
 
 
 def machine() -> bytes:
+    """Identifies the running kernel, which all containers on a machine share."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
     except OSError:
@@ -194,6 +207,7 @@ def machine() -> bytes:
 
 
 def _beat(file: int, locker: bytes, count: int) -> None:
+    """Writes one heartbeat. `locker` is the holder's lock_domain, or b"none" without flock."""
     with contextlib.suppress(OSError):  # a full disk shows when the script writes
         os.pwrite(file, b"%s %d %d\n" % (locker, os.getpid(), count), 0)
         os.close(os.dup(file))  # NFS sends the data at each close
@@ -215,7 +229,7 @@ os.register_at_fork(after_in_child=_forget_all)
 
 
 def local_folders() -> list[Path]:
-    """Where this machine keeps a file for the next start, the preferred folder first."""
+    """The local folders where a file can be left for the next start, the preferred one first."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "weightmesh")
     try:
         return [Path.cwd(), cache]

@@ -1,4 +1,7 @@
-"""The second half of `help(Mesh)`. A wheel holds no other reference."""
+"""The reference of Mesh's arguments and attributes, which is appended to its docstring.
+
+An installed wheel has no manual, so `help(weightmesh.Mesh)` must be complete.
+"""
 
 ARGUMENTS_AND_ATTRIBUTES = """
     Args:

@@ -1,28 +1,37 @@
-"""Job: one training from its first step on. Unlike the name of a run, it outlasts every resume."""
+"""Identifies a *job*: one training from its first step on, across all restarts and resumes.
+
+The name of a *run* may change with each launch. A job's random number does not, and each checkpoint
+stores it. That is how a checkpoint of an unrelated training is recognized.
+
+The user begins a new job in the same place by *starting over*. Each such request has a name, and
+takes effect only once, so that a restart with the same arguments resumes the new job.
+"""
 
 from __future__ import annotations
 
 import hashlib
 from typing import NamedTuple
 
-# The launcher sets these for its trainers.
-START_OVER_VARIABLE = "WEIGHTMESH_START_OVER"
-# A digest of that name, on all machines. A framework loads its checkpoint before it meets the run.
+# The launcher sets these variables for its trainers.
+START_OVER_VARIABLE = "WEIGHTMESH_START_OVER"  # the name, on the first machine
+# A digest of that name, on all machines. A framework needs it early, because it loads its
+# checkpoint before the replica joins the run.
 JOB_START_OVER_VARIABLE = "WEIGHTMESH_JOB_START_OVER"
-FIRST_VARIABLE = "WEIGHTMESH_FIRST_MACHINE"
+FIRST_VARIABLE = "WEIGHTMESH_FIRST_MACHINE"  # "1" where the user started the job
 
 
 class Job(NamedTuple):
-    number: int
-    start_over: str = ""  # the name of the user's request by which it has begun
-    is_guessed: bool = False  # from the name of a run, because a file of 0.5 or older has no job
+    number: int  # 0: not known yet
+    start_over: str = ""  # the name of the request with which it began, if any
+    is_guessed: bool = False  # derived from the run's name, for files of 0.5 or older
 
     @classmethod
     def of_run(cls, run_id: str) -> Job:
+        """The job of a checkpoint that is too old to store one."""
         return cls(number_of(run_id), is_guessed=True)
 
 
 def number_of(name: str) -> int:
-    """0 only for the empty name."""
+    """A 64-bit hash of `name`, which is 0 only for the empty name."""
     digest = hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()
     return int(digest[:16], 16) | 1 if name else 0

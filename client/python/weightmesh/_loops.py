@@ -1,36 +1,53 @@
-"""Loops: the iterators of Mesh.until and Mesh.epochs, and where the script stands in them."""
+"""Implements the iterators Mesh.until and Mesh.epochs.
+
+They yield the run's step count, which only Mesh.step advances. A *stop* is the step at which one
+loop ends, and `total` is the length of the whole run. The loops tell the checkpoint logic and the
+per-epoch schedulers where the script is, and they warn about a loop that never calls Mesh.step.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import logging
 from time import monotonic
-from typing import Any, Generator, Iterator
+from typing import TYPE_CHECKING, Any, Generator, Iterator
 
 from ._checkpoint.saver import LoopEnd
 from ._lifecycle.checkpoint_hooks import CheckpointHooks
 from ._model.samples import are_equal
 from ._state.epochs import EpochSchedules
 
+if TYPE_CHECKING:
+    from ._mesh import Mesh
+
 _log = logging.getLogger("weightmesh")
 
-# A loop without a step is reported after so many turns, or after so many seconds if it trains.
+# A loop that has never called Mesh.step is reported after this many iterations, which is far more
+# than gradient accumulation needs.
 _IDLE_ITERATIONS_MAX = 1000
+# It is reported earlier if the weights change in so many iterations after so many seconds. The
+# delay spares a correct loop the cost of sampling the weights.
 _IDLE_SECONDS_MAX = 5
 _TRAINING_ITERATIONS_MIN = 3
 
 
 class _StepWatch:
-    """Notices a loop that never calls Mesh.step. To accumulate gradients, a loop may take several
-    turns for one step, but then its weights stay as they are."""
+    """Detects a loop that never calls Mesh.step.
+
+    With gradient accumulation a step takes several iterations, but the weights do not change in
+    them.
+    """
 
     def __init__(self) -> None:
         self._began_at = monotonic()
         self._iterations = self._training_iterations = 0
         self._sample: list[Any] | None = None
 
-    def has_warned(self, mesh: Any) -> bool:
-        """Call it after each turn without a step."""
+    def has_warned(self, mesh: Mesh) -> bool:
+        """Call it after each iteration without a step.
+
+        Returns whether it has logged the warning.
+        """
         self._iterations += 1
         if monotonic() >= self._began_at + _IDLE_SECONDS_MAX:
             before, self._sample = self._sample, mesh._weights.sample(is_after_call=False)
@@ -49,16 +66,21 @@ class _StepWatch:
 
 
 class Loops:
-    """Each method gets the Mesh, which must not outlive the script's last reference to it."""
+    """The loops of one Mesh.
+
+    The Mesh is passed to each method instead of being stored. A reference cycle would keep it in
+    its run after the script has dropped it.
+    """
 
     def __init__(self, checkpointer: CheckpointHooks, schedules: EpochSchedules) -> None:
         self._checkpointer, self._schedules = checkpointer, schedules
-        self.stop: int | None = None  # of the present loop; None: the script counts its steps
+        self.stop: int | None = None  # of the running loop; None outside a loop
         self.reached: LoopEnd | None = None  # the end of the last loop, until the next step
-        self._is_overrun = False
-        self._awaits_first_step = True  # and has not warned of that
+        self._is_overrun = False  # the last Mesh.step was called at or beyond the stop
+        self._awaits_first_step = True  # cleared by the first step, or by the warning
 
     def note_step(self, step: int) -> None:
+        """Mesh.step is called at `step`."""
         self._awaits_first_step = False
         if self.reached is not None and self.stop is None:
             self._schedules.forget_load()
@@ -66,7 +88,7 @@ class Loops:
         self.reached = None
         self._is_overrun = self.stop is not None and step >= self.stop
 
-    def until(self, mesh: Any, stop: int, total: int | None) -> Iterator[int]:
+    def until(self, mesh: Mesh, stop: int, total: int | None) -> Iterator[int]:
         with self._checkpointer.busy():
             last_stop = self.reached.step if self.reached is not None else 0
             iterations = yield from self._iterations(mesh, last_stop, stop, total, is_epoch=False)
@@ -75,7 +97,7 @@ class Loops:
             if total is None or stop >= total:
                 self._checkpointer.after_end()
 
-    def epochs(self, mesh: Any, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
+    def epochs(self, mesh: Mesh, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
         epoch, total = -1, count * steps
         with self._checkpointer.busy():
             while (epoch := max(epoch + 1, mesh.steps // steps)) < count:
@@ -85,15 +107,16 @@ class Loops:
                 )
                 with contextlib.closing(iterations):
                     yield epoch, iterations
-            # No epoch was left, or the script has not asked for the end of the last, as with `zip`.
+            # End the run here if no epoch was left, or if the script did not exhaust the last one,
+            # as with `zip`.
             if mesh.steps >= total and (self.reached is None or self.reached.step < total):
                 self._end(mesh, LoopEnd(total, 0, self._is_overrun), total, is_epoch=True)
             self._checkpointer.after_end()
 
     def _iterations(
-        self, mesh: Any, last_stop: int, stop: int, total: int | None, is_epoch: bool
+        self, mesh: Mesh, last_stop: int, stop: int, total: int | None, is_epoch: bool
     ) -> Generator[int, None, int]:
-        """Returns their number."""
+        """Yields the steps up to `stop`, and returns how many it has yielded."""
         iterations, watch = 0, _StepWatch()
         if mesh.steps < stop:
             self._schedules.begin_loop(mesh.steps, last_stop)
@@ -109,7 +132,8 @@ class Loops:
         self._end(mesh, LoopEnd(stop, iterations, self._is_overrun), total, is_epoch)
         return iterations
 
-    def _end(self, mesh: Any, stop: LoopEnd, total: int | None, is_epoch: bool) -> None:
+    def _end(self, mesh: Mesh, stop: LoopEnd, total: int | None, is_epoch: bool) -> None:
+        """Runs the hooks for the end of a loop, which may also be the end of the run."""
         self.reached = stop
         if total is not None and stop.step < total:
             self._checkpointer.at_stop(is_epoch)

@@ -1,4 +1,10 @@
-"""Notices replicas that train at different learning rates in the same step."""
+"""Warns when replicas train with different learning rates at the same step.
+
+That happens when a slow replica skips steps and its scheduler does not. No extra message is sent to
+detect it. Each replica writes its rate into two *marks*, which are numbers that travel with the
+weights, and of which every replica keeps the maximum. One mark yields the highest rate in the run.
+The other holds the complement, and so yields the lowest.
+"""
 
 from __future__ import annotations
 
@@ -10,29 +16,33 @@ from ._native.course import HAS_SHADOWS, Course, Mark
 
 _log = logging.getLogger("weightmesh")
 
-_EVERY_STEPS = 4
-# A rate travels as a level. Both marks hold a step, and below it the level or its complement.
+_EVERY_STEPS = 4  # reading the rates in every step would slow down tiny steps
+# A rate is quantized to a logarithmic level. A mark is `step * _LEVELS + level`, so the newest step
+# always wins the maximum.
 _LEVELS = 2**16
-_LEVELS_A_DOUBLING = 64
-_MISMATCH_RATIO_MIN = 1.2
-# At a milestone of a schedule, one step of difference changes the rate once.
+_LEVELS_A_DOUBLING = 64  # a resolution of about 1 %
+_MISMATCH_RATIO_MIN = 1.2  # far above that resolution
+# A mismatch must be seen this many times in a row. A single one is normal at a milestone of a
+# schedule, where one step of difference changes the rate.
 _MISMATCHES_TO_WARN = 3
-_SLOWNESS = "this replica is slower than others"
+_SLOWNESS = "this replica is slower than others"  # how the library's notice begins
 
 
 class LearningRateMonitor:
+    """The rate check of one Mesh. It warns at most once."""
+
     def __init__(self) -> None:
         self._checked_step = -1
         self._mismatches = 0
         self._first_rate = 0.0
         self._has_changed = False
-        self._advice = ""  # it waits for a change of the rate
+        self._advice = ""  # a notice that is held back until the rate changes
 
     def show_notice(self, text: str, rate: float, has_scheduler: bool) -> None:
-        """Logs a notice of the library. `rate` is 0 if it is unknown.
+        """Logs a notice of the library. `rate` is the present learning rate, or 0 if unknown.
 
-        A slow replica skips steps. That harms only a schedule that counts steps by itself, so the
-        advice about it is no warning while the rate is constant, or has a scheduler in `state`.
+        A slow replica skips steps, which harms only a schedule that counts steps by itself. So that
+        notice is no warning while the rate is constant, or if a scheduler in `state` skips along.
         """
         if text.startswith(_SLOWNESS) and (has_scheduler or (rate and not self._has_changed)):
             _log.info("%s", text, extra=ABOUT_MESH_CALLS)
@@ -41,9 +51,11 @@ class LearningRateMonitor:
             _log.warning("%s", text, extra=ABOUT_MESH_CALLS)
 
     def is_due(self, step: int) -> bool:
+        """Whether `publish` should be called in this step."""
         return step % _EVERY_STEPS == 0 and self._mismatches < _MISMATCHES_TO_WARN
 
     def publish(self, rate: float, course: Course) -> None:
+        """Writes this replica's rate into the marks."""
         if not 0 < rate < math.inf:
             return
         self._first_rate = self._first_rate or rate
@@ -53,12 +65,12 @@ class LearningRateMonitor:
             self._advice = ""
         level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
         level = min(max(level, 0), _LEVELS - 1)
-        flag = course.marks[Mark.RATE_HIGH] & HAS_SHADOWS
+        flag = course.marks[Mark.RATE_HIGH] & HAS_SHADOWS  # an unrelated bit of the same mark
         course.raise_mark(Mark.RATE_HIGH, flag | course.step * _LEVELS + level)
         course.raise_mark(Mark.RATE_LOW, course.step * _LEVELS + _LEVELS - 1 - level)
 
     def check_spread(self, course: Course) -> None:
-        """Call it after an exchange."""
+        """Compares the highest and the lowest rate. Call it after each sync."""
         step, high = divmod(course.marks[Mark.RATE_HIGH] & ~HAS_SHADOWS, _LEVELS)
         if step in (0, self._checked_step) or self._mismatches >= _MISMATCHES_TO_WARN:
             return

@@ -1,4 +1,9 @@
-"""How much of a run's training a replica's model has. That decides which file replaces which."""
+"""Ranks models by how much of a run's training they contain.
+
+That decides whether one checkpoint may overwrite another. The step count alone is not enough: a
+replica that was cut off from its run keeps training and counting, but its model lacks what the
+others have learned since.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +14,19 @@ from ._job import Job
 
 
 class ModelVersion(NamedTuple):
-    """Exact versions of one run compare as tuples. So steps that were taken alone count only among
-    models that have equally much of the run."""
+    """The version of one model. Within one run, exact versions compare as tuples.
+
+    So `shared_step` counts first, and steps that were taken alone only break ties.
+    """
 
     run_id: str
-    shared_step: int  # up to this step the model has the run's training
+    shared_step: int  # the last step that was taken together with the run
     step: int
-    is_agreed: bool = False  # it is the mean of at least half of the run
-    is_quantized: bool = False  # it has the noise of an 8-bit copy, so any exact one is ahead of it
+    is_agreed: bool = False  # it is a global average over at least half of the run
+    is_quantized: bool = False  # it descends from an 8-bit copy, so any exact version beats it
 
     def is_ahead_of(self, other: ModelVersion) -> bool:
+        """False for versions of different runs, which cannot be compared."""
         is_better = (other.is_quantized, self) > (self.is_quantized, other)
         return self.run_id == other.run_id and is_better
 
@@ -28,28 +36,29 @@ class ModelVersion(NamedTuple):
 
 
 class VersionTracker:
-    """Follows the version of a Mesh's model. The library says whether the replica is apart."""
+    """Keeps the ModelVersion of a Mesh's model up to date, and knows which job it belongs to."""
 
     def __init__(self, run_id: str, shared_step: int, began_at: float) -> None:
-        self.began_at = began_at  # older files are of an earlier job, whatever name it had
-        self.is_apart = False
-        self.has_left = False
+        self.began_at = began_at  # a time.time(); older files are from an earlier launch
+        self.is_apart = False  # cut off from the run, as the library reports
+        self.has_left = False  # the Mesh has left its run
         self.run_id = run_id
-        self.job, self.job_at = Job(0), began_at  # and since when the model is of that job
-        self.is_resumed = False  # the run has begun with a file of its job
-        self.request = ""  # the name by which this replica was asked to start over
+        self.job, self.job_at = Job(0), began_at  # and since when the model belongs to it
+        self.is_resumed = False  # the run began from a checkpoint of its job
+        self.request = ""  # the start-over name that this replica was given
         self.step = self._shared_step = shared_step
-        self._agreed_step: int | None = None  # own step of the last consensus that succeeded
+        self._agreed_step: int | None = None  # the step of the last successful global average
         self._agreed_at = began_at
 
     def take_job(self, job: Job, is_resumed: bool) -> None:
-        """A request to start over is settled from now on, even if the job is older."""
+        """Sets the job. Our start-over request now counts as done, even if the job is older."""
         if self.job.number not in (0, job.number):
             self.job_at = time.time()
         self.job = job._replace(start_over=self.request or job.start_over)
         self.is_resumed = is_resumed
 
     def follow(self, step: int, shared_step: int, is_apart: bool) -> None:
+        """Takes the library's view after a sync."""
         self.step, self.is_apart = step, is_apart
         self._shared_step = max(self._shared_step, shared_step)
 
@@ -58,19 +67,22 @@ class VersionTracker:
         self._shared_step, self._agreed_step = 0, None
 
     def note_consensus(self, seconds: float, is_half: bool) -> None:
-        """It has taken this many `seconds`. The other half of a run may have a later model, whose
-        file must stay."""
+        """Records a successful global average, which took `seconds`.
+
+        `is_half` says that exactly half of the run took part. The other half may have a later
+        model, so this one gets no right to replace newer files.
+        """
         self._shared_step = self._agreed_step = self.step
         if not is_half:
             self._agreed_at = time.time() - seconds
 
     def version(self) -> ModelVersion:
-        """No later version is behind it, until the weights are replaced."""
+        """The present version. It never decreases, unless the weights are replaced."""
         if not self.is_apart:
             self._shared_step = max(self._shared_step, self.step)
         is_agreed = self._agreed_step == self.step
         return ModelVersion(self.run_id, self._shared_step, self.step, is_agreed)
 
     def replaces_until(self) -> float:
-        """The model replaces a file that was written until then, whatever version that has."""
+        """A time.time(). The model may replace any file written before it, whatever its version."""
         return self._agreed_at if self._agreed_step == self.step else self.began_at

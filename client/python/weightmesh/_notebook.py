@@ -1,4 +1,9 @@
-"""launch(): `weightmesh run` for a process that runs already, such as the kernel of a notebook."""
+"""weightmesh.launch(): `weightmesh run` for a process that already runs, such as a notebook.
+
+It starts launcher/for_kernel.py as a child, which runs the daemon and joins the job. The child then
+prints the environment variables that a trainer would get, and this process sets them, so that its
+next Mesh connects to that daemon. Requests to the child are single bytes on its standard input.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +20,12 @@ from ._mesh import _meshes
 
 # The protocol between this process and launcher/for_kernel.py.
 LINE_VARIABLE = "WEIGHTMESH_LINE"  # all users could read a token on the command line
+# The requests: leave the job, finish it, and print the variables again.
 STOP, FINISH, AGAIN = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
-READY = "weightmesh-ready"
-_WRONG_USAGE = 2
+READY = "weightmesh-ready"  # begins the line with the variables, as JSON
+_WRONG_USAGE = 2  # the launcher's exit code for bad options
 
-_current: Job | None = None
+_current: Job | None = None  # the result of the last `launch`
 
 
 class Job:
@@ -59,7 +65,10 @@ class Job:
         self._end(FINISH)
 
     def _listen(self) -> None:
-        """A notebook may show a thread's output in an old cell, so a cell that waits prints it."""
+        """Reads the child's output on a thread.
+
+        A notebook may show a thread's output in an old cell, so a waiting cell prints it instead.
+        """
         assert self._process.stdout is not None
         with self._process.stdout as output:
             for text in (line.decode(errors="replace") for line in output):
@@ -88,6 +97,7 @@ class Job:
         return False
 
     def _goes_on_with(self, line: str) -> bool:
+        """Whether a repeated `launch(line)` can stay in this job."""
         if line != self._line or self._pipe.closed:
             return False
         self._is_waiting = True
@@ -95,6 +105,7 @@ class Job:
         return self._await_entry()
 
     def _end(self, request: int = STOP) -> None:
+        """Restores the environment, makes this job's meshes leave, and waits for the child."""
         while self._replaced:
             name, value = self._replaced.popitem()
             os.environ.pop(name, None)

@@ -1,4 +1,8 @@
-"""Lets only one of the trainers of `weightmesh run --local` say what all of them have to say."""
+"""Prints a message once, when all trainers of `weightmesh run --local N` would print it.
+
+The launcher gives its trainers a shared folder. A file in it for each kind of message records which
+trainer has printed that kind last, and when. Without the folder every message is printed.
+"""
 
 from __future__ import annotations
 
@@ -12,34 +16,35 @@ import time
 from .launcher import messages
 
 VARIABLE = "WEIGHTMESH_SAID_FOLDER"
-# Trainers that say the same within this time say it for the same reason.
+# Equal messages of different trainers within this time count as duplicates. It covers trainers that
+# start at different speeds; a much longer time would hide a new occurrence.
 SECONDS = 30.0
 
 
 def kind_of(text: str) -> str:
-    """The same for texts that differ only in numbers, such as those in the names of replicas."""
+    """A hash that ignores numbers, such as those in the names of replicas."""
     return hashlib.sha256(re.sub(r"\d[\d.e+-]*", "0", text).encode(errors="replace")).hexdigest()
 
 
 def say(text: str) -> None:
-    """As a line of the launcher, which the script's settings of `logging` cannot hide."""
+    """Prints a line like the launcher's own, which the script's logging settings cannot hide."""
     if is_news(logging.makeLogRecord({"msg": text})):
         messages.say(text)
 
 
 def say_exactly(text: str) -> None:
-    """As `say`, for a text whose numbers matter, such as the line of a script."""
+    """Like `say`, but texts with different numbers, such as line numbers, are not duplicates."""
     if _claim(hashlib.sha256(text.encode(errors="replace")).hexdigest()):
         messages.say(text)
 
 
 def is_news(record: logging.LogRecord) -> bool:
-    """A filter for the logger."""
+    """A logging filter that drops what another trainer has just logged."""
     return not os.environ.get(VARIABLE) or _claim(kind_of(record.getMessage()))
 
 
 def _claim(kind: str) -> bool:
-    """A file for each kind of text names the trainer that has said it."""
+    """Returns False if another trainer has printed this kind recently. Otherwise claims it."""
     folder = os.environ.get(VARIABLE)
     if not folder:
         return True

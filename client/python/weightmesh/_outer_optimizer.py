@@ -1,4 +1,8 @@
-"""The outer optimizer: makes the average of many local steps as good as that of every step."""
+"""The outer optimizer for a fixed number of local steps, as in DiLoCo and SlowMo.
+
+After each sync it treats the change of the averaged weights as a gradient, and applies momentum to
+it. That makes up for syncing rarely. With fragments or "auto" the C library does this instead.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,9 @@ from ._state.values import is_tensor
 
 _log = logging.getLogger("weightmesh")
 
-# If the user gives only one of the two values, the other is this.
+# If the user gives only one of `outer_rate` and `outer_momentum`, these supply the other. The rate
+# is that of the DiLoCo paper. With few local steps, syncs are frequent and a high momentum
+# overshoots.
 _RATE = 0.7
 _FEW_STEPS = 10
 _MOMENTUM, _MOMENTUM_OF_FEW = 0.8, 0.5
@@ -71,9 +77,11 @@ class OuterOptimizer:
     def step(
         self, weights: Sequence[Any], gaps: Sequence[Any] = (), labels: Sequence[Label] = ()
     ) -> None:
-        """Replaces the average by the new slow weights. `gaps` are from Weights.gaps: there is no
-        average there, so the weights stay as they are, and the momentum ends. `labels` are from
-        Weights.labels."""
+        """Replaces the averaged `weights` by the result of the outer step, in place.
+
+        `gaps`, from Weights.gaps, are the ranges for which no average arrived. They stay as they
+        are, and lose their velocity. `labels` come from Weights.labels.
+        """
         if self.slow is None:
             self.begin(weights)
             return
@@ -94,10 +102,12 @@ class OuterOptimizer:
             self._move(batch, buffers, [steps[k] for k, _, _ in batch])
 
     def _move(self, batch: list[Piece], buffers: list[Any], steps: list[tuple[Step, bool]]) -> None:
+        """Applies the update to one batch of pieces. `buffers` has weights, slow and velocity."""
         values, slows, velocities = ([each[k][a:b] for k, a, b in batch] for each in buffers)
         changes = _each("sub", slows, values)
         for n, (_, has_zero) in enumerate(steps):
             if has_zero:
+                # A weight that the script has pruned to 0 must stay 0.
                 is_pruned = (values[n] == 0) & (slows[n] != 0)
                 changes[n][is_pruned] = velocities[n][is_pruned] = 0
         is_chosen, rate = self._options.chosen, self._options.outer_rate
@@ -116,7 +126,7 @@ class OuterOptimizer:
 
 
 def _each(name: str, lefts: list[Any], rights: list[Any]) -> Any:
-    """PyTorch's operator of this name on each pair, in one launch. It takes NumPy arrays, too."""
+    """Applies an operator such as "add_" to each pair; for tensors in one `_foreach` call."""
     if is_tensor(lefts[0]):
         return getattr(sys.modules["torch"], f"_foreach_{name}")(lefts, rights)
     function = getattr(operator, f"i{name[:-1]}" if name.endswith("_") else name)

@@ -1,7 +1,8 @@
-"""What a Mesh tells its launcher, which shows it to the user.
+"""Passes events from the trainers to their launcher, which prints them for the user.
 
-Each kind of news is one small file in the launcher's private folder, and the last writer wins. So a
-trainer never waits for the launcher. launcher/reporter.py reads the files.
+Each kind of event is one small JSON file in the launcher's private folder, and the last writer
+wins. So a trainer never waits for the launcher. launcher/reporter.py polls the files. Without a
+launcher, the functions here do nothing.
 """
 
 from __future__ import annotations
@@ -20,16 +21,21 @@ from ._folder import write_json
 _log = logging.getLogger("weightmesh")
 
 FOLDER_VARIABLE = "WEIGHTMESH_NEWS_FOLDER"
-MESH = "mesh"  # it exists once a Mesh is being made
+
+# The names of the files, and what each holds.
+MESH = "mesh"  # exists once a Mesh is being created
 START = "start"  # the step at which the training begins
-ENTERED = "entered-"  # and the trainer's number: CLOCK_BOOTTIME when its last Mesh was ready
+# A prefix, followed by the trainer's number. It holds CLOCK_BOOTTIME when its last Mesh was ready.
+ENTERED = "entered-"
 FINISHED = "finished"  # the step of a resumed job, if a loop has found nothing left to do
 KEPT = "kept"  # where the old checkpoint is, after the job has started over
-SAVE = "save"  # [path, step]
-PREEMPTED = "preempted"  # it exists if a signal to some machine has ended a --ddp script on all
-EVICTED = "evicted"  # the launcher makes it before it sends SIGTERM for that reason
-PROGRESS = "progress"  # [step, total or 0, replicas, time.monotonic()]; the launcher must create it
-_PROGRESS_SECONDS = 0.25
+SAVE = "save"  # [path, step] of the last checkpoint
+PREEMPTED = "preempted"  # exists if one machine's signal has ended a --ddp script on all
+EVICTED = "evicted"  # the launcher creates it before it sends SIGTERM for an eviction
+# [step, total or 0, replicas, time.monotonic()]. The launcher creates it if it wants progress.
+PROGRESS = "progress"
+
+_PROGRESS_SECONDS = 0.25  # the launcher redraws its progress line no more often
 
 
 def _path(name: str) -> Path | None:
@@ -44,7 +50,7 @@ def _publish(name: str, value: object) -> None:
 
 
 def publish_save(path: str, step: int) -> None:
-    """Any thread may call it."""
+    """Reports a finished checkpoint. Any thread may call it."""
     _publish(SAVE, [path, step])
 
 
@@ -53,26 +59,31 @@ def publish_preemption() -> None:
 
 
 def is_evicted() -> bool:
+    """Whether the launcher has said that an operator has evicted this machine."""
     return os.path.exists(_path(EVICTED) or "")
 
 
 def publish_moved_checkpoint(path: str) -> None:
+    """Reports where the old checkpoint was moved when the job started over."""
     _publish(KEPT, path)
 
 
 class EventPublisher:
-    """Of one Mesh. Only rank 0 tells its steps."""
+    """Publishes the start and the progress of one Mesh. Only rank 0 reports steps."""
 
     def __init__(self, rank: int) -> None:
         _publish(MESH, True)
         self._is_first = rank == 0
-        self._pending_start: int | None = None  # until it is clear that the training goes on
+        self._pending_start: int | None = None  # held back until it is clear that training follows
         progress = _path(PROGRESS)
         is_wanted = self._is_first and progress is not None and os.path.exists(progress)
         self._due_at = 0.0 if is_wanted else math.inf
 
     def publish_start(self, step: int, replicas: Callable[[], int], may_be_finished: bool) -> None:
-        """replicas() is 0 if this one is alone."""
+        """The Mesh is ready. replicas() is the size of its run, or 0 if it is disconnected.
+
+        `may_be_finished` says that a checkpoint may already contain the whole training.
+        """
         trainer = os.environ.get("WEIGHTMESH_LOCAL_REPLICA", "")
         _publish(ENTERED + trainer, time.clock_gettime(time.CLOCK_BOOTTIME))
         if self._is_first and replicas():
@@ -81,7 +92,7 @@ class EventPublisher:
                 self._flush_start()
 
     def publish_loop(self, step: int, end: float) -> None:
-        """The script asks for a loop. As far as it has said, its training ends at `end`."""
+        """The script begins a loop at `step`. As far as it has said, training ends at `end`."""
         if self._pending_start is None or step < end:
             self._flush_start()
         else:
@@ -94,7 +105,7 @@ class EventPublisher:
             self._pending_start = None
 
     def publish_step(self, step: int, total: float, replicas: Callable[[], int]) -> None:
-        """`total` is the length of the run, or 0."""
+        """Updates the progress a few times a second. `total` is the length of the run, or 0."""
         self._flush_start()
         now = time.monotonic()
         if now >= self._due_at:

@@ -1,4 +1,8 @@
-"""Replaces the traceback of a script that was started without a launcher by one line."""
+"""Prints one line of advice instead of a traceback if a script runs without the launcher.
+
+Mesh then has no run name and raises ValueError. That is a common first mistake, and a traceback
+would hide the fix, which is to use `weightmesh run`.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,15 @@ import shlex
 import sys
 from types import TracebackType
 
-_LINE = "_weightmesh_line"  # the attribute of an exception that has its line
+_LINE = "_weightmesh_line"  # the attribute of an exception that holds its advice
 _has_hook = False
 
 
 def shorten(error: ValueError) -> None:
-    """`error` says that the run has no name. Nothing changes for a script that catches it."""
+    """Installs a sys.excepthook that prints advice for `error`. A script can still catch it."""
     global _has_hook
     words = getattr(sys, "argv", None) or [""]
-    if not os.path.isfile(words[0]):  # a prompt, or `python -c`
+    if not os.path.isfile(words[0]):  # an interactive session, or `python -c`
         return
     setattr(error, _LINE, _advice(words) or str(error))
     if _has_hook:
@@ -32,7 +36,7 @@ def shorten(error: ValueError) -> None:
 
 
 def _advice(words: list[str]) -> str:
-    """Empty under Slurm's arrays and torchrun, for which the error has advice of its own."""
+    """Empty in a Slurm array and under torchrun, where the error has its own advice."""
     if os.environ.get("SLURM_ARRAY_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID"):
         return ""
     module = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "")

@@ -1,8 +1,10 @@
-"""is_writer: which process writes a script's own files to a folder that replicas share.
+"""weightmesh.is_writer(): picks the one process that writes a script's files to a shared folder.
 
-The writer holds a lock. If it has a Mesh, it also leaves a note with the version of its model. By
-that note the others see that the writer is no longer in the run. And after the writer's end, a
-replica that has trained alone sees that the folder has a better model than its own.
+It replaces `if rank == 0`, because replicas come and go. The writer holds a FolderLock. If it has a
+Mesh, it also keeps a status file with the version of its model, which serves two purposes:
+
+- The other replicas see when the writer hangs or is cut off from the run, and take over.
+- A replica that has trained alone sees that the folder has a better model, and does not write.
 """
 
 from __future__ import annotations
@@ -21,22 +23,26 @@ from ._model_version import ModelVersion, VersionTracker
 _log = logging.getLogger("weightmesh")
 
 _STATUS_FILE = ".weightmesh-written"
-# A writer gets this time to show that it was in a consensus, or to end a write that it has begun.
+# Before its lock is taken away, a writer gets this long to update its status or finish a write.
 _GRACE_SECONDS = 5.0
-_STATUS_WAIT_SECONDS = 1.0
+_STATUS_WAIT_SECONDS = 1.0  # how long a new writer may take to write its status
 _POLL_SECONDS = 0.02
-_STEPS_BEHIND = 16  # fewer are usual among replicas that train together
+# A replica counts as left behind from this many steps on. Smaller gaps are usual among replicas
+# that train together.
+_STEPS_BEHIND = 16
 
 _folders: dict[Path, _Folder] = {}
 _tracker: VersionTracker | None = None  # of this process's newest Mesh
 
 
 class _WriterStatus(NamedTuple):
+    """The content of the status file."""
+
     version: ModelVersion
-    is_apart: bool
-    stands_still: bool  # it takes no steps, and a write is not the cause
+    is_apart: bool  # it is cut off from its run
+    stands_still: bool  # it takes no steps, and not because it is writing
     written_at: float
-    holder: int  # the number of the lock
+    holder: int  # FolderLock.number of the writer
 
 
 def is_writer(folder: str | os.PathLike[str] = ".") -> bool:
@@ -56,7 +62,7 @@ def is_writer(folder: str | os.PathLike[str] = ".") -> bool:
 
 
 def announce(tracker: VersionTracker) -> None:
-    """A Mesh calls it when it begins, after a consensus, and when it loses or finds its run."""
+    """Updates the status files. A Mesh calls it at its start and whenever its version jumps."""
     global _tracker
     _tracker = tracker
     for folder in list(_folders.values()):
@@ -74,16 +80,19 @@ os.register_at_fork(after_in_child=_forget_mesh)
 
 
 class _Folder:
+    """This process's view of one folder."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock = FolderLock(path, "writer", self._watch_steps)
         self._status_lock = threading.Lock()
         self._has_warned = False
         self._granted_step: int | None = None  # in this step the script may be writing
-        self._watched_step: int | None = None  # at the last beat
+        self._watched_step: int | None = None  # the step at the lock's last heartbeat
         self._stands_still = False
 
     def try_acquire(self, own: VersionTracker | None) -> bool:
+        """Returns whether this process may write now. `own` is None if it has no Mesh."""
         is_behind = own is not None and self._has_later_model(own)
         if is_behind:
             self._lock.release()
@@ -103,15 +112,14 @@ class _Folder:
     def write_status(self) -> None:
         if _tracker is None or not self._lock.is_held():
             return
-        with self._status_lock, contextlib.suppress(
-            OSError
-        ):  # a full disk shows when the script writes
+        # A full disk is ignored here. The script notices it when it writes.
+        with self._status_lock, contextlib.suppress(OSError):
             state = _tracker.version(), _tracker.is_apart, self._stands_still
             status = _WriterStatus(*state, time.time(), self._lock.number)
             write_json(self._path / _STATUS_FILE, status, status.holder)
 
     def _read_status(self, own: ModelVersion) -> _WriterStatus | None:
-        """None unless it is of the same run."""
+        """The writer's status, or None unless it belongs to the same run as `own`."""
         try:
             version, *rest = read_json(self._path / _STATUS_FILE)
             status = _WriterStatus(ModelVersion(*version), *rest)
@@ -120,7 +128,7 @@ class _Folder:
         return status if status.version.run_id == own.run_id else None
 
     def _has_writer_of_run(self, own: VersionTracker | None) -> bool:
-        """A writer leaves its note right after it has taken the lock."""
+        """Whether the writer is a replica of our run. Waits briefly for a new writer's status."""
         end = time.monotonic() + _STATUS_WAIT_SECONDS
         while own is not None and time.monotonic() < end:
             if self._read_status(own.version()) is not None:
@@ -129,6 +137,7 @@ class _Folder:
         return False
 
     def _watch_steps(self) -> None:
+        """Called at each heartbeat of the lock. Publishes whether our training has stalled."""
         if _tracker is not None:
             before, self._watched_step = self._watched_step, _tracker.step
             may_write = before == self._granted_step and not self._stands_still
@@ -138,6 +147,7 @@ class _Folder:
                 self.write_status()
 
     def _has_later_model(self, own: VersionTracker) -> bool:
+        """Whether the folder has a better model than ours, which we must not overwrite."""
         version = own.version()
         status = self._read_status(version)
         if status is None or status.written_at <= own.replaces_until():
@@ -147,7 +157,7 @@ class _Folder:
         return status.version.shared_step >= version.shared_step + _STEPS_BEHIND
 
     def _take_over(self, own: VersionTracker) -> bool:
-        """Takes the lock from a writer that does not have the run's model."""
+        """Takes the lock from a writer that is cut off, hangs, or has missed the last average."""
         version, began = own.version(), time.monotonic()
         while not own.is_apart and (status := self._read_status(version)) is not None:
             behind = version.shared_step - status.version.shared_step

@@ -1,4 +1,9 @@
-"""Capture: how a checkpoint gets the values of tensors, and how much host memory that takes."""
+"""Takes the snapshot of tensors that a checkpoint stores.
+
+A background write needs a copy of every tensor in host memory, because the training changes the
+originals meanwhile. A blocking write needs no copy. This module makes the copies, and checks
+beforehand that the host has enough free memory for them.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +16,33 @@ from typing import Any, Callable, Iterator, Mapping, NamedTuple
 
 from .._state.values import Simplifier, is_array, is_tensor
 
-# Another replica of this machine may make its copy at the same time.
+# The share of the free memory that a snapshot may take. It leaves room for another replica on this
+# machine, which may take its snapshot at the same time.
 _FREE_SHARE_MAX = 0.5
+# A smaller snapshot is always allowed, so small models never read the memory statistics.
 _SMALL_BYTES = 1 << 26
-_GROUPS = Path("/sys/fs/cgroup")
+_GROUPS = Path("/sys/fs/cgroup")  # where Linux shows the memory limits of containers and Slurm jobs
 
 
 class Capture(NamedTuple):
-    copies: bool = False  # the training goes on during the write
-    # For a tensor or an array: a new one on the host that is stored in its place, or None.
+    """How tensors get into one checkpoint."""
+
+    copies: bool = False  # True: copy all tensors, so that training can continue during the write
+    # Maps a tensor or an array to a new one in host memory that is stored instead. If it returns
+    # None, the original is stored. global_copy.py uses this to store the global model.
     substitute: Callable[[Any], Any] | None = None
 
 
 class NoRoom(MemoryError):
-    """The host has too little memory for a copy."""
+    """The host has too little free memory for a snapshot."""
 
 
 class Capturer(Simplifier):
-    """With `streams` tensors may stay on their GPU, because the file fetches one at a time."""
+    """A Simplifier, which turns a state_dict into plain values, that also applies a Capture.
+
+    `streams` says that the file format fetches one tensor at a time from the GPU. Unless a copy is
+    needed, tensors then stay on their device.
+    """
 
     def __init__(self, uses_torch: bool, capture: Capture, streams: bool) -> None:
         super().__init__(uses_torch, capture.copies)
@@ -44,14 +58,20 @@ class Capturer(Simplifier):
 
 
 def check_room(values: Any) -> None:
-    """Raises NoRoom. Linux would grant the memory, and then kill the process."""
+    """Raises NoRoom if a copy of the tensors in `values` would not fit into host memory.
+
+    Catching MemoryError is not enough: Linux grants the allocation and then kills the process.
+    """
     needed = sum(_sizes(values))
     if needed > _SMALL_BYTES and needed > _FREE_SHARE_MAX * (free := _free_bytes()):
         raise NoRoom(f"a copy needs {needed / 1e9:.1f} of the host's {free / 1e9:.1f} free GB")
 
 
 def _fills_gpu_storage(tensor: Any) -> bool:
-    """torch.save would write the whole storage of a view."""
+    """Whether this is a plain CUDA tensor that spans its whole storage.
+
+    A smaller view must be copied first, because torch.save writes the whole storage.
+    """
     torch = sys.modules["torch"]
     if not (tensor.is_cuda and type(tensor) is torch.Tensor and tensor.layout == torch.strided):
         return False
@@ -60,6 +80,7 @@ def _fills_gpu_storage(tensor: Any) -> bool:
 
 
 def _sizes(value: Any) -> Iterator[int]:
+    """The size in bytes of each tensor and array in a nested value."""
     if is_array(value):
         yield value.nbytes
     elif is_tensor(value) and not value.is_sparse:
@@ -70,7 +91,7 @@ def _sizes(value: Any) -> Iterator[int]:
 
 
 def _free_bytes() -> float:
-    """Of the machine, and within the limits of a container or a Slurm job."""
+    """The free host memory: the least of what the machine and each enclosing cgroup have left."""
     free = [math.inf]
     with contextlib.suppress(OSError, KeyError):
         free.append(1024 * _numbers(Path("/proc/meminfo"))["MemAvailable"])
@@ -82,6 +103,7 @@ def _free_bytes() -> float:
 
 
 def _free_in_group(group: Path) -> Iterator[int]:
+    """The bytes left under the limit of one cgroup, v2 or v1. Yields nothing without a limit."""
     with contextlib.suppress(OSError, KeyError, ValueError):  # version 2, whose limit may be "max"
         used = _numbers(_GROUPS / group / "memory.stat")
         yield int((_GROUPS / group / "memory.max").read_text()) - used["anon"] - used["shmem"]
@@ -91,4 +113,5 @@ def _free_in_group(group: Path) -> Iterator[int]:
 
 
 def _numbers(path: Path) -> dict[str, int]:
+    """Parses a file with lines such as "MemAvailable: 123" or "anon 456"."""
     return {name: int(number) for name, number in re.findall(r"(\w+):? +(\d+)", path.read_text())}

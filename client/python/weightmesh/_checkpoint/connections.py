@@ -1,4 +1,8 @@
-"""The connections of fsspec behind each Url. Any thread may use them."""
+"""Caches the fsspec file systems through which `Url` reaches object stores.
+
+Uploads that may be cancelled get an event loop of their own, so that aborting them does not disturb
+other users of fsspec in the process. All functions are thread-safe.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +21,23 @@ T = TypeVar("T")
 
 
 def connect(url: str, is_abortable: bool) -> tuple[Any, str]:
-    """Returns the file system, and the object's path in it."""
-    return _connect(url, is_abortable, os.getpid())  # a fork must not use its parent's
+    """Returns the fsspec file system for `url`, and the object's path within it.
+
+    With `is_abortable`, `abort_requests` can interrupt the requests of that file system.
+    """
+    return _connect(url, is_abortable, os.getpid())  # a forked child must not reuse its parent's
 
 
 def forget_credentials() -> None:
-    """The next connections read them again."""
+    """Drops the cached connections, so that the next ones read the credentials again."""
     _connect.cache_clear()
 
 
 def abort_requests(url: str) -> None:
-    """Ends what is under way on the abortable connections. Those calls return nonsense or raise."""
+    """Cancels all running requests on the abortable connection for `url`.
+
+    The interrupted calls may raise or return garbage, so their results must be discarded.
+    """
     import asyncio
 
     loop = _own_loop(url, os.getpid())
@@ -36,6 +46,7 @@ def abort_requests(url: str) -> None:
 
 @functools.lru_cache(maxsize=16)
 def _connect(url: str, is_abortable: bool, process: int) -> tuple[Any, str]:
+    """`process` is part of the cache key."""
     fsspec = importlib.import_module("fsspec")
     options: dict[str, object] = {"skip_instance_cache": True}
     if is_abortable and fsspec.get_filesystem_class(url.partition("://")[0]).async_impl:
@@ -48,7 +59,7 @@ def _connect(url: str, is_abortable: bool, process: int) -> tuple[Any, str]:
 
 @functools.lru_cache(maxsize=None)
 def _own_loop(_url: str, _process: int) -> AbstractEventLoop:
-    """fsspec's common loop may also carry the script's training data."""
+    """Starts a private event loop. fsspec's shared loop may also be loading the training data."""
     import asyncio
 
     loop = asyncio.new_event_loop()
@@ -57,7 +68,11 @@ def _own_loop(_url: str, _process: int) -> AbstractEventLoop:
 
 
 class _LastingExecutor(ThreadPoolExecutor):
-    """Python stops its executors before the write at exit, and asyncio needs one to find a host."""
+    """An executor that runs tasks inline once Python has shut its thread pools down.
+
+    That happens before the atexit handler writes the last checkpoint, and asyncio still needs an
+    executor then to resolve host names.
+    """
 
     def submit(self, function: Callable[..., T], /, *arguments: Any, **named: Any) -> Future[T]:
         with contextlib.suppress(RuntimeError):

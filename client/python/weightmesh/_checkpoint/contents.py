@@ -1,4 +1,9 @@
-"""What a checkpoint holds of a PyTorch module, in a file or in a folder. See format.py."""
+"""Saves and loads the state_dict of a PyTorch module, for both checkpoint files and folders.
+
+A plain state_dict is not always enough. It may contain functions, omit trained parameters, or
+include a frozen base model that need not be stored. This module records those cases under
+`state[".model"]`, which format.py describes, and checks them at a resume.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +20,18 @@ from .locations import Location
 
 
 class Contents:
-    """Under FSDP2 all ranks call each method."""
+    """The module's side of one save or load. Under FSDP2 all ranks must call each method."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
         self.own = module.state_dict()
 
     def to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
-        """The entry "model", and `rest` with all else that the module needs."""
+        """Returns the checkpoint's "model" entry, and `rest` with the module's metadata added."""
         about = dict(rest.state.get(MODEL, {}))
         for name, value in self.own.items():
             if isinstance(value, torch.ScriptObject):  # as of a quantized LSTM; no file can hold it
+                # A ScriptObject, as in a quantized LSTM, cannot be stored. Only its checksum is.
                 about["base"] = {**about.get("base", {}), name: whole_checksum(value)}
         stored = {k: value for k, value in self.own.items() if k not in about.get("base", ())}
         split = Split(stored, keeps_tensors=True)
@@ -34,7 +40,11 @@ class Contents:
         return split.data, rest._replace(state={**rest.state, MODEL: about}) if about else rest
 
     def check(self, path: Location, weights: Mapping[str, Any], rest: Checkpoint) -> None:
-        """Raises UnfitCheckpoint. It reads only the shapes of the checkpoint's tensors."""
+        """Raises UnfitCheckpoint unless the checkpoint fits this module.
+
+        It compares names, shapes and the checksums of the frozen base. It does not read the values
+        of `weights`, so it can run before they are loaded.
+        """
         about = rest.state.get(MODEL, {})
         base, buffers = about.get("base", {}), buffers_of(self._module)
         own = {name: None for name in buffers if name in weights}
@@ -44,7 +54,8 @@ class Contents:
         added = added_names(self._module, self.own)
         check_model(path, saved, own, {*buffers, *added})
         hidden, parameters = about.get("hidden", {}), dict(self._module.named_parameters())
-        # Without "hidden", an earlier release has written the file. A hook may load them then.
+        # Files of earlier releases have no "hidden" entry. A load hook may restore those
+        # parameters.
         needed = {} if added else hidden_parameters(self._module, self.own)
         needed.update({name: parameters[name] for name in hidden if name in parameters})
         if hidden or not has_own_loader(self._module, None):
@@ -59,7 +70,7 @@ class Contents:
             )
 
     def load(self, path: Location, weights: Mapping[str, Any], rest: Checkpoint) -> None:
-        """Call `check` first."""
+        """Copies the checkpoint's values into the module. Call `check` first."""
         about = rest.state.get(MODEL, {})
         joined = CodeRestorer(dict(self.own), keeps_tensors=True).join(weights, about.get("notes"))
         try:
@@ -72,13 +83,14 @@ class Contents:
 
 
 def whole_checksum(value: Any) -> str | None:
-    """The same with any number of ranks. For a DTensor all of them call it."""
+    """A checksum that does not depend on the sharding. For a DTensor this is a collective call."""
     if hasattr(value, "full_tensor"):
         value = value.to(value.device_mesh.device_type).full_tensor()
     return checksum(_unpacked(value))
 
 
 def _unpacked(value: Any) -> Any:
+    """Replaces ScriptObjects and quantized tensors by plain values that can be checksummed."""
     if isinstance(value, torch.ScriptObject):
         return _unpacked(value.__getstate__())
     if isinstance(value, (list, tuple)):
@@ -87,7 +99,10 @@ def _unpacked(value: Any) -> Any:
 
 
 def has_own_loader(module: torch.nn.Module, name: str | None) -> bool:
-    """Whether other code than PyTorch's default sees this entry in a load. None: any entry."""
+    """Whether a hook or an overridden method takes part in loading the entry `name`.
+
+    With `name=None`, whether that is true for any entry.
+    """
     default = torch.nn.Module
     return type(module).load_state_dict is not default.load_state_dict or any(
         part._load_state_dict_pre_hooks

@@ -1,4 +1,9 @@
-"""Replaces a file or a folder all or nothing, while other processes may do the same."""
+"""Atomically replaces a checkpoint file or folder on a disk that several writers may share.
+
+The new content is first written to a *draft*, a hidden temporary file or folder next to the target,
+and then renamed into place. A crash at any point leaves either the old or the new checkpoint.
+upload.py does the same for object stores.
+"""
 
 from __future__ import annotations
 
@@ -15,23 +20,23 @@ from typing import Callable, ContextManager
 
 from .._folder import FolderLock, is_locked, lock, lock_domain
 
-# A process that is paused while it holds the lock of a path delays the other writers this long.
+# How long to wait for the writer lock before taking it by force. Its holder may be suspended.
 _LOCK_WAIT_SECONDS_MAX = 30
 # Some network file systems do not show the locks of other machines. So the draft of another machine
 # counts as abandoned only if it has not changed for this long.
 _DRAFT_IDLE_SECONDS_MAX = 600
-_HOLDER = ".holder"  # in the draft of a folder: the file that its writer locks
+_HOLDER = ".holder"  # the file inside a draft folder that its writer keeps locked
 
 
 class Draft:
-    """The next content of `path`, under a hidden name beside it. Call `write`, or fill the
-    folder at `location`, and then commit.
+    """The next content of `path`. Call `write`, or fill the folder at `location`, then `commit`.
 
-    A file is opened once, written in order and closed before it is renamed. A bucket's mount allows
-    nothing else.
+    A file is opened once, written sequentially and closed before it is renamed, because FUSE mounts
+    of buckets support nothing else.
 
-    The writer holds a lock on its draft. A new Draft removes those of writers that have died.
-    A folder cannot be replaced in one step. So `path` becomes a symbolic link to the folder.
+    A folder cannot be replaced atomically, so `path` becomes a symbolic link to the folder.
+
+    The writer keeps its draft locked. Each new Draft removes the drafts of writers that have died.
     """
 
     def __init__(self, path: Path, is_folder: bool = False) -> None:
@@ -54,8 +59,11 @@ class Draft:
         self._file.flush()
 
     def commit(self, may_replace: Callable[[], bool]) -> bool:
-        """Puts the draft in its place if may_replace(). No other writer acts between the two. The
-        files inside a folder must have been synced."""
+        """Moves the draft to `path` if may_replace() returns True, and returns whether it did.
+
+        The check and the rename happen under the writer lock. For a folder, the caller must have
+        fsynced the files in it.
+        """
         self._file.flush()
         os.fsync(self._file.fileno())
         if self._is_folder:
@@ -63,8 +71,9 @@ class Draft:
         with writer_lock(self._path):
             self._file.close()
             now = time.time()
-            with contextlib.suppress(OSError):  # not all file systems can
-                os.utime(self.location, (now, now))  # their clock is coarse, or a server's
+            # Set the time from our own clock. A file system's is coarse, or is that of a server.
+            with contextlib.suppress(OSError):
+                os.utime(self.location, (now, now))
             if not may_replace():
                 return False
             if self._is_folder:
@@ -81,7 +90,11 @@ class Draft:
         _remove(self.location)
 
     def _link(self) -> None:
-        """If the writer dies in here, a draft links to each folder that may be left over."""
+        """Gives the draft folder its final name, and points the symbolic link `path` at it.
+
+        The two temporary links have draft names. If the writer dies in here, they lead the next
+        writer's clean-up to the folders that are left over.
+        """
         path, aside = self._path, _aside_name(self._path)
         earlier = _linked_folder(path, path)
         folder = path.with_name(f"{path.name}.shards-{secrets.token_hex(8)}")
@@ -90,7 +103,7 @@ class Draft:
         if earlier is not None:
             link_to_earlier.symlink_to(earlier.name)
         self.location.rename(folder)
-        if path.is_dir() and not path.is_symlink():  # a copy that followed the link
+        if path.is_dir() and not path.is_symlink():  # a real folder, as after `cp -L`
             _remove(aside)
             path.rename(aside)
         os.replace(link, path)
@@ -101,7 +114,7 @@ class Draft:
 
 
 def find_folder(path: Path) -> Path | None:
-    """Where the content is that a Draft of a folder has put at `path`. None if nothing is there."""
+    """The real location of the checkpoint folder at `path`, or None if there is none."""
     for location in path, _aside_name(path):
         if os.path.lexists(location):
             return Path(os.path.realpath(location))
@@ -122,6 +135,7 @@ def _draft_name(path: Path) -> Path:
 
 
 def _aside_name(path: Path) -> Path:
+    """Where a real folder at `path` waits while a symbolic link replaces it."""
     return path.with_name(f".{path.name}.replaced")
 
 
@@ -133,6 +147,7 @@ def _linked_folder(link: Path, path: Path) -> Path | None:
 
 
 def _domain(path: Path) -> str:
+    """A tag for draft names. It is equal for writers that can see each other's file locks."""
     return f"{zlib.crc32(lock_domain(path.parent)):08x}"
 
 
@@ -149,6 +164,7 @@ def _remove_abandoned_drafts(path: Path) -> None:
 
 
 def _is_abandoned(draft: Path, is_local: bool) -> bool:
+    """Whether the draft's writer has died. `is_local` says that its lock would be visible here."""
     if draft.is_symlink():  # exists only while its writer holds the lock of the path
         return is_local or time.time() - draft.lstat().st_mtime > _DRAFT_IDLE_SECONDS_MAX
     is_held = is_locked(draft / _HOLDER if draft.is_dir() else draft)
@@ -159,11 +175,12 @@ def _is_abandoned(draft: Path, is_local: bool) -> bool:
 
 
 def writer_lock(path: Path) -> ContextManager[None]:
-    """Keeps the other writers of `path` out."""
+    """The lock that keeps the other writers of `path` out."""
     return FolderLock(path.parent, f"{path.name}.turn").held(_LOCK_WAIT_SECONDS_MAX)
 
 
 def make_folders(folder: Path) -> None:
+    """Like `mkdir -p`, but each new folder is fsynced so that it survives a power loss."""
     if not folder.is_dir():
         make_folders(folder.parent)
         folder.mkdir(exist_ok=True)

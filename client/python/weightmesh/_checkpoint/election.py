@@ -1,7 +1,8 @@
-"""Election: finds out which of the replicas that share a checkpoint does a write by the clock.
+"""Elects the one replica that writes a periodic checkpoint to a path that several share.
 
-It runs on its own thread, so a slow store stalls no training. It comes before the copy of the
-model, so only the winner pays for that. The others watch, and take over if the winner fails.
+The winner is the replica that gets the path's Lease. The election runs on a background thread, so a
+slow store does not stall the training. It precedes the snapshot of the model, so only the winner
+pays for that copy. The other replicas watch the file, and take over if the winner fails.
 """
 
 from __future__ import annotations
@@ -15,21 +16,27 @@ from .lease import Lease
 from .locations import Location, resolved
 from .url import Url
 
-# A disk answers at once unless it hangs, so the write can begin in the step in which it is due.
+# How long the constructor waits for the first result on a disk. A disk answers at once unless it
+# hangs, so the write can usually begin in the step in which it is due.
 _DISK_WAIT_SECONDS_MAX = 5.0
 
 
 class Election:
-    """find_newer() returns the header of another replica's write with steps that are news here.
-    That makes this write needless if it is younger than `every_seconds`, or has ended meanwhile."""
+    """One election, which starts at once. The training thread polls `is_over` in each step.
+
+    find_newer() returns the header of the file at `location` if another replica has saved new steps
+    there, and otherwise None. Such a file makes this replica's write unnecessary if it is younger
+    than `every_seconds`, or if it appeared during the election.
+    """
 
     def __init__(
         self, location: Location, find_newer: Callable[[], Header | None], every_seconds: float
     ) -> None:
         self.lease = Lease(resolved(location))
         self.is_over = False
-        self.recent: Header | None = None  # once it is over; None: this replica has won
-        self.write_seconds = 0.0  # of `recent`, if this replica has seen its end
+        # The result, once `is_over`: None if this replica has won, or else the other one's file.
+        self.recent: Header | None = None
+        self.write_seconds = 0.0  # how long that file took to write; 0 if not observed
         self._find_newer, self._every_seconds = find_newer, every_seconds
         self._seen: set[Header | None] = set()
         self._has_polled = threading.Event()
@@ -42,6 +49,7 @@ class Election:
             self._has_polled.wait(0 if isinstance(location, Url) else _DISK_WAIT_SECONDS_MAX)
 
     def cancel(self) -> None:
+        """Ends the election, and releases the lease if this replica holds it."""
         self.lease.cancel()
         if self._thread.is_alive():
             self._thread.join()
@@ -55,6 +63,7 @@ class Election:
             self._has_polled.set()
 
     def _is_needless(self) -> bool:
+        """Whether another replica's write has made ours unnecessary. Sets `recent` if so."""
         if (found := self._find_newer()) is not None:
             age, is_new = (
                 max(time.time() - found.saved_at, 0),

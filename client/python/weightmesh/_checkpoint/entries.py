@@ -1,4 +1,9 @@
-"""The entries of a checkpoint and their checks, however they are stored. See format.py."""
+"""The types that describe a checkpoint, and the checks that all storage formats share.
+
+An *entry* is a top-level key of a checkpoint, such as "step", "model" or "state". format.py lists
+them. This module converts between entries and typed values, and builds the errors for files that
+are damaged or belong to another model.
+"""
 
 from __future__ import annotations
 
@@ -6,34 +11,37 @@ import contextlib
 import json
 import os
 import time
-from typing import Any, Callable, Container, Iterator, Mapping, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, Container, Iterator, Mapping, NamedTuple
 
 from .._job import Job
-from .._secrets import without_url_secrets
 from .._model_version import ModelVersion
+from .._secrets import without_url_secrets
 from .._state.extra_state import EXTRA
 from .._state.objects import Split
 from .._state.values import Simplifier, is_array, is_tensor, local_part, restore, tensors_in
 from .cancellation import Cancellation
 from .locations import Location
 
-FORMAT = 1
+if TYPE_CHECKING:
+    import torch
+
+FORMAT = 1  # the format number that this release writes, and the highest that it reads
 HEADER = ("format", *ModelVersion._fields, "job")  # these can be read without the tensors
-MODEL = ".model"  # in "state": what the model needs beside its state_dict
+MODEL = ".model"  # the key in "state" for the model's metadata: see contents.py
 
 
 class Checkpoint(NamedTuple):
-    """What a checkpoint holds beside the weights."""
+    """Everything in a checkpoint except the weights."""
 
     version: ModelVersion
-    state: dict[str, Any]  # for each name, what that part's state_dict() returned
-    course: dict[str, Any] | None = None  # the record of the run's course
-    job: Job | None = None
-    saved_at: float = 0.0  # of one that was read, and has a job
+    state: dict[str, Any]  # the state_dict of each object in Mesh's `state`
+    course: dict[str, Any] | None = None  # the state of the sync schedule, with local steps
+    job: Job | None = None  # None in files of release 0.5 or older
+    saved_at: float = 0.0  # time.time() of the write; only set by a read, and if there is a job
 
 
 class Header(NamedTuple):
-    """What a checkpoint says of itself."""
+    """The metadata of a checkpoint, which can be read without loading any tensor."""
 
     version: ModelVersion
     job: Job
@@ -41,33 +49,39 @@ class Header(NamedTuple):
 
 
 class Saved(NamedTuple):
-    """Where a write has left the model, for people."""
+    """The result of a write, as it is shown to the user. `path` contains no credentials."""
 
     step: int
     path: str
 
     @staticmethod
     def at(step: int, path: str) -> Saved:
-        """Of a framework's path or URL."""
+        """Makes `path` absolute, or removes the credentials if it is a URL."""
         return Saved(step, without_url_secrets(path) if "://" in path else os.path.abspath(path))
 
 
 class ReplacePolicy(NamedTuple):
-    """How a write treats what is at its path."""
+    """Says when a write may replace the file that is already at its path."""
 
-    since: float  # a later version of the run stays, if it was written after this time.time()
-    make_room: Callable[[Location], None] = lambda _: None  # may move it aside
+    # A time.time(). A file of the same run is kept if it was written after this and is further
+    # ahead.
+    since: float
+    make_room: Callable[[Location], None] = lambda _: None  # may move the old file aside
     cancellation: Cancellation = Cancellation()
 
     def is_allowed(self, path: Location, is_superseded: bool) -> bool:
-        """Makes room if it is."""
+        """The last check before the file is replaced. Calls `make_room` if the answer is yes.
+
+        Raises Cancelled if the write was cancelled.
+        """
         self.cancellation.commit()
         if not is_superseded:
             self.make_room(path)
         return not is_superseded
 
 
-Write = Callable[[Location, ReplacePolicy], bool]  # returns whether it has replaced the path
+# A prepared write. It returns whether it has replaced the file at the given location.
+Write = Callable[[Location, ReplacePolicy], bool]
 
 
 class UnfitCheckpoint(ValueError):
@@ -75,12 +89,13 @@ class UnfitCheckpoint(ValueError):
 
 
 class FatalCheckpoint(UnfitCheckpoint):
-    """The replica must not go on without that checkpoint, even if the others have theirs."""
+    """An error that ends the replica, even if the other replicas have usable checkpoints."""
 
 
 def make_entries(
     weights: Mapping[str, Any], rest: Checkpoint, simplifier: Simplifier
 ) -> dict[str, Any]:
+    """Builds the entries to store. `simplifier` converts their values to plain data."""
     entries = {"format": FORMAT, **rest.version._asdict()}
     if not rest.version.is_quantized:
         del entries["is_quantized"]
@@ -96,14 +111,14 @@ def make_entries(
 
 
 def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpoint]:
-    """Undoes make_entries: the weights, and the rest."""
+    """The inverse of make_entries. Returns the weights and everything else."""
     weights, state = restore([entries["model"], entries["state"]], entries.get("types", {}))
     course = json.loads(entries.get("course", "null"))
     return dict(weights), Checkpoint(_version(entries), dict(state), course, *_job(entries))
 
 
-def read_header(path: Location, entries: Any) -> ModelVersion:
-    """Raises UnfitCheckpoint if `entries` are foreign or of a later format."""
+def read_header(path: Location, entries: object) -> ModelVersion:
+    """Raises UnfitCheckpoint if `entries` are not a checkpoint's, or are of a later format."""
     if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
         raise foreign(path, "it has no number of a format")
     if entries["format"] > FORMAT:
@@ -118,7 +133,7 @@ def read_header(path: Location, entries: Any) -> ModelVersion:
 
 
 def whole_header(path: Location, entries: Any, changed_at: float) -> Header:
-    """As read_header. `changed_at` is the time of the file."""
+    """Like read_header, with the job and time. Old files lack a time, so `changed_at` is used."""
     version, (job, saved_at) = read_header(path, entries), _job(entries)
     return Header(version, job or Job.of_run(version.run_id), saved_at or changed_at)
 
@@ -136,10 +151,12 @@ def _version(entries: Mapping[str, Any]) -> ModelVersion:
 
 
 def check_for_nan(path: Location, weights: Mapping[str, Any]) -> None:
+    """Raises ValueError if a weight is NaN, so that a diverged model never replaces a good one."""
     for name, value in weights.items():
         if is_tensor(value):
             has_nan = any(map(_has_nan, tensors_in(Split(local_part(value)).data)))
         else:
+            # min() propagates NaN
             has_nan = is_array(value) and value.size and value.min() != value.min()
         if has_nan:
             raise ValueError(
@@ -148,9 +165,9 @@ def check_for_nan(path: Location, weights: Mapping[str, Any]) -> None:
             )
 
 
-def _has_nan(tensor: Any) -> bool:
+def _has_nan(tensor: torch.Tensor) -> bool:
     with contextlib.suppress(RuntimeError, TypeError):  # not all types have a sum
-        if tensor.is_floating_point() and not tensor.sum().isnan():  # one pass, and no memory
+        if tensor.is_floating_point() and not tensor.sum().isnan():  # fast path: one pass, no copy
             return False
     try:
         return bool((tensor.is_floating_point() or tensor.is_complex()) and tensor.isnan().any())
@@ -161,8 +178,10 @@ def _has_nan(tensor: Any) -> bool:
 def check_model(
     path: Location, saved: Mapping[str, Any], own: Mapping[str, Any], grown: Container[str] = ()
 ) -> None:
-    """Raises UnfitCheckpoint unless both have the same names, and but for extra state and the
-    `grown` buffers the same shapes."""
+    """Raises UnfitCheckpoint unless the `saved` and `own` state_dicts have equal keys and shapes.
+
+    The shapes of extra state and of the entries named in `grown` may differ.
+    """
     faults = [f"it lacks {name}" for name in own if name not in saved]
     for name, value in saved.items():
         if name not in own:
@@ -178,6 +197,7 @@ def check_model(
 
 
 def foreign(path: Location, cause: str) -> UnfitCheckpoint:
+    """The error for a file that weightmesh has not written."""
     return UnfitCheckpoint(
         f"{path} is not a checkpoint of Mesh.save for this kind of model: {cause}. Name another "
         "path. To begin with its weights, load them yourself before you make the Mesh"
@@ -185,6 +205,7 @@ def foreign(path: Location, cause: str) -> UnfitCheckpoint:
 
 
 def damaged(path: Location, cause: str) -> UnfitCheckpoint:
+    """The error for a checkpoint that is truncated or corrupt."""
     return UnfitCheckpoint(
         f"the checkpoint {path} is damaged: {cause}. Another replica's file can take its place"
     )
@@ -192,7 +213,7 @@ def damaged(path: Location, cause: str) -> UnfitCheckpoint:
 
 @contextlib.contextmanager
 def parsing(path: Location) -> Iterator[None]:
-    """Reports errors as damage. The parsers of zip, pickle and JSON raise many kinds of them."""
+    """Reports errors in the block as a damaged file. zip, pickle and JSON raise many types."""
     try:
         yield
     except (UnfitCheckpoint, MemoryError, PermissionError):

@@ -1,8 +1,10 @@
-"""Spare files: where a model goes if it cannot take the place of its checkpoint, and how a resume
-finds it there.
+"""Where a model is saved if it cannot go to its checkpoint's path, and how a resume finds it.
 
-A *local copy* stands in for a last write that a bucket or a disk has refused. A *quantized file*
-lies beside an exact checkpoint that it must not replace.
+There are two kinds of fallback file:
+
+- A *local copy* is written to this machine's disk when a bucket or a disk refuses the last write.
+- A *quantized file*, `NAME.quantized`, holds weights that descend from an 8-bit copy of the model.
+  They must not replace an exact checkpoint, even if they have more steps.
 """
 
 from __future__ import annotations
@@ -20,19 +22,21 @@ from .entries import Header
 from .founders import choose, report_of
 from .locations import Location, beside, full_name
 
+# Reads the header of a checkpoint. It returns None if there is no readable one.
 FindHeader = Callable[[Location], Optional[Header]]
 
-_NAME_LENGTH_MAX = 40
+_NAME_LENGTH_MAX = 40  # of the checkpoint's name, as part of a local copy's name
 
 
 def local_locations(location: Location) -> list[Path]:
-    """Where a local copy may be, the preferred place first."""
+    """The possible paths of a local copy, best first. A digest ties them to `location`."""
     digest = hashlib.sha256(os.fsencode(full_name(location))).hexdigest()[:8]
     name = f"weightmesh-unsaved-{digest}-{location.name[-_NAME_LENGTH_MAX:]}"
     return [folder / name for folder in local_folders()]
 
 
 def local_copies(location: Location) -> list[Path]:
+    """The local copies that exist."""
     return list(filter(os.path.exists, local_locations(location)))
 
 
@@ -41,14 +45,14 @@ def quantized_location(location: Location) -> Location:
 
 
 def remove_local_copies(location: Location, job: int, step: int, find: FindHeader) -> None:
-    """`location` holds that step of that job now."""
+    """Deletes the copies that are obsolete now that `location` holds this step of this job."""
     for copy in local_copies(location):
         if (found := find(copy)) and found.job.number == job and found.version.step <= step:
             remove_committed(copy)
 
 
 def find_best(location: Location, find: FindHeader) -> Location:
-    """`location` itself, or the spare file that has more of the training."""
+    """Returns the file to resume from: `location`, or a fallback with more training."""
     best, header = location, find(location)
     with contextlib.suppress(OSError):  # a signed URL opens only one object
         found = header and find(quantized_location(location))
@@ -61,9 +65,10 @@ def find_best(location: Location, find: FindHeader) -> Location:
 
 
 def _is_better(fallback: Header, other: Header) -> bool:
+    """Of different jobs the newer file wins. Within one job the library's ranking decides."""
     if fallback.job.number != other.job.number:
         return fallback.saved_at > other.saved_at
-    # Among equals the library takes the first.
+    # The library takes the first among equals, so put the newer file first.
     both = sorted([other, fallback], key=lambda each: -each.saved_at)
     reports = [report_of(each, Holding.CHECKPOINT, "") for each in both]
     return both[choose(reports, run_id="", run_step=0).best] is fallback

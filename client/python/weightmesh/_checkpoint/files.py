@@ -1,4 +1,9 @@
-"""Checkpoints that are one zip file, and those of NumPy arrays among them. See format.py."""
+"""Checkpoints that consist of a single zip file. format.py describes their contents.
+
+ZipCheckpoint has the logic that does not depend on the kind of model: atomic writes, checksums, and
+the rule that a checkpoint which is further ahead is not overwritten. Its subclasses are ArrayFile
+here, for NumPy arrays, and ModuleFile in module.py, for PyTorch.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ from .._state.encoding import decode, to_outline
 from .._state.values import is_array
 from .cancellation import Cancellation
 from .capture import Capture, Capturer, check_room
+from .draft import Draft
 from .entries import (
     HEADER,
     Checkpoint,
@@ -36,21 +42,21 @@ from .entries import (
     restore_entries,
     whole_header,
 )
-from .draft import Draft
 from .locations import Location, read_file, resolved
 from .upload import Upload
 from .url import StoreError, Url
 
 _ZIP_START = b"PK\x03\x04"
-_DOS_FOLDER = 0x10  # in the attributes of a zip file's member
+_DOS_FOLDER = 0x10  # the directory bit in the attributes of a zip member
 
 
 def new_draft(path: Location, cancellation: Cancellation) -> Draft | Upload:
+    """A temporary file or upload that atomically replaces `path` when it is committed."""
     return Upload(path, cancellation) if isinstance(path, Url) else Draft(path)
 
 
 class ZipCheckpoint(abc.ABC):
-    """Writes and checks the file. A subclass knows the model, and what is inside the file."""
+    """Saves and loads the model whose state_dict is `weights`. Subclasses do the encoding."""
 
     _uses_torch = False
 
@@ -58,6 +64,7 @@ class ZipCheckpoint(abc.ABC):
         self._weights = weights
 
     def prepare(self, path: Location, rest: Checkpoint, capture: Capture) -> Write:
+        """Takes the snapshot now, and returns the function that writes it on any thread."""
         weights, stored = self._to_store(rest)
         if capture.copies:
             check_room([weights, stored.state])
@@ -67,13 +74,14 @@ class ZipCheckpoint(abc.ABC):
             check_for_nan(path, entries["model"])
 
         def write(target: Location, policy: ReplacePolicy) -> bool:
-            if capture.copies:  # here the training does not wait for it
+            if capture.copies:  # a background write does this check off the training thread
                 check_for_nan(path, entries["model"])
             return self._write(entries, rest.version, target, policy)
 
         return write
 
     def version(self, path: Location) -> ModelVersion | None:
+        """The version of the checkpoint at `path`, or None if there is no readable one."""
         return None if _is_no_file(path) else self._version_after(path, -math.inf)
 
     @classmethod
@@ -82,7 +90,11 @@ class ZipCheckpoint(abc.ABC):
 
     @classmethod
     def _dated_header(cls, path: Location) -> tuple[Header, float]:
-        """With the time of the write. That of a bucket is coarse, and by another clock."""
+        """Returns the header, and the time of the write.
+
+        On a disk that is the file's mtime. A bucket's is coarse and comes from another clock, so
+        there the time in the header is used.
+        """
 
         def parse(file: IO[bytes]) -> tuple[Header, float]:
             with parsing(path):
@@ -95,7 +107,7 @@ class ZipCheckpoint(abc.ABC):
         return read_file(path, parse, is_whole=False)
 
     def _write(
-        self, entries: Any, version: ModelVersion, path: Location, policy: ReplacePolicy
+        self, entries: dict[str, Any], version: ModelVersion, path: Location, policy: ReplacePolicy
     ) -> bool:
         if _is_no_file(path):
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
@@ -114,6 +126,7 @@ class ZipCheckpoint(abc.ABC):
             return draft.commit(lambda: policy.is_allowed(target, is_superseded()))
 
     def read(self, path: Location) -> Checkpoint | None:
+        """Loads the weights into the model, and returns the rest. None if the file is missing."""
         if _is_no_file(path):
             cause = "it is not a file; only a model under FSDP2 is saved as a folder"
             raise FatalCheckpoint(*foreign(path, cause).args)
@@ -133,6 +146,7 @@ class ZipCheckpoint(abc.ABC):
         return checkpoint
 
     def _is_superseded(self, path: Location, header: ModelVersion, since: float) -> bool:
+        """Whether a checkpoint ahead of `header` has been written to `path` after `since`."""
         found = self._version_after(path, since)
         return found is not None and found.is_ahead_of(header)
 
@@ -146,9 +160,11 @@ class ZipCheckpoint(abc.ABC):
         return header.version if written_at > since else None
 
     def _completed(self, entries: dict[str, Any]) -> dict[str, Any]:
+        """Lets a subclass add to the entries before they are written."""
         return entries
 
     def _to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
+        """Lets a subclass choose which weights are stored, and add metadata to `rest`."""
         return self._weights, rest
 
     @abc.abstractmethod
@@ -156,16 +172,17 @@ class ZipCheckpoint(abc.ABC):
         """Checks the weights, and gives them to the model."""
 
     @abc.abstractmethod
-    def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None: ...
+    def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
+        """Writes the entries to `file`, which is not seekable."""
 
     @staticmethod
     @abc.abstractmethod
     def _peek(path: Location, archive: zipfile.ZipFile) -> Any:
-        """The entries, without reading any tensor."""
+        """Reads the entries of the header, without loading any tensor."""
 
     @abc.abstractmethod
     def _parse(self, path: Location, file: IO[bytes]) -> Any:
-        """The entries."""
+        """Reads all entries."""
 
 
 class ArrayFile(ZipCheckpoint):
@@ -215,7 +232,7 @@ class ArrayFile(ZipCheckpoint):
 
 
 def _is_no_file(path: Location) -> bool:
-    """Whether something else than a file is there."""
+    """Whether `path` exists and is not a regular file, such as a folder or a pipe."""
     try:
         return not isinstance(path, Url) and not stat.S_ISREG(path.stat().st_mode)
     except OSError:
@@ -223,7 +240,7 @@ def _is_no_file(path: Location) -> bool:
 
 
 def _open_whole_archive(path: Location, file: IO[bytes]) -> zipfile.ZipFile:
-    """Compares every member with its CRC, which torch.load does not."""
+    """Opens the zip file, and verifies the CRC of every member. torch.load does not do that."""
     start = file.read(len(_ZIP_START))
     if not start:
         raise damaged(path, "it is empty")

@@ -1,4 +1,4 @@
-"""Checkpoints: a model, its step and its state, written all or nothing.
+"""The checkpoint format, and the functions that write and read it for any kind of model.
 
 Format 1. Every later release must read it; tests/python/checkpoints holds samples. A checkpoint has
 these entries:
@@ -7,8 +7,9 @@ these entries:
   run_id  the run that wrote it.
   step    the steps that the run had done.
   shared_step, is_agreed
-          how much of the run's training the model has: see _model_version.py. They may be missing,
-          and then count as `step` and False.
+          the last step that the replica took together with its run, and whether the weights are
+          the result of a global average: see _model_version.py. If they are missing, they count
+          as `step` and False.
   is_quantized
           only if true: the replica has trained from an 8-bit copy of the global model.
   job     a JSON list: the number of the job (_job.py), the name by which it has started over, and
@@ -19,17 +20,17 @@ these entries:
           ".model"       "notes": the same for the model. "hidden": trained parameters that its
                          state_dict lacks. "base": a checksum for each entry that `model` leaves
                          out, because the script builds it again.
-          ".schedules"   "owed": the name and Schedule.dump of each scheduler that lacks a step.
-                         "epochs": the names of those that move once in each epoch.
-                         "passed": the last stop of a loop, and the names of those that have
-                         moved for it. That stop can lie after `step`.
+          ".schedules"   "owed": the name and Schedule.dump of each scheduler that is a step behind.
+                         "epochs": the names of the schedulers that step once per epoch.
+                         "passed": the step at which the last loop ended, and the names of the
+                         schedulers that have stepped for that end. It can lie after `step`.
           ".settings"    the optimizers and schedulers as the script has built them: see
                          _state/settings.py.
           ".shared"      True: the data loaders are those of one of several writers of the file.
   types   only if needed. `model` and `state` hold nothing but None, bool, int, float, str, list,
           tuple, dict and tensors. Any other value is stored as the nearest of these, and `types`
           says what it was: see _state/values.py.
-  course  only with local steps: a JSON text with what the run has learnt, such as its warm-up.
+  course  only with local steps: the state of the sync schedule as JSON, such as its warm-up.
 
 They are stored in one of three ways:
 
@@ -53,7 +54,7 @@ from .._model_version import ModelVersion
 from .capture import Capture
 from .entries import Checkpoint, FatalCheckpoint, Header, ReplacePolicy, UnfitCheckpoint, Write
 from .files import ArrayFile, ZipCheckpoint
-from .locations import LocationLike, Location, locate
+from .locations import Location, LocationLike, locate
 from .url import StoreError, Url
 
 URL_ADVICE = (
@@ -81,15 +82,18 @@ def write_checkpoint(path: LocationLike, model: Any, rest: Checkpoint, since: fl
 
 
 def prepare_checkpoint(path: Location, model: Any, rest: Checkpoint, capture: Capture) -> Write:
-    """The part of write_checkpoint that reads the model. The result does the rest, for any path.
-    If `capture` copies, model and state may change before that, and this may raise NoRoom."""
+    """Takes the snapshot for write_checkpoint, and returns the function that writes it.
+
+    If `capture` makes copies, the training may continue before that function is called, and this
+    call may raise NoRoom.
+    """
     write: Write = _storage(model, path).prepare(path, rest, capture)
     return write
 
 
 @contextlib.contextmanager
 def writing(path: Location) -> Iterator[None]:
-    """Adds the checkpoint and the cure to an OSError."""
+    """Adds the checkpoint's path and advice for the user to any OSError in the block."""
     try:
         yield
     except OSError as error:
@@ -102,7 +106,7 @@ def writing(path: Location) -> Iterator[None]:
 
 @contextlib.contextmanager
 def reading(path: Location) -> Iterator[None]:
-    """A store that fails must not look like a missing or damaged file, or the job begins anew."""
+    """Makes a store's failure fatal. Treating it as a missing file would restart from step 0."""
     try:
         yield
     except StoreError as error:
@@ -116,8 +120,11 @@ def stored_version(path: Location, model: Any) -> ModelVersion | None:
 
 
 def header_reader(model: Any) -> Callable[[Location], Header]:
-    """The result reads no tensor, and any thread of one rank may call it. It raises ValueError and
-    OSError."""
+    """Returns a function that reads the header of a checkpoint for this kind of model.
+
+    That function is not a collective call, and any thread may use it. It raises ValueError and
+    OSError.
+    """
     peek: Callable[[Location], Header] = _kind(model).header
     return peek
 
@@ -156,13 +163,14 @@ def refuse_shards_at_url(path: Location) -> None:
 
 
 def _storage(model: Any, path: Location) -> Any:
+    """The object that saves and loads this model: an instance of `_kind(model)`."""
     kind = _kind(model)
     if not issubclass(kind, ZipCheckpoint):
         refuse_shards_at_url(path)
     return kind(model)
 
 
-def _kind(model: Any) -> Any:
+def _kind(model: object) -> Any:
     """A subclass of ZipCheckpoint, or ShardFolder."""
     if isinstance(model, Mapping):
         return ArrayFile

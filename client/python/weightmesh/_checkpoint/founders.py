@@ -1,4 +1,10 @@
-"""What the founders of a run have brought: how they tell each other, and how the user is told."""
+"""Lets the replicas that start a run together, its *founders*, compare their checkpoints.
+
+Each machine may have found a different file: an older one, one of another job, or none. Each
+founder describes its file in a Report. `gather` exchanges the reports, and the C library picks the
+one to resume from (include/weightmesh/resume.h). If the choice is ambiguous, `describe_refusal`
+explains that to the user.
+"""
 
 from __future__ import annotations
 
@@ -10,37 +16,39 @@ from .._native.resume import Choice, Holder, Holding, Verdict, choose_start, cou
 from .entries import Header
 
 START_OVER = '`weightmesh run --start-over` or Mesh(start_over="a new name")'
-_LINES_MAX = 12
+_LINES_MAX = 12  # of the list of files in an error message
 
-# Gets a number for the meeting, a rank and a value. Returns the value of the highest rank.
+# A collective call among the founders: broadcast(call number, priority, value). All of them get the
+# value that was given with the highest priority.
 Broadcast = Callable[[int, int, Any], Any]
 
 
 class Report(NamedTuple):
-    """Of one replica. Most fields are as in weightmesh_holder."""
+    """What one replica has loaded. It travels as a list, so new fields go at the end."""
 
-    holds: int = Holding.NOTHING
+    holds: int = Holding.NOTHING  # where the weights come from
     step: int = 0
-    shared_step: int = 0
-    job: int = 0
-    job_is_guessed: bool = False
-    started_over: str = ""
-    run_id: str = ""  # that has written the file
+    shared_step: int = 0  # the later steps were taken while cut off from the run
+    job: int = 0  # Job.number; 0: unknown
+    job_is_guessed: bool = False  # the file is too old to name its job
+    started_over: str = ""  # the start-over name with which the file's job began
+    run_id: str = ""  # the run that wrote the file
     saved_at: float = 0.0
     path: str = ""
     problem: str = ""  # why the file is unusable
     continues_job: bool = True  # False: the weights are only the base of a new job
-    starts_over: str = ""
-    is_first: bool = False
+    starts_over: str = ""  # the start-over name that the user has given to this launch
+    is_first: bool = False  # the user started the job on this machine
     replica: str = ""
-    entered_step: int = 0
-    is_quantized: bool = False
+    entered_step: int = 0  # the step that the replica told the daemon, which may differ from `step`
+    is_quantized: bool = False  # the weights descend from an 8-bit copy
 
     def encode(self) -> list[object]:
-        """Release 0.6 does not know the last field."""
+        """Leaves out `is_quantized` if it is False, because release 0.6 does not know it."""
         return list(self if self.is_quantized else self[:-1])
 
     def holder(self, run_id: str) -> Holder:
+        """The same facts as a struct for the library. `run_id` names the present run."""
         same = "holds", "step", "shared_step", "job", "job_is_guessed", "is_first", "entered_step"
         return Holder(
             **{name: getattr(self, name) for name in same},
@@ -69,7 +77,7 @@ def report_of(header: Header | None, holds: Holding, path: str) -> Report:
 
 
 def discounted_step(step: int) -> int:
-    """The step of exact weights that are worth as much as quantized ones of `step`."""
+    """The lower step that quantized weights of `step` count as when they meet exact ones."""
     holder = Report(Holding.CHECKPOINT, step, step, is_quantized=True).holder("")
     return max(count_steps(holder, holder), 1)
 
@@ -79,8 +87,12 @@ def choose(reports: Sequence[Report], run_id: str, run_step: int) -> Choice:
 
 
 def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast) -> list[Report]:
-    """All `count` founders call it, and get the same list. It has the reports of all, unless nobody
-    objects to that of the highest step. Then it has only that one."""
+    """Exchanges the reports. All `count` founders call it, and get the same list.
+
+    First the founder with the highest step broadcasts its report. If nobody disagrees with resuming
+    from it, which is the usual case, the list has only that report. Otherwise each other founder
+    broadcasts in turn.
+    """
     if count < 2:
         return [own]
     reports = [Report(*broadcast(0, own.entered_step, own.encode()))]
@@ -88,7 +100,7 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
     while len(reports) < count:
         is_known = any(each.replica == own.replica for each in reports)
         must_report = disagrees if len(reports) == 1 else True
-        rank = 0 if is_known else 1 + must_report
+        rank = 0 if is_known else 1 + must_report  # a founder that disagrees goes first
         found, found_must_report = broadcast(len(reports), rank, [own.encode(), must_report])
         if not found_must_report:
             break
@@ -97,6 +109,7 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
 
 
 def _disagrees(highest: Report, own: Report, run_id: str, step: int) -> bool:
+    """Whether our own file is a reason not to simply resume from the `highest` one."""
     if own.replica == highest.replica:
         return False
     choice = choose([highest, own], run_id, step)
@@ -106,9 +119,9 @@ def _disagrees(highest: Report, own: Report, run_id: str, step: int) -> bool:
 
 
 def describe_refusal(reports: Sequence[Report], choice: Choice) -> str:
-    """Empty if the run may start."""
+    """The error message if the library has refused to choose; empty if the run may start."""
     lines = [each.describe() for each in reports if each.path]
-    if len(lines) > _LINES_MAX:  # the files of each job are worth a line
+    if len(lines) > _LINES_MAX:  # show one file per job
         lines = list({each.job: each.describe() for each in reports if each.path}.values())
     files = "".join(f"\n  {line}" for line in sorted(lines)[:_LINES_MAX])
     keeps = f"To begin a new job and keep the old files, use {START_OVER}"

@@ -1,24 +1,40 @@
-"""GlobalCopy: gives a checkpoint the global model's values, and leaves the weights alone."""
+"""Puts the global model into a checkpoint, without touching the replica's own weights.
+
+With local_steps="auto" the library keeps one global model, and each replica's weights are that
+model plus a few local steps. A periodic checkpoint should hold the global model. While the
+checkpoint's snapshot is taken, GlobalCopy replaces each synced tensor by a host copy of the
+matching range of the global model.
+"""
 
 from __future__ import annotations
 
 import math
-from typing import Any, Callable, Iterable
+from typing import TYPE_CHECKING, Any, Callable, Hashable, Iterable
 
 from .._model.weights import Stretch
 from .._state.values import address_of, is_array, local_part
 
-_PIECE_ELEMENTS = 1 << 20  # of float32 on their way into another type
+if TYPE_CHECKING:
+    import torch
+
+# The global model is float32. For other types it is converted in chunks of this many elements, so
+# that the temporary buffer stays at 4 MB.
+_PIECE_ELEMENTS = 1 << 20
 
 
 class GlobalCopy:
-    """A `substitute` of a Capture. It lives on the Mesh's thread, for one checkpoint.
+    """A function for `Capture.substitute`. It serves one checkpoint, on the Mesh's thread.
 
-    It knows tensors by their memory, so an entry that a hook has computed from the weights keeps
-    this replica's values. read(first, count, address) copies from the flattened global model.
+    Each of the `stretches` says where one tensor lies in the flattened global model. read(first,
+    count, address) copies `count` floats from there to a host address.
+
+    Tensors are recognized by their memory. So an entry that a state_dict hook has computed from the
+    weights keeps this replica's values.
     """
 
-    def __init__(self, stretches: Iterable[Stretch], read: Callable[[int, int, int], Any]) -> None:
+    def __init__(
+        self, stretches: Iterable[Stretch], read: Callable[[int, int, int], object]
+    ) -> None:
         self._read = read
         self._stretches = {
             _memory(held): (held, stretch)
@@ -26,9 +42,10 @@ class GlobalCopy:
             for held in (stretch.value, stretch.master)
             if held is not None
         }
-        self._copies: dict[Any, Any] = {}  # keeps tied weights tied
+        self._copies: dict[Hashable, torch.Tensor] = {}  # keeps tied weights tied
 
     def __call__(self, value: Any) -> Any:
+        """The global model's values for this tensor or array, or None if it is not synced."""
         part = local_part(value)
         key = _memory(part)
         if key is None or key not in self._stretches:
@@ -36,7 +53,7 @@ class GlobalCopy:
         held, stretch = self._stretches[key]
         if is_array(value):
             return self._copy_array(value, stretch)
-        if part is not value:
+        if part is not value:  # a DTensor, of which this rank saves its shard
             shard = value.detach().to("cpu", copy=True)
             local_part(shard).copy_(self._copy_tensor(held.detach(), stretch))
             return shard
@@ -51,11 +68,11 @@ class GlobalCopy:
 
         copy = numpy.empty(own.shape, own.dtype)
         self._read(stretch.first, copy.size, address_of(copy))
-        if stretch.is_masked:
+        if stretch.is_masked:  # the library stores 0 where the weights hold -inf
             copy[own == -math.inf] = -math.inf
         return copy
 
-    def _copy_tensor(self, own: Any, stretch: Stretch) -> Any:
+    def _copy_tensor(self, own: torch.Tensor, stretch: Stretch) -> torch.Tensor:
         import torch
 
         from .._model.layout import permuted, views_of
@@ -72,15 +89,15 @@ class GlobalCopy:
                 views = views_of(ordered, begin, begin + len(piece))
                 for view, values in zip(views, piece.split([view.numel() for view in views])):
                     view.copy_(values.view(view.shape))
-        if copy.dtype == torch.float64:  # the digits beyond float32 are each replica's own
+        if copy.dtype == torch.float64:  # only the float32 part is synced, so keep the rest
             copy += (own - own.float()).nan_to_num_(0, 0, 0).cpu()
         if stretch.is_masked:
             copy.masked_fill_((own == -math.inf).cpu(), -math.inf)
         return copy
 
 
-def _memory(value: Any) -> Any:
-    """Equal for values with the same elements. None if a plain copy cannot stand for the value."""
+def _memory(value: Any) -> Hashable:
+    """A key that is equal for views of the same elements. None for unsupported layouts."""
     if is_array(value):
         return (address_of(value), value.dtype, value.size) if value.flags.c_contiguous else None
     import torch

@@ -1,4 +1,9 @@
-"""Origin: the module as the script has built it, and so as it will be before a resume."""
+"""Remembers the module as the script built it, which is the state that a resume starts from.
+
+This serves two purposes. Frozen parameters that still have their initial values, the *base*, can be
+left out of a checkpoint, as for LoRA. And entries that a resume could not restore are reported when
+the first checkpoint is written, not hours later when it is needed.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +12,7 @@ import weakref
 from typing import Any, Callable, Iterator, Mapping
 
 from .._model.entries import added_names, buffers_of, members, memory_of
+from .._model.protocol import ModelWeights
 from .._model.sharded_module import sharded_parts
 from .._model.unmixed import list_names
 from .._state.objects import CodeRestorer, Split
@@ -20,19 +26,20 @@ _log = logging.getLogger("weightmesh")
 
 # A smaller base is not worth a line in the log.
 _REPORTED_BASE_BYTES_MIN = 10_000_000
-# For each layer, the checksums of its entries when a Mesh first saw it; None for trained ones. So
-# what an earlier Mesh has trained or replaced is no part of a later one's base.
+# For each layer, the checksums of its entries when a Mesh first saw it, or None for trained
+# entries. What an earlier Mesh of this process has trained or replaced must not count as the base
+# of a later one.
 _first_seen: weakref.WeakKeyDictionary[Any, dict[str, str | None]] = weakref.WeakKeyDictionary()
 
 
 class InitialModel:
-    """Make it before the mesh changes the module. All ranks call each method. Of a group rank 0
-    may call them alone, unless it gives `unite`.
+    """The names and checksums of a module's initial state_dict.
 
-    The *base* is the frozen parameters that still have the values which the script gave them.
+    Create it before the Mesh changes the module. Under FSDP2 all ranks call each method. In a DDP
+    group rank 0 may call them alone, unless it passes `unite`.
     """
 
-    def __init__(self, weights: Any) -> None:
+    def __init__(self, weights: ModelWeights) -> None:
         self._module, self._ranks = weights.model, weights.ranks
         self._writes = weights.holders.rank == 0
         self._is_group = weights.holders.count > 1
@@ -57,12 +64,15 @@ class InitialModel:
         self._kept = self._names - self._base.keys()  # each checkpoint holds these
 
     def note_resume(self, state: Mapping[str, Any]) -> None:
-        """Keeps storing what a file of frozen=False has stored: a script may not rebuild it."""
+        """Keeps storing what the resumed file stored, because the script may not rebuild it."""
         self._kept |= self._names - set(state.get(MODEL, {}).get("base", self._names))
 
     def without_base(self, unite: Callable[[set[str]], set[str]] | None) -> dict[str, Any]:
-        """The addition to a checkpoint's state that leaves the base out of it. `unite` adds the
-        names of the other replicas, which may resume from this file."""
+        """Returns the addition to a checkpoint's `state` that leaves the base out of the file.
+
+        unite(names) returns the union of these names over all replicas. With it, an entry is stored
+        if any replica needs it, because any of them may resume from this file.
+        """
         own = self._entries()
         self._drop_changed(own)
         if unite is not None:
@@ -75,7 +85,7 @@ class InitialModel:
         return {MODEL: {"base": base}}
 
     def warn_if_mostly_base(self, state: Mapping[str, Any], is_explicit: bool) -> None:
-        """`is_explicit`: the script has called Mesh.save."""
+        """Warns once if most of the checkpoint is the base. `is_explicit`: called by Mesh.save."""
         if self._has_weighed_base:
             return
         self._has_weighed_base, own = True, self._entries()
@@ -92,7 +102,7 @@ class InitialModel:
             )
 
     def warn_of_losses(self, state: Mapping[str, Any]) -> None:
-        """Logs once what a resume would not bring back. Neither loads nor changes anything."""
+        """Logs once for each entry that a resume would not restore. It changes nothing."""
         own, left_out = self._entries(), state.get(MODEL, {}).get("base", ())
         if self._ranks.rank > 0:
             return
@@ -123,6 +133,8 @@ class InitialModel:
         return dict(self._module.state_dict())
 
     def _drop_changed(self, own: Mapping[str, Any]) -> None:
+        """Removes from the base all entries whose values have changed since the start."""
+
         def changed() -> set[str]:
             names = self._names - self._kept if self._writes else ()
             return self._kept | {x for x in names if checksum(own.get(x)) != self._base[x]}
@@ -130,7 +142,7 @@ class InitialModel:
         self._kept = changed() if self._is_group else set().union(*self._ranks.on_all(changed))
 
     def _find_unloaded(self, own: Mapping[str, Any]) -> dict[str, str | None]:
-        """The checksums of the entries that no code loads, and that are not the module's memory."""
+        """The checksums of computed entries, which load_state_dict would silently ignore."""
         added = added_names(self._module, own)
         again = self._module.state_dict() if added else {}
         return {
@@ -142,8 +154,11 @@ class InitialModel:
 
 
 def _entries_of_parameters(module: Any, own: Mapping[str, Any]) -> Iterator[tuple[Any, ...]]:
-    """The entry's name, the layer, the name within it, and the parameter. "weight.absmax" belongs
-    to "weight". Wrappers rename entries, so these are also found by their memory."""
+    """Yields (entry name, layer, name within the layer, parameter) for the parameters' entries.
+
+    An entry such as "weight.absmax" belongs to the parameter "weight". Wrappers rename entries, so
+    an entry without a matching name is matched by its memory.
+    """
     by_name = {
         prefix + leaf: (part, leaf, value)
         for prefix, part in members(module)
@@ -161,5 +176,6 @@ def _entries_of_parameters(module: Any, own: Mapping[str, Any]) -> Iterator[tupl
 
 
 def _bytes(value: Any) -> int:
+    """The size of the tensors in a nested value. Tied tensors count once."""
     distinct = {memory_of(each) or id(each): each for each in tensors_in(value)}
     return sum(each.numel() * each.element_size() for each in distinct.values())

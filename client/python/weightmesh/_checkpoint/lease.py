@@ -1,8 +1,11 @@
-"""Lease: lets one replica at a time write a checkpoint that several share.
+"""A lease that lets one replica at a time write a checkpoint that several replicas share.
 
-The holder keeps a note beside the checkpoint, so disks that only share a name have a lease each.
-Unlike a FolderLock it needs only whole small files, which buckets have, and a paused holder loses
-it. Two holders only waste a write, while none would lose a model. So in doubt it is granted.
+The holder keeps a small lease file next to the checkpoint, and rewrites it as a heartbeat. Machines
+whose disks merely have the same path therefore each get their own lease. Unlike a FolderLock, a
+lease needs no file locks, so it also works in a bucket, and a suspended holder loses it.
+
+The lease is an optimization, not a guarantee. Two holders only waste one write, while no holder
+would lose a model. So whenever the state is unclear, the lease is granted.
 """
 
 from __future__ import annotations
@@ -20,16 +23,21 @@ from .draft import make_folders
 from .locations import Location
 from .url import Url
 
+# The heartbeat interval. Each beat costs a read and a write, which a bucket bills as requests.
 _BEAT_SECONDS = 2.0
-_SILENT_SECONDS = 10.0  # a holder whose note has not changed for this long has died or hangs
-_DISK_POLL_SECONDS, _URL_POLL_SECONDS = 0.02, 0.25
-_HOLDERS_MAX = 16  # a replica waits for no more writes of others
+# A holder whose file has not changed for this long has died or hangs. Five missed beats tolerate a
+# slow store; a longer time would delay a last checkpoint after the holder's death.
+_SILENT_SECONDS = 10.0
+_DISK_POLL_SECONDS, _URL_POLL_SECONDS = 0.02, 0.25  # a bucket is polled less often
+# After waiting for this many other holders a replica takes the lease, so that it cannot starve.
+_HOLDERS_MAX = 16
 
 
 class Lease:
-    """For one write. One thread at a time uses it, but any may call `cancel`.
+    """The lease for one write. One thread at a time uses it, but any thread may call `cancel`.
 
-    A note has four words: the lease's name, the holder's system and process, and a count.
+    The lease file has four words: a random name of this object, the holder's system, its process
+    id, and a heartbeat counter.
     """
 
     def __init__(self, location: Location, purpose: str = "writer") -> None:
@@ -44,8 +52,11 @@ class Lease:
     def wait(
         self, is_needless: Callable[[], bool] = bool, on_wait: Callable[[], object] = bool
     ) -> bool:
-        """Returns True when it holds the lease, which lapses without `keep`. Returns False after
-        `cancel`, or if is_needless(). It asks that at first, and whenever the holder changes."""
+        """Blocks until this object holds the lease, and returns True. Call `keep` next.
+
+        Returns False instead after `cancel`, or once is_needless() is true. That function is called
+        at the start and whenever the holder changes. on_wait() is called before each sleep.
+        """
         seen, seen_at = None, time.monotonic()
         holders: set[bytes] = set()
         with contextlib.suppress(OSError):  # the write itself will show what is wrong
@@ -68,7 +79,7 @@ class Lease:
         return True
 
     def keep(self) -> None:
-        """Renews the note until `close`."""
+        """Starts the heartbeat thread, which renews the lease until `close`."""
         self._heartbeat = threading.Thread(target=self._keep_beating, daemon=True)
         with contextlib.suppress(RuntimeError):  # Python may start no thread during its exit
             self._heartbeat.start()
@@ -77,6 +88,7 @@ class Lease:
         self._is_over.set()
 
     def close(self) -> None:
+        """Releases the lease. In a forked child it does nothing."""
         if self._process != os.getpid():
             return
         self.cancel()
@@ -88,9 +100,14 @@ class Lease:
                 self._file.unlink()
 
     def _on_heartbeat_seen(self) -> None:
-        """Another holder has changed the note."""
+        """Called when `wait` sees that another holder is alive. UrlLock overrides it."""
 
     def _claim(self, earlier: bytes | None, is_lapsed: bool) -> bool:
+        """Tries to take the lease. `earlier` is the content that was last read from its file.
+
+        On a disk a free lease is taken by exclusive creation. In a bucket, or when a lease has
+        expired, the file is overwritten and read back.
+        """
         began, self._has_claimed = time.monotonic(), True
         try:
             if not (is_lapsed or isinstance(self._file, Url)):
@@ -103,10 +120,10 @@ class Lease:
             self._file.write_bytes(self._next_content())
         except FileExistsError:
             return False
-        except OSError:  # a full disk leaves an empty note, and another user's cannot be changed
+        except OSError:  # the file may be empty after a full disk, or belong to another user
             self._file.unlink()
             raise
-        # Of the replicas that have written a note at the same time, the last one wins.
+        # If several replicas have written the file at the same time, the last writer wins.
         time.sleep(min(self._poll_seconds + time.monotonic() - began, _BEAT_SECONDS))
         content = self._read()
         return content == earlier or self._is_own(content)
@@ -131,7 +148,7 @@ class Lease:
 
 
 class UrlLock(Lease):
-    """A lease that lasts, with the methods of a FolderLock."""
+    """A lease with the interface of a FolderLock: it fails instead of waiting for a live holder."""
 
     def take(self) -> bool:
         """Returns False if a live process holds it."""
@@ -147,11 +164,12 @@ class UrlLock(Lease):
 
 
 def _system() -> bytes:
-    """Equal for processes that know each other by the same numbers."""
+    """Identifies the machine and the PID namespace, within which process ids can be compared."""
     return b"%s/%d" % (machine(), os.stat("/proc/self/ns/pid").st_ino)
 
 
 def _has_died(content: bytes | None) -> bool:
+    """Whether the lease file names a process of this system that no longer exists."""
     with contextlib.suppress(ValueError, OverflowError, PermissionError):
         _, system, process, _ = (content or b"").split()
         try:

@@ -1,4 +1,7 @@
-"""Place: where a checkpoint is, on a disk or at a URL."""
+"""The location of a checkpoint: a Path on a disk, or a Url in an object store.
+
+Url has the most common methods of Path, so most code treats both alike.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +15,16 @@ from .url import Url
 
 T = TypeVar("T")
 Location = Union[Path, Url]
-LocationLike = Union[str, "os.PathLike[str]", Url]  # as the script has given it, or a Place
+LocationLike = Union[str, "os.PathLike[str]", Url]  # as the script passes it
 
 _URL = re.compile(r"[A-Za-z][\w+.:-]*://")
+# a URL that went through pathlib
 _URL_AS_PATH = re.compile(r"(s3a?|gc?s|az|abfss?|https?|s?ftp|hdfs):/(?!/)")
-_LABEL_LENGTH_MAX = 80
+_LABEL_LENGTH_MAX = 80  # leaves room for the checkpoint's name within the usual 255 bytes
 
 
 def locate(named: LocationLike) -> Location:
-    """Raises ValueError for a URL that cannot work."""
+    """Converts the script's argument. Raises ValueError for a URL that cannot work."""
     if isinstance(named, Url):
         return named
     text = str(named)
@@ -39,12 +43,16 @@ def locate(named: LocationLike) -> Location:
 
 
 def full_name(location: Location) -> str:
-    """For people. It has no secret."""
+    """The absolute path or the URL, for messages. It contains no credentials."""
     return str(location) if isinstance(location, Url) else os.path.abspath(location)
 
 
 def resolved(location: Location) -> Location:
-    """What a write replaces. A link to a file stays, and a link to a folder of shards does not."""
+    """The location that a write should replace.
+
+    A symbolic link to a file is followed, so that the user's link survives. A link to a folder of
+    shards is not followed, because replacing that link is how such a checkpoint is committed.
+    """
     if isinstance(location, Url):
         return location
     if os.path.isdir(location):
@@ -53,12 +61,13 @@ def resolved(location: Location) -> Location:
 
 
 def beside(location: Location, label: str) -> Location:
+    """A sibling of `location`, named `NAME.LABEL`."""
     safe = urllib.parse.quote(label.replace("/", "-"))[-_LABEL_LENGTH_MAX:]
     return location.with_name(f"{location.name}.{safe}")
 
 
 def read_file(location: Location, parse: Callable[[IO[bytes]], T], is_whole: bool) -> T:
-    """As Url.read."""
+    """Returns parse(file). `is_whole` says that it reads everything, so a URL is downloaded."""
     if isinstance(location, Url):
         return location.read(parse, is_whole)
     with open(location, "rb") as file:

@@ -1,4 +1,9 @@
-"""The checkpoint of a torch.nn.Module: a file of torch.save. See format.py."""
+"""Saves a torch.nn.Module that is not sharded as one torch.save file, and loads it safely.
+
+files.py has the logic for atomic writes, and format.py lists the contents. This module adds what is
+specific to PyTorch: streaming tensors from the GPU, reading the header without loading tensors, and
+unpickling without running code, also on PyTorch versions where `weights_only` is not safe.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ from .locations import Location
 # Before this release `weights_only` could easily be made to run code, and at first it refused
 # floats. A crafted file can still corrupt memory before 2.10, so a checkpoint must be trusted.
 _SAFE_LOAD_FROM = (2, 6)
+# Everything that unpickling a plain tensor needs to import, as (module, name).
 _TENSOR_PARTS = {
     ("collections", "OrderedDict"),
     ("torch", "Size"),
@@ -44,8 +50,12 @@ _dumping: set[int] = set()  # the threads that write a checkpoint
 _TAG_PRIORITY = -7473  # before PyTorch's own, and unlike that of any other package
 
 
-def _tag_device(_storage: Any) -> str | None:
-    """torch.save fetches one tensor at a time from a GPU. Its file must open without one."""
+def _tag_device(_storage: object) -> str | None:
+    """Labels all storages as "cpu" while this thread writes a checkpoint.
+
+    torch.save then still fetches one tensor at a time from the GPU, but the file can be opened on a
+    machine without one.
+    """
     return "cpu" if threading.get_ident() in _dumping else None
 
 
@@ -106,8 +116,11 @@ class ModuleFile(ZipCheckpoint):
 
 
 def find_unreadable(values: Mapping[str, Any], own: Any = ()) -> set[str]:
-    """The names of values with tensors that a resume would refuse. It tries the smallest tensor of
-    each unusual kind, in host memory. `own` is the model's state_dict."""
+    """Returns the names of the values whose tensors could be saved, but not loaded safely.
+
+    It does a trial save and load of the smallest tensor of each unusual type. `own` is the model's
+    state_dict, whose tensor subclasses are allowed.
+    """
     kinds: dict[Any, list[tuple[str, Any]]] = {}
     for name, value in values.items():
         for tensor in (each.detach() for each in tensors_in(value)):
@@ -127,7 +140,7 @@ def find_unreadable(values: Mapping[str, Any], own: Any = ()) -> set[str]:
 
 
 def _load(file: IO[bytes], own: Any) -> Any:
-    """Imports only the parts of tensors, and the subclasses of Tensor that `own` has."""
+    """torch.load that allows only plain tensors, and the Tensor subclasses found in `own`."""
     kinds = {type(tensor) for tensor in tensors_in(own)} - {torch.Tensor}
     if tuple(map(int, torch.__version__.split(".")[:2])) >= _SAFE_LOAD_FROM:
         with _safe_globals_lock:
@@ -146,7 +159,10 @@ def _load(file: IO[bytes], own: Any) -> Any:
 
 
 class _DeferredErrorWriter:
-    """Hides a failed write from torch.save, which would lose the error, or abort the process."""
+    """A file wrapper that stores the first write error in `error` instead of raising it.
+
+    torch.save would lose an exception from `write`, or abort the process.
+    """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -165,26 +181,28 @@ class _DeferredErrorWriter:
 
 
 class _Placeholder:
-    def __init__(self, *unused: Any) -> None:
+    """Stands in for any object that _OutlineUnpickler does not construct."""
+
+    def __init__(self, *unused: object) -> None:
         pass
 
-    def __setstate__(self, unused: Any) -> None:
+    def __setstate__(self, unused: object) -> None:
         pass
 
 
 class _OutlineUnpickler(pickle.Unpickler):
-    """Imports nothing. A placeholder stands for each tensor and each other object."""
+    """Reads the header of a torch.save file. It imports nothing, and skips all tensors."""
 
     def find_class(self, module: str, name: str) -> Any:
         is_dictionary = (module, name) == ("collections", "OrderedDict")
         return collections.OrderedDict if is_dictionary else _Placeholder
 
-    def persistent_load(self, unused: Any) -> None:
+    def persistent_load(self, unused: object) -> None:
         return None
 
 
 class _TensorUnpickler(pickle.Unpickler):
-    """Imports only what tensors are made of."""
+    """A replacement for `weights_only` on old PyTorch. It imports only what is `allowed`."""
 
     allowed = _TENSOR_PARTS
 

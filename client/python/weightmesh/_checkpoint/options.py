@@ -1,4 +1,8 @@
-"""Refuses at the start what would otherwise fail after minutes of training."""
+"""Validates the checkpoint arguments of Mesh, including a trial write to the path.
+
+A wrong path or missing permission then fails at the start, not at the first checkpoint after
+minutes of training.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +13,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .cancellation import Cancellation
+from .fallbacks import local_copies
 from .files import new_draft
 from .format import URL_ADVICE, refuse_shards_at_url
 from .locations import Location, locate, resolved
-from .fallbacks import local_copies
 from .url import Url
 
+# The default of `checkpoint_every`. It bounds the training that is lost if all machines fail, while
+# a shorter interval costs more snapshots and upload traffic.
 _EVERY_SECONDS = 600
 _TRIAL = b"weightmesh tries whether it can write a checkpoint here\n"
 _DISK_ADVICE = (
@@ -25,6 +31,8 @@ _SHARDS_ADVICE = "Name a writable folder with room, which allows renaming and sy
 
 
 class CheckpointOptions(NamedTuple):
+    """The validated arguments `checkpoint`, `checkpoint_every` and `checkpoint_frozen`."""
+
     path: Location
     every_seconds: float
     has_interval: bool  # the user has chosen `every_seconds`
@@ -32,9 +40,9 @@ class CheckpointOptions(NamedTuple):
 
 
 def check_checkpoint_options(
-    path: Any, every: Any, frozen: bool | None, is_sharded: bool
+    path: object, every: Any, frozen: bool | None, is_sharded: bool
 ) -> CheckpointOptions | None:
-    """Takes the arguments of Mesh. Raises ValueError and TypeError."""
+    """Returns None without a `path`. Raises ValueError or TypeError, with advice for the user."""
     has_interval, every = every is not None, _EVERY_SECONDS if every is None else every
     if isinstance(every, bool) or not hasattr(every, "__float__") or not every >= 0:
         raise ValueError(f"checkpoint_every is {every!r}; it must be seconds, 0 or more")
@@ -62,6 +70,7 @@ def check_checkpoint_options(
 
 
 def _try_write(location: Location, is_sharded: bool) -> None:
+    """Does with a small file what a checkpoint will do: write, rename, read, delete and link."""
     trial = location.with_name(f".weightmesh-trial-{secrets.token_hex(6)}")
     with contextlib.closing(new_draft(trial, Cancellation())) as draft:
         draft.write(_TRIAL)

@@ -1,4 +1,8 @@
-"""Moves a file aside if a checkpoint would replace it, and it is not of this job."""
+"""Keeps a checkpoint write from destroying a file that does not belong to this job.
+
+The path may hold the result of an earlier experiment, or something that is no checkpoint at all.
+Such a file is renamed, for example to `model.pt.RUN_ID-step-500`, before the write replaces it.
+"""
 
 from __future__ import annotations
 
@@ -21,21 +25,26 @@ _log = logging.getLogger("weightmesh")
 
 
 class OverwriteGuard:
-    """Only the rank that writes uses it, with one thread at a time for each path.
+    """Used only by the rank that writes, and by one thread at a time for each path.
 
     `peek` reads the header of a checkpoint, and raises UnfitCheckpoint or OSError.
     """
 
     def __init__(self, tracker: VersionTracker, peek: Callable[[Location], Header]) -> None:
         self._tracker, self._peek = tracker, peek
-        self.rejected: Header | None = None  # a file that stays, although it may be of this job
-        self.loaded: Header | None = None  # the file from which this replica has begun
-        # What another job has written while this one runs, and where it is now.
+        # A file that the run did not resume from. It is preserved even if it is of this job.
+        self.rejected: Header | None = None
+        self.loaded: Header | None = None  # the file that this replica loaded at its start
+        # For each path, the last file of a concurrent job that we moved aside, and its new
+        # location.
         self._latest: dict[Location, tuple[Header, Location]] = {}
 
     def make_room(self, path: Location, is_explicit: bool = False) -> None:
-        """A write holds the lock of `path`, and is about to replace it. `is_explicit`: the script
-        has called Mesh.save."""
+        """Moves the file at `path` aside, unless it is an earlier checkpoint of this job.
+
+        The caller holds the writer lock of `path`. `is_explicit` says that the script has called
+        Mesh.save, so a move is expected, and is logged as information instead of a warning.
+        """
         if not path.exists() or not (isinstance(path, Url) or _has_content(path)):
             return
         try:
@@ -47,8 +56,9 @@ class OverwriteGuard:
             if not (is_new and isinstance(error, PermissionError)):  # a replica of another user
                 self._move(path, "unusable", "is no checkpoint of this job", is_explicit)
             return
-        # For a new file the run's name decides. A replica that has never met the run does not know
-        # the job, and another run of the job may be a second experiment.
+        # A file that was written since this job began is judged by its run's name, not its job. A
+        # replica that has never met the run does not know the job, and another run of the same job
+        # may be a second experiment.
         is_new = header.saved_at > self._tracker.job_at
         is_other = header.version.run_id != self._tracker.run_id
         is_kept = is_other if is_new and header != self.loaded else self._is_foreign(header)
@@ -56,8 +66,10 @@ class OverwriteGuard:
             self._move_checkpoint(path, header, is_explicit)
 
     def clear(self, path: Location) -> None:
-        """Moves only what is surely of another job. So the next start finds no such file, even if
-        the job ends before its first write."""
+        """At the start, moves a file aside if it certainly belongs to another job.
+
+        The next start then does not find that file, even if this job ends before its first write.
+        """
         with contextlib.suppress(UnfitCheckpoint, OSError):  # the first write tries again
             if self._is_foreign(self._peek(path)):
                 with _exclusive(path):  # a replica that shares the path may have been faster
@@ -68,14 +80,17 @@ class OverwriteGuard:
                             publish_moved_checkpoint(full_name(location))
 
     def _is_foreign(self, header: Header) -> bool:
-        is_untrained = header == self.loaded and not header.version.step  # the run has a new job
+        """Whether the checkpoint belongs to another job."""
+        # step 0 gets a new job number
+        is_untrained = header == self.loaded and not header.version.step
         return header.job.number != self._tracker.job.number and not is_untrained
 
     def _move_checkpoint(self, path: Location, header: Header, is_explicit: bool) -> Location:
         run_id, step = header.version.run_id, header.version.step
         cause = f"holds step {step} of run {run_id}, which this job does not go on from"
         location = self._move(path, f"{run_id}-step-{step}", cause, is_explicit)
-        # Two jobs that write to one path would fill the disk. That job has replaced its own file.
+        # Two jobs that keep writing to one path would fill the disk with moved files. So delete the
+        # other job's earlier file, which that job meant to replace anyway.
         earlier, earlier_location = self._latest.pop(path, (None, path))
         if earlier and earlier.job == header.job and header.version.is_ahead_of(earlier.version):
             earlier_location.unlink(missing_ok=True)
@@ -85,9 +100,10 @@ class OverwriteGuard:
         return location
 
     def _move(self, path: Location, label: str, cause: str, is_explicit: bool) -> Location:
+        """Renames the file to `NAME.LABEL`, with a number added if that name is taken."""
         labels = itertools.chain([label], (f"{label}-{k}" for k in itertools.count(2)))
         location = next(x for x in (beside(path, y) for y in labels) if not _is_taken(x))
-        path.rename(cast(Any, location))  # both are of one kind
+        path.rename(cast(Any, location))  # both are Paths, or both are Urls
         if is_explicit:
             _log.info("%s %s. It is kept as %s", path, cause, location)
         else:
@@ -105,6 +121,7 @@ def _is_taken(path: Location) -> bool:
 
 @contextlib.contextmanager
 def _exclusive(path: Location) -> Iterator[None]:
+    """Keeps the other writers of `path` out: by a lease in a bucket, and by a lock on a disk."""
     if isinstance(path, Url):
         with contextlib.closing(Lease(path)) as lease:
             if not lease.wait(lambda: not path.exists()):

@@ -1,11 +1,19 @@
-"""Resumption: what a replica loads before it enters its run, and which job the run turns out to be.
+"""Chooses the checkpoint that a run resumes from, when each machine may have a different one.
 
-A replica loads its own file, and enters. Usually that is all. But the daemons know only steps. If
-they have chosen the wrong weights, the founders leave, load again, and enter once more. A joiner
-does that if it has more steps than the run. The library decides all this: see resume.h.
+Each replica loads its own file, and then *enters* the run: it tells its daemon its step, and gets
+the weights of the replica with the highest step. Usually that is all. But the daemons compare only
+steps, so they may pick the weights of an unrelated job. Therefore:
 
-Weights that a framework has loaded cannot be loaded again. So quantized ones first enter with a
-*discounted* step, and with their true step only if they have won all the same.
+- The *founders*, which start a run together, compare their files afterwards (founders.py). If the
+  wrong weights have won, all of them leave, load again and enter again with corrected steps.
+- A *joiner*, which comes to a running job, first enters without claiming its steps. If it has more
+  steps than the run, it enters again with those that count.
+
+A replica whose weights lose *yields*: it continues like a new replica, and its file is preserved.
+The C library makes the decisions (include/weightmesh/resume.h), and this module carries them out.
+
+Weights that a framework has loaded cannot be loaded again. So if they are quantized, the replica
+first enters with a lower, *discounted* step, and with its true step only if it still wins.
 """
 
 from __future__ import annotations
@@ -19,58 +27,68 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Sequence
 
 from .._folder import FolderLock
 from .._job import FIRST_VARIABLE, START_OVER_VARIABLE, Job, number_of
+from .._model.protocol import ModelWeights
+from .._model_version import ModelVersion, VersionTracker
 from .._native.course import STEP_MAX
 from .._native.resume import Holder, Holding, Verdict, count_steps
 from .._native.transfer import TransferError
-from .._model_version import ModelVersion, VersionTracker
 from .._state.handover import read_blob
 from .._state.parts import State
 from .._state.values import is_tensor
 from .entries import Checkpoint, FatalCheckpoint, Header, UnfitCheckpoint
+from .fallbacks import find_best
 from .format import find_header, header_reader, read_checkpoint, reading
 from .founders import Report, choose, describe_refusal, discounted_step, gather, report_of
 from .lease import UrlLock
-from .locations import Location, locate, resolved
+from .locations import Location, LocationLike, locate, resolved
 from .overwrite_guard import OverwriteGuard
-from .fallbacks import find_best
 from .url import Url
 
 if TYPE_CHECKING:
+    from .._native.replica import Replica, Result
+    from .._state.handover import Handover
     from .initial_model import InitialModel
 
 _log = logging.getLogger("weightmesh")
 
+# How often a replica enters before it gives up. Each correction above costs one more entry, so only
+# replicas that keep coming and going reach this limit.
 ENTRIES_MAX = 5
-# The founders meet only if one has a step. The first lets all other weights win, the second none.
+# Pseudo steps. The founders compare their files only if one of them enters with a step above 0. A
+# replica with an unusable file claims the lowest such step, so that any other weights win. One that
+# was told to start over claims the highest, so that its fresh weights win.
 _UNUSABLE_STEP, _START_OVER_STEP = 1, STEP_MAX // 2
 
 
 class ResumeOptions(NamedTuple):
-    """Arguments of Mesh."""
+    """The arguments of Mesh that concern resuming."""
 
     checkpoint: Location | None
-    resume: Any
+    resume: LocationLike | None
     start_over: str
     start_step: int
     keeps_own: bool  # init="own"
-    local: Sequence[str]
-    is_quantized: bool = False  # the weights of `start_step`
+    local: Sequence[str]  # names of tensors that each replica keeps for itself
+    is_quantized: bool = False  # the weights that the script has loaded for `start_step`
 
 
 class Start(NamedTuple):
-    """With what a replica enters."""
+    """What a replica tells the daemon and the sync schedule when it enters the run."""
 
     step: int
-    record: Any = None  # of the course
+    record: dict[str, Any] | None = None  # the saved state of the sync schedule
     version: ModelVersion | None = None  # of the file that it has loaded
 
 
 class EnterAgain(Exception):
-    """All ranks get it. A joiner's has its steps that count, and the run's request."""
+    """Raised on all ranks: leave the run, call `plan_next`, and enter again.
+
+    For a joiner, `args` has the number of its steps that count, and the run's start-over name.
+    """
 
 
-def read_start_over(name: Any, checkpoint: Any) -> str:
-    """The name of the request to start over; empty if there is none."""
+def read_start_over(name: object, checkpoint: object) -> str:
+    """Returns the start-over name from the launcher or from Mesh's argument; empty if none."""
     if name is not None and not isinstance(name, str):
         raise TypeError(
             f'start_over is {name!r}; it must be a name, such as "second-try". A job starts over '
@@ -86,10 +104,18 @@ def read_start_over(name: Any, checkpoint: Any) -> str:
 
 
 class Resumption:
-    """All ranks have one, and call its methods together. Only `prepare_join` is an exception."""
+    """The resume logic of one Mesh. All ranks call each method together, except `prepare_join`.
+
+    The Mesh calls `load`, enters the run, and calls `resolve_start`. It repeats that after each
+    EnterAgain. Finally it calls `make_overwrite_guard` and `saved_version`.
+    """
 
     def __init__(
-        self, options: ResumeOptions, weights: Any, state: State, initial_model: InitialModel | None
+        self,
+        options: ResumeOptions,
+        weights: ModelWeights,
+        state: State,
+        initial_model: InitialModel | None,
     ) -> None:
         self._options, self._weights, self._state, self._initial_model = (
             options,
@@ -97,26 +123,34 @@ class Resumption:
             state,
             initial_model,
         )
-        self._request = options.start_over  # until it is clear that the job is under way
-        self._report = Report()
+        # the start-over name; cleared if the job is already training
+        self._request = options.start_over
+        self._report = Report()  # describes what this replica has loaded
         self._start: Start | None = None  # None: `load` must read the disk
-        self._outside_steps: int | None = None  # None: as the name of the run tells
-        self._own_start = Start(0)  # what it has loaded, whatever step it claims
-        self._started_over = ""  # the request that the founders have followed
-        self._needs_donor = False  # the weights may be of another job
-        self._local: dict[str, Any] | None = None  # what no peer can give back, before any load
+        # How many of the loaded steps do not count for this run. None: derive it from the run's
+        # name.
+        self._outside_steps: int | None = None
+        self._own_start = Start(0)  # what was really loaded; `_start` may claim another step
+        self._started_over = ""  # the start-over name that the founders have followed
+        self._needs_donor = False  # our weights may be another job's, so a peer must replace them
+        # The initial values of the `local` tensors. No peer could restore these if we yield.
+        self._local: dict[str, Any] | None = None
         self.has_paths = options.checkpoint is not None or options.resume is not None
-        self.needs_run_job = False  # as a joiner it must first learn the run's job
+        self.needs_run_job = False  # as a joiner, learn the run's job before claiming any steps
         self._has_yielded = self._has_read_fallback = False
-        self._header: Header | None = None  # of the file that it has loaded, or tried to
+        self._header: Header | None = None  # of the file that was loaded, or that failed to load
 
     # --- before an entry ---
 
     def load(self) -> Start:
-        """Raises what read_checkpoint does, except for trouble that the other replicas can mend."""
+        """Loads the replica's file if necessary, and returns what to enter with.
+
+        Raises the errors of read_checkpoint. An unusable `checkpoint` is not an error yet, because
+        another replica may have a good one.
+        """
         if self._start is None:
             self._start = self._read()
-            self._weights.take_loads()  # an earlier entry watches for the script's loads
+            self._weights.take_loads()  # our own load must not count as one by the script
             self._weights.note_buffers()
             self.needs_run_job = self._start.step > 0 and self._report.holds != Holding.WEIGHTS
             self.needs_run_job |= self._start.step == _START_OVER_STEP or self._is_discounted()
@@ -126,6 +160,7 @@ class Resumption:
         return self._start is not None and 0 < self._start.step < self._own_start.step
 
     def outside_steps(self, run_id: str, version: ModelVersion | None) -> int:
+        """How many of the loaded steps were not trained with this run, and so do not count."""
         if self._outside_steps is not None:
             return self._outside_steps
         if self._report.holds == Holding.UNUSABLE:
@@ -133,6 +168,7 @@ class Resumption:
         return version.steps_outside(run_id) if version else 0
 
     def _read(self) -> Start:
+        """Loads `checkpoint`, or else `resume`, or else keeps the script's weights."""
         options, request = self._options, self._request
         header = self._peek(self._best_file(options.checkpoint)) if request else None
         starts_over = bool(request) and not (
@@ -165,6 +201,7 @@ class Resumption:
             return Start(_UNUSABLE_STEP)
 
     def _read_file(self, named: Location, holds: Holding) -> Start | None:
+        """Loads the file or its better fallback into the model and `state`. None: it is missing."""
         weights, state, path = self._weights, self._state, self._best_file(named)
         if path != named and not self._has_read_fallback and weights.ranks.rank == 0:
             _log.warning("this replica reads %s, which has more training than %s", path, named)
@@ -201,6 +238,7 @@ class Resumption:
         return best
 
     def _peek(self, path: Any) -> Header | None:
+        """The header of the checkpoint at `path`, read by rank 0; None if there is none."""
         peek = header_reader(self._weights.model)
 
         def read() -> Header | None:
@@ -213,7 +251,10 @@ class Resumption:
     # --- as a joiner ---
 
     def prepare_join(self, tracker: VersionTracker, blob: bytes) -> bool:
-        """True, or raises EnterAgain if this replica may have more steps than the run."""
+        """Called with the run's metadata, its `blob`, before the run's weights replace ours.
+
+        Returns True to continue, or raises EnterAgain if this replica may be ahead of the run.
+        """
         if not self.needs_run_job or self._start is None or self._weights.ranks.rank > 0:
             return True
         record, run_id = read_blob(blob), tracker.run_id
@@ -225,14 +266,19 @@ class Resumption:
         return True
 
     def plan_next(self, again: EnterAgain) -> None:
+        """Chooses the step for a joiner's next entry.
+
+        For founders `resolve_start` has done that.
+        """
         if not again.args:
             return
         counted, runs_request = again.args
+        # too late to start over
         if self._start is not None and self._start.step == _START_OVER_STEP:
             if runs_request != self._request and self._weights.ranks.rank == 0:
                 _log.warning("this replica joins a run that trains, instead of starting over")
             self._request, self._start = "", None
-        elif self._is_discounted():
+        elif self._is_discounted():  # the quantized weights have won despite the discount
             self._start, self.needs_run_job = self._own_start, False
         elif self._report.problem:
             self._start, self._outside_steps, self.needs_run_job = Start(0), 0, False
@@ -244,16 +290,23 @@ class Resumption:
     # --- after an entry ---
 
     def note_replaced(self) -> None:
-        """The entry has changed the weights."""
+        """Records that entering the run has overwritten this replica's weights."""
         if self._is_discounted():
             self._report = self._report._replace(holds=Holding.NOTHING)
 
     def resolve_start(
-        self, replica: Any, handover: Any, tracker: VersionTracker, entry: Any, step: int
+        self,
+        replica: Replica,
+        handover: Handover,
+        tracker: VersionTracker,
+        entry: Result,
+        step: int,
     ) -> bool:
-        """The replica has come with `step`, and `entry` is the Result. Returns whether it yields.
+        """Finds out which job the run belongs to, after this replica has entered with `step`.
 
-        Raises EnterAgain, TransferError, and ValueError if nothing may start."""
+        Returns whether this replica yields. Raises EnterAgain if the daemons chose the wrong
+        weights, TransferError if a founder is lost, and ValueError if the run must not start.
+        """
         self.needs_run_job, ranks = False, self._weights.ranks
         number = ranks.on_first(lambda: entry.start_id or secrets.randbits(64))
         own = self._report._replace(
@@ -262,13 +315,13 @@ class Resumption:
             replica=replica.options.replica_name.decode(),
             entered_step=step,
         )
-        if step and self._start == Start(0):  # it ranks by its optimizer: see pretrained.py
+        if step and self._start == Start(0):  # the step is pretrained.py's signal, not a real one
             own = own._replace(holds=Holding.WEIGHTS, step=step, continues_job=False)
         tracker.request = self._options.start_over
-        if entry.in_mesh and not entry.start_id:  # a join brings the run's job with its weights
+        if entry.in_mesh and not entry.start_id:  # a joiner gets the run's job with its weights
             self._take_job(tracker, own, number)
             return False
-        if not entry.step:
+        if not entry.step:  # no founder has trained weights, so a new job begins
             if self._needs_donor:
                 raise RuntimeError(_LOST_WEIGHTS)
             tracker.take_job(Job(number, self._started_over), is_resumed=False)
@@ -281,7 +334,7 @@ class Resumption:
             self._start = None  # the weights may be another founder's by now
             raise EnterAgain from error
         own_index = next((k for k, x in enumerate(reports) if x.replica == own.replica), None)
-        if own_index is None:  # it has no objection to the only report
+        if own_index is None:  # only the highest report was sent, and we agree with it
             own_index, reports = 1, [*reports, own]
         choice = choose(reports, tracker.run_id, entry.step)
         if refusal := describe_refusal(reports, choice):
@@ -309,7 +362,10 @@ class Resumption:
         raise EnterAgain
 
     def make_overwrite_guard(self, tracker: VersionTracker, has_dropped: bool) -> OverwriteGuard:
-        """The entry is over. `has_dropped`: the run has replaced weights with more steps."""
+        """Call it after the last entry. Tells the guard which files to preserve, and warns of them.
+
+        `has_dropped` says that the run's weights have replaced ones with more steps.
+        """
         overwrite_guard, report = (
             OverwriteGuard(tracker, header_reader(self._weights.model)),
             self._report,
@@ -336,15 +392,21 @@ class Resumption:
         return overwrite_guard
 
     def saved_version(self, tracker: VersionTracker) -> ModelVersion | None:
-        """What the file of `checkpoint` holds of the run's job."""
+        """The version in the `checkpoint` file, if that file belongs to the run's job."""
         is_own = self._report.holds == Holding.CHECKPOINT and not self._has_yielded
         is_of_job = is_own and self._report.job == tracker.job.number
         is_there = is_of_job and not self._has_read_fallback
         return self._header.version if is_there and self._header else None
 
     def _gather(
-        self, own: Report, replica: Any, handover: Any, tracker: VersionTracker, entry: Any
+        self,
+        own: Report,
+        replica: Replica,
+        handover: Handover,
+        tracker: VersionTracker,
+        entry: Result,
     ) -> list[Report]:
+        """Exchanges the founders' reports. Each broadcast needs a transfer id of its own."""
         count = replica.replicas() if entry.start_id else 1
 
         def broadcast(transfer_number: int, rank: int, value: Any) -> Any:
@@ -355,13 +417,14 @@ class Resumption:
         with replica.waiting:
             return gather(own, count, tracker.run_id, entry.step, broadcast)
 
-    def _copy_state(self, replica: Any, handover: Any, entry: Any, step: int) -> None:
-        """All have the new weights. The state of their old files must go, too."""
+    def _copy_state(self, replica: Replica, handover: Handover, entry: Result, step: int) -> None:
+        """After a start-over, replaces the optimizer state that was loaded from old files."""
         if entry.start_id:
             with replica.waiting:
                 handover.start(entry.start_id, replica.replicas(), step, entry.step, True, None)
 
     def _start_over(self, job: Job, yields: bool) -> None:
+        """Prepares the next entry, with which the new `job` begins."""
         self._started_over, self._outside_steps, self._needs_donor = job.start_over, 0, False
         self._start = Start(0) if yields else self._own_start
         step = self._start.step
@@ -369,6 +432,7 @@ class Resumption:
         self._report = Report(holds, step, step, job.number, started_over=job.start_over)
 
     def _take_job(self, tracker: VersionTracker, best: Report, new_number: int) -> None:
+        """Sets the run's job: that of the `best` report if it continues one, or else a new job."""
         is_file = best.holds in (Holding.CHECKPOINT, Holding.NAMED_FILE)
         if best.job and best.continues_job and best.holds != Holding.UNUSABLE:
             tracker.take_job(Job(best.job, best.started_over), is_resumed=is_file)
@@ -379,7 +443,7 @@ class Resumption:
             tracker.take_job(Job(new_number), is_resumed=False)
 
     def _forget_file(self) -> None:
-        """Undoes those effects of the load that the run's weights and state would not replace."""
+        """Yields. Resets what the run's weights and state will not replace: loaders and `local`."""
         self._has_yielded = True
         self._state.readers.restore_initial()
         with self._weights.masters_follow():
@@ -405,6 +469,7 @@ class Resumption:
 
 
 def _lock_of_readers(path: Location) -> FolderLock | UrlLock:
+    """The lock that decides which replica resumes the data loaders of a shared checkpoint."""
     if isinstance(path, Url):
         return UrlLock(path, "data")
     file = Path(os.path.abspath(path))

@@ -1,4 +1,8 @@
-"""Retries: what follows when a bucket or a disk refuses a write."""
+"""Retries a checkpoint write that a bucket or a disk has refused.
+
+A periodic write is tried twice. The last write before an exit matters more: it is retried for two
+minutes, and the model is also saved to a local disk, where the next start finds it (fallbacks.py).
+"""
 
 from __future__ import annotations
 
@@ -20,29 +24,32 @@ from .url import StoreError, Url
 
 _log = logging.getLogger("weightmesh")
 
-# A rented machine's disk vanishes with it, so a last write outlasts the usual outage of a store.
-# With more, expired keys would keep the GPUs idle for nothing.
+# How long a last write is retried. A rented machine's disk disappears with the machine, so it pays
+# to outlast a short outage of the store. With a longer time, expired credentials would keep the
+# GPUs idle for nothing.
 _OUTAGE_SECONDS_MAX = 120.0
-_PAUSE_SECONDS = 3.0
-# SIGKILL may end a last upload, and a silent store fails only after minutes. So the local copy
-# begins after this time, which is well within Kubernetes' usual grace of 30 s.
+_PAUSE_SECONDS = 3.0  # between two tries
+# If a last upload takes longer than this, the local copy begins in parallel. SIGKILL may end the
+# upload, and an unresponsive store fails only after minutes. This time is well within Kubernetes'
+# usual grace period of 30 s.
 _QUICK_UPLOAD_SECONDS = 5.0
 
-WriteCopy = Callable[[Path, Cancellation], object]
+WriteCopy = Callable[[Path, Cancellation], object]  # writes the same model to a local path
 
 
 def try_twice(write: Callable[[], Saved]) -> Saved:
-    """A Url reads its credentials again after an error, and they may have been renewed."""
+    """Retries once, because a Url reloads its credentials, which may have been renewed."""
     with contextlib.suppress(StoreError):
         return write()
     return write()
 
 
 class Retries:
-    """For the last writes of one replica. They wait for one outage only once.
+    """Retries the last writes of one replica. Several writes share one timeout per outage.
 
-    All `writers` call `write` together, and get the same errors. There are several only under
-    FSDP2, which writes to no bucket, so their clocks decide nothing."""
+    All ranks in `writers` call `write` together, and get the same errors. There are several writers
+    only under FSDP2. That never writes to a bucket, so the ranks cannot disagree about a timeout.
+    """
 
     def __init__(self, writers: Ranks) -> None:
         self._writers = writers
@@ -55,7 +62,10 @@ class Retries:
         write_copy: WriteCopy,
         may_be_killed: bool,
     ) -> Saved:
-        """Raises OSError if `location` stays without the model, even if there is a local copy."""
+        """Calls write() until it succeeds. `may_be_killed` says that SIGKILL may follow soon.
+
+        Raises OSError if `location` does not get the model, even if a local copy was saved.
+        """
         paths = self._writers.on_first(lambda: local_locations(location))
         copy = _LocalCopy(paths, write_copy, is_early=may_be_killed and isinstance(location, Url))
         try:
@@ -78,6 +88,7 @@ class Retries:
         return saved
 
     def _await_store(self, location: Location, write: Callable[[], Saved], error: OSError) -> Saved:
+        """Retries until the timeout if `error` comes from an object store. Otherwise raises it."""
         if isinstance(error, StoreError) and self._give_up_at == math.inf:
             self._give_up_at = time.monotonic() + _OUTAGE_SECONDS_MAX
             _log.warning("the write to %s is tried again for two minutes: %s", location, str(error))
@@ -89,7 +100,10 @@ class Retries:
 
 
 class _LocalCopy:
-    """If it `is_early`, a thread begins it as soon as the upload turns out to be slow."""
+    """The fallback copy of one write, at the first of `paths` that works.
+
+    With `is_early`, a timer thread begins the copy as soon as the upload turns out to be slow.
+    """
 
     def __init__(self, paths: list[Path], write: WriteCopy, is_early: bool) -> None:
         self._paths, self._write = paths, write
@@ -101,10 +115,12 @@ class _LocalCopy:
                 self._timer.start()
 
     def complete(self) -> None:
+        """Writes the copy now, unless the timer thread has done so."""
         self._await_thread()
         self._try_locations()
 
     def close(self) -> None:
+        """Cancels a copy that is still being written."""
         self._cancellation.cancel()
         self._await_thread()
 

@@ -1,4 +1,10 @@
-"""Saver: writes a replica's checkpoints so that no trained model is lost."""
+"""Assembles a replica's checkpoint and writes it. `_lifecycle` decides when.
+
+A save has two phases. The first, on the training thread, takes a snapshot of the weights and of
+Mesh's `state`. The second writes it, possibly on a background thread. That phase takes the path's
+lease, applies write_policy.py so that a better checkpoint is never overwritten, and retries
+failures (retries.py).
+"""
 
 from __future__ import annotations
 
@@ -8,6 +14,7 @@ import functools
 import logging
 from typing import TYPE_CHECKING, Any, Callable, NamedTuple
 
+from .._model.protocol import ModelWeights
 from .._ranks.ranks import Ranks
 from .._state.parts import State
 from .cancellation import Cancellation
@@ -16,52 +23,61 @@ from .election import Election
 from .entries import Checkpoint, Header, ReplacePolicy, Saved
 from .format import find_header, header_reader, prepare_checkpoint, stored_version, writing
 from .lease import Lease
-from .write_policy import WritePolicy, PreparedModel
-from .locations import LocationLike, Location, locate, resolved
-from .retries import Retries, try_twice
+from .locations import Location, LocationLike, locate, resolved
 from .overwrite_guard import OverwriteGuard
+from .retries import Retries, try_twice
 from .url import Url
+from .write_policy import PreparedModel, WritePolicy
 
 if TYPE_CHECKING:
+    from .._native.replica import Replica
+    from .._training import Training
     from .initial_model import InitialModel
 
 _log = logging.getLogger("weightmesh")
 
 
 class Progress(NamedTuple):
-    """Two checkpoints of one replica with equal progress hold the same training."""
+    """How far a replica has trained.
+
+    If it is equal to that of the last save, nothing is unsaved.
+    """
 
     step: int
-    is_agreed: bool
-    counts: tuple[Any, ...]  # of the schedulers
+    is_agreed: bool  # the weights are the result of a global average
+    counts: tuple[int, ...]  # `last_epoch` of each learning rate scheduler
 
 
 class LoopEnd(NamedTuple):
-    """The end of the last loop over Mesh.until."""
+    """Describes how the last `for step in mesh.until(stop)` loop ended."""
 
-    step: int
-    iterations: int
-    is_overrun: bool  # the script itself has stepped beyond it
+    step: int  # the loop's `stop`
+    iterations: int  # 0 if the run was already past `stop`, as after a resume
+    is_overrun: bool  # the loop's body has called Mesh.step beyond `stop`
 
 
 class SaveReason(enum.Enum):
-    """It decides how much is tried if a write fails."""
+    """Why a checkpoint is written. It decides how hard a failed write is retried."""
 
-    REPEATABLE = enum.auto()  # the training goes on then
-    LAST = enum.auto()
-    EXPLICIT = enum.auto()  # the script has called Mesh.save, and gets the error
+    REPEATABLE = enum.auto()  # periodic or requested by an operator; another write will follow
+    LAST = enum.auto()  # the process is about to end
+    EXPLICIT = enum.auto()  # the script has called Mesh.save, which raises any error
 
 
 class Saver:
-    """All ranks have one, and call its methods together."""
+    """Saves the checkpoints of one Mesh. All ranks have one, and call its methods together.
+
+    Two arguments recur. `frozen` is that of Mesh.save. `in_step` says that the call comes from
+    within Mesh.step, so the script has not yet stepped its schedulers.
+    """
 
     def __init__(
         self,
-        weights: Any,
+        weights: ModelWeights,
         state: State,
         initial_model: InitialModel | None,
-        training: Any,
-        replica: Any,
+        training: Training,
+        replica: Replica,
         overwrite_guard: OverwriteGuard,
     ) -> None:
         self._weights, self._state, self._initial_model, self._training = (
@@ -74,9 +90,12 @@ class Saver:
         self.has_global_model = bool(replica.options.has_global_model)
         self._overwrite_guard = overwrite_guard
         self._find_header = functools.partial(find_header, header_reader(weights.model))
-        self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks  # of one file
-        self._misnamed: tuple[int, int, str] | None = None  # a past stop, the true step, a new file
-        self._paths: set[str] = set()  # that were saved to at that stop
+        # The ranks that write one checkpoint together: all under FSDP2, and otherwise only this
+        # one.
+        self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks
+        # For `_watch_names`: the loop's stop, the true step and the path of the first late file.
+        self._misnamed: tuple[int, int, str] | None = None
+        self._paths: set[str] = set()  # the paths saved up to that stop
         self._has_warned_misnamed = False
         name = replica.options.replica_name.decode()
         self._write_policy = WritePolicy(self._tracker, name, self.writers, self._find_header)
@@ -90,7 +109,11 @@ class Saver:
         return self._state.epochs.has_schedule()
 
     def already_saved_at(self, path: LocationLike, stop: LoopEnd | None) -> bool:
-        """Whether the run is past that stop, and `path` holds the model of the stop already."""
+        """Whether Mesh.save should leave `path` alone, because it holds the model of `stop`.
+
+        After a resume or a join, a script may run again through loops that the run has finished,
+        and save after each. That must not overwrite the file of an early stop with a later model.
+        """
         if stop is None:
             return False
         own, location = self._tracker.version(), locate(path)
@@ -100,7 +123,7 @@ class Saver:
         self._watch_names(str(location), stop.step, is_new_and_late=is_past and found is None)
         if found is None or not stop.step <= found.step < own.step:
             return False
-        # A resume gives the run a new name.
+        # If the loop has trained nothing, we have resumed, and so the run's name may differ.
         return not stop.iterations or bool(found.run_id == own.run_id)
 
     def save(
@@ -112,8 +135,12 @@ class Saver:
         wants_own: bool = False,
         in_step: bool = False,
     ) -> Saved:
-        """Without a consensus the global model is written, unless the script `wants_own` weights
-        or has changed them."""
+        """Writes a checkpoint, and blocks until it is complete.
+
+        `agreed` says that a global average has just succeeded. If not, and the run has a global
+        model, that model is written. The replica's own weights are written instead if the caller
+        `wants_own`, or if the script has changed them since the last step.
+        """
         holders: Ranks = self._weights.holders
         state: dict[str, Any] = {}  # in a group only that of rank 0 is complete
         holders.on_first(
@@ -134,18 +161,24 @@ class Saver:
         won_lease: Lease | None,
         goes_on: bool,
     ) -> Callable[[Cancellation], Saved]:
-        """Returns a write that needs no other replica. Of a group only rank 0 calls this.
+        """Takes a snapshot, and returns a function that writes it without any other replica.
 
-        If the training `goes_on`, it is of the global model, if there is any. Except under FSDP2 it
-        then has a copy of everything, or this raises NoRoom. Otherwise nothing may change until the
-        write has ended."""
+        In a DDP group only rank 0 calls this. `won_lease` is the lease from an election, if any.
+
+        `goes_on` says that the training continues. The snapshot is then of the global model, if
+        there is one. Except under FSDP2 it is also a copy, and this raises NoRoom if that does not
+        fit. Without a copy, the model and `state` must not change until the write has ended.
+        """
         state = self._state.for_checkpoint(self._weights.model, in_step)
         self._add_frozen_base(state, frozen, agreed=False, is_explicit=False)
         copies = goes_on and self._weights.shard is None
         return self._prepare(path, state, reason, goes_on, copies, won_lease)
 
     def elect(self, path: Location, known_step: int, every_seconds: float) -> Election:
-        """Only rank 0 calls this. A recent write of the run beyond `known_step` ends it."""
+        """Starts the election of the replica that does a periodic write. Only rank 0 calls this.
+
+        The election ends without a write if a peer has recently saved a step after `known_step`.
+        """
         is_quantized = self._replica.is_quantized()
 
         def find_newer() -> Header | None:
@@ -158,8 +191,9 @@ class Saver:
         return Election(path, find_newer, every_seconds)
 
     def _add_frozen_base(
-        self, state: Any, frozen: bool | None, agreed: bool, is_explicit: bool
+        self, state: dict[str, Any], frozen: bool | None, agreed: bool, is_explicit: bool
     ) -> None:
+        """Marks the frozen base as left out of `state` if `frozen` is False, and logs warnings."""
         if self._initial_model is not None:
             if frozen is None:
                 self._initial_model.warn_if_mostly_base(state, is_explicit)
@@ -172,12 +206,13 @@ class Saver:
     def _prepare(
         self,
         path: Location,
-        state: Any,
+        state: dict[str, Any],
         reason: SaveReason,
         is_global: bool,
         copies: bool = False,
         won_lease: Lease | None = None,
     ) -> Callable[[Cancellation], Saved]:
+        """Takes the snapshot, of the global model if `is_global`, and returns the write."""
         version, course = self._tracker.version(), self._training.course
         if not version.is_agreed and self.writers.holds_on_any(self._replica.is_quantized()):
             version = version._replace(is_quantized=True)
@@ -187,6 +222,7 @@ class Saver:
         rest = Checkpoint(version, state, record, self._tracker.job)
         capture = Capture(copies, self._training.global_copy() if is_global else None)
         write_to = prepare_checkpoint(path, self._weights.model, rest, capture)
+        # only the first attempt can use the election's lease
         leases = [won_lease] if won_lease else []
 
         def write_at(location: Location, cancellation: Cancellation) -> bool:
@@ -210,8 +246,11 @@ class Saver:
         return write
 
     def _watch_names(self, path: str, stop: int, is_new_and_late: bool) -> None:
-        """A script may read the file that it has saved, so a missing one is written at a past stop,
-        too. That misleads only if each stop has its own file, which the next stop shows."""
+        """Warns once if files that are named after past stops receive the present model.
+
+        A missing file is written even at a past stop, because the script may read it back. That is
+        misleading only if each stop has its own file name, which shows at the next stop.
+        """
         if self._has_warned_misnamed or self._weights.ranks.rank > 0:
             return
         if self._misnamed is None and is_new_and_late:

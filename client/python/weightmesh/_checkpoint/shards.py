@@ -1,4 +1,9 @@
-"""The checkpoint of a module under FSDP2: a folder that all ranks write. See format.py."""
+"""Saves a module under FSDP2 as a folder, to which each rank writes its own shards.
+
+torch.distributed.checkpoint stores the tensors. A manifest, weightmesh.json, holds all other values
+and a checksum of each file. The folder is written as a draft and committed atomically (draft.py).
+format.py describes the contents.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +26,13 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from torch.distributed.checkpoint.state_dict_saver import save
 
 from .._model.sharded_module import sharded_parts
-from .._ranks.process_group import ProcessGroupRanks
 from .._model_version import ModelVersion
+from .._ranks.process_group import ProcessGroupRanks
 from .._state.encoding import decode, to_outline
 from .._state.values import torch_dtype
 from .capture import Capture, Capturer
+from .contents import Contents
+from .draft import Draft, find_folder
 from .entries import (
     HEADER,
     Checkpoint,
@@ -42,12 +49,10 @@ from .entries import (
     restore_entries,
     whole_header,
 )
-from .contents import Contents
-from .draft import Draft, find_folder
 
 _MANIFEST = "weightmesh.json"
-_METADATA = ".metadata"
-_READ_BYTES = 1 << 22
+_METADATA = ".metadata"  # written by torch.distributed.checkpoint
+_READ_BYTES = 1 << 22  # the chunk size for checksums
 # Another replica may replace the folder while this one reads it.
 _READ_ATTEMPTS_MAX = 5
 # Before this release torch.distributed.checkpoint takes the world's rank 0 for the group's.
@@ -55,7 +60,10 @@ _SUBGROUPS_FROM = (2, 7)
 
 
 class ShardFolder:
-    """All ranks call each method. They all return the same, or all raise the same error."""
+    """Saves and loads a sharded module. Every method but `header` is a collective call.
+
+    All ranks return the same result, or all raise the same error.
+    """
 
     def __init__(self, module: torch.nn.Module) -> None:
         for part in sharded_parts(module):  # a forward pass may have left gathered parameters
@@ -74,7 +82,7 @@ class ShardFolder:
             )
 
     def prepare(self, path: Path, rest: Checkpoint, capture: Capture) -> Write:
-        """`capture` must not copy, because the ranks talk while they write."""
+        """Returns the write. It uses collectives, so it must run on the training thread."""
         return lambda target, policy: self._write(cast(Path, target), rest, policy, capture)
 
     def version(self, path: Path) -> ModelVersion | None:
@@ -87,7 +95,7 @@ class ShardFolder:
 
     @staticmethod
     def header(path: Path) -> Header:
-        """One rank may call this alone."""
+        """Reads the manifest. One rank may call this alone."""
         with parsing(path):
             return whole_header(path, _read_manifest(path, path), path.stat().st_mtime)
 
@@ -136,6 +144,7 @@ class ShardFolder:
                 draft.close()
 
     def read(self, path: Path) -> Checkpoint | None:
+        """Loads the weights into the module, and returns the rest. None if nothing is at `path`."""
         folder = self._ranks.on_first(lambda: find_folder(path))
         for _ in range(_READ_ATTEMPTS_MAX - 1):
             try:
@@ -178,7 +187,7 @@ class ShardFolder:
         return checkpoint
 
     def _destination(self, about: dict[str, Any]) -> torch.Tensor:
-        """The weights are read in place, because a device may have no room for a second copy."""
+        """The tensor to read into. For weights it is the module's own, to save device memory."""
         entry, _, name = about["name"].partition(".")
         own = self._weights.get(name) if entry == "model" else None
         if isinstance(own, torch.Tensor) and list(own.shape) == about["shape"]:
@@ -191,15 +200,16 @@ class ShardFolder:
         return dtensor.empty(shape, dtype=dtype, device_mesh=self._devices, placements=[cut])
 
     def _checksums(self, folder: Path, names: list[str]) -> dict[str, int]:
+        """The CRC-32 of each file. The ranks divide the files among themselves."""
         own = names[self._ranks.rank :: self._ranks.count]
         parts = self._ranks.on_all(lambda: {name: _checksum(folder / name) for name in own})
         return {name: checksum for part in parts for name, checksum in part.items()}
 
 
 class _DataReader(FileSystemReader):
-    """PyTorch's reader unpickles the metadata without any limit."""
+    """A reader that restricts the unpickling of the metadata. PyTorch's own could run any code."""
 
-    def read_metadata(self, *unused: Any, **unused_too: Any) -> Metadata:
+    def read_metadata(self, *unused: object, **unused_too: object) -> Metadata:
         with open(Path(self.path, _METADATA), "rb") as file:
             metadata: Metadata = _MetadataUnpickler(file).load()
         return metadata
@@ -229,7 +239,10 @@ class _MetadataUnpickler(pickle.Unpickler):
 
 
 def _about(name: str, tensor: Any) -> Any:
-    """A tensor in the outline. A DTensor has "cut": its sharded dimension, or None."""
+    """Describes a tensor for the manifest.
+
+    For a DTensor, "cut" is the sharded dimension or None.
+    """
     if not isinstance(tensor, torch.Tensor):
         return tensor
     about: dict[str, Any] = {"name": name, "shape": list(tensor.shape), "dtype": str(tensor.dtype)}
@@ -261,6 +274,7 @@ def _read_manifest(path: Path, folder: Path) -> dict[str, Any]:
 
 
 def _is_superseded(path: Path, header: ModelVersion, since: float) -> bool:
+    """Whether a checkpoint that is ahead of `header` has been written to `path` after `since`."""
     try:
         found = read_header(path, _read_manifest(path, path))
         return found.is_ahead_of(header) and path.stat().st_mtime > since
@@ -278,7 +292,7 @@ def _checksum(path: Path) -> int:
 
 @contextlib.contextmanager
 def _first_error() -> Iterator[None]:
-    """Raises the first rank's own error. PyTorch's wrapper is not even an Exception."""
+    """Unwraps CheckpointException, which is not an Exception, into the lowest rank's error."""
     try:
         yield
     except CheckpointException as wrapper:

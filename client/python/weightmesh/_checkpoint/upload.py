@@ -1,4 +1,9 @@
-"""Upload: replaces the object at a URL all or nothing, as a Draft does on a disk."""
+"""Atomically replaces an object in a bucket or on a server. It has the interface of a Draft.
+
+S3 makes a multipart upload visible only when it is completed, so there the data goes directly to
+the final name. Other stores may write in place, so they get a temporary object that is then
+renamed.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +16,16 @@ from typing import Callable
 from .cancellation import Cancellation
 from .url import S3, Url
 
-# fsspec copies what it gets. Pieces that end at multiples of this size bound that memory, and give
-# the parts of an upload one size, which some stores demand.
+# fsspec copies each buffer that it gets. Passing it pieces that end at multiples of this size
+# bounds that memory. It also gives all parts of an upload the same size, which some stores require.
 _PIECE_BYTES = 1 << 20
+# An older temporary object was left by a writer that died. A store has no locks that would show
+# this, so the time must exceed the slowest upload.
 _DRAFT_SECONDS_MAX = 24 * 3600
 
 
 class Upload:
-    """S3 shows an upload only once it is completed. Other stores may write in place, so they get a
-    draft under another name."""
+    """One upload to `url`. Call `write` as often as needed, then `commit`, and always `close`."""
 
     def __init__(self, url: Url, cancellation: Cancellation) -> None:
         self._url = self._draft = url
@@ -43,7 +49,10 @@ class Upload:
         return self._size - before
 
     def commit(self, may_replace: Callable[[], bool]) -> bool:
-        """Puts the upload in its place if may_replace(). Only a Lease keeps other writers out."""
+        """Finishes the upload, and publishes it if may_replace(). Returns whether it did.
+
+        The check and the replacement are not atomic. The caller's Lease keeps other writers out.
+        """
         self._send(self._file.close)
         if not may_replace():
             return False
@@ -68,7 +77,7 @@ class Upload:
                 self._draft.unlink()
 
     def _send(self, call: Callable[..., object], *data: bytes) -> None:
-        """One part of an upload can take minutes."""
+        """Runs a call that may upload for minutes, so that a cancellation can interrupt it."""
         with self._cancellation.aborted_by(self._abort), self._url.connection(writes=True):
             call(*data)
 

@@ -1,4 +1,8 @@
-"""Url: an object in a bucket or on a server, through fsspec. Any thread may use it."""
+"""An object in a bucket or on a server, with the interface of pathlib.Path.
+
+It wraps fsspec, converts the errors of all stores to OSError, and keeps the credentials in a URL
+out of every message. Any thread may use it.
+"""
 
 from __future__ import annotations
 
@@ -17,24 +21,29 @@ T = TypeVar("T")
 
 S3 = "s3", "s3a"
 _WEB = "http", "https"
-# A password may contain any character. An object's name may contain an @, too.
+# Splits a URL into scheme, user with password, host with path, and query. A password may contain
+# any character, and an object's name may contain an @, too.
 _PARTS = re.compile(r"(.*?)://(?:([^/]*:[^?]*|[^/]*)@)?([^?]*)\??(.*)", re.DOTALL)
-_SECRET_LENGTH_MIN = 4  # of a part of a secret; a shorter one would match the words of a message
-_READ_ATTEMPTS_MAX = 4
-_PEEK_BYTES = 1 << 18
+# Parts of a secret are masked in messages from this length on. Shorter ones would match ordinary
+# words.
+_SECRET_LENGTH_MIN = 4
+_READ_ATTEMPTS_MAX = 4  # a read starts again if a writer has replaced the object meanwhile
+_PEEK_BYTES = 1 << 18  # the block size for reading a header, so that it needs no full download
 
 
 class StoreError(OSError):
-    """The store has refused or has not answered. That says nothing about the object."""
+    """The store has refused a request or has not answered. The object may still be fine."""
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
 class Url:
-    """Its methods are those of Path, where Path has them. They raise only OSError.
-    Neither that nor str() shows the URL's user, password or query."""
+    """Methods with the names of Path's behave like those, and raise only OSError.
+
+    Neither errors nor str() show the URL's user, password or query.
+    """
 
     _text: str
-    _sibling: str = ""  # the name of another object in the same folder
+    _sibling: str = ""  # set by `with_name`: replaces the last part of the path
 
     def __repr__(self) -> str:
         return f"{self.scheme}://{self._renamed(self._parts()[2])}"
@@ -70,7 +79,10 @@ class Url:
     def connection(
         self, writes: bool = False, is_abortable: bool = False
     ) -> Iterator[tuple[Any, str]]:
-        """Surrounds calls of fsspec, and gives the file system and the object's path in it."""
+        """Yields the fsspec file system and the object's path in it, and translates errors.
+
+        A missing object raises FileNotFoundError, and any other failure StoreError.
+        """
         if writes and self.scheme in _WEB:
             raise PermissionError(f"{self.scheme} can only be read")
         try:
@@ -137,14 +149,16 @@ class Url:
                     raise
         raise StoreError("it is replaced faster than it can be read, so raise checkpoint_every")
 
-    def _describe(self) -> Any:
-        """It changes with the object. None if that is missing."""
+    def _describe(self) -> dict[str, Any] | None:
+        """Metadata that changes whenever the object is replaced. None if the object is missing."""
         with contextlib.suppress(FileNotFoundError), self.connection() as (system, path):
             about = system.info(path)
             return {key: about[key] for key in about.keys() - {"time", "atime", "url"}}
+        return None
 
     @contextlib.contextmanager
     def _downloaded(self) -> Iterator[IO[bytes]]:
+        """Downloads the whole object to a temporary file."""
         size, folder = (self._describe() or {}).get("size") or 0, tempfile.gettempdir()
         disk = os.statvfs(folder)
         if disk.f_blocks and size > disk.f_bavail * disk.f_frsize:
@@ -158,6 +172,7 @@ class Url:
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[IO[bytes]]:
+        """Opens the object for range reads."""
         with self.connection() as (system, path):
             reader = _Reader(self, system.open(path, "rb", block_size=_PEEK_BYTES))
         with contextlib.closing(reader):
@@ -182,7 +197,10 @@ class Url:
 
 
 class _Reader:
-    """Raises a failed read again in `close`, because zipfile reports it as a damaged file."""
+    """A remote file that raises a failed read again in `close`.
+
+    zipfile would swallow the store's error, and report a damaged file instead.
+    """
 
     def __init__(self, url: Url, file: Any) -> None:
         self._url, self._file = url, file

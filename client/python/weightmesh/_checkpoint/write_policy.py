@@ -1,5 +1,11 @@
-"""Placer: decides whether a model replaces the checkpoint at its path, goes beside it, or is not
-needed, because other replicas may write there, too."""
+"""Decides where a model is written when other replicas may write to the same path.
+
+- Normally it replaces the checkpoint, under the path's lease.
+- It is skipped if another replica has just written the same or a later version.
+- Quantized weights never replace exact ones. They go to `PATH.quantized` if they are far ahead.
+- A replica that was cut off from the run does not replace the run's later checkpoint. Its model
+  goes to `PATH.alone-NAME`, so that its training is not lost.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +28,18 @@ _EXACT_SHARE_MIN = 0.9
 
 
 class PreparedModel(NamedTuple):
+    """A snapshot that is ready to be written."""
+
     version: ModelVersion
     write: Callable[[Location], bool]  # returns False if a later version of the run stays there
     is_explicit: bool  # the script has called Mesh.save
 
 
 class WritePolicy:
-    """All `writers` call `location` together, on the thread that writes."""
+    """Applies the rules above.
+
+    All ranks in `writers` call `write` together, on the writing thread.
+    """
 
     def __init__(
         self, tracker: VersionTracker, replica_name: str, writers: Ranks, find_header: FindHeader
@@ -37,10 +48,12 @@ class WritePolicy:
         self._writers, self._find_header = writers, find_header
 
     def is_of_run(self, header: Header) -> bool:
+        """Whether this run, and not an earlier job of the same name, has written that file."""
         own = self._tracker
         return (header.version.run_id, header.job.number) == (own.run_id, own.job.number)
 
     def write(self, model: PreparedModel, path: Location, lease: Lease) -> Saved:
+        """Writes `model` to `path`, next to it, or not at all. Returns what to show the user."""
         version, on_first = model.version, self._writers.on_first
         is_needed = on_first(lambda: self._acquire_lease(lease, path, version))
         exact_step = on_first(lambda: self._exact_step(path)) if version.is_quantized else 0
@@ -65,15 +78,18 @@ class WritePolicy:
         return Saved(version.step, full_name(path))
 
     def _exact_step(self, path: Location) -> int:
-        """Of this job's checkpoint; 0 if there is none, or only a quantized one."""
+        """The step of this job's checkpoint at `path`; 0 if it is missing or quantized."""
         found = self._find_header(path)
         if found is None or found.job.number != self._tracker.job.number:
             return 0
         return 0 if found.version.is_quantized else found.version.step
 
     def _acquire_lease(self, lease: Lease, path: Location, version: ModelVersion) -> bool:
-        """Returns False if another replica has written this very version meanwhile. An earlier file
-        of it does not count, because the script may have changed the weights since."""
+        """Waits for the lease. Returns False if another replica has meanwhile written this version.
+
+        A file of this version that was there before does not count, because the script may have
+        changed the weights since.
+        """
         before = found = self._find_header(path)
 
         def is_needless() -> bool:

@@ -1,7 +1,9 @@
-"""What the file of `Mesh(checkpoint=)` holds, and how each kind of write gets there.
+"""Tracks whether the file of `Mesh(checkpoint=)` is up to date, and starts its writes.
 
-While the training goes on, a write holds a copy of the global model, if there is one. A last write
-needs no copy. It holds the replica's own weights, which also have the steps since its last sync.
+- A periodic write runs in the background. It stores a snapshot of the global model, if the run has
+  one. If replicas share the file, they elect one writer.
+- A last write, before an exit, needs no snapshot. It stores the replica's own weights, which also
+  contain the steps since its last sync.
 """
 
 from __future__ import annotations
@@ -16,11 +18,12 @@ from .._checkpoint.election import Election
 from .._checkpoint.entries import Header, Saved
 from .._checkpoint.lease import Lease
 from .._checkpoint.locations import full_name
-from .._checkpoint.saver import SaveReason, Saver
 from .._checkpoint.options import CheckpointOptions
+from .._checkpoint.saver import Saver, SaveReason
+from .._model.protocol import ModelWeights
+from .._model_version import ModelVersion
 from .._native.saving import SavePlan, Sequel, WriteKind
 from .._trainer_events import publish_save
-from .._model_version import ModelVersion
 from .controller import Controller
 from .writes import Save
 
@@ -28,32 +31,36 @@ _log = logging.getLogger("weightmesh")
 
 
 class CheckpointFile:
-    """`in_step` says that the script has yet to step its schedulers."""
+    """The checkpoint file of one Mesh. `saved` is the version that it holds at the start.
+
+    In all methods, `in_step` says that the script has not yet stepped its schedulers.
+    """
 
     def __init__(
         self,
         options: CheckpointOptions,
         saver: Saver,
-        weights: Any,
+        weights: ModelWeights,
         controller: Controller,
         saved: ModelVersion | None,
     ) -> None:
         self._options, self._saver, self._weights = options, saver, weights
         self._controller, self._writes = controller, controller.writes
         progress = saver.progress()
-        # What the file holds once the last write has succeeded.
+        # What the file holds once the running write has succeeded. None: it is outdated.
         self._saved = progress if progress.step == (saved.step if saved else 0) else None
         # If the training ends without a step, the file has the final model already.
         self._final = self._saved if saved and saved.is_agreed else None
         self._known_step = progress.step  # of the last write, by any replica
-        self._lacks_local_steps = False  # that write was of the global model
+        self._lacks_local_steps = False  # that write stored the global model, not our weights
         self._shapes = _shapes_of(weights.model)
         self._has_warned_of_stall = False
         self.election: Election | None = None
         self._writes.saved = saved and Saved(saved.step, full_name(options.path))
 
     def is_behind(self) -> bool:
-        self._writes.is_running()
+        """Whether the file lacks some of this replica's training."""
+        self._writes.is_running()  # collects the result of a finished background write
         return self._writes.is_incomplete or self._saved != self._saver.progress()
 
     def mark_saved(self) -> None:
@@ -72,7 +79,10 @@ class CheckpointFile:
         self._writes.wait()
 
     def write(self, plan: SavePlan, in_step: bool) -> None:
-        """In a group no rank waits for another. Under FSDP2 all ranks write before this returns."""
+        """Starts the write that `plan` asks for, unless the file is up to date.
+
+        In a DDP group no rank waits for another. Under FSDP2 this blocks until all have written.
+        """
         if plan.write == WriteKind.LAST:
             if not (self.is_behind() or self._lacks_local_steps):
                 self.wait()  # a running write has everything, unless it fails
@@ -86,7 +96,7 @@ class CheckpointFile:
             self._writes.note(None)
 
     def write_together(self, plan: SavePlan, is_agreed: bool, in_step: bool) -> None:
-        """All ranks call it, and it returns when the file is complete."""
+        """Writes after a global average, or at the end of the run. It blocks on all ranks."""
         self.mark_saved()
         stops = plan.sequel == Sequel.STOP
         if stops or self._final != self._saver.progress()._replace(is_agreed=False):
@@ -116,7 +126,7 @@ class CheckpointFile:
             election.cancel()
 
     def _start_if_elected(self, plan: SavePlan, in_step: bool) -> None:
-        """Each step calls it, until this replica or another one has done the write that is due."""
+        """Polls the election in each step, until this replica or another has done the due write."""
         path = self._options.path
 
         def poll() -> tuple[bool, Header | None, float]:
@@ -141,19 +151,20 @@ class CheckpointFile:
 
     def _start(self, plan: SavePlan, in_step: bool, won_lease: Lease | None = None) -> None:
         self._end_election()
-        self.mark_outdated()  # if a second Ctrl-C ends this
+        self.mark_outdated()  # in case a second Ctrl-C interrupts this method
         reason = SaveReason.LAST if plan.write == WriteKind.LAST else SaveReason.REPEATABLE
         try:
             save, has_copy = self._prepare(reason, in_step, won_lease)
-        except Exception as error:  # such as NaN; a running write is then the best that there is
+        except Exception as error:  # such as NaN weights; then let a running write finish
             if won_lease is not None:
                 won_lease.close()
             self.wait()
             save, has_copy = functools.partial(_raise, error), False
-        # A replica that exits leaves its run meanwhile. A second Ctrl-C needs the main thread.
+        # Before an exit the write also runs in the background, so that the replica can leave its
+        # run meanwhile. Other last writes stay on this thread, where a second Ctrl-C can end them.
         in_background = self._weights.shard is None and (has_copy or plan.sequel == Sequel.EXIT)
         if in_background:
-            self._weights.wait()  # the thread has another CUDA stream
+            self._weights.wait()  # the writing thread uses another CUDA stream
         self._controller.write(plan, save, in_background)
         self.mark_saved()
         self._lacks_local_steps = reason != SaveReason.LAST and self._saver.has_global_model

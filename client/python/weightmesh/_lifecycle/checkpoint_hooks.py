@@ -1,4 +1,8 @@
-"""CheckpointHooks: the events that a Mesh tells its Checkpointer."""
+"""The hooks through which a Mesh tells its checkpoint logic where the training loop is.
+
+Checkpointer implements them for `Mesh(checkpoint=)`. A Mesh without a checkpoint uses this base
+class, whose hooks do nothing.
+"""
 
 from __future__ import annotations
 
@@ -9,26 +13,29 @@ from .._checkpoint.locations import LocationLike
 
 
 class CheckpointHooks:
-    """The events of a Mesh, which need nothing without `checkpoint`. All ranks call each."""
+    """All ranks call each hook. A hook may save, and may raise SystemExit or KeyboardInterrupt."""
 
     def busy(self) -> ContextManager[None]:
-        """Surrounds each loop and each call of the Mesh."""
+        """Surrounds each loop and each call of the Mesh. Signals are deferred within it."""
         return contextlib.nullcontext()
 
     def before_iteration(self) -> None:
-        """A loop is about to yield a step."""
+        """A loop over Mesh.until or Mesh.epochs is about to yield the next step."""
 
     def after_step(self, in_loop: bool) -> None:
-        """Mesh.step is about to return."""
+        """Mesh.step is about to return. `in_loop` says that such a loop is running."""
 
     def at_stop(self, is_epoch: bool) -> None:
-        """A loop has ended, and the run goes on."""
+        """A loop has reached its stop, and more training follows, such as the next epoch."""
 
     def at_end(self, is_sure: bool) -> None:
-        """A loop has ended. `is_sure`: the script has said that no other follows."""
+        """A loop has ended that may be the last.
+
+        `is_sure`: the script has named the run's length.
+        """
 
     def after_end(self) -> None:
-        """The script's loop is about to end."""
+        """The last loop is about to return to the script, after any end-of-epoch code."""
 
     @contextlib.contextmanager
     def saving(self, path: LocationLike) -> Iterator[None]:

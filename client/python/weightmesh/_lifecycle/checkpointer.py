@@ -1,7 +1,12 @@
-"""Checkpointer: the Controller's adapter for `Mesh(checkpoint=)`. It lives on the Mesh's thread.
+"""Implements `Mesh(checkpoint=)`: saves periodically, at the end of training, and on signals.
 
-A loop saves between two of its turns, where the script has stepped its schedulers, too. Unlike a
-framework's loop, the script's may also end unannounced: by a `break`, an exception, or its exit.
+The Mesh calls the hooks of CheckpointHooks on its own thread. At each of them the Controller says
+whether to save or exit, and CheckpointFile does the write.
+
+A loop over Mesh.until saves between two iterations, where the script has also stepped its
+schedulers. Unlike a framework's loop, the script's loop may end without notice: by `break`, by an
+exception, or by the exit of the process. The unsaved steps are then written by `close` or
+`at_exit`.
 """
 
 from __future__ import annotations
@@ -12,53 +17,60 @@ import signal
 import sys
 import threading
 import weakref
-from typing import Any, Callable, Iterator
+from typing import Callable, Iterator
 
-from .._checkpoint.locations import LocationLike, Location, locate, resolved
-from .._checkpoint.saver import Progress, Saver
+from .._checkpoint.locations import Location, LocationLike, locate, resolved
 from .._checkpoint.options import CheckpointOptions
-from .._native.saving import Boundary, SavePlan, Sequel
+from .._checkpoint.saver import Progress, Saver
+from .._model.protocol import ModelWeights
 from .._model_version import ModelVersion
-from .controller import Controller, Interval
+from .._native.saving import Boundary, SavePlan, Sequel
 from .checkpoint_file import CheckpointFile
 from .checkpoint_hooks import CheckpointHooks
+from .controller import Controller, Interval
 from .signals import force_exit_code, is_main_thread, signals
 from .writes import Operator
 
 _checkpointers: weakref.WeakSet[Checkpointer] = weakref.WeakSet()
 
 
-def retire_checkpointers(options: CheckpointOptions | None, model: Any) -> None:
-    """A new Mesh takes this file and this model, so earlier ones of this thread write no more."""
+def retire_checkpointers(options: CheckpointOptions | None, model: object) -> None:
+    """Stops this thread's earlier meshes from writing if a new Mesh takes their file or model."""
     for checkpointer in tuple(_checkpointers):
         checkpointer.yield_to(options and options.path, model)
 
 
 class Checkpointer(CheckpointHooks):
-    """`leave` and `agree` are methods of the Mesh. `saved` is what the file holds of this job."""
+    """The checkpoint logic of one Mesh. CheckpointHooks documents the hooks.
+
+    `leave` and `agree` are the Mesh's methods to leave the run and to do a global average. `saved`
+    is the version that the file already holds of this job, if any.
+    """
 
     def __init__(
         self,
         options: CheckpointOptions,
         saver: Saver,
-        weights: Any,
+        weights: ModelWeights,
         operator: Operator,
         leave: Callable[[], None],
         agree: Callable[[], bool],
         saved: ModelVersion | None,
     ) -> None:
         self._path, self._saver, self._weights = options.path, saver, weights
-        self._leave = weakref.WeakMethod(leave)  # a Mesh that is dropped leaves its run
+        self._leave = weakref.WeakMethod(leave)  # weak, so that a dropped Mesh still leaves its run
         self._agree = weakref.WeakMethod(agree)
         interval = Interval(options.every_seconds, options.has_interval)
         self._controller = Controller(weights.ranks, operator, interval)
         self.writes = self._controller.writes
         self.file = CheckpointFile(options, saver, weights, self._controller, saved)
         self._process, self._thread = os.getpid(), threading.get_ident()
-        self._ended_with: Progress | None = None  # of the write at a loop's end, until a turn
-        self._depth = 0  # of `busy`
+        # The progress when the last loop ended and saved. The next iteration clears it.
+        self._ended_with: Progress | None = None
+        self._depth = 0  # the nesting of `busy` blocks
         self._steps_in_iteration = 0
-        self._awaits_step = False  # the training goes on outside a loop
+        # more training is expected, so signals stay deferred outside `busy`
+        self._awaits_step = False
         self._is_closed = False
         _checkpointers.add(self)
         with self.busy():  # catches the signals before a data loader forks its workers
@@ -85,7 +97,8 @@ class Checkpointer(CheckpointHooks):
     def after_step(self, in_loop: bool) -> None:
         self._steps_in_iteration += 1
         self._awaits_step, self._ended_with = not in_loop, None
-        # Ctrl-C raises here, inside the loop's body. Several ranks must have agreed on it before.
+        # Ctrl-C must raise here, inside the loop's body, where the script can catch it. With
+        # several ranks, that is possible only after they have agreed on it.
         is_interrupted = self._weights.ranks.count == 1 and signals.is_interrupted()
         is_interrupted |= bool(self._controller.events.is_interrupted)
         signals.interrupt.note_step()
@@ -95,12 +108,12 @@ class Checkpointer(CheckpointHooks):
     def at_stop(self, is_epoch: bool) -> None:
         self._awaits_step = not is_epoch
         if is_epoch and self._handle_boundary(Boundary.EPOCH_END).write:
-            self.file.mark_outdated()  # the work that follows may change any state
+            self.file.mark_outdated()  # the script's end-of-epoch code may change any state
 
     def at_end(self, is_sure: bool) -> None:
         self._handle_boundary(Boundary.RUN_END)
         self._ended_with = self._saver.progress()
-        # The script is about to step that scheduler, and a resume needs the result.
+        # The script may be about to step an epoch scheduler, and a resume needs that result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
 
     def after_end(self) -> None:
@@ -129,7 +142,8 @@ class Checkpointer(CheckpointHooks):
         if self.writes.error is not None and error is None:
             raise self.writes.error
 
-    def yield_to(self, path: Location | None, model: Any) -> None:
+    def yield_to(self, path: Location | None, model: object) -> None:
+        """Stops writing if a new Mesh on this thread uses the same `path` or `model`."""
         is_taken = path == self._path or model is self._weights.model
         if is_taken and self._is_open() and self._thread == threading.get_ident():
             self.file.wait()
@@ -138,6 +152,7 @@ class Checkpointer(CheckpointHooks):
 
     # --- as a holder of signals ---
 
+    # --- the protocol signals.Holder ---
     def is_busy(self) -> bool:
         return bool(self._depth or self._awaits_step) or self._weights.shard is not None
 
@@ -158,19 +173,20 @@ class Checkpointer(CheckpointHooks):
         if number or (self.writes.error is not None and not has_failed):
             force_exit_code(128 + number if number else 1)
 
-    # --- the rest ---
+    # --- private methods ---
 
     def _is_open(self) -> bool:
         return not self._is_closed and self._process == os.getpid()
 
     def _handle_boundary(self, boundary: Boundary, is_outdated: bool = False) -> SavePlan:
+        """Asks the Controller for a plan, and carries it out. Raises if the script must end."""
         if not self._is_open():
             return SavePlan()
         signals.hold(self)
         controller, in_step = self._controller, boundary == Boundary.AFTER_STEP
         plan = controller.decide(boundary, is_outdated)
         if plan.averages or boundary == Boundary.RUN_END:
-            self.file.cancel()  # an upload would take the link from the average
+            self.file.cancel()  # an upload would compete with the average for the link
             agree = self._agree()
             self.file.write_together(plan, plan.averages and agree is not None and agree(), in_step)
         elif plan.sequel == Sequel.INTERRUPT:
@@ -195,7 +211,10 @@ class Checkpointer(CheckpointHooks):
             signals.detach(self)
 
     def _finish(self, has_failed: bool) -> int:
-        """Returns the signal that ends the script."""
+        """Writes the unsaved steps, and closes. Returns the signal that ends the script, or 0.
+
+        After a failure it writes only if a signal was the cause, because the model may be corrupt.
+        """
         self._depth += 1
         is_cut = self.file.is_behind() or self._awaits_step
         if not has_failed or (signals.is_signalled() and self._weights.shard is None):
@@ -211,6 +230,7 @@ class Checkpointer(CheckpointHooks):
         return number
 
     def _become_idle(self) -> None:
+        """Control returns to the script outside any loop, so a deferred signal can take effect."""
         controller = self._controller
         if signals.is_signalled() and self.file.is_behind():
             controller.handled_signal = signals.received()
@@ -218,9 +238,9 @@ class Checkpointer(CheckpointHooks):
                 with signals.interrupt.saving():
                     self.write_unsaved_steps()
         is_needed = self.writes.is_running() or self.file.is_behind() or controller.handled_signal
-        if not is_needed or not is_main_thread():  # that thread may never look again
+        if not is_needed or not is_main_thread():  # another thread may never poll for signals again
             signals.release(self)
         if signals.is_interrupted() and isinstance(sys.exc_info()[1], GeneratorExit):
-            signals.interrupt.hurry()  # Python ignores an exception of a loop that it closes
+            signals.interrupt.hurry()  # Python ignores exceptions while closing a generator
         else:
             signals.act_if_idle()

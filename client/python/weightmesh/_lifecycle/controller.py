@@ -1,10 +1,14 @@
-"""Controller: the one place that finds out whether a trainer saves or ends, and that ends it.
+"""Decides at each step boundary whether a trainer saves, and whether it then exits.
 
-It collects signals and requests, agrees on them among the ranks, and asks the library's policy
-(saving.h). An *adapter* says where a step ends, and how to average and save. There are three:
-`checkpointer` for the loops of a Mesh, `integrations/_stop_handler` for the callbacks, and
-`ddp/ending`.
-At each boundary an adapter calls `decide`, and then, as the plan says, `write` and `conclude`.
+The Controller collects signals and operators' requests, makes all ranks agree on them, and gets a
+SavePlan from the C library's policy (include/weightmesh/saving.h). It does not know how to average
+or save a model. That is the job of an *adapter*, of which there are three:
+
+- checkpointer.py, for `Mesh(checkpoint=)`;
+- integrations/_stop_handler.py, for the Lightning and transformers callbacks;
+- the package `ddp`, for unchanged torchrun scripts.
+
+At each boundary the adapter calls `decide`, and then `write` and `conclude` as the plan says.
 """
 
 from __future__ import annotations
@@ -22,27 +26,30 @@ from .writes import Operator, Save, Writes
 
 _log = logging.getLogger("weightmesh")
 
-_MILLISECONDS_MAX = 2**63
+_MILLISECONDS_MAX = 2**63  # stands for an infinite interval in the library's 64-bit field
 
-MakeExit = Callable[[int], SystemExit]
+MakeExit = Callable[[int], SystemExit]  # builds the exception for an exit code
 
 
 class Interval(NamedTuple):
-    """Between two periodic writes."""
+    """The time between two periodic checkpoints."""
 
     seconds: float
-    is_chosen: bool = False  # by the user
+    is_chosen: bool = False  # by the user; the policy may stretch only a default interval
 
 
 class Controller:
-    """All `ranks` call its methods together. `interval` is None without periodic writes."""
+    """All `ranks` call its methods together. `interval` is None without periodic checkpoints.
+
+    `operator` delivers the requests of `weightmesh checkpoint` and `weightmesh stop`.
+    """
 
     def __init__(self, ranks: Ranks, operator: Operator, interval: Interval | None = None) -> None:
         self._ranks, self._operator, self._interval = ranks, operator, interval
-        operator.poll_request()  # from now on operators may ask
+        operator.poll_request()  # the first poll tells the daemon that this trainer takes requests
         self.writes = Writes(operator, logs_errors=ranks.rank == 0)
-        self.events = Events()  # of all ranks, as of the last decision
-        self.handled_signal = 0  # the script's own handler has run for it
+        self.events = Events()  # merged over all ranks by the last `decide`
+        self.handled_signal = 0  # the signal for which the script's own handler has run, or 0
 
     def decide(
         self,
@@ -51,8 +58,14 @@ class Controller:
         at_next_save: Callable[[], bool] = bool,
         **events: int,
     ) -> SavePlan:
-        """`events` are those Events that only the adapter knows. If there is nothing to do, the
-        ranks exchange a single number."""
+        """Returns what to do at this boundary. All ranks get the same plan.
+
+        `is_outdated` says that the checkpoint lacks more than recent steps, so it needs a write
+        soon. at_next_save() says whether a requested stop waits for the script's own checkpoint.
+        `events` are the fields of Events that only the adapter knows.
+
+        If there is nothing to do, the ranks exchange only a single number.
+        """
         state = self._describe_writes(is_outdated)  # first, because it may answer the request
         request = self._operator.poll_request()
         self.events = own = Events(
@@ -72,10 +85,13 @@ class Controller:
         return plan
 
     def write(self, plan: SavePlan, save: Save, in_background: bool = False) -> None:
-        """A failure is logged and reported, and stays in `writes.error`. One rank may call this
-        alone."""
+        """Cancels any running write, and starts `save`. One rank may call this alone.
+
+        A failure does not raise. It is logged, reported to the daemon, and kept in `writes.error`.
+        """
         self.writes.cancel()
-        # A stop may have reached this daemon only during the average. No other write answers it.
+        # Poll again, because a stop request may have arrived during the global average. Only the
+        # final write may answer a stop.
         ticket, stops = self._operator.poll_request()
         is_final = plan.averages and plan.write == WriteKind.LAST and plan.sequel != Sequel.RESTART
         answers_all = is_final or plan.sequel == Sequel.STOP
@@ -88,8 +104,12 @@ class Controller:
         release: Callable[[], object] = bool,
         make_exit: MakeExit = SystemExit,
     ) -> bool:
-        """Raises if the script is to end. Otherwise returns whether its loop is to end, or to
-        restart. announce(cause) follows a successful write, and release() precedes an exit."""
+        """Waits for the write, and carries out the plan's `sequel`.
+
+        Raises SystemExit or KeyboardInterrupt if the script must end. Otherwise returns whether the
+        training loop must end or restart. Rank 0 calls announce(cause) after a successful write.
+        All ranks call release() before an exit.
+        """
         if sequel == Sequel.CONTINUE:
             return False
         self.writes.wait()
@@ -114,7 +134,7 @@ class Controller:
         return sequel == Sequel.RETURN or (sequel == Sequel.RESTART and has_saved)
 
     def announce_resume(self, cause: str, advice: str = "") -> None:
-        """The usual `announce`."""
+        """The usual `announce` for `conclude`: logs where the next start will resume."""
         if (saved := self.writes.saved) is not None:
             _log.warning("%s: the next start goes on from step %d in %s%s", cause, *saved, advice)
 
@@ -140,6 +160,7 @@ class Controller:
 
 
 def end_script(end: SystemExit) -> NoReturn:
+    """Raises `end`. Outside the main thread that would not set the exit code, so this does."""
     if not is_main_thread() and isinstance(end.code, int):
         force_exit_code(end.code)
     raise end

@@ -1,7 +1,8 @@
-"""Interrupt: one Ctrl-C that waits for the end of a step, so that a checkpoint can come first.
+"""Defers Ctrl-C to the end of the training step, so that a checkpoint can be written first.
 
-It lives on the main thread. A step may hang, so a second thread repeats the signal once the wait
-has been too long. Such a *reminder* also ends a sleep, a read or a wait of the library.
+The state lives on the main thread; signals.py drives it. A step may hang, so the wait is limited: a
+helper thread then sends SIGINT again. This *reminder* also wakes the main thread from a sleep, a
+read or a wait in the C library. A second Ctrl-C by the user takes effect at once.
 """
 
 from __future__ import annotations
@@ -19,16 +20,21 @@ from typing import Iterator
 
 _log = logging.getLogger("weightmesh")
 
+# Ctrl-C is deferred for at least this long, because short steps vary a lot.
 _DELAY_SECONDS_MIN = 2.0
-_DELAY_STEPS = 3  # the ranks of a group need two steps to agree on it
-_REMINDER_SECONDS = 0.05
-# A wrapper such as torchrun passes on a signal that the terminal has sent to both processes.
+# Ctrl-C is deferred for this many step times, because the ranks of a group need two steps to agree
+# on it.
+_DELAY_STEPS = 3
+_REMINDER_SECONDS = 0.05  # how often the helper thread checks, and repeats the signal
+# A second SIGINT within this time is not a second Ctrl-C. The terminal signals all processes, and a
+# wrapper such as torchrun then forwards the same signal again.
 _ECHO_SECONDS, _TORCHRUN_ECHO_SECONDS = 0.2, 1.0
 # An exception in these modules could leave half-changed weights, or half a checkpoint.
 _CRITICAL_MODULES = "weightmesh._", "weightmesh.integrations._shared_folder"
 
 
 def is_in_critical_section(frame: FrameType | None) -> bool:
+    """Whether any frame on the stack belongs to a module that must not be interrupted."""
     while frame is not None and not frame.f_globals.get("__name__", "").startswith(
         _CRITICAL_MODULES
     ):
@@ -37,21 +43,24 @@ def is_in_critical_section(frame: FrameType | None) -> bool:
 
 
 class Interrupt:
+    """The state of one deferred Ctrl-C."""
+
     def __init__(self) -> None:
-        self.is_pending = False  # the script's handler has not run yet
-        self.has_cut_step = False  # it has run before the checkpoint, which is still to be written
-        self.is_saving = False
+        self.is_pending = False  # Ctrl-C has come, and the script's handler has not run yet
+        self.has_cut_step = False  # the handler ran in mid-step, so the checkpoint is still due
+        self.is_saving = False  # a checkpoint is being written, so the deferral does not expire
         self._lock = threading.RLock()
         self._came_at = self._due_at = math.inf
-        self._is_reminded = False
+        self._is_reminded = False  # the next SIGINT is our own reminder
         self._stepped_at: list[float] = []
 
     def note_step(self) -> None:
+        """Records the end of a step. The last three give the step time."""
         self._stepped_at = [*self._stepped_at[-2:], time.monotonic()]
         self.has_cut_step = False
 
     def note_signal(self) -> bool:
-        """Returns whether the user has pressed Ctrl-C a second time."""
+        """Records a SIGINT. Returns whether the user has pressed Ctrl-C a second time."""
         now = time.monotonic()
         if self._is_reminded:
             self._is_reminded = False
@@ -72,7 +81,7 @@ class Interrupt:
         return time.monotonic() >= self._due_at and not self.is_saving
 
     def hurry(self) -> None:
-        """The script is to get it as soon as it can."""
+        """Ends the deferral early, so that the next reminder delivers Ctrl-C to the script."""
         self._due_at = time.monotonic() + _REMINDER_SECONDS
 
     @contextlib.contextmanager
@@ -85,10 +94,12 @@ class Interrupt:
             self.is_saving = was_saving
 
     def end(self, has_cut_step: bool = False) -> None:
+        """Clears the pending Ctrl-C, because the script's handler is about to run."""
         with self._lock:
             self.is_pending, self.has_cut_step, self._came_at = False, has_cut_step, math.inf
 
     def _remind(self, came_at: float, main_thread: int) -> None:
+        """The helper thread. It ends when the Ctrl-C of `came_at` is no longer pending."""
         has_logged = False
         while self._came_at == came_at:
             time.sleep(_REMINDER_SECONDS)

@@ -1,6 +1,11 @@
-"""Holds the signals that end a training back until the checkpoints of this process are written.
+"""Defers SIGTERM, SIGHUP, SIGUSR1 and Ctrl-C until this process has written its checkpoints.
 
-Handlers belong to the process, so there is one object, `signals`, for all of its meshes.
+Anything with unsaved training registers as a Holder. While there is one, our handlers replace the
+script's, and only record the signal. The holder polls `received` at its next step boundary and
+saves. Then the script's handler runs, or the process ends. If no holder is training when a signal
+arrives, all holders save at once.
+
+Signal handlers belong to the process, so the single object `signals` serves all meshes.
 """
 
 from __future__ import annotations
@@ -13,25 +18,31 @@ import os
 import signal
 import sys
 import threading
-from typing import Any, NoReturn, Protocol, Sequence
+from types import FrameType
+from typing import Callable, NoReturn, Optional, Protocol, Sequence, Union
 
 from ..launcher.children import CHECKPOINT_MARK
 from .interrupt import Interrupt, is_in_critical_section
 
 ENDING = signal.SIGTERM, signal.SIGHUP, signal.SIGINT
-_NUMBERS = signal.SIGUSR1, *ENDING
-_PIPE_BYTES = 1 << 16
+_NUMBERS = signal.SIGUSR1, *ENDING  # Slurm can send SIGUSR1 before a job's time limit
+_PIPE_BYTES = 1 << 16  # enough to drain a pipe in one read
+
+# What signal.getsignal returns: a function, SIG_DFL, SIG_IGN, or None for a handler set in C.
+_Handler = Union[Callable[[int, Optional[FrameType]], object], int, None]
 
 
 class Holder(Protocol):
-    """It trains, or has steps that no checkpoint holds."""
+    """Something that is training, or has steps that no checkpoint contains yet."""
 
     def is_busy(self) -> bool:
-        """True: it cannot write now, and will ask for `received` later."""
+        """True if it cannot save right now. It must then poll `received` later."""
 
-    def write_unsaved_steps(self) -> None: ...
+    def write_unsaved_steps(self) -> None:
+        """Saves now. It is called only while the holder is not busy."""
 
-    def at_exit(self) -> None: ...
+    def at_exit(self) -> None:
+        """The interpreter is exiting, so this is the last chance to save."""
 
 
 def is_main_thread() -> bool:
@@ -39,42 +50,54 @@ def is_main_thread() -> bool:
 
 
 def force_exit_code(code: int) -> None:
-    """For where SystemExit has no effect. The code applies after all of Python's clean-up."""
+    """Sets the process's exit code where SystemExit has no effect, as in threads and at exit.
+
+    It registers `_exit(code)` with the C runtime, so all of Python's clean-up still runs.
+    """
     libc = ctypes.CDLL(None)
     libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(code), None)
 
 
 class _Catcher:
-    """A handler of `signals`. The script may keep it, to call it or to install it again."""
+    """Our signal handler. It remembers the handler that it has `replaced`.
 
-    def __init__(self, replaced: Any) -> None:
+    The script may keep a reference to it, to chain to it or to install it again later.
+    """
+
+    def __init__(self, replaced: _Handler) -> None:
         self.replaced = replaced
 
-    def __call__(self, number: int, frame: Any) -> None:
+    def __call__(self, number: int, frame: FrameType | None) -> None:
         signals.handle(number, frame, self.replaced)
 
 
 class HeldSignals:
-    """A script's own handlers run after the checkpoint, because they may end the process.
+    """The deferred signals of this process.
 
-    Ctrl-C is apart from the other signals, in `interrupt`, because the script may go on after it.
+    The script's own handlers run only after the checkpoint, because they may end the process.
+    Ctrl-C is tracked separately, in `interrupt`, because a script may continue after it.
     """
 
     def __init__(self) -> None:
         self.interrupt = Interrupt()
         self._holders: set[Holder] = set()
         self._lock = threading.RLock()
-        self._number = 0
-        self._held: dict[int, Any] = {}  # the script's handlers that have yet to run
-        self._on_interrupt: Any = None  # the same for `interrupt`
-        self._running_handlers: set[int] = set()  # the script's handlers are running for these
-        self._pipes: dict[int, tuple[int, int]] = {}
+        self._number = 0  # the last signal received, other than Ctrl-C; 0: none
+        # by signal: the script's handlers that are still to run
+        self._held: dict[int, _Handler] = {}
+        self._on_interrupt: _Handler = None  # the script's handler for Ctrl-C
+        self._running_handlers: set[int] = set()  # signals whose script handler is running now
+        self._pipes: dict[int, tuple[int, int]] = {}  # by signal: see `_catch`
+        # A memory file that tells the launcher to delay SIGKILL, because a checkpoint is due.
         self._mark: int | None = None
         self._is_acting = False
         os.register_at_fork(after_in_child=self._after_fork)
 
     def hold(self, holder: Holder, numbers: Sequence[int] = _NUMBERS) -> None:
-        """Call it in each step, because the script may install a handler at any time."""
+        """Registers `holder`, and installs our handlers for these signals.
+
+        Call it in each step, because the script may install a handler of its own at any time.
+        """
         with self._lock:
             if not self._holders:
                 atexit.unregister(self._at_exit)
@@ -86,6 +109,7 @@ class HeldSignals:
                 self._catch(number)
 
     def release(self, holder: Holder) -> None:
+        """Unregisters `holder`. Our handlers stay installed."""
         with self._lock:
             self._holders.discard(holder)
             if not self._holders:
@@ -93,7 +117,10 @@ class HeldSignals:
                 self._close_files()
 
     def detach(self, holder: Holder) -> None:
-        """The holder has ended. A signal that waits has its effect, unless another one is busy."""
+        """Unregisters `holder` for good, and delivers a deferred signal unless another is busy.
+
+        After the last holder, it restores the script's handlers.
+        """
         self.release(holder)
         try:
             self.act_if_idle()
@@ -101,7 +128,7 @@ class HeldSignals:
             self._restore()
 
     def received(self) -> int:
-        """The signal other than Ctrl-C that has come; 0: none."""
+        """The number of the deferred signal, other than Ctrl-C; 0 if there is none."""
         with self._lock:
             for number, (reader, _) in self._pipes.items():
                 with contextlib.suppress(BlockingIOError):
@@ -111,12 +138,15 @@ class HeldSignals:
         return self._number
 
     def is_interrupted(self) -> bool:
-        """Whether Ctrl-C waits for a checkpoint of this thread."""
+        """Whether Ctrl-C is deferred, and the caller is the main thread, which must handle it."""
         return self.interrupt.is_pending and is_main_thread()
 
     def is_signalled(self) -> bool:
-        """Whether a signal may have caused the present exception, as by killing a data loader's
-        worker. Any other exception may have spoiled the model."""
+        """Whether a signal has arrived, and so may be the cause of the present exception.
+
+        For example, it may have killed a data loader's worker. The model is then still worth
+        saving, while any other exception may have corrupted it.
+        """
         return bool(self.received() or self.interrupt.is_pending or self.interrupt.has_cut_step)
 
     def has_deferred_handler(self) -> bool:
@@ -124,6 +154,10 @@ class HeldSignals:
         return is_main_thread() and any(map(callable, tuple(self._held.values())))
 
     def run_script_handlers(self) -> None:
+        """Runs the script's handlers for the deferred signals.
+
+        It does so only on the main thread.
+        """
         while self._held and is_main_thread():
             number, handler = self._held.popitem()
             try:
@@ -132,7 +166,9 @@ class HeldSignals:
                 raise SystemExit(end.code or 128 + number) from None
 
     def pass_interrupt_on(self, has_cut_step: bool = False) -> None:
-        """Runs the script's handler if Ctrl-C waits. By default that raises KeyboardInterrupt."""
+        """Delivers a deferred Ctrl-C to the script's handler, which usually raises
+        KeyboardInterrupt.
+        """
         if self.is_interrupted():
             self.interrupt.end(has_cut_step)
             if not callable(self._on_interrupt):
@@ -140,8 +176,11 @@ class HeldSignals:
             self._call_handler(signal.SIGINT, self._on_interrupt)
 
     def act_if_idle(self) -> None:
-        """Outside the training a signal has its usual effect. SIGUSR1 only warns, so it waits for
-        the next step: if none comes, the job is complete."""
+        """If no holder is training, saves and then lets the deferred signals take effect.
+
+        SIGUSR1 is only an advance warning, so it does not end the process here. It waits for the
+        next step, and if none follows, the job is complete anyway.
+        """
         if not (self._held or self.interrupt.is_pending) or self._is_acting:
             return
         holders = tuple(self._holders)
@@ -165,11 +204,9 @@ class HeldSignals:
         self.run_script_handlers()
         self.pass_interrupt_on()
 
-    def handle(self, number: int, frame: Any, replaced: Any) -> None:
-        """For a _Catcher."""
-        if (
-            number in self._running_handlers
-        ):  # a script's handler may call the one that it has replaced
+    def handle(self, number: int, frame: FrameType | None, replaced: _Handler) -> None:
+        """The body of our signal handler. `replaced` is the script's handler for that signal."""
+        if number in self._running_handlers:  # the script's handler is chaining to ours
             if callable(replaced):
                 replaced(number, frame)
         elif number == signal.SIGINT:
@@ -182,19 +219,18 @@ class HeldSignals:
                 signal.signal(signal.SIGCHLD, _do_nothing)
             self.act_if_idle()
 
-    def _handle_interrupt(self, frame: Any, replaced: Any) -> None:
+    def _handle_interrupt(self, frame: FrameType | None, replaced: _Handler) -> None:
         interrupt, self._on_interrupt = self.interrupt, replaced
         if interrupt.note_signal():
             self.pass_interrupt_on()
-            self._call_handler(
-                signal.SIGINT, replaced
-            )  # a handler that has returned may count the signals
+            # If the script's handler has returned, it gets the second Ctrl-C, as it may count.
+            self._call_handler(signal.SIGINT, replaced)
         elif interrupt.is_pending and not interrupt.is_saving:
             self.act_if_idle()
             if interrupt.is_overdue() and not is_in_critical_section(frame):
                 self.pass_interrupt_on(has_cut_step=True)
 
-    def _call_handler(self, number: int, handler: Any) -> None:
+    def _call_handler(self, number: int, handler: _Handler) -> None:
         self._running_handlers.add(number)
         try:
             if callable(handler):
@@ -217,7 +253,8 @@ class HeldSignals:
         if is_main_thread():
             signal.signal(number, _Catcher(present))
         elif number not in self._pipes and number != signal.SIGINT:
-            # Only faulthandler can catch a signal for another thread. Its text shows that one came.
+            # signal.signal works only on the main thread. faulthandler works on any: it writes a
+            # traceback to our pipe, which shows `received` that the signal has come.
             self._pipes[number] = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
             faulthandler.register(number, self._pipes[number][1], all_threads=False)
 
@@ -236,7 +273,10 @@ class HeldSignals:
             self._mark = None
 
     def _after_fork(self) -> None:
-        """A worker must end by SIGTERM, and outlast Slurm's warning."""
+        """Resets the state in a data loader's worker.
+
+        It must die of SIGTERM, but survive SIGUSR1.
+        """
         was_caught = isinstance(signal.getsignal(signal.SIGUSR1), _Catcher) or bool(self._pipes)
         self._lock, self._holders, self._held = threading.RLock(), set(), {}
         self.interrupt = Interrupt()
@@ -246,23 +286,25 @@ class HeldSignals:
             signal.signal(signal.SIGUSR1, _do_nothing)
 
 
-def _may_catch(number: int, handler: Any) -> bool:
+def _may_catch(number: int, handler: _Handler) -> bool:
+    """Whether we may replace `handler`. A signal that the script ignores stays ignored."""
     if number == signal.SIGHUP:  # a handler of the script may only reopen its log
         return bool(handler == signal.SIG_DFL)
-    if number == signal.SIGINT and handler is None:  # a program that embeds Python has it
+    if number == signal.SIGINT and handler is None:  # it belongs to a program that embeds Python
         return False
     # Under torchrun the launcher has ignored SIGUSR1, not the script.
     return number == signal.SIGUSR1 or handler != signal.SIG_IGN
 
 
 def _die_of(number: int) -> NoReturn:
+    """Ends the process by the signal's default action."""
     signal.signal(number, signal.SIG_DFL)
     os.kill(os.getpid(), number)
     raise SystemExit(128 + number)  # a container's first process ignores that
 
 
 def _do_nothing(_number: int, _frame: object) -> None:
-    """Unlike SIG_IGN, other programs do not inherit it."""
+    """Ignores a signal. Unlike SIG_IGN, this is not inherited by programs that we start."""
 
 
 signals = HeldSignals()

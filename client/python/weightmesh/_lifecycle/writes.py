@@ -1,4 +1,8 @@
-"""Writes: runs a trainer's checkpoint writes one at a time, and reports their results."""
+"""Runs a trainer's checkpoint writes one at a time, in the foreground or on a thread.
+
+It keeps the result of the last write, and reports it to the daemon. That is how `weightmesh status`
+shows it, and how `weightmesh checkpoint` and `weightmesh stop` learn that their request is done.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +26,20 @@ Save = Callable[[Cancellation], Optional[Saved]]  # None on a rank that writes n
 
 
 class Operator(Protocol):
-    """A replica's side of steering.h."""
+    """The trainer's channel for operators' requests: see include/weightmesh/steering.h."""
 
-    def poll_request(self) -> Request: ...
+    def poll_request(self) -> Request:
+        """The open request to save or stop. Its `ticket` is 0 if there is none."""
 
     def report_checkpoint(
         self, ticket: int, step: int, path: str, error: str | None = None
-    ) -> None: ...
+    ) -> None:
+        """Reports the result of a write, which answers the request `ticket` unless that is 0."""
 
 
 class _Write:
+    """One write, and its result once `run` has returned."""
+
     def __init__(self, ticket: int | None, may_be_cancelled: bool) -> None:
         self.ticket, self.cancellation = ticket, Cancellation(may_be_cancelled)
         self.thread: threading.Thread | None = None
@@ -51,7 +59,7 @@ class _Write:
 
 
 class Writes:
-    """It lives on the training's thread. The attributes describe the last write."""
+    """Only the training thread uses this object. Its public attributes describe the last write."""
 
     def __init__(self, operator: Operator, logs_errors: bool) -> None:
         self._operator, self._logs_errors = operator, logs_errors
@@ -63,9 +71,11 @@ class Writes:
         self.seconds = 0.0
 
     def age(self) -> float:
+        """The seconds since the last write began."""
         return max(monotonic() - self._began_at, 0)
 
     def is_running(self) -> bool:
+        """Whether a background write is running. If one has ended, this reports its result."""
         write = self._running
         if write is not None and not (write.thread and write.thread.is_alive()):
             self._running = None
@@ -73,12 +83,17 @@ class Writes:
         return self._running is not None
 
     def start(self, save: Save, ticket: int | None, in_background: bool = False) -> None:
-        """It answers the request `ticket`. None stands for any that is open when it ends."""
+        """Runs `save`. No other write may be running.
+
+        The result answers the operator's request `ticket`. None stands for whichever request is
+        open when the write ends.
+        """
         assert self._running is None
         write = _Write(ticket, in_background)
         self._began_at, self.is_incomplete = monotonic(), True
         if in_background:
-            # The main thread's owner waits for it at the exit, unless it was cancelled.
+            # On the main thread an atexit handler waits for the write, so a daemon thread suffices.
+            # A cancelled write then does not delay the exit.
             thread = threading.Thread(target=write.run, args=[save], daemon=is_main_thread())
             try:
                 thread.start()
@@ -91,7 +106,11 @@ class Writes:
         self._report(write)
 
     def note(self, saved: Saved | None, age: float = 0, seconds: float = 0) -> None:
-        """The checkpoint is up to date without a write. Another replica's took `seconds`."""
+        """Records that the checkpoint is up to date without a write of ours.
+
+        If another replica has written it, `saved` is its result, which is `age` seconds old and
+        took `seconds` to write.
+        """
         self._began_at, self.seconds = monotonic() - age, seconds or self.seconds
         self.saved, self.error, self.is_incomplete = saved or self.saved, None, False
         if saved is not None:
@@ -103,6 +122,7 @@ class Writes:
         self.is_running()
 
     def cancel(self) -> None:
+        """Cancels a background write, or waits for it if it is too late to cancel."""
         write = self._running if self.is_running() else None
         if write is not None and write.thread is not None and write.cancellation.cancel():
             self._running, self.is_incomplete = None, True

@@ -1,9 +1,15 @@
-"""float32 copies of the tensors on which the library cannot work itself."""
+"""Keeps float32 copies of the tensors that the C library cannot average in place.
+
+The library needs dense, aligned float32 memory on one device. A tensor in half precision, in
+float64, with gaps or on another device gets a copy. Before a sync, `load` fills the copies from the
+model. Afterwards `store` writes them back. Both work on pieces (pieces.py), so that a sync of one
+fragment touches only that fragment.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from typing import Any, Dict, Iterable, Iterator, Sequence
+from typing import Dict, Iterable, Iterator, Sequence
 
 import torch
 
@@ -11,13 +17,14 @@ from .layout import is_aligned, is_dense, permuted, views_of
 from .pieces import Piece, batches, flat
 
 _HALVES = torch.bfloat16, torch.float16
-_CACHED_ELEMENTS = 1 << 16  # a core keeps the temporary values of so many in its cache
+_CACHED_ELEMENTS = 1 << 16  # a CPU core keeps the temporaries of this many in its cache
 
-_Links = Dict[int, torch.Tensor]  # by the number of a copy: a tensor, permuted into its order
+_Links = Dict[int, torch.Tensor]  # by tensor index: a view in its copy's memory order
 _Views = Sequence[torch.Tensor]
 
 
 def check_types(tensor: torch.Tensor, master: torch.Tensor | None) -> None:
+    """Raises unless this parameter, and its master weights if any, can be synced."""
     if master is None and tensor.dtype not in (torch.float32, torch.float64, *_HALVES):
         raise TypeError(f"weights of type {tensor.dtype} cannot be mixed; use float32")
     if master is not None and (master.shape != tensor.shape or master.dtype != torch.float32):
@@ -28,20 +35,23 @@ def check_types(tensor: torch.Tensor, master: torch.Tensor | None) -> None:
 
 
 class Copies(Dict[int, torch.Tensor]):
-    """By the number of a tensor: its copy on `device`, where the library mixes.
+    """Maps a tensor's index to its float32 copy on `device`, where the library works.
 
-    They write through `data`, so a tensor keeps its version: ModuleWeights decides what autograd
-    learns. Half precision crosses the bus as such.
+    All writes go through `.data`, so they do not change a tensor's autograd version; ModuleWeights
+    handles that. Half-precision values move between devices in half precision.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._sources: _Links = {}  # these are loaded and stored
-        self._mastered: _Links = {}  # these are only stored, because their masters are mixed
+        self._sources: _Links = {}  # these are both loaded and stored
+        self._mastered: _Links = {}  # only stored, because their master weights are synced
 
     def add(self, k: int, tensor: torch.Tensor, master: torch.Tensor | None) -> None:
-        """Makes no copy of aligned float32 without gaps on the device. `master` is the optimizer's
-        float32 copy, from which it overwrites the tensor in each step."""
+        """Registers tensor `k`, and allocates a copy unless the library can use it directly.
+
+        `master` is the optimizer's float32 copy, if it has one. The optimizer overwrites the tensor
+        from it in each step, so the master is what gets synced.
+        """
         source = (tensor if master is None else master).data
         if master is not None:
             self[k], self._mastered[k] = source, permuted(tensor.data, tensor)
@@ -55,6 +65,7 @@ class Copies(Dict[int, torch.Tensor]):
         self[k] = memory.as_strided(tensor.shape, strides)
 
     def load(self, pieces: Iterable[Piece]) -> None:
+        """Copies these pieces from the model."""
         for tensors, copies in self._batches(self._sources, pieces):
             if tensors[0].dtype in _HALVES:
                 _load_rounded(tensors, copies)
@@ -62,7 +73,7 @@ class Copies(Dict[int, torch.Tensor]):
                 _copy_all(copies, tensors)
 
     def store(self, pieces: Sequence[Piece]) -> None:
-        """The pieces must have been loaded."""
+        """Writes these pieces back to the model. They must have been loaded."""
         for tensors, copies in self._batches(self._sources, pieces):
             if tensors[0].dtype == torch.float64:
                 _store_change(tensors, copies)
@@ -72,8 +83,8 @@ class Copies(Dict[int, torch.Tensor]):
             _store(tensors, copies)
 
     def _batches(self, links: _Links, pieces: Iterable[Piece]) -> Iterator[tuple[_Views, _Views]]:
-        """Views of tensors of one type and device, and views of their copies with equal shapes."""
-        kinds: dict[Any, list[Piece]] = {}
+        """Yields matching views of tensors and of their copies, batched by dtype and device."""
+        kinds: dict[tuple[torch.dtype, torch.device], list[Piece]] = {}
         for piece in pieces if links else ():
             if (tensor := links.get(piece[0])) is not None:
                 kinds.setdefault((tensor.dtype, tensor.device), []).append(piece)
@@ -87,25 +98,29 @@ class Copies(Dict[int, torch.Tensor]):
 
 
 def _load_rounded(tensors: _Views, copies: _Views) -> None:
-    """A copy of half precision keeps what the last store has rounded off. Otherwise differences
-    between replicas that are smaller than a rounding step would stay for ever."""
+    """Loads half-precision tensors, but keeps what the last store rounded off.
+
+    This is error feedback. Without it, differences between replicas that are smaller than one
+    rounding step would never shrink.
+    """
     half, device = tensors[0].dtype, copies[0].device
     new = _joined(tensors, half, device, crosses=tensors[0].device != device)
+    # On a CPU, large tensors are processed in chunks that stay in the cache.
     if device.type == "cpu" and len(new) >= len(copies) * _CACHED_ELEMENTS // 4:
         size = _CACHED_ELEMENTS * torch.get_num_threads()
         for copy, values in zip(copies, _split(new, copies)):
             for parts in zip(copy.view(-1).split(size), values.view(-1).split(size)):
                 _renew(*parts)
-    else:  # on a GPU, and for small tensors, the number of operators matters most
+    else:  # on a GPU, and for small tensors, fewer operator calls matter more
         _renew(kept := _joined(copies, torch.float32, device), new)
         _copy_all(copies, _split(kept, copies))
 
 
 def _renew(kept: torch.Tensor, rounded: torch.Tensor) -> None:
-    """Sets `kept` to its own rounding error plus the new value."""
+    """Sets `kept` to the new value plus its own old rounding error, in place."""
     limits, new = torch.finfo(rounded.dtype), rounded.float()
     kept.sub_(kept.to(rounded.dtype)).nan_to_num_(0, 0, 0)
-    # If the trainer has set a much smaller value, the old remainder is no rounding error of it.
+    # If the script has set a much smaller value, the old remainder is no longer a rounding error.
     fits = new.abs().add_(limits.tiny).mul_(limits.eps).ge_(kept.abs())
     torch.addcmul(new, kept, fits, out=kept)
 
@@ -118,7 +133,7 @@ def _store(tensors: _Views, copies: _Views) -> None:
 
 
 def _store_change(tensors: _Views, copies: _Views) -> None:
-    """Only the change goes through float32, so a float64 tensor keeps its own digits."""
+    """Adds only the float32 change to a float64 tensor, so that it keeps its extra precision."""
     for tensor, copy in zip(tensors, copies):
         before, mixed = tensor.float(), copy.to(tensor.device).double()
         # The values of other replicas may have replaced NaN.
@@ -128,12 +143,14 @@ def _store_change(tensors: _Views, copies: _Views) -> None:
 def _joined(
     views: _Views, dtype: torch.dtype, device: torch.device, crosses: bool = False
 ) -> torch.Tensor:
+    """Concatenates the views into a new flat tensor."""
     whole = _empty(sum(map(torch.numel, views)), dtype, device, crosses)
     _copy_all(_split(whole, views), views)
     return whole
 
 
 def _split(whole: torch.Tensor, views: _Views) -> list[torch.Tensor]:
+    """The inverse of `_joined`: views of `whole` with the shapes of `views`."""
     parts = whole.split([view.numel() for view in views]) if len(views) > 1 else [whole]
     return [part if view.dim() == 1 else part.view(view.shape) for part, view in zip(parts, views)]
 
@@ -147,7 +164,7 @@ def _copy_all(targets: _Views, sources: _Views) -> None:
 
 
 def _empty(count: int, dtype: torch.dtype, device: torch.device, crosses: bool) -> torch.Tensor:
-    """Host memory is page-locked if its content `crosses` the bus."""
+    """A flat tensor. Host memory is pinned if its content `crosses` to or from a GPU."""
     if crosses and device.type == "cpu":
         with contextlib.suppress(RuntimeError):  # the system may lock no more memory
             return torch.empty(count, dtype=dtype, device=device, pin_memory=True)

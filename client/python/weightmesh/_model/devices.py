@@ -1,4 +1,8 @@
-"""Where the library mixes a module's weights: on their own device, or in host copies."""
+"""Chooses where the C library averages a module's weights: on their GPU, or in host memory.
+
+The library has kernels for the CPU and for one NVIDIA GPU. A model on several devices, on another
+accelerator, or on a GPU that cannot run those kernels is synced through host copies (copies.py).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ HOST = torch.device("cpu")
 
 
 def choose_device(devices: Iterable[torch.device]) -> tuple[torch.device, str]:
-    """The device that mixes weights which lie on `devices`, and why it is not theirs, if so."""
+    """Returns the device for weights on `devices`, and the reason if it is not their own."""
     distinct = sorted(set(devices), key=str) or [HOST]
     if any(device.type == "meta" for device in distinct):
         raise ValueError("the model is on meta, and has no values: load it, then make the Mesh")
@@ -31,7 +35,7 @@ def choose_device(devices: Iterable[torch.device]) -> tuple[torch.device, str]:
 
 
 def wait_for(devices: Iterable[torch.device]) -> None:
-    """Returns when they have done the trainer's work."""
+    """Blocks until the current stream of each device has finished its work."""
     for device in set(devices) - {HOST}:
         backend = getattr(torch, device.type, None)
         if backend is not None and hasattr(backend, "current_stream"):
@@ -40,7 +44,11 @@ def wait_for(devices: Iterable[torch.device]) -> None:
 
 @functools.lru_cache(maxsize=None)
 def _find_obstacle(device: torch.device) -> str:
-    """Why the library's kernels cannot run there. An attach runs them before it dials."""
+    """Returns why the library's kernels cannot run on this GPU; empty if they can.
+
+    It enters a dummy run with a one-element model. The library tests its kernels before it connects
+    to a daemon, so the test needs none.
+    """
     value = torch.zeros(1, dtype=torch.float32, device=device)
     address, handle = ctypes.c_void_p(value.data_ptr()), ctypes.c_void_p()
     weights = _library.Weights(data=ctypes.addressof(address), count=1)

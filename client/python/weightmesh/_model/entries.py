@@ -1,7 +1,8 @@
-"""The entries of a module's state_dict(), and how the module gets them back.
+"""Inspects the entries of a module's state_dict, and loads them back reliably.
 
-load_state_dict alone does not do that. Quantized layers and hooks write entries that it does not
-take, and buffers may have grown since the module was built.
+load_state_dict alone is not enough. Quantized layers and hooks add entries that it does not load,
+and buffers may have changed their shape since the module was built. `assign` handles those cases,
+and fails instead of silently skipping an entry.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from .unmixed import list_names
 
 
 class NotTaken(ValueError):
-    """The module does not get the values of some entries."""
+    """The module has ignored some entries, and has other values for them."""
 
 
 def assign(module: torch.nn.Module, weights: Mapping[str, Any]) -> None:
-    """Gives the module these entries. After NotTaken it has its earlier values."""
+    """Loads these entries into the module. If it raises NotTaken, the module is unchanged."""
     own = module.state_dict()
     doubtful = _differing(added_names(module, own), own, weights)
     earlier = {name: _host_copy(value) for name, value in own.items()} if doubtful else {}
@@ -38,8 +39,8 @@ def assign(module: torch.nn.Module, weights: Mapping[str, Any]) -> None:
         )
 
 
-def members(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Each submodule with the prefix of its entries; a shared one with each of its prefixes."""
+def members(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, torch.nn.Module]]:
+    """Yields (key prefix, submodule). Unlike named_modules, it repeats a shared submodule."""
     yield prefix, module
     for name, child in module._modules.items():
         if child is not None:
@@ -47,7 +48,7 @@ def members(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, An
 
 
 def added_names(module: torch.nn.Module, entries: Mapping[str, Any]) -> list[str]:
-    """The entries that PyTorch itself does not load."""
+    """The entries that hooks or layers have added, and that PyTorch itself does not load."""
     known = set()
     for prefix, part in members(module):
         takes_extra = type(part).set_extra_state is not torch.nn.Module.set_extra_state
@@ -61,7 +62,7 @@ def added_names(module: torch.nn.Module, entries: Mapping[str, Any]) -> list[str
 
 
 def hidden_parameters(module: torch.nn.Module, entries: Mapping[str, Any]) -> dict[str, Any]:
-    """The trained parameters that `entries` has under no name."""
+    """The trained parameters that are missing from the state_dict `entries`, under any name."""
     shown = set(map(memory_of, entries.values())) - {None}
     return {
         name: value
@@ -71,7 +72,7 @@ def hidden_parameters(module: torch.nn.Module, entries: Mapping[str, Any]) -> di
 
 
 def buffers_of(module: torch.nn.Module) -> dict[str, tuple[Any, str]]:
-    """The owner and the attribute of each persistent buffer, also of one that is None."""
+    """Maps each persistent buffer's key to its submodule and attribute, even if it is None."""
     return {
         prefix + leaf: (part, leaf)
         for prefix, part in members(module)
@@ -79,8 +80,8 @@ def buffers_of(module: torch.nn.Module) -> dict[str, tuple[Any, str]]:
     }
 
 
-def memory_of(value: Any) -> Any:
-    """Equal for tensors that are the same memory. None for a value without memory."""
+def memory_of(value: object) -> tuple[torch.device, int, int] | None:
+    """A key that is equal for tensors with the same memory. None for values without memory."""
     part = local_part(value)
     if not torch.is_tensor(part) or not is_plain_tensor(part) or not part.numel():
         return None
@@ -88,14 +89,14 @@ def memory_of(value: Any) -> Any:
 
 
 def with_versions(weights: Mapping[str, Any], module: torch.nn.Module) -> Mapping[str, Any]:
-    """Adds the versions of the module's layers. Without them some layers expect old names."""
+    """Adds the state_dict's `_metadata`. Without their versions, some layers expect old keys."""
     result = collections.OrderedDict(weights)
     vars(result)["_metadata"] = getattr(module.state_dict(), "_metadata", None)
     return result
 
 
 def _load(module: torch.nn.Module, weights: Mapping[str, Any], doubtful: list[str]) -> list[str]:
-    """Returns those of the `doubtful` entries that the module has refused."""
+    """Loads `weights`, and returns those of the `doubtful` entries that still differ afterwards."""
     for name, (part, leaf) in buffers_of(module).items():
         own, value = part._buffers[leaf], weights.get(name)
         if isinstance(value, torch.Tensor) and own is None:
@@ -108,7 +109,8 @@ def _load(module: torch.nn.Module, weights: Mapping[str, Any], doubtful: list[st
     refused = set(getattr(result, "unexpected_keys", doubtful))
     # Older PyTorch silently skips an entry such as "weight.absmax".
     refused |= {name for name in doubtful if name.rpartition(".")[0] in parameters}
-    for name in refused & own.keys() & weights.keys():  # most are the layer's own memory
+    # most of these are views of the layer's memory
+    for name in refused & own.keys() & weights.keys():
         if memory_of(own[name]) and own[name].shape == getattr(weights[name], "shape", None):
             own[name].detach().copy_(weights[name])
     return _differing([name for name in doubtful if name in refused], module.state_dict(), weights)

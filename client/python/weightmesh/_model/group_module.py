@@ -1,4 +1,8 @@
-"""Weights of which each rank of a group holds a copy, as under DistributedDataParallel."""
+"""The weights of a replica that consists of several processes, as with `Mesh(group=)` and DDP.
+
+Each rank holds a full copy of the model. Only rank 0 syncs with other replicas, and it then
+broadcasts the changed ranges to the other ranks, so that all copies stay equal bit for bit.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +18,15 @@ from .module import ModuleWeights
 
 
 class GroupWeights(ModuleWeights):
-    """The library works on those of rank 0, and `store` gives them to the others, bit for bit."""
+    """All ranks of `group` create it together, and call `equalize` and `store` together."""
 
     def __init__(
         self,
         module: torch.nn.Module,
         frozen: bool,
-        master_weights: Callable[[Any], Any] | None,
+        master_weights: Callable[[torch.Tensor], torch.Tensor | None] | None,
         local: Sequence[str],
-        group: Any,
+        group: torch.distributed.ProcessGroup,
         share_moments: bool = False,
     ) -> None:
         super().__init__(module, frozen, master_weights, local, share_moments)
@@ -35,6 +39,7 @@ class GroupWeights(ModuleWeights):
             raise ValueError("the ranks of the group have different models: build the same on each")
 
     def equalize(self, has_resumed: bool) -> None:
+        """Gives all ranks the model of rank 0, which `has_resumed` if it loaded a checkpoint."""
         if has_resumed:  # a checkpoint also has extra state, and buffers that have grown
             self._ranks.broadcast([value.detach() for value in self.model.parameters()])
             rest = self.ranks.on_first(self._all_but_parameters)
@@ -43,6 +48,7 @@ class GroupWeights(ModuleWeights):
         self._ranks.broadcast([value.detach() for _, value in values])
 
     def store(self) -> None:
+        """Writes the result of a sync back to the model, and broadcasts what it has changed."""
         super().store()
         was_unchanged, self.is_unchanged = self.is_unchanged, False
         if was_unchanged:
@@ -56,6 +62,7 @@ class GroupWeights(ModuleWeights):
         self._ranks.broadcast(views)
 
     def _all_but_parameters(self) -> tuple[Any, Any]:
+        """The state_dict without parameters, as the data and notes of a Split."""
         parameters = dict(self.model.named_parameters())
         rest = Split({k: x for k, x in self.model.state_dict().items() if k not in parameters})
         return rest.data, rest.notes
@@ -69,5 +76,6 @@ class GroupWeights(ModuleWeights):
         return [*self.model.named_parameters(), *self.model.named_buffers()]
 
     def _own(self, with_statistics: bool) -> dict[int, int]:
+        """The tensors that this process syncs: none, except on rank 0."""
         own: dict[int, int] = super()._own(with_statistics) if self.ranks.rank == 0 else {}
         return own

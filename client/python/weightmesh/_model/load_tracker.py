@@ -1,4 +1,8 @@
-"""Notices load_state_dict by hooks that copies and pickles of the model do not get."""
+"""Detects when the script calls load_state_dict on the model during training.
+
+The outer optimizer must know, or it would take the jump in the weights for progress and continue
+it. The detection uses load hooks, which copies and pickles of the model do not inherit.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +14,33 @@ import torch
 
 from .weights import Load
 
+# A load that also came before this many earlier syncs is part of the training loop, as when a
+# teacher is refreshed in each step. Load.is_habit reports that.
 _HABIT_EXCHANGES = 2
 
 
 class LoadTracker:
-    def __init__(self) -> None:
-        self._modules: dict[int, torch.nn.Module] = {}  # that were loaded, by id
-        self._tensors: set[int] | None = None  # the ids of those from `add`
-        self._earlier: deque[frozenset[int]] = deque([frozenset()], _HABIT_EXCHANGES)  # those ids
-        self._registered: list[tuple[Any, Any]] = []  # a module's hooks, and the handle of this one
+    """It is itself the hook. `watch` installs it, `take` collects, and `release` removes it."""
 
-    def __call__(self, module: torch.nn.Module, *unused: Any) -> None:
+    def __init__(self) -> None:
+        self._modules: dict[int, torch.nn.Module] = {}  # loaded since the last `take`, by id
+        self._tensors: set[int] | None = None  # the ids of the tensors given to `add`
+        # The ids of the modules that were loaded before each of the last syncs.
+        self._earlier: deque[frozenset[int]] = deque([frozenset()], _HABIT_EXCHANGES)
+        self._registered: list[tuple[Any, Any]] = []  # each module's hook dict, and our handle
+
+    def __call__(self, module: torch.nn.Module, *unused: object) -> None:
         self._modules[id(module)] = module
 
     def add(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Counts as a load of these tensors, even if there are none."""
+        """Records a load that bypassed the hooks. An empty list also counts as a load."""
         self._tensors = {*(self._tensors or ()), *map(id, tensors)}
 
     def has_any(self) -> bool:
         return bool(self._modules or self._tensors)
 
     def take(self, tensors: Sequence[torch.Tensor]) -> Load | None:
-        """Those of the `tensors` that were loaded since the last call."""
+        """Which of `tensors` were loaded since the last call, by index. None: there was no load."""
         modules, self._modules = self._modules, {}
         added, self._tensors = self._tensors, None
         is_habit = all(modules.keys() <= each for each in self._earlier)
@@ -49,7 +58,8 @@ class LoadTracker:
             if module._parameters or module._buffers:
                 hooks: Any = module._load_state_dict_post_hooks
                 self._registered.append((hooks, module.register_load_state_dict_post_hook(self)))
-                # Otherwise the file of torch.save(model) would need this package.
+                # Leave our hook out of pickles, or a file from torch.save(model) would need
+                # weightmesh.
                 hooks.__reduce_ex__ = functools.partial(_reduce_to_others, hooks)
 
     def release(self) -> None:
@@ -61,5 +71,6 @@ class LoadTracker:
 
 
 def _reduce_to_others(hooks: Any, protocol: int) -> tuple[Any, ...]:
+    """`__reduce_ex__` for a hook dict, which pickles all hooks except ours."""
     others = [item for item in hooks.items() if not isinstance(item[1], LoadTracker)]
     return OrderedDict, (), None, None, iter(others)

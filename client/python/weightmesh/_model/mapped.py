@@ -1,6 +1,8 @@
-"""Moves PyTorch tensors that are mapped from a file into ordinary memory, where mixing needs it.
+"""Moves tensors that are memory-mapped from a file into ordinary memory, if syncing needs it.
 
-A tensor keeps its identity, so optimizers and hooks are not affected. Runs on the trainer's thread.
+safetensors and `torch.load(mmap=True)` can leave parameters in a mapping. A sync writes to them,
+which would crash on a read-only mapping, and would change the file behind a shared one. Each tensor
+keeps its identity, so optimizers and hooks are not affected.
 """
 
 from __future__ import annotations
@@ -80,6 +82,7 @@ def _overlapping(tensors: Iterable[torch.Tensor]) -> Iterator[list[torch.Tensor]
 
 
 def _move(group: list[torch.Tensor]) -> None:
+    """Copies the memory of overlapping tensors once, and points all of them at the copy."""
     begin = group[0].data_ptr()
     with torch.inference_mode(group[0].is_inference()):
         memory = torch.empty(max(map(_end, group)) - begin, dtype=torch.uint8, device="cpu")

@@ -1,4 +1,9 @@
-"""Finds an optimizer's float32 masters by their values, if the script has not declared them."""
+"""Detects float32 master weights in an optimizer's state, if the script has not declared them.
+
+With half-precision parameters, some optimizers keep a float32 copy and overwrite the parameter from
+it in each step. That would undo every sync, so the copy must be synced instead. A state entry is
+recognized as such a master if it keeps rounding to its parameter while the parameter changes.
+"""
 
 from __future__ import annotations
 
@@ -7,19 +12,28 @@ from typing import Any, Callable
 
 import torch
 
-_SAMPLES = 4096
-# With tiny steps any copy rounds to its parameter. A master still does when this share has changed.
+_SAMPLES = 4096  # elements per parameter, which is plenty to measure the share below
+# While updates are tiny, even a copy of the initial weights rounds to its parameter. So the proof
+# needs this share of the parameter's elements to have changed.
 _CHANGED_SHARE_MIN = 0.05
 
 
 class MasterSearch:
-    def __init__(self) -> None:
-        self.found: Callable[[Any], Any] | None = None  # as Mesh's master_weights
-        self.of_donor: set[Any] = set()  # the names of entries that need no more proof
-        self._first: dict[tuple[int, Any], torch.Tensor] = {}  # samples of parameters
+    """Collects the evidence over several steps. `found` is set once it is conclusive."""
 
-    def may_be_master(self, optimizer: Any, parameter: torch.Tensor, name: Any) -> bool:
-        """Of an entry of the parameter's state. Call it right after the optimizer's step."""
+    def __init__(self) -> None:
+        # A function from a parameter to its master, like Mesh's argument `master_weights`.
+        self.found: Callable[[torch.Tensor], torch.Tensor | None] | None = None
+        self.of_donor: set[Any] = set()  # entry names that a peer has already identified as masters
+        self._first: dict[tuple[int, Any], torch.Tensor] = {}  # the first sample of each parameter
+
+    def may_be_master(
+        self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor, name: Any
+    ) -> bool:
+        """Tests the entry `name` of the parameter's state.
+
+        Call it right after an optimizer step.
+        """
         value = _master(optimizer, parameter, name)
         if value is None or not value.to(parameter).equal(parameter):
             return False
@@ -32,7 +46,10 @@ class MasterSearch:
         return True
 
 
-def _master(optimizer: Any, parameter: torch.Tensor, name: Any) -> torch.Tensor | None:
+def _master(
+    optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: Any
+) -> torch.Tensor | None:
+    """That state entry, if its dtype and shape are those of a master for this parameter."""
     value = getattr(optimizer, "state", {}).get(parameter, {}).get(name)
     is_wider = type(value) is torch.Tensor and value.dtype == torch.float32
     is_half = parameter.dtype in (torch.bfloat16, torch.float16)

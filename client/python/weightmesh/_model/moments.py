@@ -1,13 +1,14 @@
-"""Mesh(share_moments=True): gives Adam the second moments of all replicas.
+"""Implements Mesh(share_moments=True), which averages Adam's second moments across replicas.
 
-Where replicas have different data, Adam blows up small gradients that another replica's large ones
-should outweigh. As in Adafactor, only the means of each matrix's rows and columns travel.
+When replicas have different data, Adam scales up small gradients on one replica that large ones on
+another should outweigh. Sharing the second moments corrects that. As in Adafactor, only the row and
+column means of each matrix are sent.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import Any, Iterator
+from typing import Iterator
 
 import torch
 
@@ -15,23 +16,25 @@ from .optimizers import Optimizers
 
 _log = logging.getLogger("weightmesh")
 
-# A late replica's moments may come alone, and must not make the steps of the others huge.
+# One sync shrinks a moment to no less than this share. The moments of a replica that has just
+# joined may be the only ones to arrive, and must not make the others' updates huge.
 _SHRINK_MIN = 0.25
-# A GradScaler skips the first steps, so the state may be missing until this one.
+# The step at which missing moments are reported. It is late, because a GradScaler skips the first
+# steps.
 _WARNING_STEP = 64
 
 
 class Moments:
-    """The mesh mixes `means` like a running statistic."""
+    """`means` holds the row and column means of all parameters. It is synced like a buffer."""
 
-    def __init__(self, parameters: list[Any], optimizers: Optimizers) -> None:
+    def __init__(self, parameters: list[torch.Tensor], optimizers: Optimizers) -> None:
         self._parameters, self._optimizers, self._steps = parameters, optimizers, 0
         self._sizes = [sum(_shape(each)) for each in parameters]
         self.means = parameters[0].new_zeros(sum(self._sizes), dtype=torch.float32)
-        self._measured = self.means.clone()
+        self._measured = self.means.clone()  # `means` before the sync
 
     def measure(self) -> None:
-        """Call it before the exchange of a step."""
+        """Fills `means` from the optimizer's state. Call it before the sync in each step."""
         self._steps += 1
         found = list(self._moments())
         for moment, means, _ in found:
@@ -45,13 +48,18 @@ class Moments:
             )
 
     def follow(self) -> None:
-        """Call it afterwards. A moment shrinks by a factor and grows by a sum, as it may be 0."""
+        """Applies the change in `means` to the optimizer's state. Call it after the sync.
+
+        A decrease is applied as a factor, so that moments stay positive. An increase is added,
+        because a moment may be 0.
+        """
         for moment, means, measured in self._moments():
             old, new = _estimate(measured, moment), _estimate(means, moment)
             factor = (new / old).clamp_(_SHRINK_MIN, 1).masked_fill_(new == 0, 1)
             moment.mul_(factor).add_(new.sub_(old).clamp_(min=0))
 
-    def _moments(self) -> Iterator[tuple[Any, Any, Any]]:
+    def _moments(self) -> Iterator[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]:
+        """Yields each parameter's second moment, with its slices of `means` and `_measured`."""
         states = [getattr(each.optimizer(), "state", {}) for each in self._optimizers.in_use()]
         parts = self.means.split(self._sizes), self._measured.split(self._sizes)
         for parameter, means, measured in zip(self._parameters, *parts):
@@ -62,11 +70,13 @@ class Moments:
                     break
 
 
-def _shape(value: Any) -> tuple[int, int]:
+def _shape(value: torch.Tensor) -> tuple[int, int]:
+    """The rows and columns of the tensor, seen as a matrix."""
     rows = len(value) if value.dim() else 1
     return rows, value.numel() // rows
 
 
-def _estimate(means: Any, moment: Any) -> Any:
+def _estimate(means: torch.Tensor, moment: torch.Tensor) -> torch.Tensor:
+    """Adafactor's rank-1 estimate of the moment from its row and column means."""
     rows, columns = means.to(moment.device).split(_shape(moment))
     return torch.outer(rows / (rows.mean() + 1e-37), columns).reshape(moment.shape)

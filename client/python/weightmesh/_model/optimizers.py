@@ -1,4 +1,10 @@
-"""The PyTorch optimizers of a model. Their state must fit the weights that the mesh sets."""
+"""Finds and observes the PyTorch optimizers that train a model.
+
+A script does not have to name its optimizers, so they are found through the garbage collector and
+through step hooks. Mesh needs them to read the learning rate and the weight decay, to repair their
+state after NaN, and to warn about two mistakes: an optimizer with its own copy of the weights,
+which would undo each sync, and a call of Mesh.step after each of several optimizers.
+"""
 
 from __future__ import annotations
 
@@ -12,28 +18,34 @@ import torch
 from .._advice import ABOUT_MESH_CALLS
 from .._state.values import local_part
 from . import step_calls
-from .tracked_optimizer import TrackedOptimizer
 from .masters import MasterSearch
 from .shadows import Shadows
+from .tracked_optimizer import TrackedOptimizer
 
 _log = logging.getLogger("weightmesh")
 
-# The steps of a replica after which it looks for optimizers. Later ones show by their calls.
+# The steps at which the heap is searched for optimizers, which is too slow for every step. The
+# second search happens only if the first found none. Later optimizers are seen by their step hooks.
 _FIRST_SEARCH, _SECOND_SEARCH = 1, 64
-# It looks again after this many steps without an update, and then after twice as many.
+# Another search follows after this many steps without an update. The interval then doubles.
 _IDLE_STEPS_MIN = 2
-# The steps of an optimizer after which the replica looks for copies of the weights in it.
+# The steps of an optimizer at which its state is checked for copies of the weights. They are spread
+# out, because masters are recognized only once the weights have moved.
 _COPY_STEPS = (1, 2, 4, 8, 64, 512)
-# An optimizer is out of use when others have updated its parameters in this many steps without it.
+# An optimizer counts as retired once others have updated its parameters in this many steps without
+# it. Optimizers that take turns more often than that stay in use.
 _SUPERSEDED_STEPS_MAX = 16
-# This many steps show whether the trainer calls the mesh after each of several optimizers.
+# For this many steps after a new optimizer appears, check whether Mesh.step follows each one.
 _ALTERNATION_STEPS = 128
-# State that is known to be no copy of the weights which the optimizer writes back.
+# State entries whose names contain one of these are moments, and never copies of the weights.
 _MOMENTS = ("avg", "momentum", "sum", "acc_delta", "exp_inf", "grad", "ax")
 
 
 class Optimizers:
-    """The trainer does not name its optimizers, so they are found by the parameters they hold."""
+    """The optimizers that hold any of the module's parameters.
+
+    `has_masters` says that the script has declared master weights, so none are searched for.
+    """
 
     def __init__(self, module: torch.nn.Module, has_masters: bool) -> None:
         self._module = module
@@ -41,29 +53,30 @@ class Optimizers:
         self._by_id: weakref.WeakValueDictionary[int, TrackedOptimizer] = (
             weakref.WeakValueDictionary()
         )
-        # Those of other models, by their id and their number of groups.
+        # Optimizers that are known to be of other models, keyed by id and number of groups.
         self._others: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
         self.idle_steps = 0  # since the last one in which an optimizer has shown an update
         self._search_after = _IDLE_STEPS_MIN
-        self._of_process: list[weakref.ref[Any]] = []
+        self._of_process: list[
+            weakref.ref[torch.optim.Optimizer]
+        ] = []  # all optimizers of the last search
         self._searches_copies = not has_masters
         self.masters = MasterSearch()
-        self.state_parts: Mapping[Any, Any] = {}  # of the Mesh's `state`
+        self.state_parts: Mapping[Any, Any] = {}  # the objects in Mesh's `state`
         self._master_ids: set[int] = set()
         self.are_several = False  # there are optimizers with different parameters
         self._versions: dict[TrackedOptimizer, int] = {}  # of their parameters, in the last step
-        self._updaters: set[TrackedOptimizer] | None = (
-            set()
-        )  # those that stepped then; None: warned
+        # Those that updated in the last step. None once the warning has been logged.
+        self._updaters: set[TrackedOptimizer] | None = set()
         self._past_updaters: set[TrackedOptimizer] = set()
 
     def watch(self, step: int) -> None:
-        """Call it in each step of this replica, counted from 1."""
+        """Updates all observations. Call it in each Mesh.step, with `step` counted from 1."""
         if step == _FIRST_SEARCH or (step == _SECOND_SEARCH and not self.tracked):
             self._search()
             step_calls.listeners[id(self)] = self
         self._note_updates()
-        if self._search_after <= self.idle_steps < step:  # a new one may step without a call
+        if self._search_after <= self.idle_steps < step:  # a new one may be stepping without hooks
             self._search_after = _IDLE_STEPS_MIN if self._search() else 2 * self.idle_steps
         if self._searches_copies and self.masters.found is None:
             self._find_weight_copies(_alive(x for x in self.tracked if x.steps in _COPY_STEPS))
@@ -72,7 +85,7 @@ class Optimizers:
             self._detect_alternation()
 
     def note_call(self, optimizer: Any, is_wrapper: bool) -> None:
-        """For step_calls."""
+        """The listener for step_calls.py: some optimizer of this process has stepped."""
         if not self._is_tracked(optimizer):
             key = id(optimizer), len(vars(optimizer).get("param_groups", ()))
             if key in self._others or not self._own([optimizer]):
@@ -82,7 +95,7 @@ class Optimizers:
         self._by_id[id(optimizer)].note_call(is_wrapper)
 
     def note_masters(self, masters: Iterable[torch.Tensor | None]) -> None:
-        """An optimizer may hold these float32 copies in place of the parameters."""
+        """Registers master weights, which an optimizer may hold in place of the parameters."""
         self._master_ids = {id(each) for each in masters if each is not None}
         self._others.clear()
 
@@ -90,10 +103,13 @@ class Optimizers:
         step_calls.listeners.pop(id(self), None)
 
     def in_use(self) -> list[TrackedOptimizer]:
-        """Equal on all ranks, whenever each frees an old optimizer."""
+        """Those that are not retired.
+
+        This does not depend on when a rank frees an old optimizer.
+        """
         return [each for each in self.tracked if each.superseded_steps < _SUPERSEDED_STEPS_MAX]
 
-    def alive(self) -> list[Any]:
+    def alive(self) -> list[torch.optim.Optimizer]:
         return _alive(self.in_use())
 
     def all_parameters(self) -> list[torch.Tensor]:
@@ -102,6 +118,7 @@ class Optimizers:
         return [value for optimizer in alive for value in _parameters(optimizer)]
 
     def steps_taken(self) -> int:
+        """The highest step count in any optimizer's state."""
         return highest_step(self._present())
 
     def stepped(self) -> set[int]:
@@ -109,14 +126,14 @@ class Optimizers:
         return {id(key) for each in self._present() for key, state in _state(each).items() if state}
 
     def rate(self) -> float:
-        """The first learning rate; 0 if there is none, or if to read it would wait for a GPU."""
+        """The highest rate of any first group; 0 if unknown, or if reading it would sync a GPU."""
         rates = [optimizer.param_groups[0].get("lr") for optimizer in _alive(self.in_use())]
         usable = [r for r in rates if r is not None and not getattr(r, "is_cuda", False)]
         return max(map(float, usable), default=0.0)
 
     @torch.no_grad()
     def heal(self) -> None:
-        """The weights were unusable, and are replaced. The optimizer must not spoil them again."""
+        """Repairs the state after NaN weights were replaced, so that it cannot spoil them again."""
         for optimizer in _alive(self.tracked):
             for parameter, state in _state(optimizer).items():
                 for name, value in state.items():
@@ -128,6 +145,7 @@ class Optimizers:
                         value.zero_()
 
     def _note_updates(self) -> None:
+        """Polls each optimizer for an update, and drops retired ones that have been freed."""
         for each in self.tracked:
             each.watch()
         updaters = [each for each in self.tracked if each.has_updated]
@@ -143,7 +161,12 @@ class Optimizers:
                 self.tracked.remove(each)
 
     @torch.no_grad()
-    def _find_weight_copies(self, optimizers: list[Any]) -> None:
+    def _find_weight_copies(self, optimizers: list[torch.optim.Optimizer]) -> None:
+        """Checks the state of each optimizer's largest parameter for a copy of that parameter.
+
+        Master weights are adopted. Any other copy causes one warning, unless it is in Mesh's
+        `state`.
+        """
         for optimizer in optimizers:
             trained = [value for value in _state(optimizer) if isinstance(value, torch.Tensor)]
             if not trained:
@@ -156,6 +179,7 @@ class Optimizers:
                 if _is_moment(name) or not _is_like(value, parameter):
                     continue
                 weights = local_part(parameter).float()
+                # A copy is much closer to its parameter than to 0.
                 if (local_part(value).to(weights) - weights).norm() < 0.5 * weights.norm():
                     self._searches_copies = False
                     if value.dtype == parameter.dtype and self._is_in_state(value):
@@ -172,17 +196,18 @@ class Optimizers:
                     return
 
     def _is_in_state(self, value: torch.Tensor) -> bool:
-        """A join and a consensus then keep it in line with the weights."""
+        """Whether the copy is in Mesh's `state`, where joins and averages keep it in sync."""
         shadows = Shadows(self.state_parts, self._module).values()
         return any(each.tensor.data_ptr() == local_part(value).data_ptr() for each in shadows)
 
     def _detect_alternation(self) -> None:
+        """Warns once if different optimizers update in alternate calls of Mesh.step."""
         before, updated_before = self._versions, self._updaters
         if updated_before is None:
             return
         self._versions = now = {each: each.version() for each in self.tracked}
         self._updaters = {x for x in now if x.has_updated or now[x] != before.get(x, now[x])}
-        # After a change of phase the earlier optimizer does not come back.
+        # A switch to a new optimizer for good is fine. Only the return of an earlier one counts.
         comes_back = not self._past_updaters.isdisjoint(self._updaters)
         self._past_updaters = {each for each in self._past_updaters | self._updaters if each in now}
         if updated_before and comes_back and updated_before.isdisjoint(self._updaters):
@@ -203,23 +228,25 @@ class Optimizers:
         self.tracked.append(new)
 
     def _search(self) -> bool:
-        """Returns whether it has found a new one."""
+        """Tracks all optimizers of this model on the heap. Returns whether any was new."""
         new = [each for each in self._present() if not self._is_tracked(each)]
         for each in new:
             self._track(each)
         return bool(new)
 
     def _present(self) -> list[torch.optim.Optimizer]:
+        """Searches the heap for the optimizers of this model."""
         kinds = [torch.optim.Optimizer]
         for kind in kinds:
             kinds += kind.__subclasses__()
-        # A list of all objects would break the tuples that other threads are building.
-        # isinstance would wake lazy modules and proxies.
+        # Not gc.get_objects(), whose list would break tuples that other threads are building.
+        # Not isinstance, which would trigger lazy modules and proxies.
         found = [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
         self._of_process = list(map(weakref.ref, found))
         return self._own(found)
 
-    def _own(self, optimizers: list[Any]) -> list[Any]:
+    def _own(self, optimizers: list[torch.optim.Optimizer]) -> list[torch.optim.Optimizer]:
+        """Those of `optimizers` that hold one of our parameters or master weights."""
         own = self._master_ids.union(map(id, self._module.parameters()))
         return [each for each in optimizers if not own.isdisjoint(map(id, _parameters(each)))]
 
@@ -230,21 +257,21 @@ def highest_step(optimizers: Iterable[torch.optim.Optimizer]) -> int:
     return max((_count(x.get("step")) for x in places if isinstance(x, dict)), default=0)
 
 
-def _alive(tracked: Iterable[TrackedOptimizer]) -> list[Any]:
+def _alive(tracked: Iterable[TrackedOptimizer]) -> list[torch.optim.Optimizer]:
     return [found for each in tracked if (found := each.optimizer()) is not None]
 
 
-def _parameters(optimizer: Any) -> Iterable[torch.Tensor]:
+def _parameters(optimizer: torch.optim.Optimizer) -> Iterable[torch.Tensor]:
     return (value for group in vars(optimizer).get("param_groups", ()) for value in group["params"])
 
 
-def _state(optimizer: Any) -> Any:
-    """After a load, ZeroRedundancyOptimizer has None for the parameters of other ranks."""
+def _state(optimizer: torch.optim.Optimizer) -> dict[Any, Any]:
+    """`optimizer.state`, without the None that ZeroRedundancyOptimizer has for other ranks."""
     return {key: x for key, x in getattr(optimizer, "state", {}).items() if x is not None}
 
 
-def _count(value: Any) -> int:
-    """An optimizer may call something else "step", such as its last update."""
+def _count(value: object) -> int:
+    """A "step" entry as an int, or 0. Some optimizers use that name for their last update."""
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         value = local_part(value).item()
     return int(value) if isinstance(value, (int, float)) and 0 <= value < 2**46 else 0
@@ -255,5 +282,6 @@ def _is_moment(name: object) -> bool:
 
 
 def _is_like(value: Any, parameter: Any) -> bool:
+    """Whether `value` is a floating-point tensor with the shape of the parameter."""
     is_float = isinstance(value, torch.Tensor) and value.is_floating_point()
     return is_float and isinstance(parameter, torch.Tensor) and value.shape == parameter.shape

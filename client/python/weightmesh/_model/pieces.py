@@ -1,22 +1,27 @@
-"""Works on NumPy arrays or PyTorch tensors in pieces, so that temporary values stay small."""
+"""Splits a model's tensors into *pieces*, which are ranges of elements, and batches them.
+
+Working in batches keeps temporary buffers small for huge tensors, and needs few operator calls for
+many small ones. The functions take both NumPy arrays and PyTorch tensors.
+"""
 
 from __future__ import annotations
 
 from typing import Any, Iterable, Iterator, Tuple
 
-Piece = Tuple[int, int, int]  # a tensor's number, and a begin and an end in its order of memory
+Piece = Tuple[int, int, int]  # a tensor's index, and a range of its elements in memory order
 
 # A GPU needs about as long for an operator on this many elements as Python needs to launch it.
+# Smaller batches would leave it idle, and larger ones would need more temporary memory.
 BATCH_ELEMENTS_MAX = 1 << 22
 
 
 def flat(value: Any) -> Any:
-    """A view of the elements in the order of memory. They must lie there without gaps."""
+    """A 1-D view of the elements in memory order. The tensor or array must be dense."""
     return value.as_strided([value.numel()], [1]) if hasattr(value, "clone") else value.reshape(-1)
 
 
 def batches(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
-    """Cuts large pieces and gathers small ones, into lists of at most BATCH_ELEMENTS_MAX."""
+    """Splits large pieces and groups small ones, into batches of at most BATCH_ELEMENTS_MAX."""
     batch: list[Piece] = []
     room = BATCH_ELEMENTS_MAX
     for k, begin, end in pieces:
@@ -32,7 +37,7 @@ def batches(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
 
 
 def cover(ranges: list[tuple[int, int]], begin: int, end: int) -> list[tuple[int, int]]:
-    """Adds to the disjoint `ranges` what they lack from `begin` to `end`, and returns that."""
+    """Extends the disjoint `ranges` to cover [begin, end), and returns the ranges it added."""
     added = []
     for first, stop in [*sorted(ranges), (end, end)]:
         if begin < min(first, end):

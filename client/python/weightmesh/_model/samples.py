@@ -1,14 +1,19 @@
-"""Notices by a few elements of each tensor that the script has changed weights, in whatever way."""
+"""Cheaply detects that a script has changed the weights, by sampling each tensor.
+
+Unlike autograd's version counters, this also sees writes through `.data` or NumPy.
+"""
 
 from __future__ import annotations
 
 from typing import Any, Sequence
 
-_ELEMENTS = 32  # from the middle of each tensor
+# Taken from the middle of each tensor. An update or a load changes nearly all elements, so a few
+# are enough.
+_ELEMENTS = 32
 
 
 class Samples:
-    """Of NumPy arrays or PyTorch tensors, as long as these keep their memory."""
+    """Views into NumPy arrays or PyTorch tensors. They are valid while those keep their memory."""
 
     def __init__(self, values: Sequence[Any]) -> None:
         kinds: dict[Any, dict[int, Any]] = {}
@@ -19,25 +24,26 @@ class Samples:
         self._sizes = {k: len(view) for views in kinds.values() for k, view in views.items()}
 
     def owners(self) -> list[int]:
-        """For each element of `take`, the position of its tensor in `values`."""
+        """For each element that `take` returns, the index of its tensor in `values`."""
         return [k for k, size in self._sizes.items() for _ in range(size)]
 
     def take(self) -> list[Any]:
-        """Copies that stay on their devices, so this waits for no GPU."""
+        """Copies the sampled elements. The copies stay on their devices, so no GPU is synced."""
         if not hasattr(self._views[0][0], "detach"):
             return [view.copy() for views in self._views for view in views]
         import torch
 
-        # Autocast refuses to join tensors of the other half precision, unless they have an `out`.
+        # Without `out`, autocast refuses to concatenate tensors of the other half-precision type.
         return [torch.cat(views, out=views[0].new_empty(0)) for views in self._views]
 
 
 def are_equal(first: Sequence[Any], second: Sequence[Any]) -> bool:
-    """Of two results of `take`."""
+    """Compares two results of `take`."""
     return [each.tolist() for each in first] == [each.tolist() for each in second]
 
 
 def _middle(value: Any) -> Any:
+    """A 1-D view of up to _ELEMENTS elements, found without copying."""
     if hasattr(value, "detach"):
         value = value.detach()
         while value.dim() > 1 and not value.is_contiguous():

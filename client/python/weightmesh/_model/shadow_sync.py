@@ -1,8 +1,11 @@
-"""After a consensus, makes the shadows of all replicas equal.
+"""Makes the *shadow* weights of all replicas equal after a global average.
 
-A shadow that only follows the weights becomes that of the replica with the most steps, because a
-slow replica's average lags. One that an optimizer trains has a share of the run's training on each
-replica, and the common weights belong with its mean.
+Shadows are copies of the weights in Mesh's `state` (shadows.py). There are two kinds:
+
+- One that only follows the weights, such as an EMA, is copied from the replica that has taken the
+  most steps, because a slow replica's average lags behind.
+- One that an optimizer trains, such as Schedule-Free's second iterate, is averaged like the
+  weights. To save traffic, it is sent as an 8-bit difference from its parameter.
 """
 
 from __future__ import annotations
@@ -18,18 +21,22 @@ from .._native.transfer import Transfer
 from .._state.packing import Packed
 from .shadows import Shadow, Shadows
 
-# Takes a rank and values. Returns those values of the highest rank that may differ from the given.
+# A collective call: broadcast(priority, values). It returns the values of the replica with the
+# highest priority, but only those that may differ from ours.
 _Broadcast = Callable[[int, Dict[str, Any]], Dict[str, Any]]
 
-_CODE_MAX = 127
-_SENDER = ".sender"  # no shadow has this name
+_CODE_MAX = 127  # the largest int8
+_SENDER = ".sender"  # the key that identifies the sender; no shadow has this name
 
 
 def common_shadows(
     shadows: Shadows, steps: int, options: Options, transfer_id: int, replicas: int
 ) -> dict[str, Any]:
-    """New values for `Shadows.take`. All replicas call it, with equal weights. This one has taken
-    `steps` since the last call. Raises TransferError."""
+    """Returns the new values for Shadows.take. Raises TransferError.
+
+    All replicas call it, right after their weights became equal. This one has taken `steps` since
+    the last call.
+    """
     numbers = itertools.count(1)
 
     def broadcast(rank: int, values: dict[str, Any]) -> dict[str, Any]:
@@ -46,11 +53,14 @@ def common_shadows(
 def _means(
     shadows: Shadows, codes: dict[str, Any], replicas: int, broadcast: _Broadcast
 ) -> dict[str, torch.Tensor]:
-    """One replica after another sends its codes. What is equal on all of them stays exact."""
+    """Averages the encoded shadows. Each replica broadcasts its `codes` in turn.
+
+    A shadow that is equal on all replicas is left out of the result, so it stays exact.
+    """
     sums: dict[str, torch.Tensor] = {}
     counts: dict[str, int] = {}
     differing = set()
-    token = secrets.token_hex(8) if codes else None  # until this replica has sent
+    token = secrets.token_hex(8) if codes else None  # None once this replica has had its turn
     for _ in range(replicas):
         own = {**codes, _SENDER: token}
         sent = {**own, **broadcast(int(token is not None), own)}
@@ -67,7 +77,7 @@ def _means(
 
 
 def _encode(shadow: Shadow, shadows: Shadows) -> list[Any]:
-    """The number of a parameter, and the difference from it as a scale and 8 bits."""
+    """Returns [parameter index, scale, int8 difference from that parameter]."""
     parameter = shadows.parameters[shadow.parameter or 0]
     difference = _on_host(shadow.tensor).reshape(-1) - _on_host(parameter).reshape(-1)
     scale = float(difference.nan_to_num_(0, 0, 0).abs().max()) / _CODE_MAX
@@ -75,7 +85,7 @@ def _encode(shadow: Shadow, shadows: Shadows) -> list[Any]:
 
 
 def _decode(code: Any, shadow: Shadow, shadows: Shadows) -> torch.Tensor | None:
-    """None if the sender has no such shadow."""
+    """The inverse of `_encode`. None if the sender has no matching shadow."""
     if code is None or not 0 <= code[0] < len(shadows.parameters):
         return None
     parameter, scale, steps = shadows.parameters[code[0]], code[1], code[2]
@@ -86,5 +96,5 @@ def _decode(code: Any, shadow: Shadow, shadows: Shadows) -> torch.Tensor | None:
 
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """All replicas then compute the same bits."""
+    """Moves it to the CPU in at least float32, so that all replicas compute the same bits."""
     return tensor.to("cpu", torch.promote_types(tensor.dtype, torch.float32))

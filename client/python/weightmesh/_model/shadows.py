@@ -1,5 +1,9 @@
-"""Finds the *shadows* in a Mesh's `state`: copies of the weights, such as a moving average, or the
-second iterate of an optimizer. They are known by their values, whatever class holds them."""
+"""Finds the *shadow* weights in Mesh's `state`: tensors that are copies of the parameters.
+
+Examples are an EMA of the model, and the second iterate of Lookahead or Schedule-Free. They must be
+synced when the weights are averaged (shadow_sync.py). Any class may hold them, so they are
+recognized by their values: a shadow resembles a parameter of the same size.
+"""
 
 from __future__ import annotations
 
@@ -11,29 +15,34 @@ import torch
 from .._state.encoding import is_plain_tensor
 from .._state.values import local_part
 
-_SAMPLES = 1024
-# A copy points roughly the same way as its parameter, and is about as long. A moment does neither.
+_SAMPLES = 1024  # elements per tensor; the cosine of unrelated samples is then about 0.03
+# A copy points roughly the same way as its parameter, and has a similar norm. A moment does
+# neither. The bounds are loose, because a slow average may lag far behind.
 _COSINE_MIN = 0.3
 _LENGTH_RATIO_MAX = 10
-# With other data on each replica, an optimizer's copy may stray by more than this many times the
-# weights. Moments of that size have no signs.
+# With different data on each replica, an optimizer's copy may drift far from the weights. So
+# optimizer state also counts if its norm exceeds the parameter's by this factor, and it has
+# negative elements. Second moments can be as large, but are never negative.
 _STRAYED_RATIO_MIN = 2
-# These hold gradients, which may be larger than the weights.
+# These hold gradients, which may be large and negative, so they are excluded by name.
 _FIRST_MOMENTS = "exp_avg", "momentum_buffer"
-_INDEX_END = 2**31  # a larger key is an id, which differs between processes
+_INDEX_END = 2**31  # a larger dict key is an id(), which differs between processes
 
-_Path = Tuple[Any, ...]  # of keys and positions
+_Path = Tuple[Any, ...]  # the keys and indices that lead to a value in the nested state
 
 
 class Shadow(NamedTuple):
-    tensor: torch.Tensor  # this rank's part
-    part: Any  # its key in `state`
-    parameter: int | None  # which it resembles; None: it only belongs with such tensors
-    is_trained: bool  # an optimizer keeps it. Otherwise it only follows the weights
+    tensor: torch.Tensor  # this rank's shard of it
+    part: Any  # the key in `state` of the object that holds it
+    parameter: int | None  # the index of its parameter; None for a companion, such as a count
+    is_trained: bool  # an optimizer updates it; otherwise it only follows the weights
 
 
 class Shadows(Dict[str, Shadow]):
-    """By a name that is the same on all replicas. `parameters` are this rank's parts of them."""
+    """The shadows among `parts`, the objects in Mesh's `state`, by a name that all replicas share.
+
+    `parameters` has this rank's shards of the module's parameters.
+    """
 
     def __init__(
         self, parts: Mapping[Any, Any], module: torch.nn.Module, optimizers: Iterable[Any] = ()
@@ -41,7 +50,7 @@ class Shadows(Dict[str, Shadow]):
         """`optimizers` are searched too, whether or not they are among the `parts`."""
         self.parameters = [local_part(each).detach() for each in module.parameters()]
         self._parts, self._states = parts, {name: x.state_dict() for name, x in parts.items()}
-        for k, optimizer in enumerate(optimizers):  # its state_dict may need the other ranks
+        for k, optimizer in enumerate(optimizers):  # not its state_dict, which may be a collective
             states = [getattr(optimizer, "state", {}).get(each) for each in module.parameters()]
             self._states[f".optimizer {k}"] = {"param_groups": (), "state": states}
         self._samples: dict[int, tuple[list[int], torch.Tensor]] = {}
@@ -56,7 +65,7 @@ class Shadows(Dict[str, Shadow]):
             self._add(family)
 
     def take(self, values: Mapping[str, Any]) -> None:
-        """Ignores what does not fit."""
+        """Writes new values into the shadows. Unknown names and wrong shapes are ignored."""
         written = collections.defaultdict(list)
         for name in values.keys() & self.keys():
             value, target = values[name], self[name].tensor
@@ -70,7 +79,10 @@ class Shadows(Dict[str, Shadow]):
                 part.load_state_dict(self._states[name])
 
     def _add(self, family: list[tuple[_Path, torch.Tensor, bool]]) -> None:
-        """A small tensor may mislead, so a family is judged as a whole."""
+        """Adds a family of tensors if most of its elements look like copies.
+
+        One small tensor can resemble a parameter by chance, so the family is judged as a whole.
+        """
         matches = [self._match(tensor, is_trained) for _, tensor, is_trained in family]
         votes = sum(
             tensor.numel() * (1 if match[1] else -1)
@@ -78,13 +90,13 @@ class Shadows(Dict[str, Shadow]):
             if match is not None
         )
         for (path, tensor, is_trained), match in zip(family, matches) if votes > 0 else ():
-            # An average comes with its statistics and its count, but not with a generator's bytes.
+            # An EMA's buffers and its update count belong with it, but a generator's bytes do not.
             is_companion = not is_trained and (tensor.is_floating_point() or not tensor.dim())
             if match is not None or is_companion:
                 self[repr(path)] = Shadow(tensor, path[0], match[0] if match else None, is_trained)
 
     def _match(self, tensor: torch.Tensor, is_trained: bool) -> tuple[int, bool] | None:
-        """The nearest parameter of the tensor's size, and whether the tensor is a copy of it."""
+        """The most similar parameter of the same size, and whether the tensor is a copy of it."""
         size = tensor.numel()
         if size not in self._samples:
             numbers = [k for k, x in enumerate(self.parameters) if _fits(x, size)]
@@ -102,7 +114,10 @@ class Shadows(Dict[str, Shadow]):
         return numbers[best], bool(is_copy or has_strayed)
 
 
-def _leaves(value: Any, path: _Path, is_trained: bool) -> Iterator[tuple[_Path, Any, bool]]:
+def _leaves(
+    value: Any, path: _Path, is_trained: bool
+) -> Iterator[tuple[_Path, torch.Tensor, bool]]:
+    """Yields (path, tensor, whether it is within an optimizer's state) for a nested value."""
     if torch.is_tensor(value) and is_plain_tensor(local_part(value)):
         yield path, local_part(value).detach(), is_trained
     elif isinstance(value, Mapping):
@@ -117,7 +132,7 @@ def _leaves(value: Any, path: _Path, is_trained: bool) -> Iterator[tuple[_Path, 
 
 
 def _family(path: _Path) -> _Path:
-    """Tensors belong together if they differ only in a number, or else in their last name."""
+    """A key that groups paths which differ only in their indices, or else in their last name."""
     names = tuple(key for key in path[1:] if isinstance(key, str))
     return path[0], *(names if len(names) < len(path) - 1 else names[:-1])
 

@@ -1,6 +1,7 @@
-"""Tells of each call of an optimizer's `step`, on the thread that makes it.
+"""Notifies listeners of each `optimizer.step()` in the process, on the calling thread.
 
-It tells nothing before PyTorch 2.0, under torch.compile, and when a CUDA graph is replayed.
+It uses PyTorch's global step hooks. So it sees nothing before PyTorch 2.0, under torch.compile, or
+when a CUDA graph is replayed. tracked_optimizer.py has fallbacks for those cases.
 """
 
 from __future__ import annotations
@@ -8,30 +9,30 @@ from __future__ import annotations
 import importlib
 import threading
 import weakref
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 
 
 class Listener(Protocol):
-    def note_call(self, optimizer: Any, is_wrapper: bool) -> None:
-        """`is_wrapper`: the call has made another optimizer step."""
+    def note_call(self, optimizer: torch.optim.Optimizer, is_wrapper: bool) -> None:
+        """`optimizer` has stepped. `is_wrapper` says that it stepped another optimizer inside."""
 
 
 listeners: weakref.WeakValueDictionary[int, Listener] = weakref.WeakValueDictionary()  # by id
 
-_thread = threading.local()
+_thread = threading.local()  # `ended` is the id of the optimizer that finished last
 _is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None) or getattr(
     torch._utils, "is_compiling", lambda: False
 )
 
 
-def _before(*unused: Any) -> None:
-    if not _is_compiling():  # a side effect would make it compile again, or break the graph
+def _before(*unused: object) -> None:
+    if not _is_compiling():  # a side effect would cause a recompilation or a graph break
         _thread.ended = None
 
 
-def _after(optimizer: Any, *unused: Any) -> None:
+def _after(optimizer: torch.optim.Optimizer, *unused: object) -> None:
     if _is_compiling():
         return
     inner, _thread.ended = getattr(_thread, "ended", None), id(optimizer)
@@ -42,7 +43,7 @@ def _after(optimizer: Any, *unused: Any) -> None:
             listener.note_call(optimizer, is_wrapper=inner is not None)
 
 
-# The hooks stay for good: a change of their list breaks a step that another thread is taking.
+# The hooks are never removed, because changing their list would break a step on another thread.
 _hooks = importlib.import_module("torch.optim.optimizer")
 if hasattr(_hooks, "register_optimizer_step_post_hook"):
     _hooks.register_optimizer_step_pre_hook(_before)

@@ -1,4 +1,8 @@
-"""Finds a module's *tables*: large embeddings and output layers, which are not orthogonalized."""
+"""Finds a module's *tables*: large embeddings, and the output layers that match them.
+
+The outer optimizer of "auto" orthogonalizes the updates of matrices, as Muon does. It treats tables
+differently, because most of their rows belong to rare tokens.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,13 @@ import collections
 
 from torch import nn
 
-# A vocabulary of characters has no rare rows to protect. Sixteen replicas of a GPT learn clearly
-# more if its embeddings are orthogonalized.
+# Up to 256 rows, an embedding is treated like any matrix. A vocabulary of characters has no rare
+# rows to protect, and sixteen replicas of a GPT learn clearly more if it is orthogonalized.
 _ROWS_MIN = 257
 
 
 def find_tables(module: nn.Module) -> set[int]:
-    """The ids of their parameters.
+    """Returns the id() of each table's parameter.
 
     An output layer is a Linear with the shape of an embedding. A hidden layer may have that shape
     by chance, as when there are as many positions as features. So the Linear must be the last one,

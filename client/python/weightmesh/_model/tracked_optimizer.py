@@ -1,53 +1,59 @@
-"""Follows one optimizer: when it updates the weights, and how much decay it takes off them.
+"""Observes one optimizer: in which steps it updates, and how much weight decay it applies.
 
-Only its calls and its own state count, because another optimizer may move the same parameters.
+The outer optimizer of "auto" needs the decay, to tell the shrinking of weights from learning. The
+script does not report it, so it is summed from the learning rate of each observed update.
+
+An update is seen through the step hook (step_calls.py), or else through changed counters in the
+optimizer's state. The parameters themselves are no evidence, as another optimizer may move them.
 """
 
 from __future__ import annotations
 
 import re
 import weakref
-from typing import Any
+from typing import Any, Dict
 
 import torch
 
 from .._state.values import local_part
 
-_WATCHED_MAX = 4  # parameters of a group, besides its last
-# These classes take rate * weight_decay off the weights. Others with similar names take less, as
-# AdamWScheduleFree does, and to correct too much would make the weights grow.
+_WATCHED_MAX = 4  # parameters sampled per group, besides its last, to keep each step cheap
+# The classes that shrink the weights by exactly lr * weight_decay. Others with similar names, such
+# as AdamWScheduleFree, shrink them less, and overcorrecting would make the weights grow.
 _DECOUPLED = re.compile(r"(Fused|Paged)?(AdamW|Muon|Lion)(\d+bit)?")
+
+_Options = Dict[str, Any]  # an item of optimizer.param_groups
 
 
 class _Group:
-    """What a parameter group has done since its decay was last taken."""
+    """What one parameter group has done since the last `take_decays`."""
 
     def __init__(self, counters: int) -> None:
-        self.decay = 0.0
-        self.unread_updates = 0  # not in `decay`, because to read their rate would wait for a GPU
-        self.was_called = False  # in this step
-        self.counters = counters
-        self.sums: list[float] | None = None
+        self.decay = 0.0  # the sum of lr * weight_decay over its updates
+        self.unread_updates = 0  # not yet in `decay`, because reading the rate would sync a GPU
+        self.was_called = False  # the step hook has fired in this step
+        self.counters = counters  # changes with each update: see `_counters`
+        self.sums: list[float] | None = None  # see `_sums`
 
 
 class TrackedOptimizer:
-    """It does not keep the optimizer alive, whose state is larger than the model."""
+    """It holds only a weak reference, because an optimizer's state is larger than the model."""
 
-    def __init__(self, optimizer: Any) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer = weakref.ref(optimizer)
         self.name = type(optimizer).__name__
-        self.steps = 0  # of the replica, since it was found
+        self.steps = 0  # calls of Mesh.step since it was found
         self.has_updated = False  # in the last step
-        self.superseded_steps = (
-            0  # steps since its last update in which others updated its parameters
-        )
-        self.may_be_wrapper = True  # then its decay may be that of another optimizer
+        # The steps since its last update in which other optimizers updated its parameters.
+        self.superseded_steps = 0
+        self.may_be_wrapper = True  # if so, its decay may repeat that of an inner optimizer
         self.ids: frozenset[int] = frozenset()  # of its parameters
         self._sizes: list[int] = []
         self._groups: list[_Group] = []
         self._read_groups()
 
     def note_call(self, is_wrapper: bool) -> None:
+        """The optimizer's `step` has returned. `is_wrapper`: it has stepped another optimizer."""
         self.may_be_wrapper = is_wrapper
         for group, options in self._read_groups():
             if any(value.grad is not None for value in options["params"]):
@@ -55,7 +61,7 @@ class TrackedOptimizer:
                 self._add_update(group, options)
 
     def watch(self) -> None:
-        """Call it in each step. Where no call was seen, the counters of the state decide."""
+        """Updates `has_updated`. Call it in each Mesh.step."""
         self.steps += 1
         self.has_updated = False
         for group, options in self._read_groups():
@@ -67,14 +73,15 @@ class TrackedOptimizer:
                 self._add_update(group, options)
 
     def version(self) -> int:
-        """Of some parameters. An optimizer without state may leave no other trace."""
+        """The sum of some parameters' versions. A stateless optimizer leaves no other trace."""
         return sum(x._version for _, options in self._read_groups() for x in _watched(options))
 
     def take_decays(self, unobserved_steps: int) -> list[tuple[list[Any], float]]:
-        """Parameters, and the share that they have lost since the last call. May wait for a GPU.
+        """Returns (parameters, their relative decay) since the last call. It may sync a GPU.
 
-        `unobserved_steps`: the steps since then, if no optimizer has shown an update in any.
-        A replayed CUDA graph shows none, so the values of the state decide.
+        `unobserved_steps` is the number of steps since then if no optimizer showed an update in any
+        of them, and otherwise 0. A replayed CUDA graph shows none, so then the values of the
+        optimizer's state tell whether it has run.
         """
         found = []
         for group, options in self._read_groups(renews_ids=True):  # a parameter may be replaced
@@ -89,8 +96,8 @@ class TrackedOptimizer:
             group.decay, group.unread_updates = 0.0, 0
         return found
 
-    def _read_groups(self, renews_ids: bool = False) -> list[tuple[_Group, Any]]:
-        """load_state_dict replaces the dictionaries, and a script may add or remove one."""
+    def _read_groups(self, renews_ids: bool = False) -> list[tuple[_Group, _Options]]:
+        """Pairs our records with `param_groups`, which load_state_dict or the script may change."""
         optimizer = self.optimizer()
         if optimizer is None:
             return []
@@ -103,40 +110,45 @@ class TrackedOptimizer:
             self.ids = frozenset(id(value) for options in groups for value in options["params"])
         return list(zip(self._groups, groups))
 
-    def _factors(self, options: Any) -> tuple[Any, ...]:
-        """The rate and the decay. Empty if it is unknown what the optimizer takes off."""
+    def _factors(self, options: _Options) -> tuple[Any, ...]:
+        """(lr, weight_decay), or an empty tuple if this optimizer's decay is not known."""
         factors = options.get("lr"), options.get("weight_decay")
         is_known = options.get("decoupled_weight_decay", _DECOUPLED.fullmatch(self.name))
         are_numbers = all(isinstance(each, (int, float, torch.Tensor)) for each in factors)
         return factors if is_known and are_numbers else ()
 
-    def _add_update(self, group: _Group, options: Any) -> None:
+    def _add_update(self, group: _Group, options: _Options) -> None:
         factors = self._factors(options)
         if any(torch.is_tensor(each) and each.device.type != "cpu" for each in factors):
             group.unread_updates += 1
         elif factors:
             group.decay += float(factors[0] * factors[1])
 
-    def _states(self, options: Any) -> list[Any]:
+    def _states(self, options: _Options) -> list[Any]:
+        """The optimizer's state for each sampled parameter."""
         states = map(getattr(self.optimizer(), "state", {}).get, _watched(options))
         return [each for each in states if isinstance(each, dict)]
 
-    def _counters(self, options: Any) -> int:
-        """A fused optimizer raises only its steps' versions. Others count in plain numbers."""
+    def _counters(self, options: _Options) -> int:
+        """A number that changes with each update, and that can be read without syncing a GPU.
+
+        It adds up the versions of state tensors and plain step counts, since optimizers differ in
+        which of them they change.
+        """
         states = self._states(options)
         steps = [each.get("step") for each in (options, *states)]
         versions = sum(getattr(x, "_version", 0) for each in states for x in each.values())
         return versions + sum(each for each in steps if isinstance(each, int))
 
-    def _sums(self, options: Any) -> list[float]:
-        """Of the state of one small parameter."""
+    def _sums(self, options: _Options) -> list[float]:
+        """The sums of the state tensors of one small parameter. Reading them syncs a GPU."""
         states = [list(filter(torch.is_tensor, each.values())) for each in self._states(options)]
         least = min(filter(None, states), key=lambda each: sum(map(torch.numel, each)), default=[])
         parts = [local_part(each) for each in least]
         return [float(each.sum()) for each in parts if type(each) is torch.Tensor]
 
 
-def _watched(options: Any) -> list[Any]:
-    """Optimizers often hold the frozen parameters, too."""
+def _watched(options: _Options) -> list[torch.Tensor]:
+    """A few of the group's trained parameters. Optimizers often hold frozen ones, too."""
     values = [value for value in options["params"] if value.requires_grad]
     return values[:: len(values) // _WATCHED_MAX + 1] + values[-1:]

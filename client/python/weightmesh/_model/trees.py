@@ -1,4 +1,7 @@
-"""Models that are nested mappings, lists and tuples: of NumPy arrays, or of PyTorch modules."""
+"""Walks models that are given as nested dicts, lists and tuples, like the pytrees of JAX.
+
+The leaves are NumPy arrays, or PyTorch modules and tensors.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ CONTAINERS = (Mapping, list, tuple)
 
 
 def children(tree: Any) -> list[tuple[str, Any]]:
-    """With their names. None is an empty place, as in JAX."""
+    """The direct children with their names. As in JAX, None counts as no child."""
     keys = tree if isinstance(tree, Mapping) else getattr(tree, "_fields", range(len(tree)))
     items = tree.values() if isinstance(tree, Mapping) else tree
     return [(str(key), item) for key, item in zip(keys, items) if item is not None]

@@ -1,4 +1,9 @@
-"""What a module's state_dict() holds and is not mixed: frozen parameters, buffers, extra state."""
+"""Reads and writes the *unmixed* entries of a module: those that syncs do not average.
+
+These are frozen parameters, extra state, and buffers other than running statistics. They are copied
+from one replica to the others at the start, at a join and after a global average. Entries that
+match the patterns of Mesh's `local` argument are never copied.
+"""
 
 from __future__ import annotations
 
@@ -17,20 +22,24 @@ from .._state.values import local_part
 
 _log = logging.getLogger("weightmesh")
 
-_NAMES_SHOWN = 3
+_NAMES_SHOWN = 3  # in one message
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
-    """A pattern is the name of a tensor or of a submodule, and may hold `*`."""
+    """Whether a pattern names this tensor or a submodule that contains it. `*` is a wildcard."""
     return any(fnmatch.fnmatchcase(name, each + rest) for each in patterns for rest in ("", ".*"))
 
 
 def read_values(
     module: torch.nn.Module, left_out: Container[str], patterns: Sequence[str]
 ) -> dict[str, Any]:
-    """By the names of state_dict(). Tensors are the module's own, or this rank's part of them."""
+    """The entries that can be sent, except for those in `left_out` and those matching `patterns`.
+
+    Tensors are not copied, and of a DTensor only this rank's shard is returned. Extra state is
+    wrapped in a 1-tuple.
+    """
     values: dict[str, Any] = dict(module.named_parameters())
-    is_view = _lies_in(map(local_part, values.values()))  # a view follows its parameter
+    is_view = _lies_in(map(local_part, values.values()))  # a view is synced with its parameter
     buffers = {k: v for k, v in module.named_buffers() if not is_view(local_part(v))}
     for path, part in module.named_modules():
         prefix = f"{path}." if path else ""
@@ -44,6 +53,7 @@ def read_values(
 
 
 def warn_of_bytes(module: torch.nn.Module, patterns: Sequence[str]) -> None:
+    """Warns about extra state that is never copied, because it may be a pickle."""
     extra = _extra_states(module)
     names = [name for name in extra if holds_bytes(extra[name]) and not matches(name, patterns)]
     if names:
@@ -62,10 +72,10 @@ def write_values(
     patterns: Sequence[str],
     may_differ: bool,
 ) -> list[str]:
-    """Gives the module the values of another replica, or raises RuntimeError and changes nothing.
+    """Writes another replica's entries into the module, and returns the changed parameters.
 
-    `own` is from read_values. What matches `patterns` stays. Returns the parameters that have
-    changed.
+    `own` comes from read_values. Raises RuntimeError, and changes nothing, if a parameter has
+    another shape, or if it has other values and `may_differ` is False.
     """
     received = {name: value for name, value in received.items() if not matches(name, patterns)}
     parameters = dict(module.named_parameters())
@@ -105,6 +115,7 @@ def write_values(
 
 
 def list_names(names: Sequence[str]) -> str:
+    """A short list of names for a message, such as "a, b, c and 4 more"."""
     more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
     return ", ".join(sorted(names)[:_NAMES_SHOWN]) + more
 
@@ -125,11 +136,11 @@ def _holds_state(module: torch.nn.Module, path: str, leaf: str) -> bool:
         return False
 
 
-def _describe(tensor: Any) -> str:
+def _describe(tensor: torch.Tensor | None) -> str:
     return "missing" if tensor is None else f"{tensor.dtype} of shape {tuple(tensor.shape)}"
 
 
-def _lies_in(tensors: Iterable[Any]) -> Callable[[Any], bool]:
+def _lies_in(tensors: Iterable[torch.Tensor]) -> Callable[[torch.Tensor], bool]:
     """A test of whether a tensor begins in the memory of one of `tensors`."""
     spans = sorted(
         (each.data_ptr(), each.data_ptr() + each.numel() * each.element_size())
@@ -141,7 +152,8 @@ def _lies_in(tensors: Iterable[Any]) -> Callable[[Any], bool]:
     return lambda x: _can_travel(x) and x.data_ptr() < ends[bisect.bisect(begins, x.data_ptr())]
 
 
-def _can_travel(value: Any) -> bool:
+def _can_travel(value: object) -> bool:
+    """Whether the value can be encoded for another replica."""
     if torch.is_tensor(value):
         return is_plain_tensor(value)
     try:

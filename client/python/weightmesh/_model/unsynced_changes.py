@@ -1,4 +1,9 @@
-"""Notices what the training changes and the mesh does not mix. Such values drift apart."""
+"""Warns about values that training changes but Mesh does not sync, so that replicas diverge.
+
+There are two cases: a buffer or a frozen parameter of the model changes, or an optimizer trains
+tensors that belong to no Mesh. Both are found by comparing sampled values, because a write through
+`.data` or NumPy leaves no other trace.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +21,23 @@ from .unmixed import list_names
 
 _log = logging.getLogger("weightmesh")
 
-# Training changes most elements of a parameter, but perhaps only one row of a buffer.
+# How many elements are sampled per tensor. Training changes most elements of a parameter, but
+# perhaps only one row of a buffer.
 _PARAMETER_SAMPLES, _BUFFER_SAMPLES = 2**12, 2**20
 # The modules of all meshes of the process, by id.
 _modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
 
 
 class ChangingState(torch.nn.Module):
-    """Its extra state is meant to change without being mixed."""
+    """The base class for our own modules whose extra state may change without a warning."""
 
 
 class UnsyncedChanges:
-    """Compares values, because a change through `data` or NumPy leaves no other trace."""
+    """The checks for one module. Each finding is logged once."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = _modules[id(module)] = module
-        self._unmixed: dict[str, int] = {}  # fingerprints
+        self._unmixed: dict[str, int] = {}  # a fingerprint for each unsynced entry, by name
         self._unknown: dict[int, int] = {}  # the same by id, of parameters that are in no mesh
         self._reported = {
             f"{path}._extra_state"
@@ -41,7 +47,7 @@ class UnsyncedChanges:
         self._has_reported_unknown = False
 
     def note(self, unmixed: Mapping[str, Any]) -> None:
-        """The mesh has set these values, so that is no change by the training."""
+        """Records the present values of the unsynced entries, as after Mesh has set them."""
         frozen = dict(self._module.named_parameters())
         self._unmixed = {
             name: fingerprint(value, _PARAMETER_SAMPLES if name in frozen else _BUFFER_SAMPLES)
@@ -50,6 +56,7 @@ class UnsyncedChanges:
         }
 
     def check_model(self, unmixed: Mapping[str, Any]) -> None:
+        """Warns about the unsynced entries that have changed since the last call or `note`."""
         before = self._unmixed
         self.note(unmixed)
         changed = [name for name, now in self._unmixed.items() if now != before.get(name)]
@@ -64,7 +71,10 @@ class UnsyncedChanges:
             )
 
     def check_optimizers(self, trained: Iterable[torch.Tensor]) -> None:
-        """`trained` has the parameters of all optimizers of the process. Some may be out of use."""
+        """Warns if one of `trained`, the parameters of all optimizers, changes outside any Mesh.
+
+        A tensor that does not change is fine, because its optimizer may be out of use.
+        """
         modules = [reference() for reference in _modules.valuerefs()]
         known = {id(value) for each in modules if each is not None for value in each.parameters()}
         found = {id(x): x for x in trained if id(x) not in known and is_plain_tensor(local_part(x))}

@@ -1,34 +1,42 @@
-"""Sums the weight decay of all optimizers, and notices steps that follow no update."""
+"""Combines the observations of all optimizers (tracked_optimizer.py) in each step.
+
+It sums the weight decay of each synced tensor, which the library's outer optimizer needs. It also
+warns if most calls of Mesh.step follow no update, as when a script with gradient accumulation calls
+it for each micro-batch.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import logging
-from typing import Any, Sequence
+from typing import Sequence
+
+import torch
 
 from .._advice import ABOUT_MESH_CALLS
 from .optimizers import Optimizers
 
 _log = logging.getLogger("weightmesh")
 
-# So many steps show whether most calls of `step` follow no update. The first ones do not count,
-# because a GradScaler skips them.
+# The window of steps in which updates are counted. It skips the first 16, in which a GradScaler
+# often skips updates.
 _FIRST_STEP, _LAST_STEP = 17, 48
+# If the window shows fewer than two updates, counting goes on up to this step.
 _SEEN_STEPS_MAX = 1024
 
 
 class UpdateTracker:
-    """The mesh has so many `tensors`."""
+    """`tensors` is the number of tensors that the Mesh syncs."""
 
     def __init__(self, optimizers: Optimizers, tensors: int) -> None:
-        self.sums_decay = False
+        self.sums_decay = False  # set by the Mesh under "auto"
         self._optimizers = optimizers
         self._decays = (ctypes.c_double * tensors)()
         self._steps = self._summed_at = self._version = 0
-        self._updates: int | None = 0  # from _FIRST_STEP on; None: they are judged
+        self._updates: int | None = 0  # counted from _FIRST_STEP on; None once the check is done
 
     def watch(self) -> None:
-        """Call it in each step, after Optimizers.watch."""
+        """Call it in each Mesh.step, after Optimizers.watch."""
         self._steps += 1
         before = self._version
         self.note_versions()
@@ -37,24 +45,33 @@ class UpdateTracker:
             self._count(self._updates + has_updated)
 
     def note_versions(self) -> None:
-        """Call it when the mesh has raised them."""
+        """Call it after a sync has raised the parameters' versions, so that this is no update."""
         if self._updates is not None:
             self._version = sum(each.version() for each in self._optimizers.tracked)
 
-    def decays(self, tensors: Sequence[Any], masters: Sequence[Any]) -> int | None:
-        """weightmesh_weights.decay. `masters` has the float32 copy of each tensor, or None."""
+    def decays(
+        self, tensors: Sequence[torch.Tensor], masters: Sequence[torch.Tensor | None]
+    ) -> int | None:
+        """The address of the summed decays for weightmesh_weights.decay; None if not wanted.
+
+        `masters` has the master weights of each tensor, or None.
+        """
         if self.sums_decay and self._steps > self._summed_at:
             self._add_decays(tensors, masters, self._steps - self._summed_at)
             self._summed_at = self._steps
         return ctypes.addressof(self._decays) if self.sums_decay else None
 
-    def _add_decays(self, tensors: Sequence[Any], masters: Sequence[Any], steps: int) -> None:
+    def _add_decays(
+        self, tensors: Sequence[torch.Tensor], masters: Sequence[torch.Tensor | None], steps: int
+    ) -> None:
         unobserved_steps = steps if self._optimizers.idle_steps >= steps else 0
         lost: dict[int, float] = {}
         for each in sorted(self._optimizers.tracked, key=lambda one: one.may_be_wrapper):
             for parameters, share in each.take_decays(unobserved_steps):
                 for key in map(id, parameters):
                     known = lost.get(key, 0.0)
+                    # A wrapper reports the decay of its inner optimizer, which must not count
+                    # twice.
                     lost[key] = max(known, share) if each.may_be_wrapper else known + share
         for k, (value, master) in enumerate(zip(tensors, masters)):
             if master is not None:
@@ -63,12 +80,12 @@ class UpdateTracker:
                 self._decays[k] += lost.get(id(value), 0.0)
 
     def _count(self, updates: int) -> None:
-        """A replayed CUDA graph shows no update at all, and is not judged."""
+        """Warns at the end of the window. A replayed CUDA graph shows no updates, and is exempt."""
         self._updates, steps = updates, self._steps - _FIRST_STEP + 1
         if self._steps < _LAST_STEP or (updates < 2 and self._steps < _SEEN_STEPS_MAX):
             return
         self._updates = None
-        if 2 <= updates <= 0.6 * steps:
+        if 2 <= updates <= 0.6 * steps:  # accumulating two batches gives 0.5
             _log.warning(
                 "only %d of %d calls of mesh.step() have followed an update of the weights. Each "
                 "call counts as a step, and may exchange the model. With gradient accumulation, "

@@ -1,1 +1,1 @@
-"""The calls of libweightmesh.so, and what their results mean."""
+"""The ctypes bindings of libweightmesh.so. Each module mirrors a header in include/weightmesh."""

@@ -1,4 +1,12 @@
-"""The course of a run, as include/weightmesh/course.h declares it. The library decides all."""
+"""Binds include/weightmesh/course.h, the library's sync schedule.
+
+The *course* counts the run's steps, and decides when a replica syncs, skips steps or ends its
+warm-up. Python describes what has happened in an Event, calls `drive`, and reads the resulting
+Plan. If a sync is due, the library performs it within that call, and calls back at each *stage* so
+that Python can prepare the weights and apply the result.
+
+The structs here must match the header, which documents their fields.
+"""
 
 from __future__ import annotations
 
@@ -15,36 +23,40 @@ from . import library as _library
 _log = logging.getLogger("weightmesh")
 
 AUTO = "auto"
-STEP_MAX = 2**47
+STEP_MAX = 2**47  # the limit that the library sets for steps
 ALREADY_EQUAL, MISSED, LOOP_LAGS = 2, 3, 4  # weightmesh_advice
 _PREPARE, _RECORD, _NOTICE = 1, 5, 6  # weightmesh_stage
 _ON_STAGE = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.py_object)
 _MARKS = c_uint64 * _library.MARKS
 
-Saved = Dict[str, Any]  # a weightmesh_record as blobs and checkpoints hold it
+Saved = Dict[str, Any]  # a weightmesh_record as JSON, as in blobs and checkpoints
 
 
 class Mark(enum.IntEnum):
-    """A number that travels with the weights. Every replica keeps the largest that it has heard.
-    The first three belong to the library."""
+    """The index of a *mark*: a number that travels with the weights, like a max-register.
+
+    Every replica keeps the largest value that it has seen. The first three marks are the library's.
+    """
 
     RATE_HIGH = 3  # see _lr_monitor.py
     RATE_LOW = 4
     STOP = 5  # 1: a replica has asked all to stop
 
 
-# The highest bit of RATE_HIGH, which no step reaches: a replica has shadows in `state`.
+# The highest bit of RATE_HIGH, which no step reaches. It says that some replica has shadow weights
+# in its `state` (_model/shadows.py).
 HAS_SHADOWS = 2**63
 
 
 class Kind(enum.IntEnum):
-    """weightmesh_event_kind"""
+    """What an Event reports: weightmesh_event_kind."""
 
     RESUME, LOSS, MARKS, RECORD, STEP, BEFORE_ROUND, BEFORE_CONSENSUS = range(1, 8)
     AFTER_ENTRY, AFTER_ROUND, AFTER_CONSENSUS, MEASURED = range(8, 12)
 
 
 def _struct(name: str, *groups: tuple[str, Any]) -> Any:
+    """Defines a C struct. Each group has field names, separated by spaces, and their type."""
     return type(name, (_library.Sized,), {"__doc__": name, "_fields_": _library.fields(*groups)})
 
 
@@ -97,7 +109,11 @@ _on_stage = _ON_STAGE(lambda stage, function: function(stage))
 
 
 class Course:
-    """Completes `options` for the entry. ValueError names a wrong argument and its cure."""
+    """The sync schedule of one replica. It also fills in the related fields of `options`.
+
+    The other arguments are Mesh's local_steps, local_steps_from, outer_rate and outer_momentum.
+    Raises ValueError if one of them is invalid.
+    """
 
     def __init__(
         self,
@@ -122,11 +138,13 @@ class Course:
         )
         self.has_local_steps, self.is_auto = steps is not None, steps == AUTO
         options.has_global_model = self.is_auto
+        # The owner sets these two callbacks. The first gets the schedule's state from other
+        # replicas.
         self.fetch_records: Callable[[], Iterable[Saved | None]] = list
         self.show_notice: Callable[[str], None] = _log.warning
-        self._course = (c_uint64 * 512)()
+        self._course = (c_uint64 * 512)()  # opaque memory for the library's state
         self._lap_began = monotonic()
-        self._raised = _MARKS()  # since the last event
+        self._raised = _MARKS()  # the marks raised since the last event
         # The library overwrites these three in each call. ctypes would keep the last context
         # alive if None replaced it.
         self.event, self.plan, self.call = Event(), Plan(), Drive(on_stage=_on_stage, context=0)
@@ -138,16 +156,18 @@ class Course:
     def drive(
         self, kind: Kind, stages: Iterator[None] | None = None, stop: int | None = None, **more: Any
     ) -> Any:
-        """weightmesh_course_drive. Returns the new `plan`. `more` is as for `describe`.
+        """Reports an event, and returns the new `plan`. `more` is passed to `describe`.
 
-        `stages` goes on to its next `yield` at PREPARE, EXCHANGE, FOLLOW and FINISH. Signals must
-        not raise meanwhile: see Waiting."""
+        `stop` is the step at which the script's present loop ends. The generator `stages` is
+        advanced once at each of the stages PREPARE, EXCHANGE, FOLLOW and FINISH. Signal handlers
+        must not raise during this call: see waiting.py.
+        """
         errors: list[BaseException] = []
 
         def on_stage(stage: int) -> bool:
             try:
                 self._do_stage(stage, stages)
-            except BaseException as error:  # it cannot pass through the library
+            except BaseException as error:  # an exception cannot unwind through C
                 errors.append(error)
             return bool(errors)
 
@@ -159,7 +179,7 @@ class Course:
             self.event.marks, self._raised = self._raised, _MARKS()
         call.context = on_stage
         status = _library.library().weightmesh_course_drive(self._course, call)
-        call.context = outer  # a signal's handler may save within a step
+        call.context = outer  # calls nest if a signal handler saves within a step
         if errors:
             raise errors.pop()
         _check(status)
@@ -175,7 +195,7 @@ class Course:
     def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
         if stage == _NOTICE:
             self.show_notice(self.plan.notice.decode())
-        elif stage == _RECORD:  # each shard has fetched one
+        elif stage == _RECORD:  # the library needs the run's record; each shard fetches one
             if records := list(map(_read_record, filter(None, self.fetch_records()))):
                 marks = [max(each.marks[0] for each in records)]
                 warm_up = max(each.warm_up_steps for each in records)
@@ -194,10 +214,11 @@ class Course:
         return list(map(max, self.plan.marks[:], self._raised[:]))
 
     def raise_mark(self, mark: Mark, value: int) -> None:
+        """Raises a mark to at least `value`. The next sync sends it."""
         self._raised[mark] = max(self._raised[mark], value)
 
     def lap(self) -> float:
-        """The seconds since the last call."""
+        """The seconds since the last call, as with a stopwatch."""
         began, self._lap_began = self._lap_began, monotonic()
         return max(self._lap_began - began, 0)
 
@@ -205,11 +226,13 @@ class Course:
         self._lap_began -= seconds
 
     def streaming(self) -> _library.Streaming:
+        """The present settings of local steps, for the library's outer optimizer."""
         streaming = _library.Streaming()
         _check(_library.library().weightmesh_course_streaming(self._course, streaming))
         return streaming
 
     def record(self) -> Saved:
+        """The state of the schedule, for a checkpoint or a joiner. The keys are a stored format."""
         record = Record()
         _check(_library.library().weightmesh_course_record(self._course, record))
         means = record.loss_means[: record.loss_mean_count]
@@ -223,7 +246,7 @@ class Course:
 
 
 def _read_record(saved: Saved) -> Any:
-    """An earlier release tells less."""
+    """The inverse of Course.record. Records of earlier releases lack some keys."""
     record = Record(step=saved["step"], marks=tuple(saved.get("marks", ())))
     record.local_steps, record.fragments = saved.get("options", (0, 0))
     record.warm_up_steps = saved.get("warm_up", 0)

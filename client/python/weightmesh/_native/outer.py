@@ -1,4 +1,9 @@
-"""The structs and calls of weightmesh/outer.h."""
+"""Binds include/weightmesh/outer.h, which chooses the outer momentum for each tensor.
+
+_outer_optimizer.py applies the outer step, but the library decides its size. It does not see the
+tensors, which may be on a GPU. This module sends it a summary of each instead: a few sampled
+elements and the extremes.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +17,13 @@ from .._model.pieces import batches
 from .._state.values import address_of, is_tensor
 from . import library as _library
 
-_SAMPLES_MAX = 512
+_SAMPLES_MAX = 512  # the most positions that weightmesh_outer_places returns
 
 Label = Tuple[str, bool]  # a tensor's name, and whether it is untrained
 
 
 class TensorSummary(_library.Sized):
-    """weightmesh_outer_sight"""
+    """What the library learns about one tensor: weightmesh_outer_sight."""
 
     _fields_ = _library.fields(
         ("tensor", c_uint64),
@@ -31,7 +36,7 @@ class TensorSummary(_library.Sized):
 
 
 class Step(_library.Sized):
-    """weightmesh_outer_step"""
+    """The library's choice for one tensor: weightmesh_outer_step."""
 
     _fields_ = _library.fields(
         ("only_averages", c_uint64), ("momentum lead low high", c_double), ("warning", c_char_p)
@@ -39,7 +44,7 @@ class Step(_library.Sized):
 
 
 class OuterRule:
-    """A weightmesh_outer. Its tensors are flat NumPy arrays or torch tensors, and not empty."""
+    """Owns a weightmesh_outer. All tensors are flat, non-empty NumPy arrays or torch tensors."""
 
     def __init__(self) -> None:
         self._calls = _library.library()
@@ -47,13 +52,19 @@ class OuterRule:
         if not self._outer:
             raise MemoryError
         weakref.finalize(self, self._calls.weightmesh_outer_free, self._outer)
-        self._known: dict[int, tuple[int, Any]] = {}  # the library's number, and the places
+        # By key: the tensor's number in the library, and the positions at which it is sampled.
+        self._known: dict[int, tuple[int, Any]] = {}
 
     def choose(
-        self, options: Any, labels: Sequence[Label], pairs: Mapping[int, tuple[Any, Any]]
+        self,
+        options: _library.Streaming,
+        labels: Sequence[Label],
+        pairs: Mapping[int, tuple[Any, Any]],
     ) -> Iterator[tuple[int, Step, bool]]:
-        """Yields each key of `pairs` with its step, and whether its average holds a 0. `options` is
-        a Streaming. A pair has the values after the last outer step, and their average now."""
+        """Yields (key, step, whether the average contains a 0) for each item of `pairs`.
+
+        A pair has a tensor's values after the last outer step, and their new average.
+        """
         samples, extremes, are_nonzero, ends = [], [], [], [0]
         for key, (before, after) in pairs.items():
             arrays = importlib.import_module("torch" if is_tensor(after) else "numpy")
@@ -67,6 +78,7 @@ class OuterRule:
             are_nonzero.append(after.all())
         if not pairs:
             return
+        # Concatenate all summaries, so that one copy brings them to the host.
         parts = arrays.stack(extremes), arrays.stack(are_nonzero), arrays.hstack(samples)
         found = arrays.hstack(parts)
         found = found.cpu() if is_tensor(found) else found  # the only wait for a GPU
@@ -91,7 +103,7 @@ class OuterRule:
             yield key, step, not numbers[len(extremes) + n]
 
     def _sample_positions(self, arrays: Any, value: Any) -> Any:
-        """An index for `value`. `arrays` is the module of its type."""
+        """The positions to sample, as an index for `value`. `arrays` is torch or numpy."""
         room = (c_uint64 * _SAMPLES_MAX)()
         positions = room[: self._calls.weightmesh_outer_places(len(value), room)]
         if is_tensor(value):

@@ -1,4 +1,8 @@
-"""The library's choice of the checkpoint that a run resumes, as resume.h declares it."""
+"""Binds include/weightmesh/resume.h, which chooses the checkpoint that a run resumes from.
+
+The library reads no files. Each replica describes what it has loaded in a Holder, and the functions
+here rank those. _checkpoint/resumption.py acts on the result. The header documents all fields.
+"""
 
 from __future__ import annotations
 
@@ -10,28 +14,28 @@ from .library import OK, Sized, fields, library
 
 
 class Holding(enum.IntEnum):
-    """weightmesh_holding"""
+    """Where a replica's weights come from: weightmesh_holding."""
 
-    NOTHING = 0
-    CHECKPOINT = 1
-    NAMED_FILE = 2
-    WEIGHTS = 3
-    UNUSABLE = 4
+    NOTHING = 0  # a new model
+    CHECKPOINT = 1  # the file of Mesh(checkpoint=)
+    NAMED_FILE = 2  # the file of Mesh(resume=)
+    WEIGHTS = 3  # the script has loaded them itself
+    UNUSABLE = 4  # its checkpoint is damaged, unreadable or of another model
 
 
 class Verdict(enum.IntEnum):
-    """weightmesh_start_verdict"""
+    """How the run starts: weightmesh_start_verdict. After the last three it must not."""
 
-    RESUME = 1
-    BEGIN = 2
-    START_OVER = 3
-    WHICH_JOB = 4
-    NONE_USABLE = 5
-    WHICH_REQUEST = 6
+    RESUME = 1  # continue the job of the best replica
+    BEGIN = 2  # no replica has a trained model
+    START_OVER = 3  # begin a new job, as the user has asked
+    WHICH_JOB = 4  # the files belong to several jobs
+    NONE_USABLE = 5  # there are files, but none can be loaded
+    WHICH_REQUEST = 6  # the replicas have different start-over names
 
 
 class Holder(Sized):
-    """weightmesh_holder"""
+    """What one replica has loaded: weightmesh_holder."""
 
     _fields_ = fields(
         ("holds step shared_step job job_is_guessed is_of_run saved_at_ms", ctypes.c_uint64),
@@ -44,15 +48,16 @@ class _Start(Sized):
 
 
 class Choice(NamedTuple):
-    """weightmesh_start, and for each founder whether it yields."""
+    """The result of choose_start."""
 
     verdict: Verdict
-    best: int
-    enters_again: bool
-    yields: list[bool]
+    best: int  # the index of the replica whose weights count
+    enters_again: bool  # the daemons picked other weights, so all must enter again
+    yields: list[bool]  # for each replica: its weights are dropped, and its file is preserved
 
 
 def choose_start(founders: Sequence[Holder], run_step: int) -> Choice:
+    """Decides for the replicas that start a run, to which the daemons have given `run_step`."""
     count, start = len(founders), _Start()
     pointers = (ctypes.c_void_p * count)(*map(ctypes.addressof, founders))
     yields = (ctypes.c_uint8 * count)()
@@ -62,6 +67,7 @@ def choose_start(founders: Sequence[Holder], run_step: int) -> Choice:
 
 
 def count_steps(joiner: Holder, run: Holder) -> int:
+    """How many of a joiner's steps count when it is compared with a run that is training."""
     steps = ctypes.c_uint64()
     _check(library().weightmesh_count_steps(joiner, run, steps))
     return steps.value

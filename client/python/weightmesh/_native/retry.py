@@ -1,4 +1,8 @@
-"""The library's policy of when to try again to get into a run, as retry.h declares it."""
+"""Binds include/weightmesh/retry.h, the library's backoff policy for joining a run.
+
+Some attempts can only be repeated from Python, such as those that involve several ranks. They use
+the same pauses and limits as the library's own.
+"""
 
 from __future__ import annotations
 
@@ -10,24 +14,24 @@ from .library import Sized, fields, library
 
 
 class RetryReason(enum.IntEnum):
-    """Those of weightmesh_setback that this package meets."""
+    """Why an attempt has failed: the values of weightmesh_setback that this package uses."""
 
     NO_DAEMON = 1
-    STILL_ALONE = 4
-    FOUNDER_LOST = 5
-    SHARDS_APART = 6
-    NO_BLOB = 7
-    NO_DONOR = 8
+    STILL_ALONE = 4  # a disconnected replica could not return to its run
+    FOUNDER_LOST = 5  # a replica died while the starting replicas copied their state
+    SHARDS_APART = 6  # the shards of a replica have not all joined at the same step
+    NO_BLOB = 7  # no replica has published the metadata for joiners
+    NO_DONOR = 8  # no replica has sent the weights or the state
 
 
 class Retry(Sized):
-    """weightmesh_retry"""
+    """weightmesh_retry: whether to try again, after which pause, and with which timeout."""
 
     _fields_ = fields(("again pause_ms patience_ms", ctypes.c_uint64))
 
 
 class Tries:
-    """Counts the failures in a row of one kind. `next` is the library's decision after them."""
+    """Counts consecutive failures of one kind. `next` is the library's decision after them."""
 
     def __init__(self, reason: RetryReason) -> None:
         self.failures = 0
@@ -37,7 +41,7 @@ class Tries:
         self._query_policy(0, 0)
 
     def note_failure(self, seconds: float = 0) -> bool:
-        """The last try took so long. Returns whether another one follows."""
+        """Records a failed attempt that took `seconds`. Returns whether to try again."""
         now = time.monotonic()
         self._first_failure = self._first_failure if self.failures else now
         self.failures += 1
@@ -45,7 +49,7 @@ class Tries:
         return bool(self.next.again)
 
     def await_next(self) -> bool:
-        """The same, and makes the pause."""
+        """Records a failure, and sleeps for the backoff. Returns whether to try again."""
         if self.note_failure():
             time.sleep(self.next.pause_ms / 1000)
         return bool(self.next.again)

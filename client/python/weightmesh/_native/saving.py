@@ -1,4 +1,8 @@
-"""The library's policy of when a trainer saves and ends, as saving.h declares it."""
+"""Binds include/weightmesh/saving.h, the policy for when a trainer saves and exits.
+
+`plan_save` is a pure function from the trainer's situation to a SavePlan. _lifecycle/controller.py
+collects its inputs and carries the plan out.
+"""
 
 from __future__ import annotations
 
@@ -10,66 +14,66 @@ from .library import OK, Sized, fields, library
 
 
 class Boundary(enum.IntEnum):
-    """weightmesh_boundary"""
+    """Where the training loop is: weightmesh_boundary. It is always between two updates."""
 
     AFTER_STEP = 0
-    BETWEEN_STEPS = 1
+    BETWEEN_STEPS = 1  # outside the loop's body, so the script cannot catch Ctrl-C here
     EPOCH_END = 2
     RUN_END = 3
-    AFTER_RUN = 4
+    AFTER_RUN = 4  # the script's code after the last epoch has run, too
 
 
 class WriteKind(enum.IntEnum):
-    """weightmesh_write"""
+    """Which checkpoint to write: weightmesh_write."""
 
     NONE = 0
-    PERIODIC = 1
-    OWN = 2
-    LAST = 3
+    PERIODIC = 1  # in the background, by one of the replicas that share the file
+    OWN = 2  # in the background if possible, by this replica
+    LAST = 3  # before an exit; it cancels a running write
 
 
 class Sequel(enum.IntEnum):
-    """weightmesh_sequel"""
+    """What follows the write: weightmesh_sequel."""
 
     CONTINUE = 0
-    CALL_HANDLER = 1
-    INTERRUPT = 2
-    EXIT = 3
-    RETURN = 4
-    STOP = 5
-    RESTART = 6
+    CALL_HANDLER = 1  # run the script's signal handler, and take one more step
+    INTERRUPT = 2  # pass Ctrl-C on to the script
+    EXIT = 3  # exit with 128 + the signal's number
+    RETURN = 4  # end the loop, and let the script continue
+    STOP = 5  # exit because an operator has asked, unless the write has failed
+    RESTART = 6  # restart the script on all machines, unless the write has failed
 
 
 class Events(NamedTuple):
-    """The fields of weightmesh_save_facts that count if any rank has them."""
+    """The fields of weightmesh_save_facts that are merged over all ranks by their maximum."""
 
-    signal: int = 0
-    has_handler: int = 0
-    is_interrupted: int = 0
-    is_time_up: int = 0
-    checkpoint: int = 0
-    stop: int = 0
-    at_next_save: int = 0
-    script_saves: int = 0
-    script_has_saved: int = 0
-    may_restart: int = 0
+    signal: int = 0  # the number of a signal that ends the trainer, such as SIGTERM
+    has_handler: int = 0  # the script's own handler for it has yet to run
+    is_interrupted: int = 0  # by Ctrl-C
+    is_time_up: int = 0  # a scheduler such as Slurm has announced the time limit
+    checkpoint: int = 0  # an operator asks for a checkpoint
+    stop: int = 0  # an operator asks for a stop
+    at_next_save: int = 0  # that stop waits for the script's own next checkpoint
+    script_saves: int = 0  # the script resumes only from checkpoints that it writes itself
+    script_has_saved: int = 0  # it has written one in the last step
+    may_restart: int = 0  # all lost machines are back, and wait for a restart
 
 
 class WriteState(NamedTuple):
-    """Its other fields. Those of the rank that writes count."""
+    """The remaining fields of weightmesh_save_facts. They come from the rank that writes."""
 
-    is_periodic: bool
-    has_interval: bool
+    is_periodic: bool  # the trainer keeps a checkpoint up to date
+    has_interval: bool  # the user has chosen `interval_ms`
     interval_ms: int
-    is_outdated: bool
-    is_writing: bool
-    has_failed: bool
+    is_outdated: bool  # the checkpoint lacks more than recent steps
+    is_writing: bool  # in the background
+    has_failed: bool  # this and the next two describe the last write
     write_ms: int
     age_ms: int
 
 
 class SavePlan(NamedTuple):
-    """weightmesh_save_plan"""
+    """What to do, in this order: a global average, a write, and the sequel."""
 
     averages: bool = False
     write: WriteKind = WriteKind.NONE

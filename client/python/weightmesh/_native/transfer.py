@@ -1,4 +1,10 @@
-"""The library's transfer of state, as transfer.h declares it."""
+"""Binds include/weightmesh/transfer.h, which copies bulk state between replicas.
+
+The state consists of numbered *parts*, each a sequence of bytes. One replica is the *winner*, and
+the others receive those of its parts that differ from their own. The library streams the bytes
+through callbacks, so no second copy of the state is needed. _state/packing.py turns tensors into
+parts.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +18,12 @@ _COPY = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, ctypes.c_void_p, ctypes
 _WANTS = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, _CONTEXT)
 _END = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, _CONTEXT)
 
-Pieces = Iterator[memoryview]  # the memory of a part; each is valid until the next is asked for
+# The buffers that make up one part, in order. Each is valid until the next one is requested.
+Pieces = Iterator[memoryview]
 
 
 class TransferError(RuntimeError):
-    """A replica did not come in time, or was lost."""
+    """A replica did not take part in time, or was lost. Another attempt may succeed."""
 
 
 class InvalidTransfer(TransferError):
@@ -24,12 +31,15 @@ class InvalidTransfer(TransferError):
 
 
 class UnfitReplicas(RuntimeError):
-    """Another try does not help, as with a trainer of an earlier release."""
+    """The replicas are incompatible, as with different releases. Retrying does not help."""
 
 
 class Parts:
-    """One replica's side of a transfer. `source(part)` has its own bytes. `sink(part, size)` has
-    the room for the winner's, or is None if the replica does without them."""
+    """One replica's side of a transfer. `sizes` has the bytes of each of its parts.
+
+    source(part) yields the buffers with its own bytes. sink(part, size) yields the buffers that
+    receive the winner's bytes, or returns None to skip that part.
+    """
 
     def __init__(
         self,
@@ -42,10 +52,14 @@ class Parts:
         self.on_end: Callable[[Exception | None], None] = lambda _error: None
         self._source, self._sink = source, sink
         self._sinks: dict[int, Pieces] = {}
-        self._open: dict[bool, tuple[Pieces, memoryview]] = {}  # by direction, with a piece's rest
+        # For reading (True) and writing (False): the present part, and the rest of its buffer.
+        self._open: dict[bool, tuple[Pieces, memoryview]] = {}
 
     def copy(self, reads: bool, part: int, offset: int, address: int, size: int) -> bool:
-        """Returns whether it has failed: an exception cannot pass through the library."""
+        """The library's read and write callback. It copies `size` bytes to or from `address`.
+
+        Returns whether it has failed, because an exception cannot unwind through C.
+        """
         window = memoryview((ctypes.c_ubyte * size).from_address(address)).cast("B")
         try:
             if offset == 0:
@@ -62,11 +76,13 @@ class Parts:
         return self.error is not None
 
     def wants(self, part: int, size: int) -> bool:
+        """The library's callback for a part that differs. Returns whether to receive it."""
         if (pieces := self._sink(part, size)) is not None:
             self._sinks[part] = pieces
         return pieces is not None
 
     def end(self, status: int, message: bytes) -> None:
+        """The library's last callback."""
         if status != _library.OK and self.error is None:
             kinds = {_library.INVALID: InvalidTransfer, _library.REFUSED: UnfitReplicas}
             self.error = kinds.get(status, TransferError)(message.decode(errors="replace"))
@@ -74,7 +90,7 @@ class Parts:
         self.on_end(self.error)
 
 
-_under_way: set[Parts] = set()  # the library has their addresses
+_under_way: set[Parts] = set()  # keeps them alive while the library has their addresses
 _CALLBACKS: dict[str, Any] = {
     "read": _COPY(lambda *given: given[-1].copy(True, *given[:-1])),
     "wants": _WANTS(lambda part, size, parts: parts.wants(part, size)),
@@ -84,7 +100,11 @@ _CALLBACKS: dict[str, Any] = {
 
 
 class Transfer(_library.Sized):
-    """weightmesh_transfer. The caller sets who meets, and `describe` sets the rest."""
+    """weightmesh_transfer. The caller sets three fields, and `describe` sets the rest.
+
+    `meeting` is an id that all participants share, and `replicas` is their number. The replica with
+    the highest `rank`, a priority, wins.
+    """
 
     _fields_ = _library.fields(
         ("meeting replicas guest parts window_bytes rank patience_ms", _NUMBER),
@@ -98,7 +118,7 @@ class Transfer(_library.Sized):
     )
 
     def asks_for_brief(self) -> bool:
-        """Of the library's own struct, which may end before that field."""
+        """Whether the joiner wants compressed state. An older library's struct lacks that field."""
         return bool(self.struct_size > Transfer.is_brief.offset and self.is_brief)
 
     def describe(self, parts: Parts) -> None:
@@ -108,7 +128,7 @@ class Transfer(_library.Sized):
             setattr(self, name, callback)
 
     def run(self, options: _library.Options, parts: Parts) -> None:
-        """Raises `parts.error`."""
+        """Takes part in the transfer, and blocks until it ends. Raises `parts.error` on failure."""
         self.describe(parts)
         status = _library.library().weightmesh_transfer_state(options, self, None, 0)
         if status != _library.OK:

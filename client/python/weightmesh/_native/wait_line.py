@@ -1,4 +1,5 @@
-"""The line that tells the user what a long wait is for, and how far it has come."""
+"""Tells the user what a replica is waiting for when a wait in the library takes unusually long."""
+
 from __future__ import annotations
 
 import logging
@@ -7,13 +8,13 @@ import sys
 
 _log = logging.getLogger("weightmesh")
 
-# A shorter wait is not worth a line.
+# A shorter wait is not reported.
 _QUIET_SECONDS = 5.0
-# Nor is one within this factor of the usual round.
+# Nor is one that takes less than this multiple of the usual sync, as is normal on a slow link.
 _USUAL_FACTOR = 2.0
-# After an unusually long round, each further round leaves this share of it as "usual".
+# "Usual" is a maximum of recent syncs, which decays by this factor with each one.
 _USUAL_DECAY = 0.8
-# A log file gets new figures this rarely.
+# Outside a terminal, the progress of one wait is logged at most this often.
 _LOG_SECONDS = 60.0
 
 
@@ -22,16 +23,16 @@ class WaitLine:
 
     def __init__(self) -> None:
         self._usual_seconds = 0.0
-        self._reason = ""  # that was logged in this wait
+        self._reason = ""  # the last one that was logged in this wait
         self._logged_at = 0.0
         self._is_on_screen = False
 
     def note_round(self, seconds: float) -> None:
-        """A round has waited so long."""
+        """Records how long a sync has waited."""
         self._usual_seconds = max(seconds, _USUAL_DECAY * self._usual_seconds)
 
     def show(self, message: str, seconds: float) -> None:
-        """The library's message after `seconds` of a wait. It may end with [figures]."""
+        """Shows the library's message after `seconds` of waiting. It may end with "[progress]"."""
         if seconds < max(_QUIET_SECONDS, _USUAL_FACTOR * self._usual_seconds):
             return
         reason, figures = message, ""

@@ -1,4 +1,8 @@
-"""The ranks of a process group of torch.distributed, and the messages between them."""
+"""Implements Ranks (ranks.py) for a process group of torch.distributed.
+
+Control messages go over a gloo group with the same ranks. NCCL is unsuitable for them: it sends
+objects through the current GPU and syncs it, takes no CPU tensors, and times out after ten minutes.
+"""
 
 from __future__ import annotations
 
@@ -19,24 +23,23 @@ import torch.distributed as dist
 
 from .ranks import Ranks, T
 
-# The ranks wait for each other while one of them waits for other replicas.
+# Practically no timeout, because the ranks wait for each other while one waits for other replicas.
 _TIMEOUT = datetime.timedelta(days=20)
-# A rank that has asked to stop waits this long for the same request of the others.
+# A rank that has requested a stop waits this long to see whether all others do so, too. It is the
+# delay that a script pays once if only one rank requests it.
 _STOP_WAIT_SECONDS = 5.0
 _POLL_SECONDS = 0.005
+# by the script's group
 _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 _thread = threading.local()
-# This filter comes first. Otherwise that of `weightmesh run --local` counts a muted line as logged.
+# Implements `only_first_logs`. This filter must come first, or the filter that removes duplicates
+# (_once.py) would count a muted line as printed.
 logging.getLogger("weightmesh").filters.insert(0, lambda _: not getattr(_thread, "is_mute", False))
 
 
 class ProcessGroupRanks(Ranks):
-    """All ranks of the group make it together. They trust each other, so messages are pickled.
-
-    NCCL sends objects through the current GPU, waits for that GPU, and gives up after ten minutes,
-    and it takes no tensors on the CPU. So all that goes by `gloo`, a group of the same ranks.
-    """
+    """All ranks of `group` create it together. They trust each other, so messages are pickled."""
 
     def __init__(self, group: Any) -> None:
         if not dist.is_initialized():
@@ -54,7 +57,7 @@ class ProcessGroupRanks(Ranks):
             _gloo_groups[group] = _new_gloo_group(group, self.count)
         self.gloo = _gloo_groups[group]
         self._wants_stop = self._has_new_request = False
-        self._name = self.on_all(secrets.token_hex)[0]
+        self._name = self.on_all(secrets.token_hex)[0]  # a common prefix for keys in the store
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
         result = error = None
@@ -72,6 +75,7 @@ class ProcessGroupRanks(Ranks):
         return list(results)
 
     def on_first(self, act: Callable[[], T]) -> T:
+        """The result is pickled without its tensors, which are then broadcast directly."""
         own: list[T] = []
         tensors: list[torch.Tensor] = []
 
@@ -97,8 +101,11 @@ class ProcessGroupRanks(Ranks):
         self.knows_of_stop |= self.count == 1
 
     def all_request_stop(self, step: int) -> bool:
-        """The others may never come, so this is no collective call. It goes through the store of
-        torch.distributed, where the first verdict counts for all."""
+        """This cannot be a collective, because the other ranks may never call it.
+
+        It counts the requests in the store of torch.distributed instead. The first rank to finish
+        waiting publishes its result, and all ranks use that.
+        """
         is_new, self._has_new_request = self._has_new_request, False
         if not is_new or self.knows_of_stop:
             return False
@@ -120,12 +127,13 @@ class ProcessGroupRanks(Ranks):
             _thread.is_mute = was_mute
 
     def broadcast(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Gives all ranks the values of rank 0."""
+        """Overwrites the tensors on all ranks with those of rank 0."""
         pairs = [(value, value.contiguous()) for value in tensors if value.numel()]
         works: list[Any] = []
         for _, dense in pairs:
             group = self.gloo if dense.device.type == "cpu" else self._group
-            # Older gloo has no bfloat16. One element is contiguous with any stride.
+            # Send bytes, because older gloo lacks bfloat16. The view needs stride 1, which a
+            # contiguous tensor of one element may lack.
             as_bytes = dense.as_strided([dense.numel()], [1]).view(torch.uint8)
             works.append(dist.broadcast(as_bytes, self._first, group, async_op=True))
         for work in works:
@@ -136,17 +144,19 @@ class ProcessGroupRanks(Ranks):
 
 
 def world_ranks(processes: int) -> Ranks:
-    """Of a framework's trainer. With one process it may not use torch.distributed."""
+    """The Ranks of a framework's trainer. With one process, torch.distributed may be unused."""
     return ProcessGroupRanks(dist.group.WORLD) if processes > 1 else Ranks()
 
 
 def add_gloo_group(group: dist.ProcessGroup, ranks: list[int]) -> None:
-    """Prepares `group` for a ProcessGroupRanks. All processes of the world call it together, so
-    unlike the constructor it can make a gloo group before PyTorch 2.1, too."""
+    """Creates the gloo group for `group` in advance. All processes of the world must call it.
+
+    Unlike the constructor of ProcessGroupRanks, this also works for a subgroup before PyTorch 2.1.
+    """
     _gloo_groups[group] = dist.new_group(ranks, _TIMEOUT, "gloo")
 
 
-def _new_gloo_group(group: Any, count: int) -> Any:
+def _new_gloo_group(group: dist.ProcessGroup, count: int) -> Any:
     ranks = [dist.distributed_c10d.get_global_rank(group, k) for k in range(count)]
     options: Any = {} if count == dist.get_world_size() else {"use_local_synchronization": True}
     if options.keys() - inspect.signature(dist.new_group).parameters:
@@ -162,7 +172,7 @@ def _new_gloo_group(group: Any, count: int) -> Any:
 
 
 def _portable(error: BaseException | None) -> Exception | None:
-    """What the other ranks raise. An exception may hold what cannot be sent."""
+    """The exception for the other ranks to raise. The original may not survive pickling."""
     if error is None:
         return None
     if not isinstance(error, Exception):
@@ -175,7 +185,10 @@ def _portable(error: BaseException | None) -> Exception | None:
 
 
 def _pickle_without_tensors(value: Any, tensors: list[torch.Tensor]) -> bytes:
-    """Appends the tensors to `tensors`. Each rank would need several copies of a pickled one."""
+    """Pickles only the shapes and dtypes of tensors, and appends the tensors to `tensors`.
+
+    Pickling their data would need several copies of it on each rank.
+    """
 
     class Pickler(pickle.Pickler):
         def persistent_id(self, item: Any) -> Any:
@@ -190,6 +203,8 @@ def _pickle_without_tensors(value: Any, tensors: list[torch.Tensor]) -> bytes:
 
 
 def _unpickle_with_empty_tensors(data: bytes, tensors: list[torch.Tensor]) -> Any:
+    """The inverse. It appends the uninitialized tensors to `tensors`, for a broadcast to fill."""
+
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, about: Any) -> torch.Tensor:
             tensors.append(torch.empty(about[0], dtype=about[1], device="cpu"))

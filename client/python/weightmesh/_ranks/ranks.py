@@ -1,44 +1,47 @@
-"""Ranks: the processes that are one replica, and the one way to act on all of them."""
+"""The interface for code that must run in step on all processes of one replica.
+
+A replica is one process, or several *ranks* under DDP or FSDP2. Code that uses Ranks works for
+both. This base class is the trivial case of one process, and process_group.py has the other.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from typing import Any, Callable, ContextManager, TypeVar
+from typing import Callable, ContextManager, TypeVar
 
 T = TypeVar("T")
 
 
 class Ranks:
-    """A replica of one process. ProcessGroupRanks is for several processes.
+    """Unless it says otherwise, each method is a collective: all ranks call it, in the same order.
 
-    All ranks call each method together, in the same order. An error of `act` on one rank is raised
-    on all of them.
+    If `act` raises on one rank, the error is raised on all of them.
     """
 
     rank = 0
     count = 1
-    knows_of_stop = False  # a rank has called request_stop; all ranks learn that in the same call
+    knows_of_stop = False  # some rank has called request_stop; all learn that in one call
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
-        """The results of act() by rank. They must be small."""
+        """Calls act() on each rank, and returns all results by rank. They must be small."""
         return [act()]
 
     def on_first(self, act: Callable[[], T]) -> T:
-        """Only rank 0 acts, and all get its result. It may hold large tensors."""
+        """Calls act() on rank 0, and returns its result on all ranks. It may hold large tensors."""
         return act()
 
     def holds_on_any(self, flag: bool) -> bool:
-        """Whether any rank gives True. It sends one number, so each step may call it."""
+        """Whether `flag` is True on any rank. It is cheap enough to call in each step."""
         return flag
 
     def request_stop(self) -> None:
-        """One rank may call this alone. It sends nothing: the next message has the request."""
+        """Not a collective, and it sends nothing. The next `on_all` carries the request."""
         self.knows_of_stop = True
 
     def all_request_stop(self, step: int) -> bool:
-        """Whether all ranks have newly asked, and call this in one step. Sets `knows_of_stop`."""
+        """Whether all ranks have newly called request_stop in this step. Sets `knows_of_stop`."""
         return False
 
-    def only_first_logs(self) -> ContextManager[Any]:
-        """Mutes the log of the other ranks, for code that would log the same on each."""
+    def only_first_logs(self) -> ContextManager[None]:
+        """Mutes the logger on all ranks but 0, for code that would log the same on each."""
         return contextlib.nullcontext()

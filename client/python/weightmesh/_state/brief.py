@@ -1,8 +1,11 @@
-"""Shortens the state that a donor sends under "auto", and fills it up again on the joiner.
+"""Compresses the optimizer state that a running replica sends to a joiner under "auto".
 
-A *stand-in* takes the place of a tensor that the joiner can make itself. That is always so for
-synced weights, such as an optimizer's float32 masters. In *brief* state Adam's first moment also
-becomes 0, and its second moment a product of means by row and by column.
+A *stand-in* is a small description that replaces a tensor which the joiner can rebuild:
+
+- A copy of synced weights, such as an optimizer's float32 master weights, always becomes one.
+- On a slow link the joiner asks for *brief* state. Then Adam's first moment is also replaced by
+  zeros, and its second moment by row and column means, as in Adafactor. A few steps of training
+  restore both.
 """
 
 from __future__ import annotations
@@ -14,34 +17,42 @@ import torch
 from .encoding import decode, encode, is_plain_tensor
 from .values import local_part, torch_dtype
 
-_STAND_IN = ".stand-in"  # the only key of one
+_STAND_IN = ".stand-in"  # a stand-in is a dict with only this key
 _FIRST, _SECOND, _LARGEST_SECOND = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
-_BAND_ELEMENTS = 1 << 20  # so many are copied at a time, or one row
+# Large moments are processed in bands of rows of about this size, to bound temporary memory.
+_BAND_ELEMENTS = 1 << 20
 
 
 class Shortener:
-    """`find_weight` gives the number of the synced tensor whose memory a tensor has, or None."""
+    """The sender's side, which replaces tensors by stand-ins.
 
-    def __init__(self, find_weight: Callable[[Any], int | None], is_brief: bool) -> None:
+    find_weight(tensor) returns the index of the synced weight that shares its memory, or None.
+    """
+
+    def __init__(self, find_weight: Callable[[torch.Tensor], int | None], is_brief: bool) -> None:
         self._find_weight, self._is_brief = find_weight, is_brief
 
     def shorten(self, data: Any, notes: Container[str], path: str = "") -> Any:
-        """A copy of the containers in a Split's `data`, with stand-ins."""
+        """Returns `data` with stand-ins, leaving the original unchanged.
+
+        `data` and `notes` come from a Split (objects.py). `path` is the position within the state.
+        """
         if _is_dense(data) and (number := self._find_weight(local_part(data))) is not None:
             return _stand_in(data, "weight", number)
         data = _mapped(data, lambda key, item: self.shorten(item, notes, f"{path}[{key!r}]"))
         if self._is_brief and isinstance(data, dict) and "param_groups" in data:
             states = data.get("state")
             for key, state in states.items() if isinstance(states, dict) else ():
-                # The values of a subclass of Tensor may mean anything.
+                # A note here means a Tensor subclass, such as 8-bit moments. Its values may mean
+                # anything.
                 is_noted = f"{path}['state'][{key!r}][{_SECOND!r}]" in notes
                 if isinstance(state, dict) and not is_noted:
                     state.update(_brief_moments(state))
         return data
 
 
-def fill_up(data: Any, weight: Callable[[int], Any], device_mesh: Any = None) -> Any:
-    """Replaces the stand-ins. `weight` gives the present values of a synced tensor."""
+def fill_up(data: Any, weight: Callable[[int], torch.Tensor], device_mesh: Any = None) -> Any:
+    """The joiner's side, which rebuilds the tensors. weight(k) returns synced weight k."""
     if not isinstance(data, dict) or _STAND_IN not in data:
         return _mapped(data, lambda _, item: fill_up(item, weight, device_mesh))
     outline, kind, *details = data[_STAND_IN]
@@ -56,7 +67,7 @@ def fill_up(data: Any, weight: Callable[[int], Any], device_mesh: Any = None) ->
 
 
 def keys_of_weights(data: Any) -> Iterator[Any]:
-    """The keys under which stand-ins for synced weights lie, at any depth."""
+    """Yields the dict keys, at any depth, whose values are stand-ins for synced weights."""
     for item in data if isinstance(data, (list, tuple)) else ():
         yield from keys_of_weights(item)
     for key, item in data.items() if isinstance(data, dict) else ():
@@ -65,13 +76,14 @@ def keys_of_weights(data: Any) -> Iterator[Any]:
         yield from keys_of_weights(item)
 
 
-def _stand_in(tensor: Any, kind: str, *details: Any) -> dict[str, Any]:
+def _stand_in(tensor: torch.Tensor, kind: str, *details: Any) -> dict[str, Any]:
+    """`kind` is "weight", "zeros" or "product". The outline keeps the dtype, shape and sharding."""
     outline = encode(tensor, "a tensor", lambda own: [str(own.dtype), *own.shape])
     return {_STAND_IN: [outline, kind, *details]}
 
 
 def _brief_moments(state: dict[Any, Any]) -> dict[str, Any]:
-    """The stand-ins for the state of one parameter. It must be healthy, and like Adam's."""
+    """The stand-ins for one parameter's moments. Empty unless they are Adam's, and finite."""
     names = [_SECOND, _LARGEST_SECOND] if _LARGEST_SECOND in state else [_SECOND]
     moments: list[Any] = [state.get(name) for name in (_FIRST, *names)]
     if not all(_is_dense(each) and each.shape == moments[0].shape for each in moments):
@@ -79,7 +91,7 @@ def _brief_moments(state: dict[Any, Any]) -> dict[str, Any]:
     brief = {_FIRST: _stand_in(state[_FIRST], "zeros")}
     for name in names:
         moment = local_part(state[name]).detach().squeeze()
-        if moment.dim() > 1:  # a vector is its own mean by row
+        if moment.dim() > 1:  # a vector cannot be factored, so it is sent as it is
             means = _means(moment)
             if not all((each.isfinite() & (each >= 0)).all() for each in means):
                 return {}
@@ -88,9 +100,12 @@ def _brief_moments(state: dict[Any, Any]) -> dict[str, Any]:
 
 
 def _means(moment: torch.Tensor) -> list[torch.Tensor]:
-    """By row and by column. A row's mean is taken in units of the columns' means. So in each row
-    the joiner's squared steps are as large on average as the donor's. With plain means they would
-    be huge where small rows meet small columns."""
+    """Factors a second moment into a row vector and a column vector.
+
+    The columns' values are plain means. Each row's value is the mean of that row after dividing by
+    the columns' means. So within each row, the joiner's squared updates are on average as large as
+    the sender's. With plain row means they would be huge where a small row meets a small column.
+    """
     columns = moment.new_zeros(moment[0].numel(), dtype=_wide(moment))
     for band in _bands(moment):
         columns += band.sum(0)
@@ -101,6 +116,7 @@ def _means(moment: torch.Tensor) -> list[torch.Tensor]:
 
 
 def _multiply(moment: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:
+    """Fills `moment` with the outer product of the two factors."""
     matrix, limits = moment.view(len(rows), len(columns)), torch.finfo(moment.dtype)
     # In float16 Adam's epsilon may be 0, so a product that is rounded to 0 would cause infinity.
     least = limits.tiny * limits.eps if moment.dtype == torch.float16 else 0
@@ -129,6 +145,7 @@ def _is_dense(value: Any) -> bool:
 
 
 def _mapped(data: Any, change: Callable[[Any, Any], Any]) -> Any:
+    """Copies one level of a dict, list or tuple, with change(key, item) applied to each item."""
     if isinstance(data, dict):
         return type(data)({key: change(key, item) for key, item in data.items()})
     if type(data) in (list, tuple):

@@ -1,4 +1,9 @@
-"""Finds the data loaders in `state`, so that no replica goes on with the batches of another."""
+"""Decides whether a data loader in Mesh's `state` may load state from a peer or a file.
+
+An optimizer should take a peer's state, but a data loader usually should not: with the peer's seed
+and position, both replicas would train on the same batches. The script does not say which objects
+are loaders, so this module guesses that from their names, classes and state.
+"""
 
 from __future__ import annotations
 
@@ -8,42 +13,54 @@ import logging
 import re
 import reprlib
 import weakref
-from typing import Any, Mapping
+from typing import TYPE_CHECKING, Any, Mapping
 
 from .._ranks.ranks import Ranks
 
+if TYPE_CHECKING:
+    from .._checkpoint.lease import UrlLock
+    from .._folder import FolderLock
+
 _log = logging.getLogger("weightmesh")
 
-_SHARED = ".shared"  # see _checkpoint/format.py
+_SHARED = ".shared"  # marks a file that several replicas write: see _checkpoint/format.py
+# An object is a loader if its key in `state` or its class name matches this.
 _LOADER = re.compile("(?i)loader|sampler|dataset|reader|stream")
-# PyTorch's loaders have a _base_seed and a _shared_seed even if their order is fixed.
+# Keys in a state_dict that determine the order of the data. PyTorch's loaders have a _base_seed and
+# a _shared_seed even if their order is fixed.
 _ORDER = re.compile(
     "(?i)(?<!_base_)(?<!_shared_)seed|rng|generator|random|permutation|^_?(perm|order|indices)$"
 )
+# With these weaker hints in its name, an object is a loader only if its state has an order.
 _DATA = re.compile("(?i)(?<!meta)data|batch|position|cursor|shuffle|rng|random")
 
 
 class DataLoaders:
-    """A *reader* is a part that can be iterated, or whose name or class says so. Its state has a
-    position, and perhaps also the *order* of the data: a seed, a generator or a permutation."""
+    """Tracks the loaders among `parts`, the objects in Mesh's `state`.
+
+    A loader's state has a position in the data. It may also have the *order* of the data: a seed, a
+    generator or a permutation.
+    """
 
     def __init__(self, parts: Mapping[Any, Any]) -> None:
-        others = "param_groups", "named_parameters", "last_epoch"
+        others = "param_groups", "named_parameters", "last_epoch"  # optimizers, modules, schedulers
         self._parts = {k: x for k, x in parts.items() if not any(hasattr(x, n) for n in others)}
-        self._positioned: set[Any] = set()  # these have a position of their own
-        self._lock: Any = None
-        self._owns_file = True
+        self._positioned: set[Any] = set()  # these have read data, or loaded a position
+        self._lock: FolderLock | UrlLock | None = None
+        self._owns_file = True  # the loaders in the checkpoint are ours to continue
         self._ranks = 1
-        self._fresh: dict[Any, Any] = {}  # the states that a shared file has replaced
-        self._first: dict[Any, Any] = {}  # the states before any file
+        self._fresh: dict[Any, Any] = {}  # the states before a shared file was loaded
+        self._first: dict[Any, Any] = {}  # the states before any file was loaded
 
-    def claim(self, lock: Any, ranks: Ranks) -> None:
-        """A checkpoint has the readers of one replica. Of those that share the file, only the first
-        to take its `lock`, a FolderLock or a UrlLock, goes on with them."""
+    def claim(self, lock: FolderLock | UrlLock, ranks: Ranks) -> None:
+        """Decides whether this replica continues the loaders that a checkpoint has stored.
+
+        Of the replicas that resume from one file, only the first to take `lock` does.
+        """
         self._owns_file = ranks.on_first(lambda: self._take_lock(lock))
         self._ranks = ranks.count
 
-    def _take_lock(self, lock: Any) -> bool:
+    def _take_lock(self, lock: FolderLock | UrlLock) -> bool:
         self.release()
         if any(self._is_loader(k, x.state_dict()) for k, x in self._parts.items()):
             self._lock = lock
@@ -57,39 +74,42 @@ class DataLoaders:
             self._lock.release()
 
     def for_checkpoint(self) -> dict[str, bool]:
+        """The addition to a checkpoint's state which says that other replicas share the file."""
         return {} if self._owns_file else {_SHARED: True}
 
     def keep_first(self) -> None:
-        """A file is about to be loaded, which may turn out to be of another job."""
+        """Saves the initial states before a file is loaded, in case that file is rejected later."""
         for name, part in self._parts.items():
             if name not in self._first and self._is_loader(name, state := part.state_dict()):
                 self._first[name] = copy.deepcopy(state)
 
     def restore_initial(self) -> None:
-        """Forgets the positions of that file."""
+        """Undoes the load of a rejected file."""
         self._positioned.clear()
         self._fresh.clear()
         for name, state in self._first.items():
             self._parts[name].load_state_dict(copy.deepcopy(state))
 
     def before_resume(self, states: Mapping[Any, Any]) -> None:
+        """Saves the states that `before_join` restores, if `states` come from a shared file."""
         for name, part in self._parts.items() if _SHARED in states else ():
             if self._is_loader(name, states.get(name)) and _order_of(states.get(name)):
                 self._fresh[name] = copy.deepcopy(part.state_dict())
 
     def before_join(self) -> None:
-        """The replica that has written a shared file may still read on from there."""
+        """Undoes the load of a shared file, because its writer may still read those batches."""
         while self._fresh:
             name, state = self._fresh.popitem()
             self._parts[name].load_state_dict(state)
 
     def note_step(self) -> None:
+        """Training has begun, so each loader now has a position of its own."""
         self._fresh.clear()
         self._first.clear()
         self._positioned.update(self._parts)
 
-    def keeps_own(self, name: Any, state: Any, is_from_peer: bool) -> bool:
-        """Whether the part must not load `state`."""
+    def keeps_own(self, name: Any, state: object, is_from_peer: bool) -> bool:
+        """Whether the object `name` must not load `state`. Warns if loading may repeat batches."""
         if name not in self._parts:
             return False
         has_order = bool(_order_of(state))
@@ -114,7 +134,7 @@ class DataLoaders:
             )
         return False
 
-    def _is_loader(self, name: Any, state: Any) -> bool:
+    def _is_loader(self, name: Any, state: object) -> bool:
         part = self._parts[name]
         names = f"{name} {type(part).__name__}"
         iterates = hasattr(part, "__iter__") or hasattr(part, "__next__")
@@ -123,8 +143,8 @@ class DataLoaders:
         return bool(_DATA.search(names) and _order_of(state))
 
 
-def _order_of(state: Any) -> list[str]:
-    """The values that may order data, as texts."""
+def _order_of(state: object) -> list[str]:
+    """The values in a nested state that may determine the order of the data, as strings."""
     found = []
     for key, value in state.items() if isinstance(state, Mapping) else ():
         is_order = value is not None and _ORDER.search(str(key))

@@ -1,28 +1,40 @@
-"""The values of values.py as JSON, for other replicas and for stores that hold only named tensors.
+"""Encodes nested state as JSON, without pickle, so that decoding can never run code.
 
-Everything but a number, a text or None is a list that begins with the name of its type. Blobs and
-checkpoints hold this form, so a name never changes its meaning. No text may run code.
+It is used for state that goes to other replicas, and for checkpoint formats that store only named
+tensors. Numbers, strings and None stand for themselves. Every other value becomes a list that
+begins with the name of its type, such as `["tuple", [1, 2]]`. Large tensors are stored elsewhere,
+and only a reference to them appears in the JSON. That skeleton is called an *outline*.
+
+Checkpoints and older releases use this encoding, so a type's name must never change its meaning.
 """
 
 from __future__ import annotations
 
 import itertools
-from typing import Any, Callable, Mapping
+from typing import TYPE_CHECKING, Any, Callable, Mapping
 
 from .._native import library as _library
 from .values import Simplifier, is_array, is_tensor, make, torch_dtype, unfit
 
+if TYPE_CHECKING:
+    import torch
+
+# The largest tensor that is written into the JSON itself. A number takes roughly 8 characters or
+# more, so a larger tensor would not fit into the small *blob* that a replica keeps for joiners.
 _INLINE_NUMBERS_MAX = _library.BLOB_BYTES_MAX // 8
 _SEQUENCES = {"list": list, "tuple": tuple, "set": set, "bytes": bytes}
 
 
 class NeedsTransfer(ValueError):
-    """A tensor or an array does not fit into a text."""
+    """A tensor or an array cannot be written into the JSON, and needs a bulk transfer."""
 
 
 def to_outline(value: Any, finish: Callable[[str, Any], Any], name: str = "") -> Any:
-    """The text of a plain value. `finish` gets the dotted name and the text of each value in it, in
-    the order of Simplifier's `types`, and returns the final text. It gets arrays as they are."""
+    """Encodes a value that a Simplifier (values.py) has made plain.
+
+    finish(dotted name, node) is called for each nested value, in the order in which Simplifier
+    numbers them, and returns the final node. It gets tensors and arrays unchanged.
+    """
     prefix = f"{name}." if name else ""
     if isinstance(value, dict):
         pairs = [
@@ -36,9 +48,12 @@ def to_outline(value: Any, finish: Callable[[str, Any], Any], name: str = "") ->
     return finish(name, value)
 
 
-def encode(value: Any, path: str, attach: Callable[[Any], Any] | None = None) -> Any:
-    """`attach` takes a tensor or an array, and returns what stands for it in the text. Without it
-    a large one raises NeedsTransfer. Raises a TypeError that names what cannot be sent."""
+def encode(value: object, path: str, attach: Callable[[Any], Any] | None = None) -> Any:
+    """Encodes any supported value. Otherwise raises a TypeError that names it by `path`.
+
+    attach(array) takes over each tensor or array, and returns its reference for the JSON. Without
+    `attach`, small ones are written inline, and a large one raises NeedsTransfer.
+    """
     simplifier, numbers = Simplifier(uses_torch=None), itertools.count()
 
     def of_array(array: Any) -> Any:
@@ -60,8 +75,11 @@ def encode(value: Any, path: str, attach: Callable[[Any], Any] | None = None) ->
 
 
 def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any = None) -> Any:
-    """Undoes `encode` and `to_outline`. Tensors are on the CPU; shards are on `device_mesh`.
-    `fetch` has a function for each type of which the text holds only a reference."""
+    """The inverse of `encode` and `to_outline`.
+
+    `fetch` maps each type that is stored by reference to a function that resolves the reference.
+    Tensors are created on the CPU, and DTensors on `device_mesh`.
+    """
     if not isinstance(node, list):
         return node
 
@@ -91,7 +109,7 @@ def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any =
     if kind == "tensor":
         return torch.tensor(content, dtype=torch_dtype(details[0]), device="cpu")
     if kind == "sparse":
-        # A wrong index would write anywhere. Before this argument came, PyTorch always checked.
+        # A bad index could write to any memory, so have them checked. Older PyTorch always does.
         is_optional = hasattr(torch.sparse, "check_sparse_tensor_invariants")
         check: dict[str, Any] = {"check_invariants": True} if is_optional else {}
         return torch.sparse_coo_tensor(inner(content), inner(details[0]), details[1], **check)
@@ -103,14 +121,14 @@ def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any =
     return DTensor.from_local(inner(content), device_mesh, places, **whole)
 
 
-def is_plain_tensor(tensor: Any) -> bool:
-    """Whether its values lie in memory that can be copied."""
+def is_plain_tensor(tensor: torch.Tensor) -> bool:
+    """Whether the tensor is dense, not quantized, and backed by real memory."""
     is_strided = str(tensor.layout) == "torch.strided" and not tensor.is_quantized
     return bool(is_strided and not tensor.is_meta and (tensor.data_ptr() or not tensor.numel()))
 
 
 def _with_type(node: Any, kind: str, *details: Any) -> list[Any]:
-    """The short forms are older than "made"."""
+    """Tags a node with its original type. "made" is the general form; the others predate it."""
     if kind in ("Counter", "set", "tuple"):
         return [kind.lower(), node[1]]
     if kind in ("OrderedDict", "torch.Size"):
@@ -123,6 +141,7 @@ def _with_type(node: Any, kind: str, *details: Any) -> list[Any]:
 
 
 def _inline(array: Any) -> list[Any]:
+    """Writes a small tensor or array as a JSON list, or raises NeedsTransfer."""
     if is_tensor(array):
         if 0 < array.numel() <= _INLINE_NUMBERS_MAX and not array.is_complex():
             return ["tensor", array.tolist(), str(array.dtype)]

@@ -1,4 +1,17 @@
-"""Keeps schedulers that count epochs at the run's epoch, after a resume or a join."""
+"""Keeps per-epoch learning rate schedulers at the run's epoch after a resume or a join.
+
+A typical script steps such a scheduler between two loops:
+
+    for epoch in range(10):
+        for step in mesh.until(500 * (epoch + 1)):
+            ...
+        scheduler.step()
+
+The end of each inner loop is a *stop*. After a resume in epoch 3 the first three inner loops are
+empty, but the script still steps the scheduler three times, on top of the loaded state. This module
+detects such repeated steps and undoes them. It also handles loaded state that was saved just before
+the scheduler's step, and a global average that moves the run back to before a stop.
+"""
 
 from __future__ import annotations
 
@@ -12,49 +25,59 @@ _log = logging.getLogger("weightmesh")
 
 
 class _Snapshot(NamedTuple):
+    """A scheduler's state, with the learning rates of its optimizer."""
+
     last_epoch: int
     state: Any
     rates: list[float]
 
 
 class EpochSchedules:
-    """A script steps such a scheduler between two loops. A state from elsewhere may be from before
-    or after that, and the script may pass the ends of past epochs once more. It may even train up
-    to such an end again, because a consensus can take the step back."""
+    """Watches the schedulers among `parts`, the objects in Mesh's `state`.
+
+    `schedules` has a Schedule (schedules.py) for each scheduler that can step without an argument.
+    Its `moves` is positive if the scheduler steps with the optimizer, and negative if it does not.
+    """
 
     def __init__(self, parts: Mapping[Any, Any], schedules: Mapping[Any, Schedule]) -> None:
         inner = {name: unwrap(part) for name, part in parts.items()}
         needed = "last_epoch", "step", "optimizer", "state_dict"
+        # every scheduler
         self._all = {k: x for k, x in inner.items() if all(hasattr(x, each) for each in needed)}
-        self._schedules = schedules  # all but those that need a measurement
-        self._followers: list[Any] = []  # their count was the number of the present epoch
-        self._loaded: dict[Any, _Snapshot] = {}  # until the next loop that trains
-        self._is_resumed = False
-        self._repeated: dict[Any, int] | None = None  # moves at past stops
-        self._has_earlier_stop = False  # among those, one lies before the present step
-        self._expected: dict[Any, int] = {}
+        self._schedules = schedules  # leaves out those like ReduceLROnPlateau
+        self._followers: list[Any] = []  # whose `last_epoch` was equal to the present epoch
+        self._loaded: dict[Any, _Snapshot] = {}  # as loaded; kept until a loop trains
+        self._is_resumed = False  # they were loaded from a file, not from a peer
+        self._repeated: dict[Any, int] | None = None  # how often each has stepped at past stops
+        self._has_earlier_stop = False  # one of those stops lies before the present step
+        self._expected: dict[Any, int] = {}  # `last_epoch` after our last correction
         self._warned: set[Any] = set()
-        self._passed = 0  # the last stop whose moves the state has
-        self._moved: list[Any] = []  # of a loaded state, the names of those that move at stops
-        self._held: dict[Any, _Snapshot] = {}  # while the training approaches that stop again
+        self._passed = 0  # the last stop for which the schedulers have stepped
+        self._moved: list[Any] = []  # in the loaded state: the schedulers that step at stops
+        # The run has gone back to before `_passed`. These states are kept until it gets there
+        # again.
+        self._held: dict[Any, _Snapshot] = {}
 
-    def counts(self) -> tuple[Any, ...]:
+    def counts(self) -> tuple[int, ...]:
+        """The `last_epoch` of each scheduler."""
         return tuple(each.last_epoch for each in self._all.values())
 
     def has_schedule(self) -> bool:
+        """Whether any scheduler may step per epoch instead of per optimizer step."""
         return not all(map(self._counts_steps, self._all))
 
     def followers(self) -> list[Any]:
-        """The names of those that move once in each epoch of Mesh.epochs."""
+        """The names of the schedulers that step once in each epoch of Mesh.epochs."""
         return [name for name in self._followers if self._schedules[name].moves < 0]
 
     def dump(self) -> dict[str, Any]:
-        """What `note_load` needs besides the schedulers' own states; often nothing."""
+        """What a checkpoint must store for `note_load`, besides the schedulers' own states."""
         moved = [*self._held] or [name for name in self._all if not self._counts_steps(name)]
         passed = [self._passed, moved] if self._passed and moved else None
         return {k: x for k, x in (("epochs", self.followers()), ("passed", passed)) if x}
 
     def note_load(self, names: Collection[Any], dump: dict[str, Any], is_from_peer: bool) -> None:
+        """The parts with these `names` have loaded state, which came with this `dump`."""
         self._loaded = {name: self._snapshot(name) for name in self._all if name in names}
         self._passed, self._moved = dump.get("passed", (0, []))
         self._held = {}
@@ -66,6 +89,7 @@ class EpochSchedules:
         self._repeated = None
 
     def begin_epoch(self, epoch: int) -> None:
+        """Mesh.epochs begins `epoch`. Moves the per-epoch schedulers there if they were loaded."""
         self._restore_held()
         names = [name for name in self.followers() if name in self._loaded]
         if any(self._all[name].last_epoch != epoch for name in names):
@@ -85,11 +109,12 @@ class EpochSchedules:
         self.forget_load()
 
     def note_step(self, step: int) -> None:
+        """Mesh.step is called at `step`."""
         if step >= self._passed:
             self._held = {}
 
     def note_past_stop(self, is_present_step: bool) -> None:
-        """A loop has ended that the run had finished before."""
+        """A loop has ended at a stop that the run had already reached."""
         self._has_earlier_stop |= not is_present_step
         if self._repeated is None and (self._is_resumed or not is_present_step):
             self._loaded = {name: self._snapshot(name) for name in self._loaded}
@@ -97,14 +122,15 @@ class EpochSchedules:
             self._repeated = dict.fromkeys(self._loaded, 0)
 
     def undo_repeats(self) -> None:
-        """Takes back the moves at past stops that the loaded state has already."""
+        """Undoes the scheduler steps at past stops that the loaded state already contains."""
         self._restore_held()
         targets = {}
         for name in (repeated := self._repeated or {}):
             if moves := self._all[name].last_epoch - self._expected[name]:
                 repeated[name] += moves
                 loaded = self._loaded[name].last_epoch
-                # A script that begins at the present stop may have saved before its move.
+                # If the script begins right at the present stop, it may have saved before it
+                # stepped the scheduler. That step is then no repetition.
                 if self._has_earlier_stop or repeated[name] >= loaded:
                     targets[name] = max(loaded, repeated[name])
         wrong = [name for name, count in targets.items() if self._all[name].last_epoch > count]
@@ -120,7 +146,7 @@ class EpochSchedules:
             )
 
     def forget_load(self) -> None:
-        """The training goes on."""
+        """Training has resumed, so later scheduler steps are real ones."""
         self._loaded, self._repeated, self._is_resumed = {}, None, False
 
     def _counts_steps(self, name: Any) -> bool:
@@ -140,12 +166,16 @@ class EpochSchedules:
                 self._restore(name, snapshot)
 
     def _move(self, targets: Mapping[Any, int]) -> None:
-        """No scheduler can step back. Several may share an optimizer, so all go back first."""
+        """Sets each scheduler's `last_epoch` to its target.
+
+        A scheduler cannot step backwards, so it is restored and stepped forwards. Several may share
+        an optimizer, so all are restored before any of them steps.
+        """
         if any(self._all[name].last_epoch > count for name, count in targets.items()):
             for name in targets:
                 self._restore(name, self._loaded[name])
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # PyTorch misses the optimizer's step before it
+            warnings.simplefilter("ignore")  # PyTorch warns that no optimizer step came first
             for name in (name for name in targets if name in self._schedules):
                 for _ in range(int(targets[name] - self._all[name].last_epoch)):
                     self._all[name].step()

@@ -1,27 +1,32 @@
-"""Keeps another replica's bytes away from set_extra_state.
+"""Keeps bytes from another replica away from a layer's `set_extra_state`.
 
-Layers such as those of Transformer Engine and ModelOpt unpickle their extra state. They do so with
-the memory of whatever tensor they get, and that can run any code.
+Layers such as those of Transformer Engine and ModelOpt unpickle their extra state, from the memory
+of whatever tensor they get. Unpickling can run any code, so extra state that may be a pickle is
+never taken from a peer.
 """
 
 from __future__ import annotations
 
 import collections
 import logging
-from typing import Any, Mapping, MutableMapping
+from typing import Mapping, MutableMapping
 
 _log = logging.getLogger("weightmesh")
 
-EXTRA = "_extra_state"  # the end of its name in a state_dict
+EXTRA = "_extra_state"  # the suffix of extra state's key in a state_dict
 _BYTES = "bytes"
 
 
-def holds_bytes(value: Any) -> bool:
+def holds_bytes(value: object) -> bool:
+    """Whether a nested value contains bytes, or tensors or arrays of 8-bit integers."""
     return _BYTES in _element_types(value)
 
 
-def may_replace(name: str, own: Any, received: Any) -> bool:
-    """Only if neither holds bytes, and `own` has arrays of each type that `received` has."""
+def may_replace(name: str, own: object, received: object) -> bool:
+    """Whether the extra state `received` from a peer may replace our `own`.
+
+    That is so only if ours holds no bytes, and the peer's has no element type that ours lacks.
+    """
     if holds_bytes(own):
         return False
     strange = _element_types(received) - _element_types(own)
@@ -35,8 +40,8 @@ def may_replace(name: str, own: Any, received: Any) -> bool:
     return not strange
 
 
-def keep_own(received: Any, own: Any) -> None:
-    """Changes a peer's state_dict, which may be or contain that of a module, so that it is safe."""
+def keep_own(received: object, own: object) -> None:
+    """In a peer's nested state, replaces all unsafe extra state by our own, in place."""
     if isinstance(received, (list, tuple)):
         for k, item in enumerate(received):
             keep_own(item, own[k] if isinstance(own, (list, tuple)) and k < len(own) else None)
@@ -49,7 +54,8 @@ def keep_own(received: Any, own: Any) -> None:
                 received[key] = own.get(key)
 
 
-def _element_types(value: Any) -> set[str]:
+def _element_types(value: object) -> set[str]:
+    """The dtypes of all tensors and arrays in a nested value. All byte-like ones are _BYTES."""
     if isinstance(value, (bytes, bytearray)):
         return {_BYTES}
     if hasattr(value, "dtype") and not isinstance(value, (str, float)):

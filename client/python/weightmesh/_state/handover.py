@@ -1,7 +1,13 @@
-"""Handover: how a replica gets what is not mixed: `state`, buffers and frozen parameters.
+"""Copies between replicas what is never averaged: `state`, buffers and frozen parameters.
 
-Small state lies in the replica's blob, which is always ready. Everything else goes by a transfer:
-among all replicas after a start and a consensus, and from one replica to one that joins.
+There are two channels. Small state is in the replica's *blob*, a JSON record of up to 64 KiB that
+its daemon serves at any time. Everything else goes by a bulk *transfer* (_native/transfer.py):
+
+- from one running replica to a joiner;
+- among all replicas, after the run's start and after a global average (a *consensus*). Each replica
+  gives a priority, called its `rank`, and all get the values of the highest one.
+
+Within a replica of several processes only the first one transfers, and it passes the result on.
 """
 
 from __future__ import annotations
@@ -13,22 +19,26 @@ from typing import Any
 
 from .._job import Job
 from .._model.weights import Weights
+from .._model_version import VersionTracker
 from .._native import library as _library
 from .._native.retry import RetryReason, Tries
 from .._native.transfer import InvalidTransfer, Transfer, TransferError, UnfitReplicas
-from .._model_version import VersionTracker
 from .packing import STATE, Packed
 from .parts import State
 from .pretrained import SIGNAL_STEP, TAKEN, Pretrained
 
 _log = logging.getLogger("weightmesh")
 
-# No tensor has these names.
+# Keys for values that travel with the model's tensors. No tensor's name begins with a dot.
 _SCORE, _COURSE, _NAMES, _MASTERS = ".score", ".course", ".names", ".masters"
 
 
 class Handover:
-    """`needs_job`: the replica has files, so as a joiner it must learn the run's job."""
+    """Sends and receives the state of one Mesh.
+
+    `needs_job` says that the replica has checkpoint files, so as a joiner it must learn from a blob
+    which job the run belongs to.
+    """
 
     def __init__(
         self,
@@ -42,25 +52,31 @@ class Handover:
         self._tracker, self._needs_job = tracker, needs_job
         self._weights = weights
         self._state = state
-        self._fetched: Packed | None = None  # in a join
-        self._needs_transfer = False
+        self._fetched: Packed | None = None  # what a join's transfer has received
+        self._needs_transfer = False  # the blob is not enough for this join
         self._fetch_error: Exception | None = None
         self.has_set_weights = False  # `start` has replaced those that the entry gave to all
-        self._for_blob = Tries(RetryReason.NO_BLOB)
-        self._has_moving_frozen = False  # such as a teacher that averages its student
+        self._for_blob = Tries(RetryReason.NO_BLOB)  # counts the joins that found no blob
+        # Frozen parameters have changed during a transfer, as those of an EMA teacher do. From then
+        # on they are copied before they are sent.
+        self._has_moving_frozen = False
         self.best_score: float | None = None  # the winner's in the last `take_best`
 
     # --- a replica of the run ---
 
+    # --- as a running replica ---
     def blob(self, record: dict[str, Any], in_step: bool) -> bytes:
-        """`record` has at least "id" and "step"."""
+        """Builds this replica's blob. `record` has at least the keys "id" and "step"."""
         if self._weights.holders.rank > 0:
             return b""
         job = self._tracker.job, self._tracker.is_resumed
         return json.dumps({**record, "job": job, "state": self._state.dump(in_step)}).encode()
 
     def open_state(self, sends: bool, address: int) -> bool:
-        """options.open_state, with the address of the library's Transfer."""
+        """The library's callback before a join's transfer, on the sender and on the joiner.
+
+        It fills in the weightmesh_transfer at `address`. Returns False to do without a transfer.
+        """
         transfer = Transfer.from_address(address)
         packed = self._snapshot(transfer.asks_for_brief()) if sends else self._begin_fetch()
         if packed is not None:
@@ -70,10 +86,11 @@ class Handover:
         return packed is not None
 
     def _shortens(self) -> bool:
-        """Under "auto" all trainers have one release, so a joiner knows stand-ins."""
+        """Whether to use brief.py. Under "auto" all trainers have one release, so all know it."""
         return self._options.has_global_model and self._weights.optimizers is not None
 
     def _snapshot(self, is_brief: bool) -> Packed | None:
+        """Copies the state for a joiner, because training continues during the transfer."""
         shortener = None
         if self._shortens():
             from .brief import Shortener  # it needs PyTorch
@@ -89,7 +106,7 @@ class Handover:
             return None
 
     def _end_send(self, error: Exception | None) -> None:
-        """On the library's thread."""
+        """Called on the library's thread when a transfer to a joiner has ended."""
         self._has_moving_frozen |= isinstance(error, InvalidTransfer)
         if isinstance(error, TransferError):  # the joiner asks again
             _log.info("a replica that joins has not got the state: %s", error)
@@ -98,8 +115,9 @@ class Handover:
 
     # --- a replica that joins ---
 
+    # --- as a joiner ---
     def prepare_join(self, blob: bytes) -> bool:
-        """Finds out whether the blob is enough. False: the join must begin again."""
+        """Reads the run's blob to see whether a transfer is needed. False: retry the join."""
         self._needs_transfer = False
         record = read_blob(blob)
         if record is None:
@@ -110,9 +128,10 @@ class Handover:
         return True
 
     def _begin_fetch(self) -> Packed | None:
+        """Returns where the transfer puts its values, or None if no transfer is needed."""
         error, self._fetch_error, self._fetched = self._fetch_error, None, None
         if error is not None and not isinstance(error, (TransferError, UnfitReplicas)):
-            raise error  # such as a lack of memory, which another try does not mend
+            raise error  # such as a lack of memory, which a retry does not fix
         if self._needs_transfer:
             self._fetched = Packed({**self._weights.unmixed(), STATE: {}})
         return self._fetched
@@ -132,7 +151,10 @@ class Handover:
         return values
 
     def take(self, record: dict[str, Any] | None, step: int, in_step: bool) -> None:
-        """The weights of the run have replaced the model's, at `step`."""
+        """Loads the received state, after the run's weights of `step` have replaced ours.
+
+        `record` is the run's blob. `in_step` says that the script has yet to step its schedulers.
+        """
         packed, self._fetched = self._fetched or Packed({}), None
         fetched = self._weights.holders.on_first(lambda: self._unpack(packed))
         large = fetched.pop(STATE, None) or {}
@@ -152,6 +174,7 @@ class Handover:
 
     # --- all replicas together; these raise TransferError ---
 
+    # --- collective calls among replicas, which raise TransferError ---
     def start(
         self,
         transfer_id: int,
@@ -159,15 +182,20 @@ class Handover:
         own_step: int,
         step: int,
         may_differ: bool,
-        course: Any,
+        course: dict[str, Any] | None,
         pretrained: Pretrained | None = None,
     ) -> Any:
-        """The founders have the weights of `step`. This replica has come with `own_step`, and with
-        the record `course`. Returns the record that belongs to the weights."""
+        """Equalizes the state of the replicas that start a run, which all have the weights of
+        `step`.
+
+        This replica has entered with `own_step`, and with `course`, the saved state of its sync
+        schedule. Returns the schedule state that belongs to the weights. `may_differ` allows frozen
+        parameters to differ between replicas. For `pretrained`, see pretrained.py.
+        """
         rank, offered = own_step, {}
         if pretrained is not None and step == SIGNAL_STEP:
             offered = self._weights.holders.on_first(pretrained.replaced)
-            # Among equal counts, the weights that all have already need not travel.
+            # Among equal optimizer counts, prefer the weights that all replicas have already.
             rank = step + 2 * pretrained.taken + (not offered)
             course = {"step": 0, TAKEN: pretrained.taken}
         if replicas < 2 or not (self._weights.has_unmixed or step):
@@ -196,12 +224,13 @@ class Handover:
         return record
 
     def equalize(self, transfer_id: int, replicas: int, step: int) -> None:
-        """After a consensus. The values of the highest step win."""
+        """After a consensus, copies the unaveraged tensors of the replica furthest ahead to all."""
         if replicas > 1 and self._weights.has_unmixed:
             received = self._copy(transfer_id, replicas, step, self._weights.unmixed())
             self._weights.take(received, is_expected=True)
 
     def take_best(self, transfer_id: int, replicas: int, score: float | None) -> None:
+        """Gives all replicas the whole model of the one with the highest score."""
         values = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
         received = self._copy(transfer_id, replicas, _rank(score), values) if replicas > 1 else {}
         (self.best_score,) = received.pop(_SCORE, [score])
@@ -209,22 +238,29 @@ class Handover:
             self._weights.take(received, is_expected=True)
 
     def add_names(self, transfer_id: int, replicas: int, own: set[str], common: set[str]) -> None:
-        """Adds to `common` the names of the replica whose `own` has the most new ones."""
+        """One round of a set union: adds the names of the replica with the most new ones."""
         new = sorted(own - common)
         if replicas > 1:
             new = self._copy(transfer_id, replicas, len(new), {_NAMES: new}).get(_NAMES, new)
         common.update(new)
 
     def broadcast(self, transfer_id: int, replicas: int, rank: int, value: list[Any]) -> Any:
-        """Returns the plain `value` of the highest rank. Only rank 0 of a replica calls it."""
+        """Returns the `value` of the replica with the highest `rank`. Only process 0 calls it."""
         packed = Packed({_NAMES: value})
         transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=rank)
         transfer.run(self._options, packed.parts())
         return packed.received().get(_NAMES, value)
 
     def _copy(
-        self, transfer_id: int, replicas: int, rank: int, values: Any, takes_state: bool = True
+        self,
+        transfer_id: int,
+        replicas: int,
+        rank: int,
+        values: dict[str, Any],
+        takes_state: bool = True,
     ) -> dict[str, Any]:
+        """One transfer. Returns those of the winner's values that may differ from ours."""
+
         def copy() -> dict[str, Any]:
             transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=rank)
             packed = Packed(values)
@@ -235,7 +271,7 @@ class Handover:
 
 
 def read_blob(blob: bytes) -> dict[str, Any] | None:
-    """None if the bytes are not from this package."""
+    """Parses a blob. Returns None if it is empty, or was not written by this package."""
     try:
         record: dict[str, Any] = json.loads(blob)
         return record if {"id", "step", "state"} <= record.keys() else None
@@ -244,9 +280,10 @@ def read_blob(blob: bytes) -> dict[str, Any] | None:
 
 
 def _rank(score: float | None) -> int:
-    """A whole number that has the order of the scores."""
+    """Maps a score to a positive integer with the same order. None and NaN become 0."""
     if score is None or score != score:
         return 0
     (bits,) = struct.unpack("<Q", struct.pack("<d", score))
+    # The usual trick to sort IEEE floats as integers. The shift keeps it below the library's limit.
     ordered: int = bits ^ (2**64 - 1) if bits >> 63 else bits | 2**63
     return (ordered >> 4) + 1

@@ -1,8 +1,12 @@
-"""The functions and classes in a state_dict. They are code, so no checkpoint or replica gets them.
+"""Separates the functions and classes in a state_dict from its data, and puts them back.
 
-`Split` takes them out, and leaves data and notes. `CodeRestorer` puts those of this process back.
-The notes are stored beside the data, so a reader that does not know them can still use the data.
-A note is [kind, name, *details]. Its key is the place of the value, such as "['groups'][0]".
+A state_dict may contain code: a lambda, an enum, a named tuple or a Tensor subclass. Code is never
+stored or sent, because loading it would need pickle. `Split` replaces it by plain data, and writes
+a *note* for each replacement. `CodeRestorer` rebuilds the value, using the code that the loading
+process has itself. Notes are stored next to the data, so the data is usable without them.
+
+A note is `[kind, qualified name, *details]`. Its key is the *path* of the value within the
+state_dict, such as "['groups'][0]".
 """
 
 from __future__ import annotations
@@ -20,14 +24,17 @@ _SCALARS = (type(None), bool, int, float, str, bytes)
 _SETS = (set, frozenset)
 _COLLECTIONS = (list, tuple, collections.deque, *_SETS)
 _MAPPINGS = (collections.Counter, collections.OrderedDict, dict)
-_FACTORIES = (int, float, bool, str, *_COLLECTIONS, *_MAPPINGS)  # of a defaultdict
-_KEY, _GAPS = " (the key)", " (its functions)"  # the ends of places
+# the known factories of a defaultdict
+_FACTORIES = (int, float, bool, str, *_COLLECTIONS, *_MAPPINGS)
+# Suffixes of paths: for a note about a dict's key, and for the list of its removed functions.
+_KEY, _GAPS = " (the key)", " (its functions)"
 
 
 class Split:
-    """`data` is the value without code, and shares its tensors. `code` has the code by place.
+    """Splits `value` into `data`, `notes` and `code`. The last two are keyed by path.
 
-    With `keeps_tensors` subclasses of Tensor stay in `data`.
+    `data` shares its tensors with `value`. With `keeps_tensors`, Tensor subclasses stay as they
+    are.
     """
 
     def __init__(self, value: Any, keeps_tensors: bool = False) -> None:
@@ -40,6 +47,7 @@ class Split:
         self.notes[path], self.code[path] = [kind, _name(code), *details], code
 
     def _visit(self, value: Any, path: str) -> Any:
+        """Returns `value` without code. What it cannot split stays, for Simplifier to refuse."""
         kind = type(value)
         if kind in _SCALARS or _name(kind) == "torch.Size":
             return value
@@ -69,7 +77,7 @@ class Split:
             self._note(path, "container", type(mapping))
         keys = [Split(key, keeps_tensors=True).data for key in mapping]
         if len(set(keys)) < len(keys) or any(map(_is_function, mapping)):
-            return mapping  # Simplifier names the key
+            return mapping  # Simplifier will raise an error that names the key
         data: Any = base()
         for position, (key, (own_key, item)) in enumerate(zip(keys, mapping.items())):
             self._visit(own_key, f"{path}[{key!r}]{_KEY}")
@@ -83,20 +91,20 @@ class Split:
         torch, kind = sys.modules["torch"], type(tensor)
         if kind in (torch.Tensor, torch.nn.Parameter) or hasattr(tensor, "placements"):
             return tensor
-        if hasattr(kind, "__tensor_flatten__"):  # it consists of other tensors
+        if hasattr(kind, "__tensor_flatten__"):  # a wrapper around other tensors, as in torchao
             names, context = tensor.__tensor_flatten__()
             if not _is_data(Split(context).data):
                 return tensor
             self._note(path, "wrapper", kind, list(tensor.shape), list(tensor.stride()))
             return self._visit([{name: getattr(tensor, name) for name in names}, context], path)
-        if inspect.ismethod(kind.__torch_dispatch__):  # its values may be anywhere
+        if inspect.ismethod(kind.__torch_dispatch__):  # its real values may be anywhere
             return tensor
         self._note(path, "tensor", kind, _attributes(tensor))
         return tensor.as_subclass(torch.Tensor)
 
 
 class CodeRestorer:
-    """Undoes a Split with the code of `own`, which is this process's version of the value."""
+    """Undoes a Split with the code in `own`, this process's version of the same state_dict."""
 
     def __init__(self, own: Any, keeps_tensors: bool = False) -> None:
         split = Split(own, keeps_tensors)
@@ -105,7 +113,7 @@ class CodeRestorer:
         self._by_kind: dict[str, dict[str, Any]] = {}
         for path, code in split.code.items():
             self._by_kind.setdefault(split.notes[path][0], {})[path] = code
-        self.faults: list[str] = []  # what `join` could not put back
+        self.faults: list[str] = []  # descriptions of what `join` could not restore
         # Data without notes is taken to have the functions and classes of `own`.
         self._own_notes = {
             path: [*note[:2], {}] if note[0] == "function" else note
@@ -114,7 +122,7 @@ class CodeRestorer:
         }
 
     def lacks(self, later: Split) -> list[str]:
-        """The code of `later` that `join` would not put back."""
+        """Describes the code in a `later` Split that `join` would not be able to restore."""
         return [
             _describe(path, later.notes[path])
             for path, code in later.code.items()
@@ -122,7 +130,7 @@ class CodeRestorer:
         ]
 
     def join(self, data: Any, notes: Mapping[str, Any] | None, path: str = "") -> Any:
-        """Callable objects get the attributes that the notes have."""
+        """Returns `data` with its code put back. Callable objects get their saved attributes."""
         notes = self._own_notes if notes is None else notes
         if not notes:
             return data
@@ -150,7 +158,10 @@ class CodeRestorer:
             return data
 
     def _find(self, path: str, kind: str, name: str) -> Any:
-        """Imports nothing. A name selects only the own value's code, or a class for data."""
+        """Looks up code by its name, among our own value's code and the loaded data classes.
+
+        It never imports anything, so a name in a file or from a peer cannot select arbitrary code.
+        """
         own = self._by_kind.get(kind, {})
         if path in own and _name(own[path]) == name:
             return own[path]
@@ -166,6 +177,7 @@ class CodeRestorer:
 
 
 def _make(data: Any, kind: str, code: Any, *details: Any) -> Any:
+    """Rebuilds one value from its data and its note. Raises if they do not fit `code`."""
     if code is None:
         raise LookupError(kind)
     if kind == "enum":
@@ -189,12 +201,12 @@ def _make(data: Any, kind: str, code: Any, *details: Any) -> Any:
     raise ValueError(kind)
 
 
-def _is_function(value: Any) -> bool:
+def _is_function(value: object) -> bool:
     return callable(value) and not isinstance(value, enum.Enum)
 
 
-def _has_attributes(value: Any) -> bool:
-    """A module is only referred to. Its state belongs to the model, or to a part of its own."""
+def _has_attributes(value: object) -> bool:
+    """Whether it is an object whose attributes are saved. An nn.Module's are saved elsewhere."""
     is_code = inspect.isroutine(value) or inspect.isclass(value) or hasattr(value, "named_modules")
     return hasattr(value, "__dict__") and not is_code
 
@@ -214,17 +226,19 @@ def _is_data(value: Any) -> bool:
 
 
 def _items(collection: Any, path: str) -> list[tuple[Any, str]]:
-    """With their places. The order of a set differs between processes."""
+    """Pairs of item and path. A set's order differs between processes, so its paths use values."""
     if isinstance(collection, _SETS):
         return [(item, f"{path}[{Split(item).data!r}]") for item in collection]
     return [(item, f"{path}[{k}]") for k, item in enumerate(collection)]
 
 
 def _like(collection: Any, base: Any, items: list[Any]) -> Any:
+    """A collection of type `base` with these items. A deque keeps its `maxlen`."""
     return base(items, collection.maxlen) if base is collections.deque else base(items)
 
 
 def _name(code: Any) -> str:
+    """The qualified name of a function or class, or of an instance's class."""
     if isinstance(code, functools.partial):
         return _name(code.func)
     named = code if hasattr(code, "__qualname__") else type(code)
@@ -233,7 +247,7 @@ def _name(code: Any) -> str:
 
 
 def _identity(code: Any) -> Any:
-    """Equal for code that does the same, even if state_dict() makes it anew in each call."""
+    """A key that is equal for equivalent code, even if state_dict() creates it in each call."""
     if isinstance(code, functools.partial):
         arguments = *code.args, *code.keywords.values()
         return _identity(code.func), [each for each in arguments if type(each) in _SCALARS]

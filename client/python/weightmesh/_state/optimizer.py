@@ -1,7 +1,9 @@
-"""Loads the state of a PyTorch optimizer exactly, and into the tensors that it has.
+"""Loads the state of a PyTorch optimizer exactly, and into its existing tensors.
 
-Optimizer.load_state_dict does neither. It casts state to the type of its parameter, rebuilds
-containers and texts, copies callable objects, and replaces all tensors.
+Optimizer.load_state_dict does neither. It casts state to the dtype of its parameter, which ruins
+8-bit moments and float32 master weights. It rebuilds containers and strings, and copies callable
+objects. It also replaces all tensors, which breaks CUDA graphs and compiled steps. The functions
+here call it, and then repair those effects.
 """
 
 from __future__ import annotations
@@ -9,12 +11,15 @@ from __future__ import annotations
 import collections
 import contextlib
 import sys
-from typing import Any, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Iterator, Mapping
 
 from .encoding import is_plain_tensor
 from .values import is_array, is_tensor, local_part, tensors_in
 
-_TYPES = "types of parameters"  # a key among the notes of objects.py
+if TYPE_CHECKING:
+    import torch
+
+_TYPES = "types of parameters"  # our key among the notes of a Split (objects.py)
 
 
 def is_optimizer(part: Any, state: Any) -> bool:
@@ -23,8 +28,8 @@ def is_optimizer(part: Any, state: Any) -> bool:
     return has_form and isinstance(state.get("state"), dict) and _has_groups(part)
 
 
-def note_types(optimizer: Any, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Notes the parameters whose state has another type than they have, such as 8-bit moments."""
+def note_types(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns notes with the dtype of each parameter whose state has a different dtype."""
     types = {}
     for number, parameter in _numbered(optimizer, state):
         values = [value for key, value in optimizer.state[parameter].items() if key != "step"]
@@ -33,8 +38,13 @@ def note_types(optimizer: Any, state: Mapping[str, Any]) -> dict[str, Any]:
     return {_TYPES: types} if types else {}
 
 
-def load_optimizer(optimizer: Any, data: Any, state: Any, notes: Mapping[str, Any]) -> None:
-    """`data` is `state` without its functions and classes."""
+def load_optimizer(
+    optimizer: torch.optim.Optimizer,
+    data: dict[str, Any],
+    state: dict[str, Any],
+    notes: Mapping[str, Any],
+) -> None:
+    """Loads `state`. `data` is the same without functions and classes, as from a Split."""
     groups = [dict(group) for group in data["param_groups"]]
     default = sys.modules["torch"].optim.Optimizer.load_state_dict
     plain = _plain(state["state"], hides=type(optimizer).load_state_dict is default)
@@ -42,7 +52,8 @@ def load_optimizer(optimizer: Any, data: Any, state: Any, notes: Mapping[str, An
     for k, (group, saved) in enumerate(zip(optimizer.param_groups, state["param_groups"])):
         group.update({key: x for key, x in saved.items() if _has_code(x, groups[k].get(key))})
     for number, parameter in _numbered(optimizer, state):
-        # A script may resume in another precision. Then the cast is right.
+        # If the parameter's dtype has changed, the script resumes in another precision. Then
+        # PyTorch's cast is right.
         keeps_types = notes.get(_TYPES, {}).get(number) == str(parameter.dtype)
         loaded, saved = optimizer.state[parameter], state["state"][number]
         optimizer.state[parameter] = _exact(loaded, saved, keeps_types)
@@ -50,8 +61,11 @@ def load_optimizer(optimizer: Any, data: Any, state: Any, notes: Mapping[str, An
 
 @contextlib.contextmanager
 def keeping_tensors(part: Any) -> Iterator[None]:
-    """Surrounds a load. The optimizers in `part` then have the new values in their old tensors,
-    because a CUDA graph or a compiled step keeps the addresses."""
+    """Surrounds a load. Afterwards the optimizers in `part` use their old tensors again.
+
+    The new values are copied into them, because a CUDA graph or a compiled step has their
+    addresses.
+    """
     inside = [part]
     for value in getattr(part, "__dict__", {}).values():
         value = list(value.values()) if isinstance(value, dict) else value
@@ -60,19 +74,22 @@ def keeping_tensors(part: Any) -> Iterator[None]:
     before = [_plain([each.param_groups, each.state]) for each in optimizers]
     yield
     for optimizer, old in zip(optimizers, before):
-        # State may be a view of its parameter, which has its value already.
+        # State may be a view of its parameter, which must not be overwritten.
         parameters = [local_part(x) for group in optimizer.param_groups for x in group["params"]]
         written = {each.data_ptr() for each in parameters if is_plain_tensor(each)}
         _refill(old, [optimizer.param_groups, optimizer.state], written)
 
 
 def _has_groups(part: Any) -> bool:
+    """Whether it is a torch.optim.Optimizer with the usual `param_groups` and `state`."""
     is_one = "torch" in sys.modules and isinstance(part, sys.modules["torch"].optim.Optimizer)
     return is_one and hasattr(part, "param_groups") and isinstance(getattr(part, "state", 0), dict)
 
 
-def _numbered(optimizer: Any, state: Mapping[str, Any]) -> Iterator[tuple[Any, Any]]:
-    """The parameters with state, by their keys in state["state"]."""
+def _numbered(
+    optimizer: torch.optim.Optimizer, state: Mapping[str, Any]
+) -> Iterator[tuple[Any, Any]]:
+    """Yields (key in state["state"], parameter) for each parameter that has state."""
     for saved, group in zip(state["param_groups"], optimizer.param_groups):
         for number, parameter in zip(saved.get("params", ()), group["params"]):
             if isinstance(state["state"].get(number), dict) and parameter in optimizer.state:
@@ -80,6 +97,7 @@ def _numbered(optimizer: Any, state: Mapping[str, Any]) -> Iterator[tuple[Any, A
 
 
 def _has_code(value: Any, data: Any) -> bool:
+    """Whether a Split has changed anything when it turned `value` into `data`."""
     if type(value) is not type(data):
         return True
     if isinstance(value, dict):
@@ -90,8 +108,11 @@ def _has_code(value: Any, data: Any) -> bool:
 
 
 def _plain(value: Any, hides: bool = False) -> Any:
-    """A copy with plain containers. PyTorch fails to rebuild a named tuple, and an array or a
-    text of a subclass. With `hides` None stands for the last two."""
+    """Copies the containers as plain ones, because PyTorch fails to rebuild a named tuple.
+
+    It also fails on NumPy arrays and on subclasses of str. With `hides` these become None, and
+    `_exact` puts them back.
+    """
     if isinstance(value, dict):
         return {key: _plain(item, hides) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
@@ -101,7 +122,10 @@ def _plain(value: Any, hides: bool = False) -> Any:
 
 
 def _exact(loaded: Any, saved: Any, keeps_types: bool) -> Any:
-    """Undoes PyTorch's casts. Devices stay, and so does what the optimizer itself has converted."""
+    """Restores the `saved` dtypes and containers in the state that PyTorch has `loaded`.
+
+    It keeps the devices, and anything that the optimizer has converted on purpose.
+    """
     if is_tensor(saved) and is_tensor(loaded):
         is_cast = loaded.dtype != saved.dtype and loaded.shape == saved.shape
         return saved.to(loaded.device) if is_cast and keeps_types else loaded
@@ -118,7 +142,10 @@ def _exact(loaded: Any, saved: Any, keeps_types: bool) -> Any:
 
 
 def _refill(old: Any, new: Any, written: set[int]) -> Any:
-    """Returns `new`, with the tensors of `old` where they fit. `written` has their addresses."""
+    """Returns `new`, with its values moved into the tensors of `old` wherever those fit.
+
+    `written` has the addresses that must not be written, or not a second time.
+    """
     if isinstance(old, dict) and isinstance(new, dict):
         for key in new.keys() & old.keys():
             new[key] = _refill(old[key], new[key], written)
@@ -129,7 +156,7 @@ def _refill(old: Any, new: Any, written: set[int]) -> Any:
             new = old.new_full(old.shape, new)
         if is_tensor(new) and _fits(local_part(old), local_part(new)):
             target, source = local_part(old).detach(), local_part(new).detach()
-            if target.data_ptr() in written:  # groups may share the tensor of their rate
+            if target.data_ptr() in written:  # groups may share a learning rate tensor
                 return old if target.equal(source.to(target)) else new.to(old.device)
             written.add(target.data_ptr())
             with sys.modules["torch"].inference_mode(target.is_inference()):
@@ -138,18 +165,21 @@ def _refill(old: Any, new: Any, written: set[int]) -> Any:
     return new
 
 
-def _fits(old: Any, new: Any) -> bool:
+def _fits(old: torch.Tensor, new: torch.Tensor) -> bool:
+    """Whether `new` can be copied into `old` in place."""
     are_numbers = not old.shape and old.is_floating_point()
     is_like = old.shape == new.shape and (old.dtype == new.dtype or are_numbers)
     return is_like and is_plain_tensor(old) and is_plain_tensor(new) and 0 not in old.stride()
 
 
 def _are_rows(first: Any, second: Any) -> bool:
+    """Whether both are sequences of the same length."""
     kinds = list, tuple, collections.deque
     return isinstance(first, kinds) and isinstance(second, kinds) and len(first) == len(second)
 
 
 def _with_items(row: Any, items: list[Any]) -> Any:
+    """Gives a sequence these items: in place if it is mutable, and otherwise as a new tuple."""
     if all(old is new for old, new in zip(row, items)):
         return row
     if isinstance(row, tuple):

@@ -1,7 +1,11 @@
-"""Named values as the parts of a transfer, and back.
+"""Serializes named values, such as a state_dict, for a bulk transfer between replicas.
 
-A name decides the part. A part is a row of values, and each value is the length of its JSON text
-(encoding.py), that text, and the memory of its tensors.
+A transfer (_native/transfer.py) consists of numbered *parts*. All replicas end up with the parts of
+one of them, the *winner*, and parts that are already equal are not sent. A hash of each value's
+name chooses its part, so all replicas agree on the layout without talking.
+
+A part is a sequence of values. Each value is an 8-byte length, a JSON text of that length
+(encoding.py), and then the raw memory of its tensors.
 """
 
 from __future__ import annotations
@@ -13,32 +17,42 @@ import math
 import mmap
 import struct
 import zlib
-from typing import Any, Container, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Container, Iterator, Mapping
 
 from .._native.transfer import Parts, Pieces
 from .encoding import decode, encode
 from .objects import Split
 from .values import address_of, is_tensor, local_part, torch_dtype
 
-# The name of the value that has a part to itself, so that a replica can do without it.
+if TYPE_CHECKING:
+    import torch
+
+# The name under which Mesh's `state` is sent. It has part 0 to itself, so that a receiver can skip
+# it.
 STATE = ""
+# All replicas must use the same number. With this many parts most tensors have one of their own, so
+# one changed tensor causes few others to be sent.
 PARTS = 1024
 _LENGTH = struct.Struct("<Q")
+# NumPy asks for huge pages from the same size on. 14 is Linux's MADV_HUGEPAGE.
 _HUGE_BYTES_MIN, _MADV_HUGEPAGE = 4 << 20, 14
 
 
 class Packed:
-    """Values that are ready for a transfer. Those named in `may_change` are copied at once."""
+    """One replica's values for a transfer, and the receiver of the winner's values.
+
+    Tensors are read during the transfer. Those named in `may_change` are copied now instead.
+    """
 
     def __init__(self, values: Mapping[str, Any], may_change: Container[str] = ()) -> None:
         self._names = list(values)
-        self._parts: list[list[Any]] = [[] for _ in range(PARTS)]  # texts and arrays
+        self._parts: list[list[Any]] = [[] for _ in range(PARTS)]  # each has JSON texts and arrays
         self._readers: dict[int, _Reader] = {}
         for name in sorted(values):
             self._parts[_part_of(name)] += _pack(name, values[name], name in may_change)
 
     def parts(self, takes_state: bool = True) -> Parts:
-        """For one transfer."""
+        """The callbacks for the transfer. With `takes_state=False` the STATE part is skipped."""
 
         def sink(part: int, size: int) -> Pieces | None:
             if part == 0 and not takes_state:
@@ -49,8 +63,10 @@ class Packed:
         return Parts([sum(map(_size, part)) for part in self._parts], self._pieces, sink)
 
     def received(self, device_mesh: Any = None) -> dict[str, Any]:
-        """After that has succeeded: the winner's values in the parts that differ here; None for a
-        name that it lacks. Tensors are on the CPU."""
+        """After a successful transfer, returns the winner's values in the parts that differed.
+
+        A name that the winner lacks has the value None. Tensors are on the CPU.
+        """
         values = {name: None for name in self._names if _part_of(name) in self._readers}
         while self._readers:
             values.update(self._readers.popitem()[1].values(device_mesh))
@@ -66,8 +82,10 @@ class Packed:
 
 
 class _Reader:
-    """Makes the arrays of a part while it arrives, so its bytes are stored once. It does not trust
-    the other replica."""
+    """Receives one part directly into new arrays, so that its bytes are stored only once.
+
+    It checks all sizes and dtypes, because it does not trust the sender.
+    """
 
     def __init__(self, size: int) -> None:
         self._texts: list[Any] = []
@@ -75,12 +93,14 @@ class _Reader:
         self.pieces = _read(size, self._texts, self._arrays)
 
     def values(self, device_mesh: Any) -> list[Any]:
-        list(self.pieces)  # it has stopped at the last byte
+        list(self.pieces)  # runs the generator to its end
         arrays = iter(self._arrays)
         return [decode(x, {"attached": lambda _: next(arrays)}, device_mesh) for x in self._texts]
 
 
 def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
+    """Yields the buffers for a part of `left` bytes. Each is filled before the next is made."""
+
     def consume(size: int) -> int:
         nonlocal left
         if not 0 <= size <= left:
@@ -99,7 +119,7 @@ def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
 
 
 def _attached(node: Any) -> Iterator[Any]:
-    """The descriptions of arrays, in their order. Only these begin with a bool after that word."""
+    """Yields `[is_tensor, dtype, shape]` for each array that a JSON text refers to, in order."""
     if not isinstance(node, list):
         return
     if node[:1] == ["attached"] and isinstance(node[-1], list) and isinstance(node[-1][0], bool):
@@ -108,8 +128,8 @@ def _attached(node: Any) -> Iterator[Any]:
         yield from _attached(item)
 
 
-def _new_tensor(shape: list[int], dtype: Any) -> Any:
-    """Asks for huge pages, as NumPy does. With small ones, page faults cost more than the copy."""
+def _new_tensor(shape: list[int], dtype: torch.dtype) -> torch.Tensor:
+    """A CPU tensor on huge pages. With small pages, the page faults cost more than the copy."""
     import torch
 
     tensor = torch.empty(shape, dtype=dtype, device="cpu")
@@ -120,6 +140,7 @@ def _new_tensor(shape: list[int], dtype: Any) -> Any:
 
 
 def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
+    """An uninitialized tensor or NumPy array. `name` is its dtype, as the sender gave it."""
     array: Any
     if for_torch:
         array = _new_tensor(shape, torch_dtype(name))
@@ -127,14 +148,14 @@ def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
         import numpy
 
         array = numpy.empty(shape, name)
-    # The bytes of objects would be addresses.
+    # The bytes of an array of objects would be taken for pointers.
     if array.is_quantized if for_torch else array.dtype.kind not in "biufcSU":
         raise ValueError(f"another replica has sent an array of type {name}")
     return array
 
 
-def fingerprint(value: Any, samples: int) -> int:
-    """Changes when the value does. It reads about `samples` evenly spread elements an array."""
+def fingerprint(value: object, samples: int) -> int:
+    """A cheap hash that detects changes. It reads about `samples` elements of each array."""
 
     def attach(array: Any) -> list[Any]:
         sample = _dense(array.reshape(-1)[:: math.prod(array.shape) // samples | 1])
@@ -143,8 +164,11 @@ def fingerprint(value: Any, samples: int) -> int:
     return hash(json.dumps(encode(value, "a value", attach)))
 
 
-def checksum(value: Any) -> str | None:
-    """Of all bytes, types and shapes; None if they cannot be read. Checkpoints hold it."""
+def checksum(value: object) -> str | None:
+    """A hash of all bytes, dtypes and shapes, or None if the value cannot be encoded.
+
+    Checkpoints store it, so its definition must not change.
+    """
 
     def attach(array: Any) -> list[Any]:
         dense = _dense(array)
@@ -157,7 +181,8 @@ def checksum(value: Any) -> str | None:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _pack(name: str, value: Any, may_change: bool) -> list[Any]:
+def _pack(name: str, value: object, may_change: bool) -> list[Any]:
+    """The items of one value within its part: its length and JSON text, and then its arrays."""
     arrays = []
 
     def attach(array: Any) -> list[Any]:
@@ -185,7 +210,7 @@ def _dense(array: Any) -> Any:
 
 
 def _memory(dense: Any) -> memoryview:
-    """Valid as long as the array lives."""
+    """The bytes of a contiguous CPU array, without a copy. The caller keeps the array alive."""
     if not _size(dense):
         return memoryview(bytearray())
     return memoryview((ctypes.c_ubyte * _size(dense)).from_address(address_of(dense))).cast("B")

@@ -1,24 +1,33 @@
-"""Pretrained: a founder's weights that an optimizer has trained, although the script gave no step.
+"""Lets the most trained weights win when a script loads its own checkpoint without a step.
 
-The optimizer's count cannot be the run's step, because the script may count from 0. So it only
-ranks the founders. Such a founder enters with SIGNAL_STEP, which makes all founders meet in the
-transfer of Handover.start. There the highest count wins, and the run begins with step 0.
+Such a script gives Mesh no `start_step`, so all replicas would claim step 0, and an untrained model
+could overwrite a trained one. The optimizer's step count shows which weights are trained. It cannot
+become the run's step, because the script may count from 0 again, so it only ranks the replicas.
+
+A replica with a trained optimizer enters the run with SIGNAL_STEP. Any step above 0 makes the
+starting replicas do the transfer in Handover.start. There the highest optimizer count wins, and the
+run then begins at step 0.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
+from .._model.protocol import ModelWeights
 from .packing import checksum
 
 SIGNAL_STEP = 1
-TAKEN = "taken"  # in the record of that transfer: the winner's count
+TAKEN = "taken"  # the key for the winner's optimizer count in that transfer
 
 
 class Pretrained:
-    """Keeps a copy in host memory, because the entry gives all founders the weights of one."""
+    """A host copy of this replica's trained weights. Its optimizer has `taken` so many steps.
 
-    def __init__(self, weights: Any, taken: int) -> None:
+    The copy is needed because entering the run overwrites the weights, before the counts are
+    compared.
+    """
+
+    def __init__(self, weights: ModelWeights, taken: int) -> None:
         self.taken = taken
         self._weights = weights
         values, unmixed = weights.unmixed(with_mixed=True), weights.unmixed()
@@ -26,6 +35,9 @@ class Pretrained:
         self._kept = {name: values[name].to("cpu", copy=True) for name in mixed}
 
     def replaced(self) -> dict[str, Any]:
-        """The trained values that the model no longer has. In a group only rank 0 has any."""
+        """The saved tensors that entering the run has overwritten.
+
+        In a group only rank 0 has any.
+        """
         now = self._weights.unmixed(with_mixed=True)
         return {k: value for k, value in self._kept.items() if checksum(value) != checksum(now[k])}

@@ -1,30 +1,34 @@
-"""Takes a scheduler back to an earlier step, which no scheduler can do by itself."""
+"""Moves a learning rate scheduler back to an earlier step, which it cannot do by itself.
+
+This is needed when a script counts its own steps, and the replica rejoins a run that is at an
+earlier step. The scheduler is restored from a snapshot, and stepped forwards to the target.
+"""
 
 from __future__ import annotations
 
 import warnings
 from typing import Any, Callable
 
-# After the first way back, the later ones start this near their target.
+# A rewind takes a new snapshot this many steps before its target. Later rewinds are then cheap, but
+# cannot go back further than that.
 _MOVES_KEPT = 16
 
 
 class Rewinder:
-    """For a loop that may step its scheduler beyond the end of the run. `take()` returns a function
-    that gives the scheduler its present state and rates again."""
+    """take() makes a snapshot, and returns a function that restores the scheduler from it."""
 
     def __init__(self, scheduler: Any, take: Callable[[], Callable[[], None]]) -> None:
         self._scheduler, self._take = scheduler, take
-        self._earliest, self._restore = scheduler.last_epoch, take()
-        self._behind = 0  # moves that it has not made, because its end is near
+        self._earliest, self._restore = scheduler.last_epoch, take()  # `last_epoch` of the snapshot
+        self._behind = 0  # steps that were held back, to stay before the scheduler's end
 
     def move(self, moves: int) -> bool:
-        """Returns False, and does nothing, if the target lies before the earliest state."""
+        """Moves by `moves` steps in either direction. False: the target is before the snapshot."""
         scheduler = self._scheduler
         target = scheduler.last_epoch + self._behind + moves
         if target < self._earliest:
             return False
-        # OneCycleLR raises an error beyond its end, so the script must have one move left.
+        # OneCycleLR raises an error beyond its end, so leave the script one step to take.
         end = getattr(scheduler, "total_steps", None)
         reachable = target if end is None else max(min(target, end - 1), self._earliest)
         self._behind = target - reachable
@@ -32,7 +36,7 @@ class Rewinder:
         if goes_back:
             self._restore()
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # PyTorch misses the optimizer's step before it
+            warnings.simplefilter("ignore")  # PyTorch warns that no optimizer step came first
             for left in range(reachable - scheduler.last_epoch, 0, -1):
                 if goes_back and left == _MOVES_KEPT:
                     self._earliest, self._restore = scheduler.last_epoch, self._take()

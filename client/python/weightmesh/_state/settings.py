@@ -1,15 +1,17 @@
-"""Settings: lets the user's edits of optimizers and schedulers take effect when a job resumes.
+"""Lets edits of the learning rate, the schedule and other settings take effect on a resume.
 
-load_state_dict brings the old learning rate and run length back. So a checkpoint also holds the
-settings as the script had built them. A setting is *edited* if the script now builds another value.
-Each value is then merged from three:
+load_state_dict would bring back the old learning rate and run length. So a checkpoint also stores
+the settings as the script *built* them, before any training. A setting counts as edited if the
+script now builds another value. The code uses five versions of the settings:
 
-  saved  what the checkpoint has.
-  old    what the old settings give at that step. If `saved` differs, the script has changed the
-         value while it ran.
-  new    what the present settings give at that step.
+  was    as the script that wrote the checkpoint built them.
+  built  as the present script builds them.
+  saved  as the checkpoint has them, at its step.
+  old    what `was` leads to at that step. If `saved` differs, the script changed the value while it
+         ran, and that change is kept.
+  new    what `built` leads to at that step.
 
-To find the last two, the schedulers take all their steps once more. That is only after an edit.
+`old` and `new` are found by replaying all steps of the schedulers. That happens only after an edit.
 """
 
 from __future__ import annotations
@@ -26,33 +28,40 @@ from .values import is_tensor, tensors_in
 
 _log = logging.getLogger("weightmesh")
 
-_SETTINGS = ".settings"  # see _checkpoint/format.py
-# These choose an implementation, and the optimizer's tensors are on the device that it needs.
+_SETTINGS = ".settings"  # our key in a checkpoint's state: see _checkpoint/format.py
+# Keys of a parameter group that never count as edits. The flags choose an implementation, and the
+# loaded tensors are on the device that the saved one needs.
 _NO_SETTINGS = "params", "param_names", "foreach", "fused", "capturable", "differentiable"
-# An optimizer makes the tensors for these only in its first step. SGD is an exception.
+# An optimizer creates the state for these only in its first step, so they cannot be turned on
+# later. SGD's momentum is an exception.
 _NEED_TENSORS = "amsgrad", "centered", "momentum"
-# Of a file without settings, these are taken to be as the script has built them.
+# Settings that training never changes. Old files lack `was`, but for these it equals `saved`.
 _CONSTANTS = {
     *("initial_lr", "max_lr", "min_lr", "base_lrs", "max_lrs", "min_lrs", "T_max", "T_0", "T_mult"),
     *("eta_min", "total_steps", "total_iters", "step_size", "milestones", "_milestones", "gamma"),
     *("factor", "start_factor", "end_factor", "power", "patience", "_schedule_phases"),
 }
-_CLOSE = 1e-6  # a rate may be a float32 tensor
+_CLOSE = 1e-6  # a relative tolerance, because a rate may be a float32 tensor
 
-# For each optimizer, its checkpoint and schedulers, and the settings when a Mesh first saw them. So
-# a later Mesh of the process does not take their progress for an edit.
+_Dict = Mapping[str, Any]  # one parameter group, or the state_dict of one scheduler
+
+# For each optimizer: its checkpoint and schedulers, and its settings when a Mesh first saw it. A
+# later Mesh of this process must not take the progress since then for an edit.
 _first_seen: weakref.WeakKeyDictionary[Any, tuple[list[Any], Any]] = weakref.WeakKeyDictionary()
 
 
 class _Values(NamedTuple):
-    """Of one optimizer, as plain data."""
+    """The settings of one optimizer and its schedulers, as plain data."""
 
-    groups: list[dict[str, Any]]
+    groups: list[dict[str, Any]]  # the parameter groups, without their parameters
     schedulers: dict[Any, Any]  # their state_dicts, by their names in `state`
 
 
 class Settings:
-    """`checkpoint` is the argument of Mesh."""
+    """Finds the optimizers and schedulers among `parts`, the objects in Mesh's `state`.
+
+    `checkpoint` is the argument of Mesh. It only identifies the job within this process.
+    """
 
     def __init__(self, parts: Mapping[Any, Any], checkpoint: object) -> None:
         self._units: list[_Unit] = []
@@ -73,30 +82,34 @@ class Settings:
         return next((each for each in self._units if each.optimizer.param_groups is groups), None)
 
     def for_checkpoint(self) -> dict[str, Any]:
+        """The addition to a checkpoint's state: the settings as the script built them."""
         return {_SETTINGS: {each.name: each.built for each in self._units}} if self._units else {}
 
     def replaced(self, dicts: Mapping[Any, Any]) -> list[Any]:
-        """The names of schedulers that are of another class by now, and so must not load `dicts`.
-        ValueError if an optimizer is."""
+        """The schedulers whose class has changed, and which so must not load the saved `dicts`.
+
+        Raises ValueError if the class of an optimizer has changed.
+        """
         stored = dicts.get(_SETTINGS, {})
         units = [each for each in self._units if each.name in stored]
         return [name for each in units for name in each.replaced(stored[each.name])]
 
     def follow_edits(self, dicts: Mapping[Any, Any]) -> None:
-        """The parts have loaded `dicts`. ValueError if an edit cannot take effect."""
+        """Applies the edits after `dicts` were loaded. Raises ValueError for an impossible edit."""
         for unit in self._units:
             if unit.name in dicts:
                 unit.follow_edits(dicts.get(_SETTINGS, {}).get(unit.name), dicts)
 
 
 class _Unit:
-    """An optimizer, and its schedulers in `state`. Its name is that of the first of them."""
+    """One optimizer with its schedulers. `name` is the key in `state` of the first of them."""
 
     def __init__(self, name: Any, optimizer: Any, schedulers: dict[Any, Any]) -> None:
         self.name, self.optimizer, self.schedulers = name, optimizer, schedulers
         self.built: dict[str, Any] = {}
 
     def note_first(self, checkpoint: str) -> None:
+        """Records `built`: the present settings, or those that an earlier Mesh recorded."""
         kinds = {name: _kind(each) for name, each in self.schedulers.items()}
         inner = getattr(self.optimizer, "optimizer", self.optimizer)
         self.built = {"kind": type(inner).__name__, "kinds": kinds, **self._read()._asdict()}
@@ -116,7 +129,8 @@ class _Unit:
         return [name for name in kinds if stored["kinds"].get(name, kinds[name]) != kinds[name]]
 
     def follow_edits(self, stored: Mapping[str, Any] | None, dicts: Mapping[Any, Any]) -> None:
-        names = [name for name in self.schedulers if name in dicts]  # a new one begins now
+        """`stored` is the checkpoint's copy of `built`; None for a file of release 0.5 or older."""
+        names = [name for name in self.schedulers if name in dicts]  # a new scheduler starts now
         built = _Values(self.built["groups"], {k: self.built["schedulers"][k] for k in names})
         saved = self._read()
         if stored is None:
@@ -124,7 +138,7 @@ class _Unit:
         else:
             was = _Values(stored["groups"], stored["schedulers"])
         if not (self._fits(was.groups) and self._fits(built.groups)):
-            return  # the load has warned
+            return  # the load has already warned that the groups differ
         replaced = [name for name in self.replaced(stored) if name in names] if stored else []
         edits = list(_differences(was, built, replaced))
         has_new_function = any(_has_new_function(self.schedulers[name]) for name in names)
@@ -155,7 +169,10 @@ class _Unit:
     def _merge(
         self, was: _Values, built: _Values, old: _Values | None, new: _Values, saved: _Values
     ) -> _Values:
-        """Without `old` the schedule is another one, and its rates count as they are."""
+        """Merges all groups and schedulers.
+
+        `old` is None if the old schedule cannot be replayed.
+        """
         groups = []
         for k, now in enumerate(saved.groups):
             before = old.groups[k] if old else {**was.groups[k], "lr": now.get("lr")}
@@ -174,7 +191,7 @@ class _Unit:
         return _Values(groups, states)
 
     def _guess(self, built: _Values, saved: _Values) -> _Values:
-        """The old settings of a file of release 0.5 or older."""
+        """Reconstructs `was` for a file that does not store it."""
         if not self._fits(built.groups):
             return built
         groups = [_with_constants(*pair) for pair in zip(built.groups, saved.groups)]
@@ -194,6 +211,7 @@ class _Unit:
         return _Values(groups, states)
 
     def _check_tensors(self, was: _Values, built: _Values) -> None:
+        """Refuses an edit that needs optimizer state which the checkpoint lacks."""
         for old, new in zip(was.groups, built.groups):
             for key in _NEED_TENSORS:
                 is_new = new.get(key) and not old.get(key, True)
@@ -225,13 +243,14 @@ class _Unit:
                 self.schedulers[name].load_state_dict(state)
         for group, settings in zip(self.optimizer.param_groups, values.groups):
             for key, value in settings.items():
-                if is_tensor(group.get(key)):  # a compiled optimizer keeps the address
+                # in place, because a compiled optimizer has its address
+                if is_tensor(group.get(key)):
                     group[key].fill_(value)
                 elif not _is_same(_plain(group.get(key)), value) or key == "lr":
                     group[key] = _with_tensors(value, group.get(key))
 
     def _replay(self, first: _Values, counts: Mapping[Any, int | None]) -> _Values:
-        """What these settings give at those counts. It leaves the parts like that."""
+        """Resets the schedulers to `first`, steps them to `counts`, and returns the result."""
         self._write(first)
         moves = {
             name: count - (_count(first.schedulers[name]) or 0)
@@ -240,17 +259,18 @@ class _Unit:
         }
         most = max(moves.values(), default=0)
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # PyTorch misses the optimizer's step before it
+            warnings.simplefilter("ignore")  # PyTorch warns that no optimizer step came first
             for k in range(most):
-                for name, count in moves.items():  # one may count steps, and another epochs
+                # Interleave them evenly, because one may count steps and another epochs.
+                for name, count in moves.items():
                     if (k + 1) * count // most > k * count // most:
                         self.schedulers[name].step()
         groups, states = self._read()
         return _Values(groups, {name: states[name] for name in counts})
 
 
-def _merge(was: Any, built: Any, old: Any, new: Any, saved: Any) -> dict[str, Any]:
-    """A value that the script has changed while it ran stays, unless it is edited, too."""
+def _merge(was: _Dict, built: _Dict, old: _Dict, new: _Dict, saved: _Dict) -> dict[str, Any]:
+    """Takes each value from `new`, unless the script changed it at run time and did not edit it."""
     merged = dict(saved)
     for key in built.keys() & new.keys():
         is_edited = not _is_same(was.get(key), built[key])
@@ -260,14 +280,17 @@ def _merge(was: Any, built: Any, old: Any, new: Any, saved: Any) -> dict[str, An
 
 
 def _merge_rate(saved: Any, old: Any, new: Any) -> Any:
-    """A decay by the script or on a plateau applies to the new rate, too. The saved rate may be the
-    new one already, if it has come from a peer."""
+    """Merges a learning rate. A decay by the script or on a plateau scales the new rate, too.
+
+    `saved` may already equal `new`, if the state has come from a peer.
+    """
     if _is_same(old, new):
         return saved
     return new if _is_same(saved, old) or _is_same(saved, new) or not old else new * saved / old
 
 
 def _differences(was: _Values, built: _Values, replaced: list[Any]) -> Iterator[str]:
+    """The names of the edited settings, for the log."""
     pairs = [*zip(was.groups, built.groups)]
     for name, state in was.schedulers.items():
         if name in replaced or name not in built.schedulers:
@@ -279,7 +302,7 @@ def _differences(was: _Values, built: _Values, replaced: list[Any]) -> Iterator[
 
 
 def _has_new_function(scheduler: Any) -> bool:
-    """A checkpoint holds no function of a LambdaLR, but it has its last result."""
+    """Detects an edited LambdaLR function. The checkpoint lacks it, but has its last result."""
     if any(map(_has_new_function, getattr(scheduler, "_schedulers", ()))):
         return True
     if "LambdaLR" not in (kind.__name__ for kind in type(scheduler).__mro__):
@@ -288,12 +311,12 @@ def _has_new_function(scheduler: Any) -> bool:
     return scheduler.last_epoch > 0 and any(
         not _is_same(float(base * function(scheduler.last_epoch)), float(rate))
         for function, base, rate in rows
-        if not getattr(function, "__dict__", None)  # such an object may count its calls
+        if not getattr(function, "__dict__", None)  # a callable object may count its calls
     )
 
 
 def _count(state: Any) -> int | None:
-    """How often the scheduler has moved. None if it needs an argument for that."""
+    """How often a scheduler has stepped. None if it needs an argument, like ReduceLROnPlateau."""
     if not isinstance(state, Mapping) or "patience" in state:
         return None
     if "last_epoch" not in state and state.get("_schedulers"):  # ChainedScheduler
@@ -307,19 +330,20 @@ def _kind(scheduler: Any) -> str:
 
 
 def _with_constants(own: Any, saved: Any) -> Any:
+    """Our `own` settings, with the _CONSTANTS taken from `saved`."""
     result = {key: saved.get(key, x) if key in _CONSTANTS else x for key, x in own.items()}
     if len(own.get("_schedulers", ())) == len(saved.get("_schedulers", ())) > 0:
         result["_schedulers"] = list(map(_with_constants, own["_schedulers"], saved["_schedulers"]))
     return result
 
 
-def _has_groups(part: Any) -> bool:
+def _has_groups(part: object) -> bool:
     groups = getattr(part, "param_groups", None)
     return isinstance(groups, list) and all(isinstance(each, dict) for each in groups)
 
 
 def _is_scheduler(part: Any) -> bool:
-    """Other objects have an optimizer, too. Their state holds its state, or tensors."""
+    """Tells a scheduler from other objects that have an optimizer. Those store large state."""
     state = part.state_dict() if hasattr(part, "step") and hasattr(part, "state_dict") else None
     if _has_groups(part) or not isinstance(state, dict):
         return False

@@ -1,11 +1,15 @@
-"""Turns state_dicts into values that load without running code, and back.
+"""Converts a state_dict to plain values, which load without running code, and back.
 
-This decides what checkpoints and other replicas can get, and the same for both.
+This defines what may go into a checkpoint or to another replica.
 
 Plain values are None, bool, int, float, str, list, tuple, dict, and either tensors or NumPy arrays.
-Any other value is stored as the nearest plain one: a Counter as a dict, a NumPy scalar as a number.
-So code that does not know weightmesh can use the result. `types` says what such values were. Its
-keys count all values from 0, each container after its items, and each key before its value.
+Any other supported value is stored as the nearest plain one: a Counter as a dict, or a NumPy scalar
+as a number. So code that does not know weightmesh can use the result.
+
+The table `types` records what the converted values were. Its key is the value's number in a
+post-order walk: each container comes after its items, and each key before its value.
+
+PyTorch and NumPy are both optional, so this module imports them only for values that need them.
 """
 
 from __future__ import annotations
@@ -15,12 +19,15 @@ import copy
 import itertools
 import pathlib
 import sys
-from typing import Any, Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Callable, Iterable, Iterator, Mapping
+
+if TYPE_CHECKING:
+    import torch
 
 # NumPy's types that every supported PyTorch has too.
 _TENSOR_TYPES = {"|b1", "|u1", "|i1", "<i2", "<i4", "<i8", "<f2", "<f4", "<f8", "<c8", "<c16"}
 
-# The names in `types` that need neither NumPy nor PyTorch.
+# Rebuilds a value from its plain form, for the names in `types` that need neither library.
 _MAKERS: dict[str, Callable[..., Any]] = {
     "Counter": collections.Counter,
     "OrderedDict": collections.OrderedDict,
@@ -36,24 +43,28 @@ _MAKERS: dict[str, Callable[..., Any]] = {
 }
 
 
-def is_tensor(value: Any) -> bool:
+def is_tensor(value: object) -> bool:
+    """isinstance(value, torch.Tensor), without importing PyTorch."""
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
-def is_array(value: Any) -> bool:
+def is_array(value: object) -> bool:
+    """isinstance(value, numpy.ndarray), without importing NumPy."""
     return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
 
 
 def address_of(array: Any) -> int:
+    """The address of the first element of a tensor or a NumPy array."""
     return int(array.data_ptr() if is_tensor(array) else array.__array_interface__["data"][0])
 
 
 def local_part(tensor: Any) -> Any:
-    """Under FSDP2 the rank's own part, on which no call waits for other ranks."""
+    """This rank's shard of a DTensor, which needs no collectives. Other values stay as they are."""
     return getattr(tensor, "_local_tensor", tensor)
 
 
-def tensors_in(value: Any) -> Iterator[Any]:
+def tensors_in(value: object) -> Iterator[Any]:
+    """Yields the tensors in nested mappings and sequences."""
     if is_tensor(value):
         yield value
     elif isinstance(value, (Mapping, list, tuple, collections.deque)):
@@ -75,11 +86,13 @@ class Simplifier:
         self._copies = copies
         self._copied: dict[int, Any] = {}  # for deepcopy, which keeps tied weights tied
         self._numbers = itertools.count()
-        self._on_cpu: dict[tuple[Any, ...], Any] = {}  # keeps tied weights tied
+        self._on_cpu: dict[tuple[object, ...], torch.Tensor] = {}  # keeps tied weights tied
 
     def simplify(self, value: Any, path: str) -> Any:
-        """Drops functions from dictionaries, because objects.py puts them back. Raises a
-        TypeError that names the place of what cannot be stored."""
+        """Returns the plain form. Raises a TypeError that names an unsupported value by its `path`.
+
+        Functions in dicts are dropped, because objects.py restores them.
+        """
         plain, *kind = self._convert(value, path)
         number = next(self._numbers)
         if kind:
@@ -87,7 +100,7 @@ class Simplifier:
         return plain
 
     def _convert(self, value: Any, path: str) -> tuple[Any, ...]:
-        """The plain value, followed by its entry in `types`."""
+        """Returns the plain value, followed by its entry for `types` if it needs one."""
         if is_tensor(value):
             if self._uses_torch is None:
                 return (value.detach(),)
@@ -101,7 +114,7 @@ class Simplifier:
         if value is None or isinstance(value, bool):
             return (value,)
         if isinstance(value, str):
-            return (str.__str__(value),)  # str() gives the name of an enumeration's member
+            return (str.__str__(value),)  # str() would give an enum member's name
         if isinstance(value, (int, float)):
             return (int(value) if isinstance(value, int) else float(value),)
         if isinstance(value, Mapping):
@@ -118,7 +131,7 @@ class Simplifier:
             return str(value), "Path"
         if _full_name(value) in ("torch.dtype", "torch.device"):
             return str(value), _full_name(value)
-        if hasattr(value, "__array__") and hasattr(value, "dtype"):  # as of JAX
+        if hasattr(value, "__array__") and hasattr(value, "dtype"):  # such as a JAX array
             return self._convert_numpy(value.__array__(), path)
         raise unfit(path, type(value).__name__)
 
@@ -168,7 +181,11 @@ class Simplifier:
             plain = self._simplify_all(value.ravel().tolist(), path)
         return plain, "numpy.ndarray", dtype.str, value.shape
 
-    def _to_cpu(self, tensor: Any) -> Any:
+    def _to_cpu(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Moves or copies a tensor to the CPU.
+
+        Tied tensors stay tied, and DTensors stay in place.
+        """
         if tensor.device.type == "cpu" and self._copies:
             torch = sys.modules["torch"]
             is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided
@@ -184,7 +201,7 @@ class Simplifier:
 
 
 def restore(values: list[Any], types: Mapping[int, tuple[Any, ...]]) -> list[Any]:
-    """Undoes the calls of one Simplifier, whose results are `values`."""
+    """The inverse of Simplifier. `values` are the results of all its calls, in their order."""
     numbers = itertools.count()
 
     def visit(value: Any) -> Any:
@@ -198,8 +215,8 @@ def restore(values: list[Any], types: Mapping[int, tuple[Any, ...]]) -> list[Any
     return [visit(value) for value in values]
 
 
-def torch_dtype(name: str) -> Any:
-    """The type whose str() is `name`."""
+def torch_dtype(name: str) -> torch.dtype:
+    """The dtype with this name, such as "torch.float32". The name may come from a peer."""
     import torch
 
     dtype = vars(torch)[name.rpartition(".")[2]]
@@ -209,7 +226,7 @@ def torch_dtype(name: str) -> Any:
 
 
 def make(plain: Any, kind: str, *details: Any) -> Any:
-    """The value for a plain one and its entry in `types`."""
+    """Rebuilds one value from its plain form and its entry in `types`."""
     if kind in _MAKERS:
         return _MAKERS[kind](plain, *details)
     if kind == "numpy.generic":
@@ -232,15 +249,16 @@ def make(plain: Any, kind: str, *details: Any) -> Any:
     return makers[kind](plain)
 
 
-def _may_hold_tensors(plain: Any) -> bool:
+def _may_hold_tensors(plain: object) -> bool:
     return isinstance(plain, (list, dict)) or is_tensor(plain) or is_array(plain)
 
 
-def _full_name(value: Any) -> str:
+def _full_name(value: object) -> str:
     return f"{type(value).__module__}.{type(value).__name__}"
 
 
 def unfit(path: str, kind: str) -> TypeError:
+    """The error for a value of an unsupported type."""
     return TypeError(
         f"neither a checkpoint nor another replica can get {path}, which is a {kind}. Let "
         "state_dict() return only numbers, texts, tensors, arrays, and containers of them"

@@ -1,9 +1,9 @@
-"""Callbacks that take the trainers of frameworks into the mesh.
+"""Callbacks that turn the Trainer of transformers or Lightning into a weightmesh replica.
 
     from weightmesh.integrations.transformers import MeshCallback
     from weightmesh.integrations.lightning import MeshCallback
 
     Trainer(..., callbacks=[MeshCallback(run_id="gpt-7", replicas_min=4)])
 
-Each module imports its own framework. This package imports none.
+Each of the two modules imports its framework. This package itself imports neither.
 """

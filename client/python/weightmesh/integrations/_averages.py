@@ -1,4 +1,9 @@
-"""Averaged weights that a callback keeps beside the model, as for SWA and EMA."""
+"""Handles callbacks that keep a second copy of the weights, as for SWA and EMA.
+
+Such a copy lies outside the model, so Mesh would not sync it, and each replica would evaluate and
+save a different one. Lightning's own averaging callbacks are supported through `Average`. Any other
+callback with a copy gets a warning.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +18,20 @@ from .._model.unmixed import matches
 
 _log = logging.getLogger("weightmesh")
 
+# The private counters of Lightning's callbacks that belong with the averaged weights.
 _COUNTS = "_latest_update_step", "_latest_update_epoch", "_init_n_averaged"
-_DEPTH_MAX = 3  # a callback, its object, a list in that
-_ITEMS_MAX = 10_000  # of one list or dictionary
+# Limits for the search for tensors in a callback. The depth reaches a list in an object that the
+# callback holds. The item limit keeps a huge container from slowing the search down.
+_DEPTH_MAX = 3
+_ITEMS_MAX = 10_000  # per list or dict
 
 
 class Average(ChangingState):
-    """Shows the average of Lightning's WeightAveraging or StochasticWeightAveraging as extra state.
-    So a joiner gets it, and a consensus gives all replicas that of one. `local` is as for Mesh."""
+    """Exposes the weights of a WeightAveraging or StochasticWeightAveraging callback to Mesh.
+
+    It is added to the model as a module whose extra state is those weights. So a joiner receives
+    them, and a global average gives all replicas the same ones. `local` is the argument of Mesh.
+    """
 
     def __init__(self, callback: Any, local: Sequence[str]) -> None:
         super().__init__()
@@ -29,6 +40,7 @@ class Average(ChangingState):
 
     @staticmethod
     def fits(callback: Any) -> bool:
+        """Whether this is one of the two supported callbacks."""
         average = getattr(callback, "_average_model", None)
         return isinstance(average, torch.nn.Module) and hasattr(callback, "_latest_update_epoch")
 
@@ -50,7 +62,7 @@ class Average(ChangingState):
             callback.n_averaged.fill_(callback._init_n_averaged)
 
     def _tensors(self) -> dict[str, torch.Tensor]:
-        """Extra state with 8-bit tensors would not travel."""
+        """Leaves out 8-bit tensors, because extra state that contains bytes is never sent."""
         average = self._callback._average_model
         named = itertools.chain(average.named_parameters(), average.named_buffers())
         return {
@@ -60,8 +72,11 @@ class Average(ChangingState):
         }
 
 
-def warn_of_copies(callbacks: Iterable[Any], model: torch.nn.Module) -> list[Any]:
-    """Warns of each callback that keeps a copy of the trained weights. Returns the others."""
+def warn_of_copies(callbacks: Iterable[object], model: torch.nn.Module) -> list[object]:
+    """Warns about each callback that holds a copy of the trained weights. Returns the others.
+
+    A callback counts if it has tensors that are shaped like more than half of the parameters.
+    """
     own = {each.data_ptr() for each in model.parameters()}
     trained = [each for each in model.parameters() if each.requires_grad]
     shapes, others = {each.shape for each in trained}, []

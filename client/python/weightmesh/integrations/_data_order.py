@@ -1,4 +1,9 @@
-"""Gives a DataLoader an order of its own: all replicas run one script with one seed."""
+"""Makes each replica's DataLoader yield different batches.
+
+All replicas run the same script with the same seed, so they would otherwise train on identical
+data. In order of preference, the loader's sampler gets another seed, its dataset or its batches are
+shuffled, or its stream is read in an interleaved order.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +16,19 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, It
 
 _log = logging.getLogger("weightmesh")
 
+# A stream is read once per replica in each epoch, but at most this often, because each pass costs
+# the time to read all of it.
 _PASSES_MAX = 8
-_SEED_END = 2**62
+_SEED_END = 2**62  # keeps seeds within 64 bits
 
 
 def give_own_order(loader: Any, seed: int, step: int, replicas: int, shuffles: bool) -> bool:
-    """Returns whether the loader has changed. All ranks of a replica give the same numbers.
+    """Changes `loader` in place, and returns whether it did. All ranks pass the same numbers.
 
-    A sampler without a seed may be a curriculum, so it is shuffled only if `shuffles` says so.
-    A loader of another class stays as it is, and so does one that saves its position and has no
-    seed. The library warns if the replicas then read the same batches.
+    `seed` is the replica's own, and `step` is the run's present step. A sampler without a seed may
+    be a curriculum, so it is shuffled only if `shuffles` is True. Two kinds of loader stay as they
+    are: one that is no DataLoader, and one that saves its position and has no seed. The library
+    warns if the replicas then read the same batches.
     """
     loader = getattr(loader, "base_dataloader", loader)  # accelerate's wrapper
     if not isinstance(loader, DataLoader):
@@ -36,7 +44,7 @@ def give_own_order(loader: Any, seed: int, step: int, replicas: int, shuffles: b
             source = _Shuffled(source, seed + step, passes)
             _warn_of_shuffle("the batches of its sampler")
         elif getattr(source, "n_shards", 0) >= passes and hasattr(source, "shuffle"):
-            source = source.shuffle(seed=seed + step)  # of the package datasets
+            source = source.shuffle(seed=seed + step)  # a Hugging Face dataset
             _warn_of_shuffle("its stream of data")
         else:
             source = _Reordered(source, seed + step, passes)
@@ -60,7 +68,7 @@ def _warn_of_shuffle(what: str) -> None:
 
 
 def _reseed(sampler: Any, seed: int, step: int) -> bool:
-    """Returns False if neither the sampler nor one inside it has a seed that we know."""
+    """Adds `seed` to the seed of this or an inner sampler. False: none has a known seed."""
     while sampler is not None and not isinstance(sampler, _Reordered):
         if getattr(sampler, "shuffle", True):
             if isinstance(getattr(sampler, "initial_seed", None), int):  # accelerate's
@@ -81,10 +89,10 @@ def _reseed(sampler: Any, seed: int, step: int) -> bool:
 
 
 class _Reordered(IterableDataset):  # type: ignore[type-arg]
-    """The items of a stream, in several passes. Each item is drawn for one of them.
+    """Reads a stream several times, and yields each item in one randomly chosen pass.
 
-    Unlike a buffer that shuffles, this gives replicas different items of an endless stream. All
-    other attributes are those of the stream: a worker_init_fn may set some.
+    Unlike a shuffle buffer, this gives replicas different items of an endless stream. All other
+    attributes are forwarded to the stream, because a worker_init_fn may set some.
     """
 
     def __init__(self, source: Any, seed: int, passes: int) -> None:
@@ -100,7 +108,7 @@ class _Reordered(IterableDataset):  # type: ignore[type-arg]
         return len(self._source)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or name == "_source":  # pickle asks an empty object
+        if name.startswith("__") or name == "_source":  # unpickling queries an empty object
             raise AttributeError(name)
         return getattr(self._source, name)
 
@@ -109,7 +117,7 @@ class _Reordered(IterableDataset):  # type: ignore[type-arg]
 
 
 class _Shuffled(_Reordered):
-    """The batches of a sampler in a random order. Each stays as it is."""
+    """The batches of a sampler in random order. Each batch keeps its content."""
 
     def __iter__(self) -> Iterator[Any]:
         try:

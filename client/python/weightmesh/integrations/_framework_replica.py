@@ -1,4 +1,9 @@
-"""A Mesh inside a training loop that a framework owns: what the callbacks share."""
+"""The logic that the Lightning and transformers callbacks share.
+
+In a framework, the Trainer owns the loop and the checkpoints. FrameworkReplica wraps a Mesh for
+that case. It syncs after each step, does a global average (a *consensus*) before evaluations and
+checkpoints, and spreads an early stop to the other replicas.
+"""
 
 from __future__ import annotations
 
@@ -7,32 +12,34 @@ import logging
 import os
 import urllib.parse
 import zlib
-from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, cast
+from typing import Any, Callable, Dict, Iterable, Iterator, Mapping, NamedTuple, cast
 
 import torch
 
 from .. import _once
 from .._job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .._mesh import Mesh
+from .._model_version import ModelVersion
 from .._native.replica import Request
 from .._ranks.ranks import Ranks
-from .._model_version import ModelVersion
 from ._averages import warn_of_copies
-from ._stop_handler import StopHandler
 from ._data_order import give_own_order
+from ._stop_handler import StopHandler
 
 _log = logging.getLogger("weightmesh")
 
-_LABEL_LENGTH_MAX = 80
+_LABEL_LENGTH_MAX = 80  # of a run's name within a folder's name
 NO_STOP = 2**62  # a step that no run reaches
-BEST_NAME = "best-of-run"  # the best model, saved by a replica that came after it
+BEST_NAME = "best-of-run"  # the file name for a best model that came from another replica
+
+Record = Dict[str, Any]  # what the callbacks add to a framework's checkpoint; it is JSON
 
 
 class Settings(NamedTuple):
     """The arguments of a MeshCallback."""
 
     options: Mapping[str, Any]  # for the Mesh
-    averages_checkpoints: bool
+    averages_checkpoints: bool  # average_checkpoints
     own_order: bool | None
 
     @property
@@ -43,7 +50,12 @@ class Settings(NamedTuple):
 
 
 class ResumedMesh(Mesh):
-    """A Mesh whose record of the course and of the model is in a framework's checkpoint."""
+    """A Mesh that resumes from a framework's checkpoint instead of its own.
+
+    The framework loads the weights. `record` is what `record()` returned when that checkpoint was
+    saved: the state of the sync schedule, and the model's version. This class also exposes the
+    parts of Mesh that the callbacks need.
+    """
 
     def __init__(self, model: torch.nn.Module, record: Any, **arguments: Any) -> None:
         self._given_record, self._given_step = record, arguments["start_step"]
@@ -53,12 +65,13 @@ class ResumedMesh(Mesh):
         super().__init__(model, **arguments)
         resumed, training = cast(Any, self._resumed), cast(Any, self._training)
         is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
-        # The run of the checkpoint, if it is another one, and this run's model has won over it.
+        # The checkpoint's run, if that is another run and our run's weights have replaced its
+        # weights.
         self.dropped_run: str | None = resumed.run_id if is_foreign else None
 
     @staticmethod
-    def _read_start_over(name: Any, checkpoint: Any) -> str:
-        """The bookmark has followed that request, before the framework has loaded anything."""
+    def _read_start_over(name: object, checkpoint: object) -> str:
+        """Nothing is left to do: ResumeMarker has started over before the framework loaded."""
         return ""
 
     def _start(self, *arguments: Any) -> None:
@@ -67,15 +80,15 @@ class ResumedMesh(Mesh):
             cast(Any, self)._resumed = self._given_version._replace(step=self.steps)
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
-    def record(self) -> Any:
+    def record(self) -> Record:
         course = cast(Any, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
         version = self.version()  # release 0.6 does not know its last field
         return {**record, "version": list(version if version.is_quantized else version[:-1])}
 
     def show_loss(self, loss: float) -> None:
-        """Unlike `report`, this does not enter the loss into the course: `step` has done that."""
-        with contextlib.suppress(ValueError):  # the script uses all names
+        """Shows the loss to operators. Unlike `report`, it does not feed the sync schedule."""
+        with contextlib.suppress(ValueError):  # the script has used up all report names
             cast(Any, self._replica).report("loss", loss)
 
     def poll_request(self) -> Request:
@@ -94,11 +107,11 @@ class ResumedMesh(Mesh):
 
 
 class FrameworkReplica:
-    """One replica's part in a run. Every process of the framework's trainer has one.
+    """One replica within a framework's Trainer. Each of the Trainer's processes has one.
 
-    `state` has the framework's own parts. `start` is the step of its checkpoint, and what `record`
-    has returned then. A warning names each of the `callbacks` that keeps a copy of the weights.
-    run_steps() is the length of the whole run, as far as the framework knows it by now.
+    `state` has the framework's optimizers and schedulers. `start` is the step and the record of the
+    checkpoint that it has loaded. `callbacks` are checked for copies of the weights. run_steps()
+    returns the length of the whole run, as far as the framework knows it.
     """
 
     def __init__(
@@ -106,9 +119,9 @@ class FrameworkReplica:
         model: torch.nn.Module,
         settings: Settings,
         state: Mapping[str, Any],
-        start: tuple[int, Any],
+        start: tuple[int, Record | None],
         ranks: Ranks,
-        callbacks: Iterable[Any],
+        callbacks: Iterable[object],
         run_steps: Callable[[], int],
     ) -> None:
         options, (step, record) = settings.options, start
@@ -129,25 +142,26 @@ class FrameworkReplica:
         self._model, self._callbacks = model, list(callbacks)
         self.ranks = ranks
         self._own_order = settings.own_order
-        self._has_averaged: bool | None = None  # in this step; None: it has not tried
-        self._averaged_at: int | None = None  # the last consensus, until an exchange follows
+        # whether this step's average succeeded; None: not tried
+        self._has_averaged: bool | None = None
+        self._averaged_at: int | None = None  # the step of the last average, until the next sync
         self._has_requested_stop = False  # with several ranks, mesh.should_stop lags behind
-        self.stopped_at: int | None = None  # the step at which other replicas have stopped the run
+        self.stopped_at: int | None = None  # the step at which other replicas stopped the run
         self.stop_handler = StopHandler(ranks, self.mesh)
 
     @property
     def steps(self) -> int:
-        """The step that the framework must show."""
+        """The step that the framework's counters must show."""
         return self.mesh.steps if self.stopped_at is None else self.stopped_at
 
     @property
     def has_averaged(self) -> bool:
-        """Whether the model is the common one: no step has followed a successful consensus."""
+        """Whether all replicas have this model: no step has followed a successful average."""
         return bool(self._has_averaged)
 
     @property
     def version(self) -> ModelVersion:
-        """Of a checkpoint that is saved now; for SharedFolder. All ranks read it together."""
+        """The version of a checkpoint that is saved now. This is a collective among the ranks."""
         own = self.mesh.version()
         is_quantized = not self.has_averaged and self.ranks.holds_on_any(own.is_quantized)
         steps = min(own.shared_step, self.steps), self.steps
@@ -159,7 +173,7 @@ class FrameworkReplica:
         return "run-" + urllib.parse.quote_plus(self.mesh.dropped_run or "")[-_LABEL_LENGTH_MAX:]
 
     def explain_epochs(self, epochs: float) -> None:
-        """For a run that is counted in epochs. Under DDP the machines would share each."""
+        """Points out that each replica runs all epochs, whereas DDP would split each of them."""
         if self.ranks.rank == 0 and (replicas := self.mesh.replicas()) > 1:
             _once.say(
                 f"each replica makes all epochs, so these {replicas} make {replicas * epochs:g} "
@@ -167,8 +181,8 @@ class FrameworkReplica:
                 "or use `weightmesh run --ddp` without the callback"
             )
 
-    def give_own_data_order(self, loader: Any) -> bool:
-        """Returns whether the loader has changed."""
+    def give_own_data_order(self, loader: object) -> bool:
+        """Gives a DataLoader an order of its own (_data_order.py). Returns whether it changed."""
         mesh = self.mesh
         # Unlike Mesh.seed this is equal on the ranks of one replica, and after a restart.
         seed = zlib.crc32(f"{mesh.run_id} {mesh.replica_name}".encode())
@@ -176,19 +190,23 @@ class FrameworkReplica:
             return False
         return give_own_order(loader, seed, mesh.steps, mesh.replicas(), bool(self._own_order))
 
-    def step(self, loss: Any, stop: int) -> None:
-        """One step. `stop` is the next step at which the framework saves, evaluates or ends an
-        epoch: a replica that is behind skips at most to there. Only a rejoin can pass it."""
+    def step(self, loss: torch.Tensor | None, stop: int) -> None:
+        """Counts one step, and syncs if that is due.
+
+        `stop` is the next step at which the framework saves, evaluates or ends an epoch. A slow
+        replica skips ahead at most to there. Only rejoining the run can move it further.
+        """
         was_due, was_stopping = self.mesh.consensus_is_due, self.mesh.should_stop
         for _ in self._until(max(stop, self.mesh.steps + 1)):
             done = self.mesh.step(loss)
             break
         self._has_averaged = None
         self._note_stop(was_stopping, has_exchanged=done.round != 0 or done.rejoined)
-        # A replica learns of a consensus one step early, so that it can reach the others' step.
+        # A replica hears of the others' average one step early, so that it can first reach their
+        # step.
         if self.mesh.consensus_is_due and (was_due or self.mesh.steps >= stop):
             self.average()
-        self.stop_handler.decide()  # that consensus may have been the one of a stop
+        self.stop_handler.decide()  # last, because that average may have been for a stop
 
     def leave(self) -> None:
         try:
@@ -197,26 +215,30 @@ class FrameworkReplica:
             self.stop_handler.close()
 
     def average(self) -> None:
-        """Gives all replicas the common model, at most once in a step."""
+        """Does a global average, at most once per step."""
         if self._has_averaged is None:
             self._callbacks = warn_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
-            # After a finished `until`, a consensus that the others have left returns at once.
+            # Finish an empty loop first. Then an average that the others have already completed
+            # returns at once instead of waiting.
             next(self._until(self.mesh.steps), None)
             self._has_averaged = self.mesh.consensus()
             self._note_stop(was_stopping, has_exchanged=True)
             self._averaged_at = self.mesh.steps if self._has_averaged else None
 
     def stop_run(self) -> None:
-        """Stops all replicas early. The next `average` sends that."""
+        """Asks all replicas to stop early. The next `average` delivers the request."""
         if not self.mesh.should_stop and not self._has_requested_stop:
             self.mesh.request_stop()
             self._has_requested_stop = True
             self._has_averaged = None
 
     def take_best(self, score: float | None) -> float | None:
-        """All replicas call it, each with its best checkpoint in the model, and get the best of
-        them. A higher score is better. Returns the best score if it is higher than `score`."""
+        """Gives all replicas the best model. Each calls it with its own best one loaded.
+
+        A higher score is better. Returns the winner's score if it beats `score`, and otherwise
+        None.
+        """
         best = self.mesh.best_score if self.mesh.take_best(score) else None
         is_better = best is not None and (score is None or best > score)
         return self.ranks.on_first(lambda: best if is_better else None)
@@ -225,16 +247,22 @@ class FrameworkReplica:
         return self.mesh.until(stop, total=max(stop, self._run_steps()))
 
     def _note_stop(self, was_stopping: bool, has_exchanged: bool) -> None:
-        """A joiner has seen fewer evaluations, so its patience outlasts the others'. It trains on
-        until its next exchange shows that they have stopped after the last consensus."""
+        """Sets `stopped_at` when we learn that other replicas have stopped early.
+
+        A joiner has seen fewer evaluations, so its own early stopping triggers later. It trains on
+        until a sync shows that the others stopped right after the last average.
+        """
         if self.mesh.should_stop and not was_stopping and not self._has_requested_stop:
             self.stopped_at = self._averaged_at
         if has_exchanged:
             self._averaged_at = None
 
 
-def _record_for(start_step: int | None, step: int, record: Any) -> Any:
-    """As for Mesh, a checkpoint that comes with `start_step` counts as one of this run."""
+def _record_for(start_step: int | None, step: int, record: Record | None) -> Record | None:
+    """Drops the record's version if the user's `start_step` vouches for the checkpoint.
+
+    The checkpoint then counts as one of this run, as it does for Mesh.
+    """
     if start_step is not None and start_step > step:
         raise ValueError(
             f"MeshCallback has start_step={start_step}, and the Trainer is at step {step}: resume "
@@ -246,6 +274,7 @@ def _record_for(start_step: int | None, step: int, record: Any) -> Any:
 
 
 def check_options(options: Mapping[str, Any]) -> None:
+    """Raises TypeError for arguments of Mesh that a MeshCallback does not support."""
     if not isinstance(options.get("start_over") or "", str):
         raise TypeError('start_over must be a name, such as "second-try": it holds once for each')
     for name in "resume", "checkpoint", "checkpoint_every":

@@ -1,21 +1,28 @@
-"""The end of a Lightning run, at which the replicas compare their best checkpoints."""
+"""At the end of a Lightning run, finds the best checkpoint across all replicas.
+
+A replica that joined late has missed some validations, so its ModelCheckpoint may not have the
+run's best model. It receives that model, and saves it as `best-of-run-METRIC.ckpt`.
+"""
 
 from __future__ import annotations
 
 import inspect
 import logging
 import os
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from ._framework_replica import BEST_NAME, FrameworkReplica
 
+if TYPE_CHECKING:
+    import lightning.pytorch as pl
+
 _log = logging.getLogger("weightmesh")
 
 
-def take_best(trainer: Any, saver: Any, replica: FrameworkReplica) -> None:
-    """Gives a joiner a file with the run's best model. The module keeps the last weights."""
+def take_best(trainer: pl.Trainer, saver: Any, replica: FrameworkReplica) -> None:
+    """All replicas call it. It may update `saver`, and leaves the module with its last weights."""
     module = trainer.lightning_module
     if replica.mesh.replicas() < 2:
         return
@@ -37,7 +44,8 @@ def take_best(trainer: Any, saver: Any, replica: FrameworkReplica) -> None:
         module.load_state_dict(last)
 
 
-def _load_best(trainer: Any, saver: Any) -> bool:
+def _load_best(trainer: pl.Trainer, saver: pl.callbacks.ModelCheckpoint) -> bool:
+    """Loads this replica's best checkpoint into the module. Returns False if there is none."""
     if saver.best_model_score is None or not saver.best_model_path:
         return False
     load = trainer.strategy.checkpoint_io.load_checkpoint

@@ -1,4 +1,9 @@
-"""Deferred: holds back a joiner's state until its Lightning Trainer is ready for it."""
+"""Delays loading a joiner's optimizer state until its Lightning Trainer is ready for it.
+
+A replica that joins in a later epoch skips the earlier ones. Their `on_train_epoch_start` hooks may
+unfreeze layers, add parameter groups and change learning rates. The state that it receives fits the
+optimizer only after those hooks have run.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +14,10 @@ _log = logging.getLogger("weightmesh")
 
 
 class Deferred:
-    """A part of `state` that is loaded only after the hooks of the skipped epochs have run. These
-    may add groups of parameters to an optimizer, and change learning rates."""
+    """Wraps one object of Mesh's `state`. load_state_dict only stores the state for `load`.
+
+    `is_tuner` says that the object is a BaseFinetuning callback.
+    """
 
     def __init__(self, name: str, part: Any, is_tuner: bool) -> None:
         self._name, self._part, self._is_tuner = name, part, is_tuner
@@ -27,6 +34,7 @@ class Deferred:
         return self._waiting is not None
 
     def load(self, is_last_try: bool) -> None:
+        """Loads the stored state. If it does not fit yet, it is kept unless this `is_last_try`."""
         state, self._waiting = self._waiting, None
         if state is None:
             return
@@ -37,5 +45,6 @@ class Deferred:
                 _log.warning("this replica keeps its own state of %s: %s", self._name, error)
             else:
                 self._waiting = state
-        if self._is_tuner:  # a BaseFinetuning
-            self._part._restarting = False  # it has not come from a checkpoint
+        if self._is_tuner:
+            # Loading makes a BaseFinetuning assume a restart from a checkpoint, which this is not.
+            self._part._restarting = False

@@ -1,20 +1,29 @@
-"""Where a Lightning Trainer is in its run. Only this file writes the counters of its loops."""
+"""Reads and sets the position of a Lightning Trainer: its step, epoch and batch counters.
+
+A replica's step can jump: forwards when it joins or skips steps, and backwards when it rejoins a
+run that is behind it. Lightning has no public way to follow that, so this module writes the private
+counters of its loops. No other module does. Where Lightning's own annotations do not describe
+those, `trainer` is typed as Any.
+"""
 
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    import lightning.pytorch as pl
 
 
 class Position(NamedTuple):
     """The counts after a step. The last step of an epoch still belongs to that epoch."""
 
-    step: int  # of the run: an optimizer step, or under manual optimization a batch
+    step: int  # the run's step: an optimizer step, or a batch under manual optimization
     global_step: int  # Lightning's, which counts the steps of all optimizers
     epoch: int
     batch: int  # batches done in this epoch
     total_batch: int  # batches done in all epochs
-    accumulation: int  # batches in a step
+    accumulation: int  # batches per optimizer step
 
 
 def read_position(trainer: Any) -> Position:
@@ -34,7 +43,10 @@ def read_position(trainer: Any) -> Position:
 
 
 def position_at(step: int, known: Position, epoch_batches: float) -> Position:
-    """Counts from `known` to `step`, forwards or backwards. `epoch_batches` may be infinite."""
+    """The position at `step`, extrapolated forwards or backwards from a `known` one.
+
+    `epoch_batches` is the number of batches in an epoch, which is infinite for a stream.
+    """
     steps, accumulation = step - known.step, known.accumulation
     if steps == 0:
         return known
@@ -54,11 +66,12 @@ def position_at(step: int, known: Position, epoch_batches: float) -> Position:
 
 
 def epochs_ended(position: Position, epoch_batches: float) -> int:
+    """How many epochs are complete at this position."""
     return position.epoch + (position.batch >= epoch_batches)
 
 
 def last_step(trainer: Any, now: Position) -> float:
-    """By max_steps and max_epochs, if the rest goes on as `now`. Infinite if neither tells."""
+    """The step at which max_steps or max_epochs ends the training. Infinite if neither does."""
     ends, batches = [math.inf], trainer.num_training_batches
     if trainer.max_steps >= 0:
         ends.append(math.ceil(trainer.max_steps * max(now.step, 1) / max(now.global_step, 1)))
@@ -69,7 +82,10 @@ def last_step(trainer: Any, now: Position) -> float:
 
 
 def move(trainer: Any, target: Position, is_before_batch: bool) -> None:
-    """Call it in on_train_batch_start with `is_before_batch`, or else in on_train_batch_end."""
+    """Moves the Trainer to `target`, including its data fetcher.
+
+    Call it from on_train_batch_start with `is_before_batch=True`, or else from on_train_batch_end.
+    """
     loop, batches = trainer.fit_loop.epoch_loop, trainer.num_training_batches
     if is_before_batch and target.batch >= batches:
         target = target._replace(epoch=target.epoch + 1, batch=0)
@@ -77,7 +93,7 @@ def move(trainer: Any, target: Position, is_before_batch: bool) -> None:
     set_counts(trainer, target)
     loop._batches_that_stepped = target.step - (not is_before_batch)  # the loggers' step
     _set_tracker(loop.batch_progress.total, target.total_batch, is_before_batch)
-    if math.isinf(batches):  # a stream goes on from where it is
+    if math.isinf(batches):  # a stream just continues from where it is
         return
     fetcher = trainer.fit_loop._data_fetcher
     if target.batch + is_before_batch < fetcher.fetched:
@@ -87,7 +103,7 @@ def move(trainer: Any, target: Position, is_before_batch: bool) -> None:
     fetcher.done = loop.batch_progress.is_last_batch = fetcher.fetched >= batches
 
 
-def set_counts(trainer: Any, target: Position) -> None:
+def set_counts(trainer: pl.Trainer, target: Position) -> None:
     """Sets trainer.global_step and trainer.current_epoch."""
     loop = trainer.fit_loop.epoch_loop
     if trainer.lightning_module.automatic_optimization:
@@ -98,8 +114,8 @@ def set_counts(trainer: Any, target: Position) -> None:
     _set_epoch(trainer, target.epoch)
 
 
-def step_epoch_schedulers(trainer: Any, epochs: range) -> None:
-    """Lightning steps them in an epoch's last batch, which this replica has skipped."""
+def step_epoch_schedulers(trainer: pl.Trainer, epochs: range) -> None:
+    """Steps the per-epoch schedulers for these epochs, whose last batch this replica skipped."""
     present = trainer.current_epoch
     for epoch in epochs:
         _set_epoch(trainer, epoch)
@@ -108,7 +124,7 @@ def step_epoch_schedulers(trainer: Any, epochs: range) -> None:
 
 
 def begin_epochs(trainer: Any, last: int) -> None:
-    """Goes forward to epoch `last`. The hooks of a skipped epoch may unfreeze layers."""
+    """Advances to epoch `last`, and runs each epoch's start hooks, which may unfreeze layers."""
     module = trainer.lightning_module
     hook, module._current_fx_name = module._current_fx_name, "on_train_epoch_start"  # for self.log
     for epoch in range(trainer.current_epoch + 1, last + 1):
@@ -119,7 +135,7 @@ def begin_epochs(trainer: Any, last: int) -> None:
     module._current_fx_name = hook
 
 
-def _set_epoch(trainer: Any, epoch: int) -> None:
+def _set_epoch(trainer: pl.Trainer, epoch: int) -> None:
     progress, jump = trainer.fit_loop.epoch_progress, epoch - trainer.current_epoch
     for tracker in progress.total, progress.current:
         for stage in "ready", "started", "processed", "completed":
@@ -127,6 +143,7 @@ def _set_epoch(trainer: Any, epoch: int) -> None:
 
 
 def _set_tracker(tracker: Any, batches: int, is_before_batch: bool) -> None:
+    """Sets one of Lightning's batch counters as it would be within the calling hook."""
     tracker.ready = batches + is_before_batch
     tracker.started = tracker.processed = batches
     tracker.completed = batches - (not is_before_batch)

@@ -1,4 +1,9 @@
-"""How a Lightning Trainer ends at a signal, and finds its checkpoint at the next start."""
+"""Hooks into Lightning so that a Trainer saves at SIGTERM and resumes at the next start.
+
+Lightning's own SIGTERM handler exits without a checkpoint, and no callback can choose the
+checkpoint that `fit` resumes from. So these functions patch the Trainer's private connectors.
+_resume_marker.py records which checkpoint that is.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +12,13 @@ import inspect
 import os
 import signal
 import sys
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 from .._lifecycle.signals import is_main_thread
 from ._resume_marker import ResumeMarker
+
+if TYPE_CHECKING:
+    import lightning.pytorch as pl
 
 
 def use_resume_marker(
@@ -19,13 +27,18 @@ def use_resume_marker(
     run_id: str = "",
     start_over: str = "",
 ) -> None:
-    """Call it by the hook `setup`. No hook can change the checkpoint of a fit, so this replaces the
-    method that reads it, for one call. That call gets the bookmark from make(folder, name)."""
+    """Makes the coming `fit` resume from the marked checkpoint, unless the script names one.
+
+    Call it from the `setup` hook. It replaces the method that reads the checkpoint, for one call.
+    That call gets the marker from make(folder, name). `start_over` is the user's start-over name,
+    if any.
+    """
     if any(getattr(each, "_early_exit", False) for each in trainer.callbacks):
-        return  # a Tuner's search
+        return  # this fit is a Tuner's search
     connector = trainer._checkpoint_connector
     vars(connector).pop("resume_start", None)
-    # Lightning is about to fill in a missing dirpath, with a folder that is new at each start.
+    # Remember the user's dirpath. Lightning is about to fill in a missing one with a folder that is
+    # new at each start.
     given = getattr(trainer.checkpoint_callback, "dirpath", None)
     given = vars(trainer).setdefault("_weightmesh_dirpath", given)
     is_own = given is not None and "://" not in str(given)
@@ -49,15 +62,15 @@ def use_resume_marker(
 
 
 def take_sigterm(trainer: Any) -> None:
-    """Removes Lightning's handler. That ends without a checkpoint, and with exit code 0."""
+    """Removes Lightning's SIGTERM handler, which exits with code 0 and without a checkpoint."""
     present, connector = signal.getsignal(signal.SIGTERM), trainer._signal_connector
     if is_main_thread() and type(present).__module__ == type(connector).__module__:
         before = connector._original_handlers.get(signal.SIGTERM)
         signal.signal(signal.SIGTERM, before if callable(before) else signal.SIG_DFL)
 
 
-def make_exit(trainer: Any, code: int) -> SystemExit:
-    """A script may catch the exception that Lightning raises after SIGTERM."""
+def make_exit(trainer: pl.Trainer, code: int) -> SystemExit:
+    """The exception for this exit code. For SIGTERM it is Lightning's own, which scripts catch."""
     if code != 128 + signal.SIGTERM:
         return SystemExit(code)
     connector = trainer._signal_connector

@@ -1,4 +1,9 @@
-"""Lets the ModelCheckpoints of several replicas use one folder as if they were one."""
+"""Lets the ModelCheckpoint callbacks of several replicas share one folder.
+
+Each replica would otherwise write the same files, and delete those that another considers the best.
+With SharedFolder only one replica does each save. It leaves *notes* with its ModelCheckpoint's
+bookkeeping, such as the best score, and the other replicas copy them into their own.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +11,18 @@ import contextlib
 import functools
 import math
 import os
-from typing import Any, Callable
+from typing import TYPE_CHECKING, Any, Callable
 
 import torch
 
-from .._ranks.ranks import Ranks
 from .._model_version import ModelVersion
+from .._ranks.ranks import Ranks
 from ._shared_folder import Notes, SharedFolder
 
-# The methods that write and remove files, and the attributes in which they note that.
+if TYPE_CHECKING:
+    import lightning.pytorch as pl
+
+# ModelCheckpoint's methods that write and delete files, and the attributes that each updates.
 _NOTED = {
     "_save_topk_checkpoint": (
         *("best_k_models", "best_model_path", "best_model_score"),
@@ -25,7 +33,10 @@ _NOTED = {
 
 
 class SharedSaver:
-    """Replaces those methods of `saver`, until `release`. version() is for SharedFolder.save."""
+    """Replaces those methods of the ModelCheckpoint `saver`, from `begin` until `release`.
+
+    version() returns the version of the model that would be saved now.
+    """
 
     def __init__(self, saver: Any, ranks: Ranks, version: Callable[[], ModelVersion]) -> None:
         self._saver, self._version = saver, version
@@ -42,7 +53,7 @@ class SharedSaver:
             vars(self._saver).pop(name, None)
 
     def save_as(self, path: str, write: Callable[[], object]) -> None:
-        """Writes a checkpoint that `saver` does not count among its own."""
+        """Runs write() for an extra checkpoint, which `saver` does not track, on one replica."""
 
         def write_without_notes() -> Notes:
             write()
@@ -50,7 +61,10 @@ class SharedSaver:
 
         self._folder.save(os.path.basename(path), self._version(), write_without_notes)
 
-    def _save(self, name: str, method: Any, trainer: Any, metrics: Any) -> None:
+    def _save(
+        self, name: str, method: Callable[..., None], trainer: pl.Trainer, metrics: Any
+    ) -> None:
+        """Runs the original `method`, or takes over the notes of the replica that has run it."""
         saver = self._saver
 
         def note() -> Notes:
@@ -75,14 +89,14 @@ class SharedSaver:
 
 
 def forget_checkpoints(saver: Any) -> None:
-    """The saver then neither compares with the files that it knew, nor removes them."""
+    """Resets a ModelCheckpoint, so that it neither compares with its old files nor deletes them."""
     saver.best_k_models, saver.best_model_score, saver.current_score = {}, None, None
     saver.best_model_path = saver.kth_best_model_path = saver.last_model_path = ""
     saver.kth_value = torch.tensor(math.inf if saver.mode == "min" else -math.inf)
 
 
 def move_aside(path: str, known: os.stat_result, subfolder: str) -> None:
-    """Only if `path` still is the `known` file."""
+    """Moves the file into `subfolder`, unless it has changed since its status was `known`."""
     with contextlib.suppress(FileNotFoundError):  # another replica has moved it
         now = os.stat(path)
         if os.path.samestat(now, known) and now.st_mtime_ns == known.st_mtime_ns:
@@ -91,8 +105,11 @@ def move_aside(path: str, known: os.stat_result, subfolder: str) -> None:
 
 
 def _convert(value: Any, score: Callable[[Any], Any], path: Callable[[str], str]) -> Any:
-    """Scores are tensors in Lightning, and numbers in notes. Paths are relative in notes, because
-    another machine may have the folder elsewhere."""
+    """Converts the scores and paths in an attribute, to or from their form in the notes.
+
+    In the notes, scores are floats instead of tensors. Paths are relative, because another machine
+    may have mounted the folder elsewhere.
+    """
     if isinstance(value, dict):
         return {_convert(file, score, path): score(each) for file, each in value.items()}
     if isinstance(value, str):

@@ -1,7 +1,11 @@
-"""ResumeMarker: a small file that names the checkpoint from which a stopped training goes on.
+"""Lets an interrupted Trainer resume from its checkpoint without a change to the script.
 
-Only a stop or a signal makes one. Later checkpoints move it on, and the training's end removes it.
-So a script starts at step 0 in the folder of a finished job, as it does without the callback.
+When a signal or an operator's stop interrupts the training, a small JSON *marker* file is written
+into the output folder. It names the latest checkpoint, and later checkpoints update it. The next
+start finds the marker and resumes from there. A training that finishes removes the marker, so the
+script then starts at step 0 again, as it would without the callback.
+
+The marker also stores the script's learning rates, so that an edit of them can take effect.
 """
 
 from __future__ import annotations
@@ -24,16 +28,17 @@ from .._secrets import without_url_secrets
 
 _log = logging.getLogger("weightmesh")
 
-_STAMP_BYTES = 1 << 20
-# A script may train several times in one folder, as in a cross-validation.
+_STAMP_BYTES = 1 << 20  # this much of a checkpoint is hashed, which tells files apart cheaply
+# How many trainings this process has finished, by folder and name. It numbers the markers, because
+# a script may train several times in one folder, as in cross-validation.
 _finished: collections.Counter[tuple[Path, str]] = collections.Counter()
 
 
 class ResumeMarker:
-    """Of one training. `name` tells it from others in `folder`. Replicas may share the file.
+    """The marker of one training. `name` tells it from other trainings in `folder`.
 
-    All `ranks` make the object, before the framework loads a checkpoint, and call `find`. Only
-    rank 0 acts on the other methods.
+    All `ranks` create the object before the framework loads a checkpoint, and call `find`. Only
+    rank 0 touches the file. Several replicas may share it.
     """
 
     def __init__(self, folder: str, name: str, model: torch.nn.Module, ranks: Ranks) -> None:
@@ -41,25 +46,26 @@ class ResumeMarker:
         self._key = self._folder, name
         self._label = _digest(name.encode())
         self._file = self._folder / f".weightmesh-stopped-{self._label}-{_finished[self._key]}"
-        self._files = [
-            self._file,
-            *local_locations(self._file),
-        ]  # in case the folder refuses a write
+        # The later paths are fallbacks, in case the folder refuses a write.
+        self._files = [self._file, *local_locations(self._file)]
         self._file = next(filter(os.path.exists, reversed(self._files)), self._file)
         self._ranks, self._writes = ranks, ranks.rank == 0 and "://" not in folder
         self._model = _digest(
             repr([_describe(*each) for each in model.named_parameters()]).encode()
         )
-        self._at_start = self._read()
-        self._last: tuple[int, str] | None = None  # this replica's checkpoint: its step and path
+        self._at_start = self._read()  # the marker's content before this training
+        # the step and path of this replica's last checkpoint
+        self._last: tuple[int, str] | None = None
         self._rates: list[float] = []
         self._has_resumed = False
-        self.is_active = False  # a signal has come, and the run has not ended in spite of it
+        self.is_active = False  # the training was interrupted, and has not finished anyway
 
     def start_over(self, request: str, patterns: Sequence[str], given: Any) -> Any:
-        """Once for each `request`, removes the bookmarks and moves the checkpoints that match
-        `patterns` to a subfolder. Returns the script's checkpoint `given`, or None if that is one
-        of them. All ranks call it, before `find`."""
+        """Removes the markers, and moves the checkpoints that match `patterns` to a subfolder.
+
+        That happens once for each start-over name `request`. Returns the checkpoint that the script
+        has `given`, or None if it was among those moved. All ranks call this, before `find`.
+        """
         folder = self._folder
         aside = folder / f"before-{_digest(request.encode())}"
 
@@ -75,14 +81,17 @@ class ResumeMarker:
         return None if self._ranks.on_first(act) else given
 
     def find(self, after_step: int = 0) -> str | None:
-        """The checkpoint to resume from, if the script names none."""
+        """The marked checkpoint, if it is intact and later than `after_step`. Otherwise None."""
         path = self._ranks.on_first(lambda: self._find(after_step))
         self._has_resumed = path is not None
         return path
 
     def rate_factors(self, rates: Sequence[float]) -> list[float]:
-        """Takes the learning rates that the script has chosen. Returns by how much the user has
-        changed each since the checkpoint of `find`; empty if not at all. All ranks call it."""
+        """Records the script's learning rates, and compares them with those in the marker.
+
+        Returns new rate / old rate for each, or an empty list if nothing was edited or resumed. All
+        ranks call it.
+        """
         self._rates = [float(each) for each in rates]
         if not self._has_resumed:
             return []
@@ -92,19 +101,19 @@ class ResumeMarker:
         return [now / then if then else 1.0 for now, then in zip(self._rates, old)]
 
     def note_checkpoint(self, step: int, path: str) -> None:
-        """The checkpoint must be complete."""
+        """Records a complete checkpoint, and updates the marker if there is one."""
         self._last = step, path
         if self._writes and (self.is_active or self._file.exists()):
             self._write(step, path)
 
     def activate(self) -> None:
-        """The training is being cut short."""
+        """The training is being interrupted, so write the marker now and after each checkpoint."""
         was_active, self.is_active = self.is_active, True
         if self._last is not None and not was_active:
             self.note_checkpoint(*self._last)
 
     def finish(self) -> None:
-        """The training has returned."""
+        """The training has returned. Removes the marker unless it was interrupted."""
         if not self.is_active:
             _finished[self._key] += 1
             self._remove()
@@ -118,7 +127,7 @@ class ResumeMarker:
         folder = self._folder
         file = folder / ".weightmesh-started-over"
         note = read_json(file)
-        # The trainings that have started over here. The first has moved the checkpoints of all.
+        # The trainings that have already started over here. The first moved the checkpoints of all.
         labels = note.get(request, []) if isinstance(note, dict) else []
         if self._label in labels:
             return
@@ -137,7 +146,7 @@ class ResumeMarker:
             _log.warning("the job starts over, and its old checkpoints are kept in %s", aside)
 
     def _read(self) -> Any:
-        """None if it is missing or damaged."""
+        """The marker's content, or None if it is missing or damaged."""
         with contextlib.suppress(OSError):
             note = read_json(self._file) if self._writes else None
             if isinstance(note, dict) and {"model", "rates", "checkpoints"} <= note.keys():
@@ -147,8 +156,10 @@ class ResumeMarker:
     def _resolve(self, path: str) -> str:
         return path if "://" in path else os.path.normpath(self._folder / path)
 
-    def _intact(self, note: Any) -> list[list[Any]]:
-        """Its checkpoints as [step, path, stamp], the newest first."""
+    def _intact(self, note: dict[str, Any] | None) -> list[list[Any]]:
+        """The marker's checkpoints that are unchanged on disk, as [step, path, stamp], newest
+        first.
+        """
         entries = note["checkpoints"] if note and note["model"] == self._model else []
         return [each for each in entries if _stamp(self._resolve(each[1])) == each[2]]
 
@@ -167,6 +178,7 @@ class ResumeMarker:
         return None
 
     def _write(self, step: int, path: str) -> None:
+        """Writes the marker, unless another replica has marked a later step."""
         stamp, note = _stamp(path), self._read()
         is_of_this_job = self._has_resumed or note != self._at_start
         entries = self._intact(note) if is_of_this_job else []
@@ -174,7 +186,8 @@ class ResumeMarker:
             return
         if "://" not in path:  # another machine may have the folder elsewhere
             path = os.path.relpath(path, self._folder)
-        # The framework may remove a checkpoint before the next one is noted here.
+        # Keep one older checkpoint as well, because the framework may delete a checkpoint before
+        # the next one is recorded here.
         entries = [[step, path, stamp], *[each for each in entries if each[1] != path][-1:]]
         note = {"model": self._model, "rates": self._rates, "checkpoints": entries}
         for file in self._files[self._files.index(self._file) :]:
@@ -189,8 +202,13 @@ class ResumeMarker:
         )
 
 
-def scale_rates(factors: Sequence[float], optimizers: Iterable[Any], schedulers: Any) -> None:
-    """`factors` has one number for all groups of parameters, or one for each."""
+def scale_rates(
+    factors: Sequence[float], optimizers: Iterable[torch.optim.Optimizer], schedulers: Iterable[Any]
+) -> None:
+    """Multiplies the learning rates in resumed optimizers and schedulers by `factors`.
+
+    There is one factor for each parameter group, or a single one for all.
+    """
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     if len(set(factors)) == 1:
         factors = [factors[0]] * len(groups)
@@ -208,8 +226,8 @@ def scale_rates(factors: Sequence[float], optimizers: Iterable[Any], schedulers:
             setattr(scheduler, name, [rate * factor_of.get(id(each), 1) for rate, each in pairs])
 
 
-def first_rates(optimizers: Iterable[Any]) -> list[float]:
-    """Of each group of parameters, before any schedule."""
+def first_rates(optimizers: Iterable[torch.optim.Optimizer]) -> list[float]:
+    """The learning rate of each parameter group, before any scheduler has changed it."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     return [float(group.get("initial_lr", group.get("lr")) or 0) for group in groups]
 
@@ -224,7 +242,10 @@ def _digest(data: bytes) -> str:
 
 
 def _stamp(path: str) -> str | None:
-    """Tells a checkpoint from a later one of the same name. None: it is gone, or incomplete."""
+    """A hash that tells a checkpoint from a later one at the same path.
+
+    None: gone or incomplete.
+    """
     if "://" in path:
         return ""
     # transformers and Lightning write these files of a folder last.

@@ -1,5 +1,9 @@
-"""Makes a framework write a checkpoint for us, so that a failure reaches all ranks, and leaves
-nothing that a resume could take for a checkpoint. The callbacks and `--ddp` both use it."""
+"""Makes a framework write a checkpoint on our request. The callbacks and `--ddp` both use it.
+
+The frameworks' own saving has a barrier after the write, so an error on one rank would hang the
+others. These wrappers raise the error on all ranks. They also make sure that a failed save is
+noticed, and leaves nothing that a resume could mistake for a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from .._ranks.ranks import Ranks
 
 @contextlib.contextmanager
 def replaced(owner: object, **values: object) -> Iterator[None]:
+    """Sets instance attributes of `owner` for the duration of the block."""
     before = {name: vars(owner)[name] for name in values if name in vars(owner)}
     vars(owner).update(values)
     try:
@@ -25,7 +30,7 @@ def replaced(owner: object, **values: object) -> Iterator[None]:
 
 
 def save_with_transformers(trainer: Any, ranks: Ranks, save: Callable[[], None]) -> str:
-    """save() calls Trainer._save_checkpoint. Returns the checkpoint's path."""
+    """Runs save(), which calls Trainer._save_checkpoint. Returns the checkpoint's folder."""
     path = os.path.join(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}")
     save_model, is_new = trainer.save_model, not os.path.exists(path)
 
@@ -43,7 +48,9 @@ def save_with_transformers(trainer: Any, ranks: Ranks, save: Callable[[], None])
 
 
 def save_with_lightning(trainer: Any, ranks: Ranks, path: str) -> None:
+    """Runs trainer.save_checkpoint(path) on all ranks."""
     strategy = trainer.strategy
+    # Lightning writes only on global rank 0. If that is on another machine, our first rank does it.
     stands_in = ranks.rank == 0 and not trainer.is_global_zero
     write = strategy.checkpoint_io.save_checkpoint if stands_in else strategy.save_checkpoint
 
@@ -66,7 +73,7 @@ def save_with_lightning(trainer: Any, ranks: Ranks, path: str) -> None:
 
 
 def _describe(path: str) -> object:
-    """It changes with the file or object."""
+    """Metadata that changes whenever the file or object is replaced; None if it is missing."""
     system, name = sys.modules["fsspec"].core.url_to_fs(path)
     system.invalidate_cache()
     return system.info(name) if system.exists(name) else None

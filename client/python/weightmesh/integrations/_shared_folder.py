@@ -1,4 +1,9 @@
-"""SharedFolder: a framework's folder of checkpoints, to which other replicas may write, too."""
+"""Coordinates replicas whose frameworks save checkpoints into the same folder.
+
+All replicas reach each save at about the same time. The first takes a lock and writes, and the
+others wait and then skip the save. If the writer dies, the next one writes. The file
+`.weightmesh-saved` records the last save of each kind, with its model version and notes.
+"""
 
 from __future__ import annotations
 
@@ -15,30 +20,31 @@ from .._model_version import ModelVersion
 
 _log = logging.getLogger("weightmesh")
 
-Notes = Dict[str, Any]  # what a framework knows of its files, such as the best one; for JSON
+# A framework's bookkeeping about its files, such as which is the best. It is stored as JSON.
+Notes = Dict[str, Any]
 
 
 class SharedFolder:
-    """The first replica that comes to a checkpoint writes it, and the others wait for that.
-    If that replica dies, the next one writes it. A file in the folder records the last save.
+    """All `ranks` of a Trainer create it and call its methods together.
 
-    All `ranks` of a trainer make the object and call its methods. Make it before the Mesh, and
-    call `begin` after it.
+    Create it before the Mesh, and call `begin` after that.
     """
 
     def __init__(self, path: str | os.PathLike[str], ranks: Ranks) -> None:
         self._file = Path(path).absolute() / ".weightmesh-saved"
         self._lock = FolderLock(self._file.parent, "saver")
         self._ranks, self._is_first = ranks, ranks.rank == 0
-        self._known = self._read()  # the saves that no other replica of this job has made
+        self._known = self._read()  # by kind: the saves that are not a peer's in this job
 
     def begin(self, step: int) -> None:
-        """A save that was there before the Mesh belongs to this run if the run has come so far.
-        Otherwise an earlier job of the same name has left it."""
+        """Decides which of the saves from before the Mesh belong to this run, which is at `step`.
+
+        A save of a later step must be from an earlier job of the same name, so it is ignored.
+        """
         self._known = {kind: old for kind, old in self._known.items() if old["version"][1] > step}
 
     def held(self) -> ContextManager[None]:
-        """No other replica saves meanwhile."""
+        """Keeps other replicas from saving during the block."""
         return self._lock.held() if self._is_first else contextlib.nullcontext()
 
     def save(
@@ -48,9 +54,10 @@ class SharedFolder:
         write: Callable[[], Notes | None],
         follow: Callable[[Notes], None] = lambda _: None,
     ) -> bool:
-        """Calls follow() if another replica has made the last save of this kind. Returns False if
-        that was at least as good a version. Otherwise calls write(), which returns None if it has
-        found nothing to save.
+        """Calls write() unless a peer has saved at least this `version`. Returns whether it did.
+
+        If a peer has made the last save of this `kind`, follow() first gets that peer's notes.
+        write() returns its own notes, or None if it found nothing to save.
         """
         with self.held():
             saves = self._read()

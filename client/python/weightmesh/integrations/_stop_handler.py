@@ -1,5 +1,9 @@
-"""Ending: the Controller's adapter for the callbacks. The framework writes the checkpoint, in a
-later hook than the one that decides on it."""
+"""Makes a framework's Trainer save and exit on signals and on operators' requests.
+
+This is the adapter between the callbacks and _lifecycle/controller.py. After each step the callback
+calls `decide`. If the resulting `plan` has a write, the framework saves in a later hook, through
+`save`. Then `conclude` ends the script or the loop if the plan says so.
+"""
 
 from __future__ import annotations
 
@@ -23,29 +27,30 @@ from . import _time_limit
 
 _log = logging.getLogger("weightmesh")
 
-RETURN_VARIABLE = "WEIGHTMESH_STOP_RETURNS"
+RETURN_VARIABLE = "WEIGHTMESH_STOP_RETURNS"  # 1: after a stop, `fit` or `train` returns
 _RETURN_ADVICE = f". The script ends here; with {RETURN_VARIABLE}=1 the training returns to it"
 
 
 class StopHandler:
-    """For one training. All ranks call `decide`, `save` and `conclude` together."""
+    """Serves one training. All ranks call `decide`, `save` and `conclude` together."""
 
     def __init__(self, ranks: Ranks, operator: Operator) -> None:
         self._ranks, self._controller = ranks, Controller(ranks, operator)
-        self.plan = SavePlan()  # from the end of one step to the end of the next
+        self.plan = SavePlan()  # valid from the end of one step to the end of the next
         signals.hold(self, ENDING)
 
     @property
     def is_urgent(self) -> bool:
-        """SIGTERM, SIGHUP or Ctrl-C has come. These leave no time for a consensus."""
+        """Whether SIGTERM, SIGHUP or Ctrl-C has come, which leave no time for a global average."""
         return self.plan.write == WriteKind.LAST and not self.plan.averages
 
     @property
     def has_run_script_handler(self) -> bool:
-        """Its handler for a signal has run, and has returned."""
+        """Whether the script's own signal handler has run and returned."""
         return bool(self._controller.handled_signal)
 
     def decide(self) -> None:
+        """Sets `plan`. Call it at the end of each step."""
         signals.hold(self, ENDING)
         signals.interrupt.note_step()
         self.plan = self._controller.decide(
@@ -54,7 +59,10 @@ class StopHandler:
         signals.interrupt.is_saving = self.plan.sequel == Sequel.INTERRUPT
 
     def save(self, folder: str, save: Callable[[str], Saved]) -> None:
-        """Calls save(folder). If that fails and the script must end, a local folder stands in."""
+        """Calls save(folder).
+
+        If that fails before a forced exit, it saves to a local disk instead.
+        """
 
         def save_somewhere(_: object) -> Saved:
             try:
@@ -74,8 +82,11 @@ class StopHandler:
         self._controller.write(self.plan, save_somewhere)
 
     def conclude(self, make_exit: MakeExit | None = None) -> bool:
-        """Call it after `save`. Returns whether the framework's loop is to end. With `make_exit`
-        the script gets no further step after its own handler."""
+        """Call it after `save`. Raises if the script must end; returns whether the loop must.
+
+        `make_exit` builds the framework's own exit exception. With it, the script exits right after
+        its signal handler instead of taking one more step.
+        """
         controller, sequel = self._controller, self.plan.sequel
         signals.interrupt.is_saving = False
         if sequel == Sequel.STOP and os.environ.get(RETURN_VARIABLE, "") not in ("", "0"):
@@ -90,16 +101,21 @@ class StopHandler:
         return ends_loop
 
     def is_signalled(self) -> bool:
-        """Whether a signal ends the training between two steps."""
+        """Whether a signal or Ctrl-C has come, and so may be why the training is ending."""
         return signals.is_signalled() or isinstance(sys.exc_info()[1], KeyboardInterrupt)
 
     def may_save_at_error(self) -> bool:
-        """Whether the checkpoint for such a signal is still owed, and needs no other rank."""
+        """Whether to save while an exception that a signal has caused ends the training.
+
+        That is possible only with one rank, because the others may be anywhere.
+        """
         return signals.is_signalled() and self._ranks.count == 1 and not self.is_urgent
 
     def leave_evaluation(self, make_exit: MakeExit = SystemExit) -> None:
-        """SIGKILL may come before the next step, so this raises after SIGTERM. The checkpoint then
-        follows as after an error."""
+        """Raises out of an evaluation after SIGTERM, because SIGKILL may come before the next step.
+
+        The callback's exception hook then saves the checkpoint.
+        """
         is_unhandled = not (signals.has_deferred_handler() or self.has_run_script_handler)
         if signals.received() and is_unhandled and self.may_save_at_error():
             signals.run_script_handlers()
@@ -111,6 +127,7 @@ class StopHandler:
 
     # --- as a holder of signals ---
 
+    # --- the protocol signals.Holder ---
     def is_busy(self) -> bool:
         return True
 

@@ -1,4 +1,8 @@
-"""Notes SIGUSR1, which Slurm sends before a job's time limit, and which would kill the trainer."""
+"""Catches SIGUSR1, which Slurm can send before a job's time limit, for the callbacks.
+
+By default that signal would kill the trainer. Here it only sets a flag, and _stop_handler.py then
+makes the Trainer save and end its loop.
+"""
 
 from __future__ import annotations
 
@@ -9,26 +13,29 @@ _received: list[int] = []
 
 
 def watch() -> None:
-    """A script's own handler stays. Call this before a data loader forks its workers, because they
-    get the signal, too. The handler outlasts the training, so the script can save its result."""
+    """Installs the handler, unless the script has its own.
+
+    Call it before a data loader forks its workers, because they get the signal too. The handler
+    stays after the training, so that the script can save its result.
+    """
     if _is_unhandled():
         signal.signal(signal.SIGUSR1, lambda number, _: _received.append(number))
 
 
 def leave_to_framework() -> None:
-    """Lightning takes an ignored signal for one that has a handler, and then sets none."""
+    """Lets Lightning install its own handler, which it does not do for an ignored signal."""
     if _is_unhandled():
         signal.signal(signal.SIGUSR1, signal.SIG_DFL)
 
 
 def _is_unhandled() -> bool:
-    """The launcher makes torchrun ignore the signal, and its workers inherit that."""
+    """An ignored signal counts, because workers inherit that from torchrun under the launcher."""
     is_main = threading.current_thread() is threading.main_thread()
     return is_main and signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, signal.SIG_IGN)
 
 
 def take_signal() -> bool:
-    """Whether this rank has newly received it."""
+    """Whether this process has received the signal since the last call."""
     if has_come := bool(_received):
         _received.clear()
     return has_come

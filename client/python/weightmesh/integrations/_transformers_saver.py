@@ -1,4 +1,9 @@
-"""Lets the Trainers of several replicas use one output_dir as if they were one."""
+"""Lets the transformers Trainers of several replicas share one output_dir.
+
+Each replica would otherwise write the same checkpoints, and delete those that another considers the
+best. With SharedFolder only one replica does each save. It leaves *notes* on which checkpoint is
+the best, and the other replicas copy them into their TrainerState.
+"""
 
 from __future__ import annotations
 
@@ -13,33 +18,36 @@ from ._framework_replica import BEST_NAME, FrameworkReplica
 from ._saving import save_with_transformers
 from ._shared_folder import Notes, SharedFolder
 
-RECORD = "weightmesh"  # the place of FrameworkReplica.record in TrainerState.stateful_callbacks
+# The key in TrainerState.stateful_callbacks under which a checkpoint stores our record.
+RECORD = "weightmesh"
 
 
 class Saver:
-    """Writes the checkpoints of one training. Make `folder` before `replica`."""
+    """Writes the checkpoints of one training. Create `folder` before `replica`."""
 
     def __init__(self, trainer: Any, folder: SharedFolder, replica: FrameworkReplica) -> None:
         self._trainer, self._folder, self._replica = trainer, folder, replica
         self._args, self._state = trainer.args, trainer.state
-        self._sign = 1 if self._args.greater_is_better else -1
+        self._sign = 1 if self._args.greater_is_better else -1  # makes a higher score better
         self._trainers_save = trainer._save_checkpoint
         folder.begin(replica.steps)
-        self._dropped_run = replica.mesh.dropped_run  # until its checkpoints are out of the way
+        # The name of another run whose checkpoint we loaded but did not continue. It is cleared
+        # once that run's checkpoints have been moved aside.
+        self._dropped_run = replica.mesh.dropped_run
 
-    def save_checkpoint(self, *arguments: Any, **named: Any) -> None:
-        """Takes the place of Trainer._save_checkpoint."""
+    def save_checkpoint(self, *arguments: object, **named: object) -> None:
+        """Replaces Trainer._save_checkpoint."""
         write = functools.partial(self._write, *arguments, **named)
         self._folder.save("checkpoint", self._replica.version, write, self._follow)
 
-    def save_unshared(self, *arguments: Any, **named: Any) -> None:
-        """For a folder to which no other replica writes."""
+    def save_unshared(self, *arguments: object, **named: object) -> None:
+        """Saves without coordination, for a folder to which no other replica writes."""
         self._state.stateful_callbacks[RECORD] = self._replica.record()
         save = functools.partial(self._trainers_save, *arguments, **named)
         save_with_transformers(self._trainer, self._replica.ranks, save)
 
     def remove_all_but_best(self) -> None:
-        """The Trainer does so at its end, and fails if another one removes the same files."""
+        """Does the Trainer's final clean-up under the lock. Its own fails if replicas race."""
         # A replica that has joined after the last save has not yet learned which one is the best.
         self._folder.save("checkpoint", self._replica.version, lambda: None, self._follow)
         best = self._state.best_model_checkpoint
@@ -51,7 +59,7 @@ class Saver:
                     shutil.rmtree(path, ignore_errors=True)
 
     def take_best(self) -> None:
-        """The Trainer has loaded its own best checkpoint by now."""
+        """Fetches the run's best model if a peer has a better one. Ours must be loaded already."""
         state = self._state
         own = None if state.best_model_checkpoint is None else self._sign * float(state.best_metric)
         better = self._replica.take_best(own)
@@ -63,7 +71,7 @@ class Saver:
             state.best_global_step = None
 
     def _move_dropped_run(self) -> None:
-        """The Trainer would overwrite and rotate its checkpoints, and resume from the highest."""
+        """Moves that run's checkpoints aside, or the Trainer would overwrite or resume them."""
         folder = Path(self._args.output_dir)
         for path in list(folder.glob("checkpoint-[0-9]*")):
             aside = folder / self._replica.dropped_folder / path.name
@@ -73,7 +81,7 @@ class Saver:
                 os.renames(path, aside)
         self._dropped_run = None
 
-    def _write(self, *arguments: Any, **named: Any) -> Notes:
+    def _write(self, *arguments: object, **named: object) -> Notes:
         state = self._state
         if self._dropped_run is not None and self._args.should_save:
             self._move_dropped_run()
@@ -88,7 +96,7 @@ class Saver:
         }
 
     def _follow(self, notes: Notes) -> None:
-        """The Trainer removes old checkpoints, but not the best one. So all must know the same."""
+        """Adopts a peer's best checkpoint, so that our Trainer does not delete it as an old one."""
         state = self._state
         if notes["metric"] is None:
             return
@@ -100,6 +108,7 @@ class Saver:
 
 
 def _run_of(checkpoint: Path) -> str | None:
+    """The name of the run that wrote this checkpoint, if it is known."""
     try:
         state = json.loads((checkpoint / "trainer_state.json").read_bytes())
         return str(state["stateful_callbacks"][RECORD]["version"][0])

@@ -1,4 +1,12 @@
-"""The callback that takes a Lightning Trainer into the mesh."""
+"""MeshCallback for PyTorch Lightning, which makes a Trainer one replica of a run.
+
+The callback forwards Lightning's hooks to a _Training, which lasts for one `fit`. That object
+
+- syncs after each optimizer step, through _framework_replica.py;
+- does a global average (a *consensus*) before Lightning validates or saves;
+- moves the Trainer's counters when the run's step jumps, as after a join (_lightning_position.py);
+- saves on signals and stops, and leaves a marker from which the next `fit` resumes.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +28,23 @@ from .._ranks.process_group import world_ranks
 from . import _lightning_position as positions
 from . import _time_limit
 from ._averages import Average
-from ._resume_marker import ResumeMarker, first_rates, scale_rates
+from ._framework_replica import (
+    NO_STOP,
+    FrameworkReplica,
+    Record,
+    Settings,
+    check_options,
+    next_multiple,
+)
 from ._lightning_best import take_best
 from ._lightning_deferred import Deferred
 from ._lightning_position import Position
 from ._lightning_resume import make_exit, take_sigterm, use_resume_marker
 from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
-from ._framework_replica import NO_STOP, FrameworkReplica, Settings, check_options, next_multiple
+from ._resume_marker import ResumeMarker, first_rates, scale_rates
 from ._saving import save_with_lightning
 
-# Lightning comes under two names, and their classes do not mix.
+# Lightning is installed under two names, whose classes are not interchangeable. Use the script's.
 if TYPE_CHECKING:
     import lightning.pytorch as pl
 elif "lightning.pytorch" not in sys.modules and (
@@ -41,7 +56,7 @@ else:
 
 __all__ = ["MeshCallback"]
 
-_SIGNAL_NAME = "last-signal.ckpt"  # ckpt_path="last" finds such a name
+_SIGNAL_NAME = "last-signal.ckpt"  # saved at a signal or a stop; ckpt_path="last" finds it
 
 
 class MeshCallback(pl.Callback):
@@ -74,10 +89,10 @@ class MeshCallback(pl.Callback):
     ) -> None:
         check_options(options)
         self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
-        self._record: Any = None  # from a checkpoint, or from the end of the last training
+        self._record: Record | None = None  # from a checkpoint, or from the last training
         self._training: _Training | None = None
         self._marker: ResumeMarker | None = None  # of the present call of Trainer.fit
-        self._rates: list[float] = []
+        self._rates: list[float] = []  # the script's learning rates
 
     def state_dict(self) -> dict[str, Any]:
         record = self._record if self._training is None else self._training.record()
@@ -95,7 +110,7 @@ class MeshCallback(pl.Callback):
             self._marker, settings = None, self._settings
             use_resume_marker(trainer, make, settings.options["run_id"] or "", settings.start_over)
 
-    def on_fit_start(self, trainer: Any, *unused: Any) -> None:
+    def on_fit_start(self, trainer: Any, *unused: object) -> None:
         self._rates = first_rates(trainer.optimizers)  # before a checkpoint replaces them
         # Where Lightning sees Slurm, it saves and requeues by a handler of its own.
         cluster = trainer._accelerator_connector.cluster_environment
@@ -104,7 +119,7 @@ class MeshCallback(pl.Callback):
         elif cluster.requeue_signal == signal.SIGUSR1:
             _time_limit.leave_to_framework()
 
-    def on_train_start(self, trainer: pl.Trainer, *unused: Any) -> None:
+    def on_train_start(self, trainer: pl.Trainer, *unused: object) -> None:
         # A checkpoint has been loaded by now.
         marker = self._marker
         if marker is not None:
@@ -114,41 +129,41 @@ class MeshCallback(pl.Callback):
         self._training = _Training(trainer, self._settings, self._record, marker)
         self.mesh = self._training.mesh
 
-    def on_train_epoch_start(self, *unused: Any) -> None:
+    def on_train_epoch_start(self, *unused: object) -> None:
         if self._training is not None:
             self._training.give_own_data_order()
 
-    def on_train_batch_start(self, *unused: Any) -> None:
+    def on_train_batch_start(self, *unused: object) -> None:
         if self._training is not None:
             self._training.follow_run(is_before_batch=True)
 
-    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *unused: Any) -> None:
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *unused: object) -> None:
         if self._training is not None:
             self._training.end_batch(outputs.get("loss") if isinstance(outputs, dict) else outputs)
 
-    def on_validation_start(self, *unused: Any) -> None:
+    def on_validation_start(self, *unused: object) -> None:
         if self._training is not None:
             self._training.average()
 
-    def on_validation_batch_end(self, *unused: Any) -> None:
+    def on_validation_batch_end(self, *unused: object) -> None:
         if self._training is not None:
             self._training.end_validation_batch()
 
-    def on_train_epoch_end(self, *unused: Any) -> None:
+    def on_train_epoch_end(self, *unused: object) -> None:
         if self._training is not None:
             self._training.end_epoch()
 
-    def on_train_end(self, *unused: Any) -> None:
+    def on_train_end(self, *unused: object) -> None:
         if self._training is not None:
             self._training.finish()
         self._leave()
 
-    def on_fit_end(self, *unused: Any) -> None:
+    def on_fit_end(self, *unused: object) -> None:
         marker, self._marker = self._marker, None
         if marker is not None:
             marker.finish()
 
-    def on_exception(self, *unused: Any) -> None:
+    def on_exception(self, *unused: object) -> None:
         self._marker = None
         try:
             if self._training is not None:
@@ -164,26 +179,31 @@ class MeshCallback(pl.Callback):
 
 
 class _Training:
-    """One call of Trainer.fit. It is itself a part of `state`, and gives joiners the position."""
+    """One call of Trainer.fit.
+
+    It is itself an object in Mesh's `state`: its state_dict is the Trainer's position, which a
+    joiner needs. A *saver* is a ModelCheckpoint, and a *stopper* an EarlyStopping.
+    """
 
     def __init__(
-        self, trainer: Any, settings: Settings, record: Any, marker: ResumeMarker | None
+        self, trainer: Any, settings: Settings, record: Record | None, marker: ResumeMarker | None
     ) -> None:
         self._marker = marker
         self._trainer, self._module = trainer, trainer.lightning_module
         self._savers = self._callbacks(pl.callbacks.ModelCheckpoint)
         self._averages_checkpoints = settings.averages_checkpoints
-        self._noted_save = 0  # the global_step of the savers' last checkpoint
+        self._noted_save = 0  # the global_step of the savers' last reported checkpoint
         self._averaged_savers = self._savers if settings.averages_checkpoints else []
         self._stoppers = self._callbacks(pl.callbacks.EarlyStopping)
         self._deferred: list[Deferred] = []
-        # `_own` is where the Trainer is. `_known` is where the schedulers are: at the same place,
-        # or where the replica was whose state has arrived.
+        # `_own` is the Trainer's position. `_known` is the schedulers' position. They are equal,
+        # except after state has arrived from a peer, when `_known` is that peer's position.
         self._own = self._known = positions.read_position(trainer)
         self._has_stepped = False
+        # a loaded checkpoint that must not be overwritten
         self._dropped_file: os.stat_result | None = None
-        self._show_loss_at = 0  # a step
-        self._loaders: Any = None  # those that have their own order
+        self._show_loss_at = 0  # the next step at which to report the loss
+        self._loaders: Any = None  # the loaders that already have their own order
         self._ranks = world_ranks(trainer.world_size)
         self._shared = {
             id(saver): SharedSaver(saver, self._ranks, lambda: self._replica.version)
@@ -213,7 +233,7 @@ class _Training:
         self._known = Position(**state)
 
     def give_own_data_order(self) -> None:
-        """Lightning may make new loaders for each epoch."""
+        """Call it in each epoch, because Lightning may create new loaders."""
         loop = self._trainer.fit_loop
         if loop._combined_loader is not self._loaders:
             self._loaders = loop._combined_loader
@@ -221,7 +241,7 @@ class _Training:
                 iter(loop._data_fetcher)  # its workers have drawn the first order already
 
     def _show_loss(self, loss: Any, step: int) -> None:
-        """To read a loss waits for the GPU, so this happens only as often as Lightning logs."""
+        """Reports the loss only as often as Lightning logs, because reading it syncs the GPU."""
         every = self._trainer.log_every_n_steps
         if every and step >= self._show_loss_at and torch.is_tensor(loss) and loss.numel() == 1:
             self._show_loss_at = step + every
@@ -229,7 +249,7 @@ class _Training:
             self.mesh.show_loss(loss.item() * self._trainer.accumulate_grad_batches)
 
     def _note_saves(self) -> None:
-        """Lightning has no hook that names the file of a checkpoint."""
+        """Reports new checkpoints. It polls the savers, as no hook names a checkpoint's file."""
         for saver in self._savers:
             path = getattr(saver, "_last_checkpoint_saved", "")
             if path and saver._last_global_step_saved > self._noted_save:
@@ -239,6 +259,7 @@ class _Training:
                     self._marker.note_checkpoint(self._noted_save, path)
 
     def end_batch(self, loss: Any) -> None:
+        """After each batch: syncs, follows the run's step, and saves or exits if that is due."""
         position = positions.read_position(self._trainer)
         if position.step != self._own.step:  # else the batch has only accumulated gradients
             self._own = self._known = position
@@ -247,7 +268,7 @@ class _Training:
             self._note_saves()
             self._replica.step(loss, self._next_stop(position))
             if self._is_consensus_step() and not self._replica.stop_handler.is_urgent:
-                self._replica.average()  # now, because a consensus may change the step
+                self._replica.average()  # before `follow_run`, because it may change the step
             self.follow_run(is_before_batch=False)
             if (plan := self._replica.stop_handler.plan).write == WriteKind.LAST:
                 self._activate_marker()
@@ -261,6 +282,7 @@ class _Training:
             self.follow_run(is_before_batch=False)
 
     def end_validation_batch(self) -> None:
+        """Leaves a validation early if a signal has come."""
         if self._replica.stop_handler.is_signalled():
             self._activate_marker()
             self._replica.stop_handler.leave_evaluation(functools.partial(make_exit, self._trainer))
@@ -270,12 +292,13 @@ class _Training:
             self.average()
 
     def average(self) -> None:
-        if self._has_stepped:  # a resumed Trainer may repeat a validation, which no other one does
+        """Does a global average, which also delivers another replica's early stop."""
+        if self._has_stepped:  # a resumed Trainer may repeat a validation that no peer does
             self._replica.average()
             self._trainer.should_stop |= self.mesh.should_stop
 
     def follow_run(self, is_before_batch: bool) -> None:
-        """Moves the Trainer to the run's step, if it is elsewhere."""
+        """Moves the Trainer and its per-epoch schedulers to the run's step, if it is elsewhere."""
         target = self._target()
         waiting = [part for part in self._deferred if part.is_waiting]
         if waiting:
@@ -290,6 +313,7 @@ class _Training:
         self._trainer.should_stop |= self.mesh.should_stop
 
     def finish(self) -> None:
+        """Ends the training with a global average, and with the best checkpoint of all replicas."""
         # A Timer also sets should_stop, but only for this replica.
         has_triggered = self._trainer.should_stop and any(map(_has_triggered, self._stoppers))
         if has_triggered and not self._has_run_ended():
@@ -301,15 +325,14 @@ class _Training:
             for saver in self._savers:
                 if saver.monitor is not None and saver.save_top_k != 0:
                     take_best(self._trainer, saver, self._replica)
-        if (
-            self._replica.stop_handler.is_signalled()
-        ):  # that signal ends the script before its last lines
+        if self._replica.stop_handler.is_signalled():
+            # The signal will end the script before its last lines have run.
             self._activate_marker()
         elif self._marker is not None and self._has_run_ended():
             self._marker.is_active = False
 
     def abort(self) -> None:
-        """An exception ends the training."""
+        """An exception ends the training. Saves first if a signal has caused it."""
         if self._replica.stop_handler.is_signalled():
             self._activate_marker()
             if self._replica.stop_handler.may_save_at_error() and self._has_stepped:
@@ -326,7 +349,10 @@ class _Training:
         self._replica.leave()
 
     def _forget_dropped_run(self) -> None:
-        """Its scores would stop this run early, and make its model this run's best one."""
+        """Forgets the scores in a loaded checkpoint of another run, whose weights were replaced.
+
+        They would stop this run early, or pass that run's model off as this run's best.
+        """
         for saver in self._savers:
             forget_checkpoints(saver)
         for stopper in self._stoppers:
@@ -338,6 +364,7 @@ class _Training:
             self._dropped_file = os.stat(path)
 
     def _save_for_resume(self, averages: bool) -> None:
+        """Saves for a signal or an operator, after a global average if `averages`."""
         if averages:
             self.average()
             self.follow_run(is_before_batch=False)
@@ -357,7 +384,8 @@ class _Training:
 
         self._replica.stop_handler.save(usual, save)
 
-    def _enter(self, settings: Settings, record: Any) -> FrameworkReplica:
+    def _enter(self, settings: Settings, record: Record | None) -> FrameworkReplica:
+        """Joins the run. Averaging callbacks are added to the model, so that they are synced."""
         trainer, model = self._trainer, self._module
         local = settings.options.get("local", ())
         local = [local] if isinstance(local, str) else local
@@ -376,6 +404,7 @@ class _Training:
         return [each for each in self._trainer.callbacks if isinstance(each, kind)]
 
     def _state(self) -> dict[str, Any]:
+        """Mesh's `state`. Optimizers load late if epoch hooks may change their groups."""
         trainer, tuners = self._trainer, self._callbacks(pl.callbacks.BaseFinetuning)
         state = {f"optimizer {k}": each for k, each in enumerate(trainer.optimizers)}
         hook = type(self._module).on_train_epoch_start
@@ -390,7 +419,10 @@ class _Training:
         return {**state, "position": self}
 
     def _load_at_known_position(self, parts: list[Deferred]) -> None:
-        """The mesh has moved the schedulers on from there already, so their rates stay."""
+        """Runs the epoch hooks up to the peer's position, and then loads the deferred state.
+
+        The present learning rates are kept, because Mesh has already advanced the schedulers.
+        """
         optimizers = [config.scheduler.optimizer for config in self._trainer.lr_scheduler_configs]
         rates = [[group["lr"] for group in each.param_groups] for each in optimizers]
         positions.begin_epochs(self._trainer, last=self._known.epoch - (self._known.batch == 0))
@@ -401,6 +433,7 @@ class _Training:
                 group["lr"] = rate
 
     def _target(self) -> Position:
+        """The position that corresponds to the run's step."""
         batches = self._trainer.num_training_batches
         return positions.position_at(self._replica.steps, self._known, batches)
 
@@ -417,9 +450,12 @@ class _Training:
         return int(min(positions.last_step(self._trainer, self._known), NO_STOP))
 
     def _next_stop(self, now: Position) -> int:
-        """The first step from `now` on that Lightning must not skip."""
+        """The next step at which Lightning validates, saves or ends an epoch.
+
+        It is never skipped.
+        """
         trainer = self._trainer
-        steps = [NO_STOP - now.step]  # from now
+        steps = [NO_STOP - now.step]  # candidates, counted from now
         if not math.isinf(trainer.num_training_batches):
             steps.append(math.ceil((trainer.num_training_batches - now.batch) / now.accumulation))
         interval = trainer.val_check_batch
@@ -434,7 +470,7 @@ class _Training:
         return now.step + min(steps)
 
     def _is_consensus_step(self) -> bool:
-        """Whether Lightning needs the common model right after the run's step."""
+        """Whether Lightning validates or saves right after this step, and so needs an average."""
         trainer, now = self._trainer, self._target()
         if now.batch == 0:
             return False
@@ -451,10 +487,12 @@ class _Training:
         return validates and bool(trainer.enable_validation)
 
     def _averages_after_epoch(self, epoch: int) -> bool:
+        """Whether a saver or a stopper acts at the end of this epoch."""
         saves = any(_divides(saver.every_n_epochs, epoch + 1) for saver in self._averaged_savers)
         return saves or any(stopper._check_on_train_epoch_end for stopper in self._stoppers)
 
     def _is_time_to_save(self, saver: Any) -> bool:
+        """Whether this saver's `train_time_interval` is over, by the clock of rank 0."""
         if saver._train_time_interval is None or saver._last_time_checked is None:
             return False
         seconds = time.monotonic() - saver._last_time_checked
@@ -463,10 +501,11 @@ class _Training:
 
 
 def _has_triggered(stopper: Any) -> bool:
+    """Whether this EarlyStopping has asked the Trainer to stop."""
     reason = getattr(stopper, "stopping_reason", None)  # from Lightning 2.6 on
     return bool(stopper.stopped_epoch if reason is None else reason.value)
 
 
 def _divides(interval: float | None, count: int) -> bool:
-    """An interval of None or 0 is turned off."""
+    """Whether `count` is a multiple of `interval`. None or 0 means never."""
     return bool(interval and count % interval == 0)

@@ -1,4 +1,13 @@
-"""The callback that takes the Trainer of transformers into the mesh."""
+"""MeshCallback for Hugging Face transformers, which makes a Trainer one replica of a run.
+
+Importing this module wraps Trainer.train, so that a stopped training can resume by itself. During
+each `train` call a _Training
+
+- syncs after each optimizer step, through _framework_replica.py;
+- does a global average (a *consensus*) before the Trainer evaluates or saves;
+- moves the Trainer's step and epoch when the run's step jumps, as after a join;
+- saves on signals and stops, and leaves a marker from which the next `train` resumes.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +26,8 @@ from .._mesh import Mesh
 from .._native.saving import SavePlan, WriteKind
 from .._ranks.process_group import world_ranks
 from . import _time_limit
-from ._resume_marker import ResumeMarker, first_rates, scale_rates
 from ._framework_replica import FrameworkReplica, Settings, check_options, next_multiple
+from ._resume_marker import ResumeMarker, first_rates, scale_rates
 from ._saving import replaced
 from ._shared_folder import SharedFolder
 from ._transformers_saver import RECORD, Saver
@@ -74,7 +83,7 @@ class MeshCallback(transformers.TrainerCallback):
         self._rate_factors: list[float] = []
 
     def _train(self, trainer: Any, train: Callable[..., Any], given: dict[str, Any]) -> Any:
-        """Surrounds Trainer.train, which has no hook before it reads a checkpoint."""
+        """Wraps Trainer.train to choose its checkpoint, because no hook runs early enough."""
         args, name = trainer.args, self._settings.options["run_id"] or ""
         marker = ResumeMarker(
             str(args.output_dir), name, trainer.model, world_ranks(args.world_size)
@@ -85,7 +94,7 @@ class MeshCallback(transformers.TrainerCallback):
             if start is True:  # the Trainer would refuse a folder without checkpoints
                 start = transformers.trainer_utils.get_last_checkpoint(args.output_dir)
         given["resume_from_checkpoint"] = marker.find() if start is None else start
-        # The Trainer keeps an optimizer that it has made, for the next call.
+        # Remember the first rates, because the Trainer reuses its optimizer in the next call.
         rates = first_rates(filter(None, [trainer.optimizer]))
         rates = vars(trainer).setdefault("_weightmesh_rates", rates) or [args.learning_rate]
         self._marker, self._rate_factors = marker, marker.rate_factors(rates)
@@ -110,19 +119,22 @@ class MeshCallback(transformers.TrainerCallback):
         self._training = _Training(variables, self._settings, loader, self._marker)
         self.mesh = self._training.mesh
 
-    def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
+    def on_step_end(self, *unused: object, **unused_too: object) -> None:
         if self._training is not None:
             self._training.step()
 
-    def on_train_end(self, *unused: Any, **unused_too: Any) -> None:
+    def on_train_end(self, *unused: object, **unused_too: object) -> None:
         training, self._training = self._training, None
         if training is not None:
             training.finish()
 
 
 class _Training(transformers.TrainerCallback):
-    """One call of Trainer.train. It adds itself as the last callback, so its hooks see what all
-    other callbacks have decided. `variables` are those of the Trainer's loop over the epochs."""
+    """One call of Trainer.train.
+
+    It adds itself as the last callback, so that its hooks see what all other callbacks have
+    decided. `variables` are the local variables of the Trainer's loop over the epochs.
+    """
 
     def __init__(
         self,
@@ -141,6 +153,8 @@ class _Training(transformers.TrainerCallback):
         self._epoch_steps = math.ceil(self._batches / self._args.gradient_accumulation_steps)
         self._needs_loss = settings.options.get("local_steps") is not None
         self._loss_sum: Any = None  # the Trainer's sum of losses before the step
+        # Whether the step has ever jumped, whether it has jumped backwards, and whether the Trainer
+        # was about to stop before the present evaluation.
         self._has_jumped = self._has_gone_back = self._was_ending = False
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
         start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
@@ -173,18 +187,19 @@ class _Training(transformers.TrainerCallback):
             trainer._finalize_training = functools.partial(self._train_and_finalize, variables)
 
     def step(self) -> None:
+        """Syncs after an optimizer step, and moves the Trainer to the run's step."""
         loss = None if self._loss_sum is None else self._trainer._tr_loss - self._loss_sum
         self._replica.step(loss, self._next_stop())
         self._follow_run()
 
     def finish(self) -> None:
+        """Ends a training that has returned, with the best model of all replicas if wanted."""
         try:
             has_run_ended = self.mesh.steps >= self._state.max_steps or self.mesh.should_stop
             if self._args.load_best_model_at_end and has_run_ended and self._replica.has_averaged:
                 self._saver.take_best()
-            if (
-                self._replica.stop_handler.is_signalled()
-            ):  # that signal ends the script before its last lines
+            if self._replica.stop_handler.is_signalled():
+                # The signal will end the script before its last lines have run.
                 self._activate_marker()
             elif self._marker is not None:
                 self._marker.is_active &= not has_run_ended
@@ -193,7 +208,7 @@ class _Training(transformers.TrainerCallback):
             self.leave()
 
     def abort(self) -> None:
-        """An exception ends the training. The Trainer has no hook for that."""
+        """An exception ends the training. Saves first if a signal has caused it."""
         try:
             if (
                 self in self._trainer.callback_handler.callbacks
@@ -209,6 +224,7 @@ class _Training(transformers.TrainerCallback):
             self.leave()
 
     def leave(self) -> None:
+        """Removes our patches from the Trainer, and leaves the run. A second call does nothing."""
         callbacks = self._trainer.callback_handler.callbacks
         if self in callbacks:
             callbacks.remove(self)
@@ -218,15 +234,18 @@ class _Training(transformers.TrainerCallback):
                 vars(self._trainer).pop("_finalize_training", None)
             self._replica.leave()
 
-    def on_log(self, *unused: Any, **parts: Any) -> None:
+    def on_log(self, *unused: object, **parts: Any) -> None:
         if "loss" in parts["logs"]:
             self.mesh.show_loss(float(parts["logs"]["loss"]))
 
-    def on_step_begin(self, *unused: Any, **unused_too: Any) -> None:
+    def on_step_begin(self, *unused: object, **unused_too: object) -> None:
         if self._needs_loss and hasattr(self._trainer, "_tr_loss"):
             self._loss_sum = self._trainer._tr_loss.clone()
 
-    def on_step_end(self, *unused: Any, **unused_too: Any) -> None:
+    def on_step_end(self, *unused: object, **unused_too: object) -> None:
+        """Makes the Trainer save if a signal or an operator asks, after an average if there is
+        time.
+        """
         control, stop_handler = self._trainer.control, self._replica.stop_handler
         if (
             stop_handler.is_urgent
@@ -240,35 +259,38 @@ class _Training(transformers.TrainerCallback):
         if not stop_handler.is_urgent:
             control.should_save |= bool(plan.write)
             self._average_if_needed()
-        control.should_save |= bool(plan.write)  # a consensus may have moved the step
+        # again, because the average may have moved the step
+        control.should_save |= bool(plan.write)
         if plan.write == WriteKind.LAST:  # an evaluation may take too long, and may veto the save
             control.should_evaluate = False
 
-    def on_save(self, *unused: Any, **unused_too: Any) -> None:
+    def on_save(self, *unused: object, **unused_too: object) -> None:
         if not self._is_cut_short and self._replica.stop_handler.conclude():
             self._is_cut_short = self._trainer.control.should_training_stop = True
             if self._args.save_total_limit == 1:
-                self._state.best_model_checkpoint = None  # or the Trainer's end removes the new one
+                # or the Trainer deletes the new checkpoint
+                self._state.best_model_checkpoint = None
 
-    def on_epoch_end(self, *unused: Any, **unused_too: Any) -> None:
+    def on_epoch_end(self, *unused: object, **unused_too: object) -> None:
         control = self._trainer.control
         is_wanted = control.should_epoch_stop or control.should_training_stop
         if self._is_cut_short or self._has_jumped and self._epoch_steps and not is_wanted:
-            # This replica's time or data has ended in the middle of the run's epoch.
+            # This replica's time or data has run out in the middle of the run's epoch.
             control.should_log = control.should_evaluate = control.should_save = False
         self._average_if_needed()
 
-    def on_prediction_step(self, *unused: Any, **unused_too: Any) -> None:
+    def on_prediction_step(self, *unused: object, **unused_too: object) -> None:
         if self._replica.stop_handler.is_signalled():
             self._activate_marker()
             self._replica.stop_handler.leave_evaluation()
 
-    def on_evaluate(self, *unused: Any, **unused_too: Any) -> None:
+    def on_evaluate(self, *unused: object, **unused_too: object) -> None:
+        """If another callback stops the training after an evaluation, all replicas stop."""
         if self._trainer.control.should_training_stop and not self._was_ending:
             self._replica.stop_run()
 
     def _save_checkpoint(self, *arguments: Any, **named: Any) -> None:
-        """Takes the place of the Trainer's method."""
+        """Replaces the Trainer's method, to share the folder and to record each checkpoint."""
         stop_handler, usual = self._replica.stop_handler, str(self._args.output_dir)
 
         def save(folder: str) -> Saved:
@@ -295,7 +317,10 @@ class _Training(transformers.TrainerCallback):
             self._marker.activate()
 
     def _forget_dropped_run(self) -> None:
-        """Its scores would stop this run early, and make its model this run's best one."""
+        """Forgets the scores in a loaded checkpoint of another run, whose weights were replaced.
+
+        They would stop this run early, or pass that run's model off as this run's best.
+        """
         state = self._state
         state.best_metric = state.best_model_checkpoint = state.best_global_step = None
         state.log_history = []
@@ -304,6 +329,7 @@ class _Training(transformers.TrainerCallback):
                 each.early_stopping_patience_counter = 0
 
     def _average_if_needed(self) -> None:
+        """Does a global average if the Trainer is about to evaluate, save or stop."""
         control = self._trainer.control
         saves_average = control.should_save and self._averages_checkpoints
         saves_average |= self._replica.stop_handler.plan.averages
@@ -315,7 +341,7 @@ class _Training(transformers.TrainerCallback):
         self._was_ending = control.should_training_stop
 
     def _intervals(self, with_saves: bool) -> list[int]:
-        """The steps between evaluations, and between checkpoints."""
+        """The periods, in steps, of the Trainer's evaluations and, if asked, of its checkpoints."""
         args, state = self._args, self._state
         save_strategy = args.save_strategy if with_saves else "no"
         intervals = [
@@ -330,12 +356,16 @@ class _Training(transformers.TrainerCallback):
         return any(self.mesh.steps % each == 0 for each in intervals)
 
     def _next_stop(self) -> int:
+        """The next step at which the Trainer evaluates, saves or ends an epoch.
+
+        It is never skipped.
+        """
         intervals = [self._epoch_steps, *self._intervals(with_saves=True)]
         stops = [next_multiple(self._state.global_step, each) for each in intervals if each]
         return int(min([self._state.max_steps, *stops]))
 
     def _follow_run(self) -> None:
-        """Gives the Trainer the run's step, and makes its decisions again for that step."""
+        """Moves the Trainer to the run's step, and redoes its log, evaluate and save decisions."""
         args, state, control = self._args, self._state, self._trainer.control
         counted, steps = state.global_step, self._replica.steps
         if counted != steps:
@@ -361,7 +391,7 @@ class _Training(transformers.TrainerCallback):
         self._has_jumped = True
         self._has_gone_back |= jump < 0
         self._set_epoch()
-        # The Trainer divides its sums of losses by the steps since these two.
+        # The Trainer divides its summed loss by the steps since these two, so they must jump along.
         for name in "_globalstep_last_logged", "_initial_global_step":
             if hasattr(self._trainer, name):
                 setattr(self._trainer, name, getattr(self._trainer, name) + jump)
@@ -373,8 +403,11 @@ class _Training(transformers.TrainerCallback):
             self._state.epoch = epochs + batches / self._batches
 
     def _run_epoch(self, *, epoch: int, **arguments: Any) -> None:
-        """Replaces the Trainer's method, because the Trainer fixes the number of its epochs at the
-        start. A replica needs more if it has gone back, and none if the run has ended."""
+        """Replaces the Trainer's method, because the Trainer fixes its number of epochs at the
+        start.
+
+        A replica needs more epochs if its step has gone back, and none if the run has ended.
+        """
         trainer = self._trainer
         try:
             while not trainer.control.should_training_stop:
@@ -394,7 +427,7 @@ class _Training(transformers.TrainerCallback):
             raise
 
     def _train_and_finalize(self, variables: dict[str, Any], *arguments: Any, **named: Any) -> Any:
-        """The Trainer runs no epoch after the last checkpoint of a run, but this run is earlier."""
+        """Trains before the Trainer finalizes, if its checkpoint is final but the run is behind."""
         trainer = self._trainer
         del trainer._finalize_training
         names = inspect.signature(vars(transformers.Trainer)["_run_epoch"]).parameters
@@ -405,8 +438,10 @@ class _Training(transformers.TrainerCallback):
 
 
 def _wrap_train() -> None:
-    """A callback may be added to a Trainer at any time, and is not told. So this wraps the class's
-    method. A Trainer without a MeshCallback is not affected."""
+    """Patches Trainer.train for the whole process. A Trainer without a MeshCallback is unaffected.
+
+    The class must be patched, because a callback can be added at any time and is not notified.
+    """
     train = transformers.Trainer.train
 
     @functools.wraps(train)
@@ -423,7 +458,7 @@ def _wrap_train() -> None:
 
 
 def _trainers_variables() -> dict[str, Any]:
-    """Of the method that calls the callback, which is not given its Trainer."""
+    """The local variables of the calling Trainer method. A callback is not given its Trainer."""
     frame = inspect.currentframe()
     while frame is not None:
         if isinstance(frame.f_locals.get("self"), transformers.Trainer):

@@ -1,4 +1,5 @@
-"""The command `weightmesh run`: it starts a daemon and trainers, watches them, and cleans up.
+"""The `weightmesh` command. `weightmesh run` starts a daemon and trainers, and supervises them.
 
-`launch` has the steps in their order. client/docs/launcher.md is the manual.
+main.py is the entry point, and launch.py has the steps of one *launch*: one `weightmesh run` on one
+machine. A *job* consists of the launches on all machines. client/docs/launcher.md is the manual.
 """

@@ -1,4 +1,8 @@
-"""Addresses and ports of this machine. Nothing here sends a packet, except to look up a name."""
+"""Parses network addresses, and finds the addresses and free ports of this machine.
+
+Nothing here sends a packet, except for DNS lookups. Routes and interfaces are read from Linux's
+/proc/net and by ioctl.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +16,11 @@ from pathlib import Path
 from typing import Iterable, NamedTuple
 
 LOOPBACK = "127.0.0.1"
-CONTROL_PORT = 7473
-PAGE_PORT = 7475
-_SIOCGIFADDR = 0x8915
-_TEMPORARY, _UNUSABLE = 0x01, 0x08 | 0x20  # flags of an IPv6 address: a duplicate, or deprecated
+CONTROL_PORT = 7473  # the daemon's default port, the only one that a job needs open
+PAGE_PORT = 7475  # the default port of its status page
+_SIOCGIFADDR = 0x8915  # the ioctl that returns an interface's IPv4 address
+# Flags in /proc/net/if_inet6: a temporary address, and one that is a duplicate or deprecated.
+_TEMPORARY, _UNUSABLE = 0x01, 0x08 | 0x20
 
 
 class Address(NamedTuple):
@@ -27,7 +32,7 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str, default_port: int) -> Address:
-    """Reads HOST, HOST:PORT or [IPV6]:PORT. The ValueError does not quote a possible token."""
+    """Parses HOST, HOST:PORT or [IPV6]:PORT. Errors never quote `text`, which may be a token."""
     found = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|([\w.-]+))(?::(\d{1,5}))?", text, re.ASCII)
     if found is None or not 0 < int(found[3] or 1) < 2**16:
         raise ValueError("write HOST:PORT or [IPV6]:PORT, with a port from 1 to 65535")
@@ -47,7 +52,7 @@ def is_loopback(host: str) -> bool:
 
 
 def try_port(host: str, port: int) -> int:
-    """`port`, or for 0 any free port, if a server could listen there now. Otherwise 0."""
+    """Returns `port`, or any free port for 0, if a server could listen there now. Otherwise 0."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.suppress(OSError), socket.socket(family) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -57,7 +62,7 @@ def try_port(host: str, port: int) -> int:
 
 
 def address_of_interface(name: str) -> str | None:
-    """Its IPv4 address, or else its IPv6 address, if there is such an interface and it has one."""
+    """The interface's IPv4 address, or else its IPv6 address. None if it has none or is unknown."""
     with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
         return socket.inet_ntoa(answer[20:24])
@@ -65,20 +70,21 @@ def address_of_interface(name: str) -> str | None:
 
 
 def _rows(table: str) -> list[list[str]]:
+    """The words of each line in a file of /proc/net."""
     with contextlib.suppress(OSError):  # the kernel may lack IPv6
         return [line.split() for line in Path("/proc/net", table).read_text().splitlines()]
     return []
 
 
 def _ipv6_addresses() -> dict[str, str]:
-    """A global one for each interface, if possible one that does not change."""
+    """One global address for each interface, preferably a permanent one."""
     rows = [row for row in _rows("if_inet6") if row[3] == "00" and not int(row[4], 16) & _UNUSABLE]
     rows.sort(key=lambda row: not int(row[4], 16) & _TEMPORARY)
     return {row[5]: str(ipaddress.IPv6Address(int(row[0], 16))) for row in rows}
 
 
 def address_towards(members: Iterable[Address]) -> str | None:
-    """This machine's address on the way to the first member to which it has a route."""
+    """The local address that the kernel would use to reach the first routable member."""
     for member in members:
         with contextlib.suppress(OSError):
             found = socket.getaddrinfo(*member, type=socket.SOCK_DGRAM)
@@ -90,7 +96,7 @@ def address_towards(members: Iterable[Address]) -> str | None:
 
 
 def address_of_host_name() -> str | None:
-    """What this machine's name stands for, if that is an address of its own beyond loopback."""
+    """The address of this machine's host name, if that is one of its own and not loopback."""
     with contextlib.suppress(OSError, UnicodeError):
         host = socket.gethostbyname(socket.gethostname())
         if not is_loopback(host) and try_port(host, 0):
@@ -99,7 +105,7 @@ def address_of_host_name() -> str | None:
 
 
 def _routes() -> list[tuple[bool, bool, int, str]]:
-    """Whether each is no default route, whether it is for IPv6, its metric and its interface."""
+    """All routes as (is not a default route, is IPv6, metric, interface), the best first."""
     routes = [(int(row[7], 16) != 0, False, int(row[6]), row[0]) for row in _rows("route")[1:]]
     routes += [(row[1] != "00", True, int(row[5], 16), row[9]) for row in _rows("ipv6_route")]
     return sorted(routes)
@@ -116,7 +122,10 @@ def routed_address() -> str | None:
 
 
 class OwnHost:
-    """Finds a new address if this machine loses `host`. An address of NAT or loopback stays."""
+    """Finds a replacement if this machine loses the address `host`, as when a laptop roams.
+
+    An address that the machine never had itself, such as that of its NAT, is never replaced.
+    """
 
     def __init__(self, host: str, may_change_interface: bool) -> None:
         self._host = host
@@ -131,7 +140,7 @@ class OwnHost:
             self._interfaces = [n for n in names if _address_at(n, self._is_ipv6) == number]
 
     def find(self) -> str | None:
-        """`host`, or else the address of its interface, or else that of the default route."""
+        """`host` if it still works; else the address of its interface or of the default route."""
         if not self._number or try_port(self._number, 0):
             return self._host
         defaults = [route[3] for route in _routes() if route[:2] == (False, self._is_ipv6)]

@@ -1,4 +1,8 @@
-"""Makes sure that no process outlives the launch, also none that a trainer has started."""
+"""Process management by /proc and prctl, so that no process outlives the launch.
+
+That includes the processes that a trainer has started, such as data loader workers. They get
+SIGTERM, and SIGKILL after a grace period. The period is longer while one is writing a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,16 @@ import time
 from pathlib import Path
 from typing import Callable, Collection, Iterator
 
-GRACE_SECONDS = 5  # from SIGTERM to SIGKILL
-# A process has a memory file of this name while SIGTERM makes it write a checkpoint.
+GRACE_SECONDS = 5  # from SIGTERM to SIGKILL, for a process with nothing to save
+# A trainer keeps a memfd of this name open while SIGTERM would make it write a checkpoint.
 CHECKPOINT_MARK = "checkpoint-of-weightmesh"
-CHECKPOINT_GRACE_SECONDS = 120
-_KILL_SECONDS_MAX = 30  # a process that waits for a dead disk or GPU does not end at all
+CHECKPOINT_GRACE_SECONDS = 120  # the same for such a trainer, whose upload may be slow
+# How long to wait after SIGKILL. A process that is stuck on a dead disk or GPU never ends.
+_KILL_SECONDS_MAX = 30
 _PAUSE_SECONDS = 0.02
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
+# Indices into the result of `_fields`.
 _PARENT, _GROUP, _TERMINAL, _FOREGROUND_GROUP, _START = 1, 2, 4, 5, 19
 _libc = ctypes.CDLL(None)
 
@@ -28,7 +34,7 @@ def _prctl(option: int, value: int) -> None:
 
 
 def adopt_orphans() -> None:
-    """From now on a descendant whose parent ends becomes a child of this process."""
+    """Makes this process a subreaper: descendants whose parent ends become its children."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
@@ -45,7 +51,7 @@ def ends_with_parent(signal_number: int, ignored: Collection[int] = ()) -> Calla
 
 
 def _fields(pid: int) -> list[bytes]:
-    """Those of /proc/PID/stat, from the state on. Empty if the process has ended."""
+    """The fields of /proc/PID/stat, from the state on. Empty if the process has ended."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
@@ -62,12 +68,12 @@ def has_terminal(pid: int) -> bool:
 
 
 def started_at(pid: int) -> float:
-    """By CLOCK_BOOTTIME; 0 if the process has ended."""
+    """The process's start time in seconds of CLOCK_BOOTTIME; 0 if it has ended."""
     return _status(pid, _START) / os.sysconf("SC_CLK_TCK")
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether it waits for SIGCONT, also under a debugger."""
+    """Whether the process is suspended by a signal or a debugger."""
     return _fields(pid)[:1] in ([b"T"], [b"t"])
 
 
@@ -84,12 +90,13 @@ def ancestors() -> Iterator[int]:
 
 
 def list_children(parent: int = 0) -> set[int]:
+    """The direct children of `parent`, by default of this process."""
     pids = map(int, filter(str.isdigit, os.listdir("/proc")))
     return {pid for pid in pids if _status(pid, _PARENT) == (parent or os.getpid())}
 
 
 def is_grace_over(pid: int, seconds: float) -> bool:
-    """Whether SIGKILL is due, this long after SIGTERM."""
+    """Whether the process should get SIGKILL now, `seconds` after its SIGTERM."""
     return seconds > GRACE_SECONDS and (seconds > CHECKPOINT_GRACE_SECONDS or not _saves(pid))
 
 
@@ -103,7 +110,7 @@ def _saves(pid: int) -> bool:
 
 
 def reap_orphans(spared: Collection[int]) -> None:
-    """Removes children that have ended. Those in `spared` are left to their Popen objects."""
+    """Collects the exit status of ended children. Those in `spared` are left to their Popen."""
     with contextlib.suppress(ChildProcessError):
         while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             if ended.si_pid in spared:
@@ -112,7 +119,7 @@ def reap_orphans(spared: Collection[int]) -> None:
 
 
 def end_children(spared: Collection[int] = ()) -> None:
-    """Ends all other children, and then their children. Requires adopt_orphans()."""
+    """Ends all children except `spared`, and then their children. Requires adopt_orphans()."""
     began, spared_until = time.monotonic(), 0.0
     warned: set[int] = set()
     while children := list_children().difference(spared):

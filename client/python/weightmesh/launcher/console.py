@@ -1,4 +1,8 @@
-"""Console: where the output of this machine's trainers goes, and the progress line below it."""
+"""Routes the output of this machine's trainers, and shows the progress line below it.
+
+If several trainers share a stream, or it carries the progress line, their output passes through a
+Relay, which keeps lines whole and labels them on a terminal. Otherwise they inherit the stream.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +15,18 @@ from . import messages
 from .children import is_in_background
 from .relay import Relay
 
-RAW_VARIABLE = "WEIGHTMESH_RAW_OUTPUT"
+RAW_VARIABLE = "WEIGHTMESH_RAW_OUTPUT"  # 1: trainers always inherit the streams
 _STDIN, _STDOUT, _STDERR = range(3)
-_USUAL_COLUMNS = 80
+_USUAL_COLUMNS = 80  # if the terminal does not report its width
 
 
 class Console:
-    """For `count` trainers, each of which is a `noun`.
-
-    A stream goes through a Relay if several trainers share it, or if it has the progress line.
-    Otherwise the trainers inherit it.
-    """
+    """The output of `count` trainers. `noun` labels their lines, as in "[replica 0]"."""
 
     def __init__(self, count: int, noun: str) -> None:
         self._relays: dict[int, Relay] = {}
         is_raw = os.environ.get(RAW_VARIABLE, "") not in ("", "0")
-        is_raw |= None in (sys.stdout, sys.stderr)  # a closed stream's number is in other use
+        is_raw |= None in (sys.stdout, sys.stderr)  # a closed stream's descriptor may be reused
         self.shows_progress = not is_raw and os.isatty(_STDERR) and os.getenv("TERM") != "dumb"
         if is_raw:
             return
@@ -40,7 +40,7 @@ class Console:
 
     @contextlib.contextmanager
     def streams(self, trainer: int) -> Iterator[tuple[int | None, int | None]]:
-        """The standard output and error for a process that starts in this block."""
+        """Yields Popen's stdout and stderr for a trainer that starts in this block."""
         opened: dict[Relay | None, int] = {}
         try:
             for relay in set(self._relays.values()):
@@ -51,22 +51,26 @@ class Console:
                 os.close(descriptor)
 
     def show_progress(self, text: str) -> None:
-        """An empty text removes the line."""
+        """Redraws the progress line. An empty text removes it."""
         if not self.shows_progress:
             return
         columns = _USUAL_COLUMNS
         with contextlib.suppress(OSError):
             columns = os.get_terminal_size(_STDERR).columns or columns
-        # The parent is the process that the user's shell has started.
+        # Our parent is the process that the shell started (guard.py), so it has the terminal.
         line = None if is_in_background(os.getppid()) else text[: columns - 1].encode()
         self._relays[_STDERR].show_status(line)
 
     def follow_window(self) -> None:
+        """Passes a new terminal size on to the trainers."""
         for relay in self._relays.values():
             relay.copy_window_size()
 
     def finish(self, seconds: float) -> bool:
-        """As in Relay. The trainers must have ended."""
+        """Flushes the output of the ended trainers.
+
+        Returns False if it needs more than `seconds`.
+        """
         return all(relay.finish(seconds) for relay in self._relays.values())
 
 

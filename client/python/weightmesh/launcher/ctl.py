@@ -1,4 +1,9 @@
-"""Makes the certificates of one launch, and asks its daemon, both by weightmeshctl."""
+"""Runs the program weightmeshctl, to create certificates and to query the launch's daemon.
+
+The job's token is the secret of a certificate authority. So every machine that has the token can
+issue its own certificates for mutual TLS. Using weightmeshctl spares this package a dependency on
+gRPC.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +17,11 @@ from typing import Any, NamedTuple
 from .addresses import Address
 from .job_token import Token
 
-USER_CERTIFICATE = "operator/user"
+USER_CERTIFICATE = "operator/user"  # ROLE/NAME of the certificate for the user's commands
 
 
 class Ctl:
-    """The certificates go into `folder`."""
+    """Issues certificates into `folder`, beginning with the user's."""
 
     def __init__(self, program: Path, folder: Path, token: Token) -> None:
         self._program = program
@@ -25,7 +30,10 @@ class Ctl:
         self.user_certificate = self.certify(*USER_CERTIFICATE.split("/"))
 
     def certify(self, role: str, name: str) -> Path:
-        """Returns the folder of a new certificate, signed by the token's authority."""
+        """Returns the folder of a new certificate.
+
+        The token is passed on stdin, where none see it.
+        """
         words = "certificates", "new", str(self._folder), f"--{role}={name}", "--any-date"
         secret = "--secret-file=/proc/self/fd/0"
         done = _run(self._program, *words, secret, given=self._token.digits)
@@ -39,19 +47,24 @@ class Ctl:
 
 
 class DaemonClient(NamedTuple):
+    """Sends weightmeshctl commands to the daemon at `address`."""
+
     program: Path
     address: Address
     certificate: Path
 
     def query(self, command: str) -> Any:
-        """The command's JSON. RuntimeError: the daemon does not answer."""
+        """Runs a command, and returns its JSON output. Raises RuntimeError if it fails."""
         done = _run(self.program, *self._options(), "--output=json", command)
         if done.returncode != 0:
             raise RuntimeError(done.stderr.strip())
         return json.loads(done.stdout)
 
     def progress(self) -> dict[str, Any]:
-        """By run. Empty if the daemon does not answer, or is too old for it."""
+        """The progress of each run, by its id.
+
+        Empty if the daemon does not answer or is too old.
+        """
         try:
             return {run["run_id"]: run for run in self.query("status")["runs"]}
         except (RuntimeError, OSError):
@@ -63,6 +76,7 @@ class DaemonClient(NamedTuple):
         return subprocess.run(line, env=_environment(), check=False).returncode
 
     def line_for_user(self) -> str:
+        """The beginning of a shell command with which the user can query this daemon."""
         return shlex.join([self.program.name, *self._options()])
 
     def _options(self) -> list[str]:
@@ -70,7 +84,7 @@ class DaemonClient(NamedTuple):
 
 
 def _environment() -> dict[str, str]:
-    """Variables such as WEIGHTMESH_KEY are meant for another mesh."""
+    """Ours, without variables such as WEIGHTMESH_KEY, which are meant for another mesh."""
     return {k: v for k, v in os.environ.items() if not k.startswith("WEIGHTMESH_")}
 
 

@@ -1,4 +1,6 @@
-"""Daemon: one weightmeshd as a child process. The launcher, the examples and the tests use it.
+"""Runs one weightmeshd as a child process. The launcher, the examples and the tests use it.
+
+The daemon reports that it is ready, and on which address, by systemd's NOTIFY_SOCKET protocol.
 
 This file imports nothing else of the package, so that a benchmark can load it beside another
 release of the package.
@@ -14,16 +16,17 @@ import time
 from pathlib import Path
 from typing import Any, Callable
 
-_READY_SECONDS_MAX = 60
+_READY_SECONDS_MAX = 60  # generous, for an overloaded machine; a crash is seen at once
 _PAUSE_SECONDS = 0.05
 _MESSAGE_BYTES_MAX = 4096
-_LOG_BYTES_SHOWN = 2000
+_LOG_BYTES_SHOWN = 2000  # the tail of the log that is searched for the cause of a failure
 
 
 class Daemon:
-    """Keeps its state, its socket and its log in `folder`, which must exist.
+    """The daemon keeps its state, its socket and its log in `folder`, which must exist.
 
-    `options` are further ones of weightmeshd. After an end, start() starts the same node again.
+    `options` are further options of weightmeshd. After it has ended, start() restarts it with the
+    same identity.
     """
 
     def __init__(

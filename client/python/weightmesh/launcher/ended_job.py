@@ -1,6 +1,8 @@
-"""A file beside the token's file. It marks a job that has ended without its first machine.
+"""Keeps the first machine from restarting a job that has finished while it was away.
 
-Otherwise that machine, started again, would begin a new job and overwrite the finished model.
+Started again with the same token, that machine would begin a new job, and overwrite the finished
+model. So a launcher that knows of such an end writes the marker `TOKEN_FILE.ended`. The next launch
+finds it, and exits with "job is over" instead of training.
 """
 
 from __future__ import annotations
@@ -17,12 +19,13 @@ def _path(token_file: str) -> Path:
 
 
 def note_end(token_file: str, token: Token) -> None:
+    """Writes the marker."""
     with contextlib.suppress(OSError):  # the folder may be read-only
         _path(token_file).write_text(token.run_id())
 
 
 def raise_if_ended(token_file: str, token: Token) -> None:
-    """Raises Stop, once, if the job of this token has left such a file."""
+    """If this token's job has a marker, removes it and raises Stop."""
     with contextlib.suppress(OSError, UnicodeError):
         if _path(token_file).read_text() == token.run_id():
             _path(token_file).unlink()

@@ -1,4 +1,4 @@
-"""The variables that give each trainer its name, and its share of the machine."""
+"""Builds the environment of each trainer: its name, and its share of the cores and GPUs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from .messages import say
 
 
 def _share(names: list[str], number: int, count: int) -> list[str]:
+    """The GPUs for user `number` of `count`. If there are fewer GPUs than users, they share."""
     return names[number % len(names) :: count]
 
 
@@ -21,13 +22,15 @@ def trainer_environments(
     ranks: bool,
     task: slurm.SlurmTask | None = None,
 ) -> list[dict[str, str]]:
-    """One for each of `count` trainers. They share the cores and the GPUs, also with other tasks.
+    """Returns an environment for each of `count` trainers, based on `common`.
 
-    Frameworks take RANK and WORLD_SIZE as an order to use all-reduce, so only `ranks` sets them.
+    `machine` is the prefix of their names. With `ranks` they form one process group, and get RANK
+    and WORLD_SIZE. Otherwise those stay unset, because frameworks would start all-reduce. Under
+    Slurm, `task` says how many other launches share this node.
     """
     on_node, tasks = (task.on_node, task.count_on_node) if task else (0, 1)
     shared = slurm.hide_tasks(common)
-    # After a signal torchrun would kill a worker that has written its checkpoint for 30 s.
+    # By default torchrun kills its workers 30 s after a signal, even while they write a checkpoint.
     shared.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(CHECKPOINT_GRACE_SECONDS))
     if count * tasks > 1:
         threads = max(1, slurm.cores_of_task(common, task) // count)

@@ -1,4 +1,8 @@
-"""Guesses from a script's text whether its copies might overwrite each other's files."""
+"""Guesses from a script's source whether several copies of it might overwrite the same files.
+
+Each replica believes that it is rank 0, so the launcher warns when replicas share a folder. This
+check only suppresses that warning for scripts that clearly do not need it.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ _MAY_WRITE = re.compile(
 
 
 def may_collide(command: Sequence[str]) -> bool:
-    """False only for a Python script that plainly writes no file, or that asks is_writer."""
+    """False only for a Python script that clearly writes no files, or that uses is_writer."""
     if not command[0].endswith(".py"):
         return True
     try:

@@ -1,4 +1,4 @@
-"""PrivateFolder: holds the keys, the state and the sockets of one launch."""
+"""The temporary folder that holds the keys, the daemon's state and the sockets of one launch."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from pathlib import Path
 
 _PREFIX = "weightmesh-run-"
 _LOCKED = "locked"  # this file appears when the launcher has locked the folder
-_PARENT_BYTES_MAX = 65  # the path of a socket has at most 107 bytes
+# With a longer TMPDIR, the sockets in the folder would exceed Linux's limit of 107 bytes per path.
+_PARENT_BYTES_MAX = 65
 
 
 class PrivateFolder:
     """Only its user can enter it. It stays locked while this process or a fork of it lives.
 
-    The lock keeps systemd-tmpfiles away, and shows a later launch which folders are abandoned.
+    The lock keeps systemd-tmpfiles from cleaning it, and shows a later launch which folders are
+    abandoned.
     """
 
     def __init__(self) -> None:
@@ -41,7 +43,7 @@ def boot_id() -> str:
 
 
 def _remove_if_abandoned(path: Path) -> None:
-    """A launch leaves its folder behind if both of its processes are killed at once."""
+    """Removes the folder of a launch that was killed before it could clean up."""
     with contextlib.suppress(OSError, UnicodeError):
         folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:

@@ -1,7 +1,10 @@
-"""The launcher's process for weightmesh.launch(). Its one trainer is its parent, a kernel.
+"""The launcher process behind weightmesh.launch(), for the kernel of a notebook.
 
-The kernel has the place of the outer process of guard.py: each byte on standard input is a signal,
-and the end of the input stops the launch. A line that begins with READY has the kernel's variables.
+It runs the daemon and joins the job like `weightmesh run`, but starts no trainer: its parent, the
+kernel, is the trainer. _notebook.py is the other side of this protocol:
+
+- Each byte on standard input is a request, and the end of the input stops the launch.
+- An output line that begins with READY has the environment variables for the kernel.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ _WATCH_SECONDS = 0.25
 
 class _KernelLaunch(Launch):
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:
+        """Keeps the daemon running, and serves the kernel's requests until it leaves."""
         job, failure = self._job, ""
         variables = {**self._variables(node, replicas), "WEIGHTMESH_REPLICA_PREFIX": self._machine}
         say(json.dumps(variables), speaker=READY)
@@ -50,6 +54,7 @@ class _KernelLaunch(Launch):
 
 
 def _read(line: str) -> command_line.Request:
+    """Parses the argument of launch(), which may be a whole `weightmesh run` command."""
     words = shlex.split(re.sub(r"^[\s!]*weightmesh\s+run\s", "", line))
     if words and re.match(r"\w*@", words[0]):
         words.insert(0, "--join")

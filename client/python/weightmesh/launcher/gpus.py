@@ -1,4 +1,7 @@
-"""Which GPUs the trainers can use. Files in /dev do not show that under WSL2, ROCm or MIG."""
+"""Lists the GPUs that trainers can use, so that the launcher can divide them.
+
+It asks the driver, because the files in /dev do not show that under WSL2, ROCm or MIG.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,8 @@ import sys
 from pathlib import Path
 from typing import Mapping
 
-_ANSWER_SECONDS_MAX = 60
-# A driver starts threads, and may crash or hang, so it is asked in a process of its own.
+_ANSWER_SECONDS_MAX = 60  # a driver can be slow to initialize, but it may also hang
+# Counts the GPUs. It runs in a process of its own, because a driver starts threads, and may crash.
 _COUNT = """
 import ctypes, sys
 count = ctypes.c_int()
@@ -36,6 +39,7 @@ def variable(environment: Mapping[str, str]) -> str:
 
 
 def _output(environment: Mapping[str, str], *command: str) -> str:
+    """The command's output, or an empty string if it fails or hangs."""
     with contextlib.suppress(OSError, subprocess.SubprocessError):
         return subprocess.check_output(
             command,
@@ -51,10 +55,10 @@ def visible(environment: Mapping[str, str]) -> list[str]:
     """The usable GPUs, each as a value for variable()."""
     if (given := environment.get(variable(environment))) is not None:
         return [name for name in given.split(",") if name]
-    # CUDA does not count all instances of MIG, and they have no numbers.
+    # CUDA does not count all MIG instances, and they have UUIDs instead of numbers.
     if "MIG-" in (listed := _output(environment, "nvidia-smi", "-L")):
         return re.findall(r"UUID: (MIG-[^)]+|GPU-[^)]+(?=\)(?!\s+MIG )))", listed)
-    torch = importlib.util.find_spec("torch")  # its wheel for ROCm brings that library
+    torch = importlib.util.find_spec("torch")  # PyTorch for ROCm ships its own HIP library
     own = Path(torch.origin).parent.glob("lib/libamdhip64.so*") if torch and torch.origin else ()
     drivers = *map(str, own), "libcuda.so.1", "libamdhip64.so"
     text = _output(environment, sys.executable, "-I", "-S", "-c", _COUNT, *drivers)

@@ -1,7 +1,8 @@
-"""Splits the launcher into two processes, so that one cleans up if the other is killed.
+"""Splits the launcher into two processes, so that either can clean up if the other is killed.
 
-The outer process is the one that the user has started. It only passes signals on. The inner one
-does the work, in a session of its own, where signals of the terminal do not reach it.
+The *outer* process is the one that the user has started. It only forwards signals, as one byte each
+on a pipe. The *inner* process does the work, in a session of its own, where the terminal's signals
+do not reach it. signals.py is the receiving side.
 """
 
 from __future__ import annotations
@@ -17,10 +18,13 @@ from .signals import Signals, forwarded_signals
 
 
 def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) -> int:
-    """Returns the exit code, in both processes. Both call clean_up() when all children are gone."""
+    """Forks, and runs work() in the inner process. Returns the exit code in both processes.
+
+    Both call clean_up() when all their children are gone.
+    """
     with contextlib.ExitStack() as stack:
         stack.callback(clean_up)
-        inherited = list_children()  # of a shell that has replaced itself by the launcher
+        inherited = list_children()  # children of a shell that ran us with `exec`
         reader, writer = os.pipe()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # with SIG_IGN exit codes would be lost
         signal.pthread_sigmask(signal.SIG_BLOCK, forwarded_signals())
@@ -48,7 +52,7 @@ def _pass_signals_to(pipe: int) -> None:
     def pass_on(number: int, _frame: object) -> None:
         with contextlib.suppress(OSError):  # the inner process has ended
             os.write(pipe, bytes([number]))
-        if number == signal.SIGTSTP:
+        if number == signal.SIGTSTP:  # Ctrl-Z must still suspend us, or the shell would wait
             os.kill(os.getpid(), signal.SIGSTOP)
 
     for number in forwarded_signals():
@@ -57,6 +61,7 @@ def _pass_signals_to(pipe: int) -> None:
 
 
 def _wait_for(child: int) -> int:
+    """Returns the child's wait status, and reaps adopted orphans meanwhile."""
     while True:
         ended, status = os.wait()
         if ended == child:

@@ -1,4 +1,9 @@
-"""A TLS handshake with the daemon of another machine. It shows why a join there fails."""
+"""Tries a TLS handshake with another machine's daemon, to explain why a join fails.
+
+The daemon does the real join, but it only knows that it got no answer. A handshake tells apart a
+closed port, a firewall, a wrong token and a wrong clock. A successful one also reveals a few facts
+about the job, which are encoded in the name in the daemon's certificate.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +18,30 @@ from typing import Any, Callable, ContextManager, NamedTuple
 from . import proxy
 from .addresses import CONTROL_PORT, Address
 
-_ANSWER_SECONDS_MAX = 2
+_ANSWER_SECONDS_MAX = 2  # for each attempt; the caller tries again, so a slow member is not lost
 _WRONG_TIME = 9, 10  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 
 
 class HandshakeResult(NamedTuple):
-    """What a handshake has shown."""
+    """What one handshake with a member of the job has shown."""
 
-    problem: str = ""  # with the fix; empty: the member has the same token
-    is_final: bool = False  # waiting will not help
-    is_closed: bool = False  # the machine answers, and nothing listens at the port
-    own_host: str | None = None  # this machine's address on the way to the member
-    replicas: int = 0  # as the member's certificate names them
-    start_over: str = ""  # the same for JOB_START_OVER_VARIABLE
+    problem: str = ""  # the cause and the fix; empty if the member has our token
+    is_final: bool = False  # retrying will not help
+    is_closed: bool = False  # the machine answers, but nothing listens on the port
+    own_host: str | None = None  # the local address of the connection
+    replicas: int = 0  # the job's initial number of replicas, from the certificate
+    start_over: str = ""  # the job's JOB_START_OVER_VARIABLE, from the certificate
 
 
 def peer_name(machine: str, replicas: int, start_over: str = "") -> str:
-    """The name in a daemon's certificate. Launchers of release 0.2 read `replicas` from it."""
+    """The name for our daemon's certificate. Other launchers parse it, so its form is fixed."""
     machine += f".anew-{start_over}" if start_over else ""
     return f"{machine}.of-{replicas}" if replicas else f"{machine}.joins"
 
 
 class Handshakes:
+    """Makes handshakes with the user's certificate, which is in the folder `certificate`."""
+
     def __init__(self, certificate: Path) -> None:
         self._context = context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -44,7 +51,7 @@ class Handshakes:
         context.load_cert_chain(certificate / "certificate.pem", certificate / "private_key.pem")
 
     def contact(self, member: Address) -> HandshakeResult:
-        """Directly, or else through the proxy. A proxy that is not needed changes no verdict."""
+        """Connects directly, and through the HTTP proxy only if that fails."""
         direct = self._contact(member, socket.create_connection)
         if not direct.problem or not proxy.serves(member):
             return direct

@@ -1,6 +1,8 @@
-"""JobLink: sends the state of the launch to the daemon, and receives the state of the job.
+"""The private channel between a launcher and its daemon: JSON messages on a socket pair.
 
-The daemon decides what follows from that. proto/weightmesh/v1/job.proto describes both messages.
+The launcher sends the state of its launch, such as how many trainers are running. The daemons of
+all machines merge those, and each sends back the state of the whole job, such as whether it is
+over. proto/weightmesh/v1/job.proto defines the two messages, Launch and JobState.
 """
 
 from __future__ import annotations
@@ -12,11 +14,11 @@ from typing import Any
 
 from .messages import describe_end
 
-_STATE_BYTES_MAX = 256 << 10
+_STATE_BYTES_MAX = 256 << 10  # the receive buffer; one packet holds one whole message
 
 
 class JobLink:
-    """`launch` has the fields of the message Launch. flag() reads the flags of JobState."""
+    """The keyword arguments are the first Launch message. The properties read the last JobState."""
 
     def __init__(self, **launch: object) -> None:
         self._launch = launch
@@ -24,7 +26,10 @@ class JobLink:
         self._socket: socket.socket | None = None
 
     def open(self) -> socket.socket:
-        """Returns the standard input for a new daemon, with the previous daemon's last record."""
+        """Returns the socket to pass as a new daemon's standard input.
+
+        The first message includes the last known record of the job, so a restarted daemon keeps it.
+        """
         self.poll()
         self.close()
         self._socket, daemons_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -38,6 +43,7 @@ class JobLink:
             self._socket = None
 
     def update(self, **changes: object) -> None:
+        """Changes fields of the Launch message, and sends it if anything has changed."""
         if any(self._launch.get(name) != value for name, value in changes.items()):
             self._launch.update(changes)
             self._send(self._launch)
@@ -49,6 +55,7 @@ class JobLink:
                 self._state = json.loads(packet)
 
     def flag(self, flag: str) -> bool:
+        """A boolean field of JobState, such as "is_over"."""
         return bool(self._state.get(flag))
 
     @property
@@ -57,10 +64,12 @@ class JobLink:
 
     @property
     def has_begun(self) -> bool:
+        """Whether a run of the job has started."""
         return bool(self._record.get("runs"))
 
     @property
     def has_trained(self) -> bool:
+        """Whether a trainer of this machine has been in a run that had started."""
         return bool(self._record.get("has_trained"))
 
     @property
@@ -79,14 +88,14 @@ class JobLink:
 
     @property
     def awaited_failure(self) -> str:
-        """How another machine has failed before the job's start, if it may come again."""
+        """Describes another machine's failure before the start, if it may still return."""
         is_own = self._record.get("failed_machine") == self._record.get("machine")
         is_awaited = not (is_own or self.has_begun or self._launch.get("is_fixed"))
         return str(self._record.get("failure", "")) if is_awaited else ""
 
     @property
     def final_failure(self) -> str:
-        """How a trainer has failed before the job's start, if no other can take its place."""
+        """Describes a trainer's failure before the start, if nothing can take its place."""
         failure = str(self._record.get("failure", ""))
         is_final = self._launch.get("is_fixed") or self._launch.get("failure")
         has_failed = not failure.endswith(describe_end(0))

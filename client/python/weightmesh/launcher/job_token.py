@@ -1,4 +1,7 @@
-"""Token: the secret of one job. It is the private key of the mesh's authority."""
+"""The token: the secret that all machines of one job share.
+
+The job's certificate authority is derived from it (ctl.py), so whoever has it can join the job.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import secrets
 
 VARIABLE = "WEIGHTMESH_TOKEN"
 _BYTES = 32
-_FILE_BYTES_MAX = 4096
+_FILE_BYTES_MAX = 4096  # never read more, in case the user names a wrong, huge file
 
 
 def unquoted(text: str) -> str:
@@ -18,10 +21,10 @@ def unquoted(text: str) -> str:
 
 
 class Token:
-    """Only `digits` shows the secret. Errors and repr() do not."""
+    """Only the attribute `digits` reveals the secret. Errors and repr() do not."""
 
     def __init__(self, text: str, origin: str) -> None:
-        """ValueError names `origin` if `text` is no token."""
+        """Raises ValueError if `text` is not a token. `origin` names its source in that message."""
         self.digits = unquoted(text).lower()
         if not re.fullmatch(f"[0-9a-f]{{{2 * _BYTES}}}", self.digits):
             raise ValueError(
@@ -32,6 +35,7 @@ class Token:
 
     @classmethod
     def draw(cls) -> Token:
+        """Generates a new random token."""
         return cls(secrets.token_hex(_BYTES), "the random numbers")
 
     @classmethod
@@ -50,5 +54,5 @@ class Token:
         return cls(text.partition("@")[0], path)
 
     def run_id(self) -> str:
-        """The job's public name, which says nothing about the token."""
+        """The job's public name. The token cannot be derived from it."""
         return "job-" + hashlib.sha256(f"run id {self.digits}".encode()).hexdigest()[:12]

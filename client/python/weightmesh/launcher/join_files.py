@@ -1,14 +1,15 @@
-"""JoinFiles: how the tasks of one srun find each other, also over several launches in a row.
+"""Lets the tasks of one Slurm `srun` find each other through files in a shared folder.
 
-For each new job, task 0 writes one file for each other task into a folder that all nodes share. A
-launch takes its task's oldest file, so the nth launches of all tasks form one job. A file is:
+Task 0 generates the token, and writes one file for each other task. A batch script may run several
+launches in a row. Each takes its task's oldest file, so the nth launches of all tasks form one job.
+A file has one of three states:
 
-  pending    It holds TOKEN@HOST:PORT. Its task has not found the job yet.
+  pending    It holds TOKEN@HOST:PORT. Its task has not joined yet.
   withdrawn  It holds the reason why task 0 has ended. Its task fails with that reason.
-  removed    Its task has found the job or has given up, or a signal has stopped task 0.
+  removed    Its task has joined or given up, or a signal has stopped task 0.
 
-A launch keeps a copy on its node while it runs, and after a failure. So the same command, started
-again, returns to its job.
+Each launch also keeps a copy on its own node while it runs, and after a failure. So the same
+command, started again, returns to its job.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ _ENDED = "ended: "  # begins a withdrawn file
 
 
 class JoinTarget(NamedTuple):
+    """What a task needs in order to join."""
+
     token: Token
     address: Address  # of task 0
 
@@ -53,7 +56,7 @@ def write_private(path: Path, text: str) -> None:
 
 
 def read_private(path: Path) -> str:
-    """The file's line; empty if it is not whole yet, or of another user."""
+    """The file's first line. Empty if it is missing, incomplete, or owned by another user."""
     with contextlib.suppress(OSError), path.open(errors="replace") as file:
         line = file.readline()
         if os.fstat(file.fileno()).st_uid == os.getuid() and line.endswith("\n"):
@@ -62,6 +65,8 @@ def read_private(path: Path) -> str:
 
 
 class JoinFiles:
+    """The files of one task. `kept` is the path of its local copy."""
+
     def __init__(self, task: SlurmTask, command: Sequence[str]) -> None:
         self._task = task
         self._folder = Path(os.environ.get(VARIABLE) or os.path.expanduser("~")).absolute()
@@ -72,12 +77,14 @@ class JoinFiles:
         self.kept = Path(tempfile.gettempdir(), f"weightmesh-job.{task.step}.{task.number}.{own}")
 
     def of_earlier_launch(self) -> JoinTarget | None:
+        """The job of an earlier launch of this command that has failed here, if any."""
         line = read_private(self.kept)
         return JoinTarget.parse(line, self.kept) if line else None
 
     # --- task 0 ---
 
     def publish(self, target: JoinTarget) -> None:
+        """Writes a file for each other task, unless this launch returns to an earlier job."""
         is_new = self.of_earlier_launch() is None
         write_private(self.kept, target.line())
         for number in range(1, self._task.count) if is_new else ():
@@ -90,11 +97,11 @@ class JoinFiles:
                 raise Stop(f"cannot write {path}: {error.strerror}; {_FIX}") from None
 
     def pending(self) -> list[int]:
-        """The tasks that have not come."""
+        """The numbers of the tasks that have not joined yet."""
         return [number for number, path in self._published.items() if path.exists()]
 
     def withdraw(self, reason: str) -> None:
-        """Tasks that have not come yet find `reason` instead, or nothing if it is empty."""
+        """Tells the pending tasks why the job has ended. An empty `reason` removes their files."""
         for path in self._published.values():
             with contextlib.suppress(OSError):
                 if not reason:
@@ -106,6 +113,7 @@ class JoinFiles:
     # --- the others ---
 
     def take(self, seconds: int) -> JoinTarget:
+        """Waits for this task's file, and raises Stop if it does not appear within `seconds`."""
         end = time.monotonic() + seconds
         while True:
             # Listing the folder also makes NFS forget that a file was missing.

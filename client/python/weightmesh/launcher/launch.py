@@ -1,4 +1,9 @@
-"""One launch, step by step: start the daemon, find the job, run the trainers, leave."""
+"""One `weightmesh run` on one machine: start the daemon, join the job, run the trainers, leave.
+
+The *first* machine opens a job, and the others join through any member. A job is *open* if other
+machines can take part. This module has the order of the steps, and the modules that it imports
+implement them.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ from .trainers import Trainers
 from .trainer_monitor import STOPPED, TOO_LATE, TrainerMonitor
 
 _PAUSE_SECONDS = 0.25
+# How long the daemon may take to tell the other machines that we leave, before it is killed.
 _DRAIN_SECONDS_MAX = 60
 _ONE_FOLDER = (
     "all replicas run in the same folder, and each believes that it is rank 0. Write files only "
@@ -47,9 +53,10 @@ _ONE_FOLDER = (
 
 
 def _machine_id(request: Request, hosts: ports.Hosts) -> int:
-    """The same in each launch of a loop, although each container has a new host name.
+    """An id by which the job recognizes this machine when it returns after a restart.
 
-    The address alone would not do: machines behind different routers may have the same one.
+    The host name is unsuitable, because each new container has another. The address alone is not
+    enough, because machines behind different routers may have the same one.
     """
     try:
         system = boot_id()
@@ -61,10 +68,11 @@ def _machine_id(request: Request, hosts: ports.Hosts) -> int:
 
 
 class Launch:
-    """One `weightmesh run` on one machine. It goes through these phases:
+    """One launch, which goes through three phases.
 
-    enter  `_node` is None until the daemon runs. No trainer runs, so an ending signal raises.
-    train  `_monitor` supervises the trainers, and passes signals on. A notebook has no `_monitor`.
+    enter  Starts the daemon, `_node`, and finds the job. No trainer runs yet, so a terminating
+           signal simply raises SystemExit.
+    train  `_monitor` supervises the trainers, and forwards signals. A notebook has no `_monitor`.
     leave  Follows either phase, also after an error. The trainers end before the daemon does.
     """
 
@@ -72,22 +80,23 @@ class Launch:
         self._request = request
         self._programs = programs
         self._folder = folder
-        self._task = task = request.slurm
+        self._task = task = request.slurm  # None unless this is one of several tasks of an srun
         self._join_files = JoinFiles(task, request.command) if task else None
         self._is_first = not request.members and not (task and task.number)
         self._token = request.token or Token.draw()
         self._draws_token = self._is_first and request.is_open and not (request.token or task)
-        self._start_over: dict[str, str] = {}  # variables for the trainers
+        self._start_over: dict[str, str] = {}  # environment variables for the trainers
         self._job = JobLink()
         self._node: Node | None = None
         self._monitor: TrainerMonitor | None = None
-        self._client: DaemonClient | None = None  # unless another task speaks for the job
+        # None on Slurm tasks but 0, which print no summary
+        self._client: DaemonClient | None = None
         self._summary: list[str] = []
         self._console: Console | None = None
         self._reporter: Reporter | None = None
         host = re.sub(r"[^A-Za-z0-9_-]", "_", socket.gethostname().partition(".")[0]) or "machine"
-        self._title = f"task {task.number} on {host}" if task else host
-        # Containers and clones may have the same name.
+        self._title = f"task {task.number} on {host}" if task else host  # this machine in messages
+        # The prefix of the replicas' names. It is randomized, because clones may share a host name.
         self._machine = f"{host}-{secrets.token_hex(3)}" if request.is_open else host
 
     def run(self, signals: Signals) -> int:
@@ -105,7 +114,10 @@ class Launch:
         return code
 
     def _enter(self) -> tuple[Node, int]:
-        """Returns the daemon, and the number of replicas with which the job begins."""
+        """Starts the daemon, and waits until it has joined the job.
+
+        Returns the daemon, and the number of replicas with which the job begins.
+        """
         request, join_files = self._request, self._join_files
         if self._is_first and request.is_open and request.token_file:
             ended_job.raise_if_ended(request.token_file, self._token)
@@ -123,6 +135,7 @@ class Launch:
         rendezvous = Rendezvous(members, handshakes, request.join_seconds) if members else None
         replicas = rendezvous.replicas if rendezvous else request.replicas or request.local
         hosts = ports.choose_hosts(request, rendezvous.own_host if rendezvous else None)
+        # With a token that is not new, this launch may be a restart within a running job.
         may_return = request.is_open and (earlier if join_files else request.token) is not None
         if may_return and not join_files and (self._is_first or ports.fixed_port(request)):
             ports.await_predecessor(request, hosts, handshakes)
@@ -158,6 +171,7 @@ class Launch:
         return node, replicas
 
     def _learn_start_over(self, rendezvous: Rendezvous | None) -> str:
+        """Takes over the job's start-over name from the member that we reached, and returns it."""
         if rendezvous and rendezvous.start_over:
             self._start_over[JOB_START_OVER_VARIABLE] = rendezvous.start_over
         return self._start_over.get(JOB_START_OVER_VARIABLE, "")
@@ -167,6 +181,7 @@ class Launch:
         return os.environ.get("WEIGHTMESH_RUN_ID") or self._token.run_id()
 
     def _announce(self, node: Node, ctl: Ctl, hosts: ports.Hosts, replicas: int) -> None:
+        """Prints the first lines: the run's name, the status page, and how others can join."""
         request = self._request
         say(f"run {self._run_id} starts when it has {replicas} replica{'s' * (replicas > 1)}")
         if node.page is not None:
@@ -191,7 +206,7 @@ class Launch:
             say(f"joined; others with the token can also join here: --join {node.address}")
 
     def _join_line(self, node: Node) -> str:
-        """Shows the token only if the user cannot have it from elsewhere."""
+        """The command for the other machines. It has the token only if we have generated that."""
         request = self._request
         file = str(self._join_files.kept) if self._join_files else request.token_file
         options = ["--join", str(node.address)]
@@ -211,6 +226,7 @@ class Launch:
         return f"on each other machine ({how}):\n\n    {line}\n"
 
     def _variables(self, node: Node, replicas: int) -> dict[str, str]:
+        """The environment variables by which a Mesh finds its daemon and its run."""
         return {
             "WEIGHTMESH_SOCKET": node.daemon.socket,
             "WEIGHTMESH_RUN_ID": self._run_id,
@@ -221,13 +237,15 @@ class Launch:
         }
 
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:
+        """Starts the trainers, and returns the exit code once all of them have ended."""
         request = self._request
         common = {**os.environ, **self._variables(node, replicas)}
         if request.local > 1:
+            # The folder through which the trainers avoid printing the same warning: see _once.py.
             (said := self._folder / "said").mkdir()
             common[_once.VARIABLE] = str(said)
         has_copies = self._task is not None or (request.local > 1 and not request.ranks)
-        is_speaker = not (self._task and self._task.number)
+        is_speaker = not (self._task and self._task.number)  # only one Slurm task prints advice
         if request.ddp:
             common["TORCHELASTIC_MAX_RESTARTS"] = str(request.restarts_max)
             if request.ddp.nproc_per_node not in ("", "1"):  # as torchrun does
@@ -253,7 +271,10 @@ class Launch:
         return self._monitor.run()
 
     def _leave(self, code: int, failure: str, signals: Signals) -> None:
-        """Ends all children. The daemon sends the result to the other machines before it ends."""
+        """Ends all children, and leaves the files that the next launch on this machine needs.
+
+        Before the daemon exits, it tells the other machines how this launch has ended.
+        """
         monitor, job = self._monitor, self._job
         is_stopped = monitor.is_stopped if monitor else not failure
         has_finished = code == JOB_IS_OVER or (code == 0 and not is_stopped)
@@ -272,7 +293,8 @@ class Launch:
                 self._summary += self._describe_others(self._node)
             job.update(trainers=0, has_finished=has_finished, leaves=True)
             self._await_daemon(self._node, signals)
-        # Only the daemon's last state is sure to show a run that has just started.
+        # Decide the following only now, because only the daemon's last state is sure to show a run
+        # that has just started.
         if self._join_files and (has_finished or is_stopped or not job.has_begun):
             self._join_files.kept.unlink(missing_ok=True)
         is_lost = not has_finished if self._is_first else job.flag("opener_is_lost")
@@ -289,7 +311,7 @@ class Launch:
         self._conclude(code == 0 and not is_stopped, signals)
 
     def _summarize(self, node: Node) -> list[str]:
-        """Of the longest run: a script may train several models, and FSDP2 has one for a shard."""
+        """The summary of the longest run. A job has several with several models, or with FSDP2."""
         if self._client is None:
             return []
         client = self._client._replace(address=node.inner_address)
@@ -300,7 +322,7 @@ class Launch:
             return []
 
     def _describe_others(self, node: Node) -> list[str]:
-        """Ctrl-C ends only this machine, and the others may be rented by the hour."""
+        """Warns after Ctrl-C that the other machines keep training, and may cost money."""
         with contextlib.suppress(RuntimeError, OSError):
             if self._client is not None and self._task is None:
                 topology = self._client._replace(address=node.inner_address).query("topology")
@@ -308,7 +330,7 @@ class Launch:
         return []
 
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:
-        """Says the last words, and waits until the trainers' output is written."""
+        """Prints the final messages, and waits until the trainers' output is flushed."""
         if self._reporter is None or self._console is None or self._node is None:
             return
         knows_all = self._node.daemon.poll() == 0  # otherwise its last state may be missing

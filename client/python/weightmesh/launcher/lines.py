@@ -1,36 +1,42 @@
-"""Lines: merges the output of several trainers into one stream. It has no clock and no I/O."""
+"""Merges the output of several trainers into one stream, without mixing their lines.
+
+This is the pure logic, without a clock or I/O. relay.py feeds it and writes its results. A *source*
+is one trainer, and the *status* is the launcher's progress line below all other output.
+"""
 
 from __future__ import annotations
 
 import re
 from typing import Sequence
 
-# A longer line is passed on in pieces.
+# A longer line is passed on in pieces, so that output without newlines cannot fill the memory.
 LINE_BYTES_MAX = 1 << 20
-_ERASE = b"\r\x1b[K"
-_LAUNCHER = -1
+_ERASE = b"\r\x1b[K"  # the terminal code that clears the present line
+_LAUNCHER = -1  # the source number of the launcher's own messages
 
 
 class Lines:
-    """Source k's lines begin with prefixes[k]. Each method returns the bytes to write.
+    """The lines of source k get prefixes[k]. The methods return the bytes to write.
 
-    An unfinished line is held back, so that no other source writes into it. A prompt or a progress
-    bar is never finished, so release() lets one source at a time have the *open line*. If another
-    source then completes a line, the open line is ended first.
+    An unfinished line is held back, so that no other source writes into it. But a prompt or a
+    progress bar is never finished, so release() lets one source at a time show its unfinished line,
+    the *open line*. If another source then completes a line, the open line is ended first.
     """
 
     def __init__(self, prefixes: Sequence[bytes]) -> None:
         self._prefixes = prefixes
         self._held = [b""] * len(prefixes)
         self._open: int | None = None  # the source whose unfinished line was written last
-        self._cut: set[int] = set()  # sources whose open line was ended for them
-        self._status = b""  # what stands below the output
+        # sources whose open line we ended; their next newline is dropped
+        self._cut: set[int] = set()
+        self._status = b""  # the status that is on the screen
 
     def held(self) -> dict[int, bytes]:
         """The unfinished lines, by their source."""
         return {source: text for source, text in enumerate(self._held) if text}
 
     def add(self, source: int, data: bytes) -> bytes:
+        """Takes new output of a source."""
         if source in self._cut:
             self._cut.remove(source)
             data = data[1:] if data.startswith(b"\n") else data
@@ -46,14 +52,14 @@ class Lines:
         return done
 
     def release(self, source: int) -> bytes:
-        """Makes the held text the open line, unless another source has that."""
+        """Shows the source's held text as the open line, unless there is an open line already."""
         if self._open is not None:
             return b""
         held, self._held[source] = self._held[source], b""
         return self._emit(source, held)
 
     def end(self, source: int) -> bytes:
-        """The source writes no more."""
+        """Flushes a source that has closed its stream."""
         held, self._held[source] = self._held[source], b""
         done = self._emit(source, held)
         is_shared = len(self._prefixes) > 1
@@ -64,7 +70,7 @@ class Lines:
         return self._emit(_LAUNCHER, line)
 
     def show_status(self, status: bytes) -> bytes:
-        """Draws a line that all output erases. It yields to an open line."""
+        """Draws the status, which any other output erases. It is not drawn over an open line."""
         if self._open is not None or status == self._status:
             return b""
         self._status = status

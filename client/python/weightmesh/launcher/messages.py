@@ -1,4 +1,4 @@
-"""The launcher's messages, on standard error. Standard output belongs to the trainers."""
+"""The launcher's messages and errors. They go to stderr, as stdout belongs to the trainers."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ import os
 import signal
 from typing import Callable
 
-# The launcher's exit code if there is no job to join. Programs rarely use this number.
+# The exit code if the job is over or stopped. It tells a supervisor such as systemd not to restart
+# the command. Programs rarely use this number.
 JOB_IS_OVER = 80
 
 _write: Callable[[bytes], object] = functools.partial(os.write, 2)
 
 
 class Stop(RuntimeError):
-    """The launch cannot go on. The text has the cause and the fix."""
+    """An error that ends the launch with `exit_code`. Its text has the cause and the fix."""
 
     def __init__(self, text: str, exit_code: int = 1) -> None:
         super().__init__(text)
@@ -23,13 +24,13 @@ class Stop(RuntimeError):
 
 
 def redirect(write: Callable[[bytes], object]) -> None:
-    """From now on `write` puts the lines on standard error, which it shares with others."""
+    """Sends all further messages through `write`, which merges them with the trainers' output."""
     global _write
     _write = write
 
 
 def say(text: str, speaker: str = "weightmesh") -> None:
-    """Never fails: the launcher must clean up, also when its terminal is gone."""
+    """Prints a line. It never fails, because the launcher must clean up without a terminal, too."""
     with contextlib.suppress(OSError):
         _write(f"{speaker}: {text}\n".encode(errors="backslashreplace"))
 

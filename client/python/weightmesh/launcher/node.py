@@ -1,4 +1,8 @@
-"""Node: the daemon of one launch. It starts again when it dies, or the machine moves."""
+"""Supervises the daemon of one launch.
+
+It chooses the daemon's options, restarts it when it dies or the machine's address changes, and
+copies the warnings from its log to the user's terminal.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,12 @@ from .ports import Hosts
 from .repeats import RepeatFilter
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
-_RESTART_PAUSE_SECONDS_MAX = 30.0
-# A new address must last this long. Meanwhile the daemon stores where the others are.
+_RESTART_PAUSE_SECONDS_MAX = 30.0  # the limit of the backoff; a longer life resets it
+# A new address must last this long before the daemon moves. Meanwhile the daemon saves the
+# addresses of its peers.
 _MOVE_SECONDS = 2
-_LOG_BYTES_AT_ONCE = 1 << 20
+_LOG_BYTES_AT_ONCE = 1 << 20  # limits one poll, so that a flood cannot stall the launcher
+# Any of these daemon options may need UCX, so the launcher then leaves UCX on.
 _OPTIONS_FOR_UCX = {
     "--config",
     "--data-ports",
@@ -37,11 +43,13 @@ _OPTIONS_FOR_UCX = {
 
 
 class Node:
-    """Starts the daemon at one of `ports`, with further `options`. Raises RuntimeError.
+    """Starts the daemon on the first of `ports` that works.
 
-    watch() moves between two states, and the port stays the same in both:
+    Raises RuntimeError if none does.
 
-    started  `_restart_at` is None. The daemon runs, or its death is not noticed yet.
+    `options` are further daemon options. watch() moves between two states, and keeps the port:
+
+    started  `_restart_at` is None. The daemon runs, or its death has not been noticed yet.
     backoff  The daemon is dead until `_restart_at`. Each early death doubles the pause.
     """
 
@@ -63,7 +71,7 @@ class Node:
         self._repeats = RepeatFilter()
         self._own_host = OwnHost(hosts.advertised, may_change_interface=request.address is None)
         self._unmoved_at = time.monotonic()
-        self.page: str | None = None
+        self.page: str | None = None  # the URL of the status page, once the log has shown it
         given = {each.partition("=")[0] for each in request.daemon_options}
         if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
             options = [*options, "--paths=stream"]  # closes UCX's port, which has no TLS
@@ -85,6 +93,7 @@ class Node:
         raise failure
 
     def _configure(self, hosts: Hosts, port: int) -> None:
+        """Prepares a daemon for these addresses, without starting it."""
         given = self._request.address
         self._hosts = hosts
         self.address = Address(hosts.advertised, (given and given.port) or port)
@@ -93,7 +102,7 @@ class Node:
         self.daemon = self._make_daemon(*options, listen=str(Address(hosts.listen, port)))
 
     def _follow_address(self) -> None:
-        """Restarts the daemon at a new address. It keeps its identity, and calls its peers."""
+        """Restarts the daemon if our address has changed. It keeps its identity, and reconnects."""
         host, (listen, advertised) = self._own_host.find(), self._hosts
         if host is None or host == advertised:
             self._unmoved_at = time.monotonic()
@@ -106,7 +115,7 @@ class Node:
             self._restart()
 
     def watch(self) -> None:
-        """Starts a dead daemon again: at once, or ever more slowly if it keeps dying."""
+        """Restarts a dead daemon, with exponential backoff. Call it a few times a second."""
         self._follow_address()
         code = self.daemon.poll()
         if code is None:
@@ -130,7 +139,7 @@ class Node:
             say(str(error))
 
     def show_warnings(self) -> None:
-        """Shows the warnings and errors that the log has got since the last call."""
+        """Prints the warnings and errors that the daemon has logged since the last call."""
         try:
             with self.daemon.log.open("rb") as log:
                 log.seek(self._log_read)
@@ -149,13 +158,15 @@ class Node:
         self.show_repeats(time.monotonic())
 
     def show_repeats(self, now: float = math.inf) -> None:
+        """Prints the summaries of repeated warnings that are due; by default all of them."""
         for line in self._repeats.take_due(now):
             say(line, speaker="weightmeshd")
 
     def _show(self, warning: str) -> None:
+        """Prints one warning, unless it is expected or a duplicate."""
         if re.match(rf"warning node \w+ at {re.escape(str(self.address))} ", warning):
-            return  # this machine's launch before a restart
-        # On a slow link a daemon may be gone before the news of its leave has come.
+            return  # it is about this machine's own daemon before a restart
+        # On a slow link, a daemon that leaves in order may be gone before its goodbye arrives.
         if re.search(" has left the mesh| is silent: ", warning) and self._job.is_ending:
             return
         if re.search("a caller was refused: .* authority", warning):
@@ -171,6 +182,7 @@ class Node:
                 say(warning, speaker="weightmeshd")
             return
         now = time.monotonic()
+        # This warning may come once for each local replica, or for each attempt, so show it once.
         self._logged_at = {
             kind: at for kind, at in self._logged_at.items() if now < at + _once.SECONDS
         }

@@ -1,4 +1,4 @@
-"""Where the daemon of a launch listens, and which address it advertises."""
+"""Chooses the address and port on which a launch's daemon listens, and what it advertises."""
 
 from __future__ import annotations
 
@@ -13,25 +13,27 @@ from .handshakes import Handshakes
 from .job_token import Token
 from .messages import say
 
-# A launcher that was killed has ended its trainers and its daemon within this time.
+# How long to wait for an earlier launch to free the port. A launcher that was killed ends its
+# trainers and its daemon within this time.
 _PREDECESSOR_SECONDS = 10
 _PAUSE_SECONDS = 0.2
-# Below the ports that Linux gives to outgoing connections.
+# The ports to use if the default one is taken. They lie below Linux's ephemeral ports.
 _SPARE_PORTS = range(20000, 30000)
 _PRIVATE = "10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"
 
 
 class Hosts(NamedTuple):
-    listen: str
+    listen: str  # the address to bind, which may be a wildcard
     advertised: str  # to other machines
 
     @property
     def inner(self) -> str:
+        """The address at which processes on this machine reach the daemon."""
         return LOOPBACK if self.listen in ("::", "0.0.0.0") else self.listen
 
 
 def choose_hosts(request: Request, routed: str | None) -> Hosts:
-    """`routed` is this machine's address on the way to a member, if it joins."""
+    """`routed` is the local address of the connection to a member, if this machine joins."""
     if request.address is not None:
         host = addresses.address_of_interface(request.address.host) or request.address.host
         if try_port(host, 0):
@@ -51,7 +53,7 @@ def choose_hosts(request: Request, routed: str | None) -> Hosts:
 
 
 def describe_reach(request: Request, hosts: Hosts) -> str:
-    """Which machines cannot reach the chosen address, and the fix. May be empty."""
+    """Warns if some machines could not reach the advertised address. Otherwise empty."""
     if request.address is not None or request.slurm is not None:
         return ""
     address = ipaddress.ip_address(hosts.advertised.partition("%")[0])
@@ -64,13 +66,17 @@ def describe_reach(request: Request, hosts: Hosts) -> str:
 
 
 def fixed_port(request: Request) -> int:
-    """The only port that will do, or 0."""
+    """The port that the user's options require, or 0 if any port will do."""
     is_mapped = request.address is not None and request.address.port != 0
     return request.port or (CONTROL_PORT if is_mapped else 0)
 
 
 def ports_to_try(request: Request, hosts: Hosts, token: Token, former: int) -> Iterator[int]:
-    """A restart with the same token gets the same port if it can, because others call it there."""
+    """Yields a free port for each attempt to start the daemon.
+
+    Other machines reconnect to the old port after a restart. So it prefers the `former` port, then
+    the default one, and then one that is derived from the token.
+    """
     wanted = []
     if request.port != 0 and (request.address or not addresses.is_loopback(hosts.listen)):
         spare = _SPARE_PORTS[int(token.run_id()[-8:], 16) % len(_SPARE_PORTS)]

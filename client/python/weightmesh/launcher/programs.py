@@ -1,4 +1,4 @@
-"""Finds weightmeshd and weightmeshctl."""
+"""Finds the programs weightmeshd and weightmeshctl, which are not part of this package."""
 
 from __future__ import annotations
 

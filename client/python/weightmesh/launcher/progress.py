@@ -1,15 +1,22 @@
-"""A run's progress in words, from the message RunProgress (proto/weightmesh/v1/progress.proto)."""
+"""Formats a run's progress and bottlenecks for `weightmesh status` and the final summary.
+
+`run` is the daemon's message RunProgress (proto/weightmesh/v1/progress.proto), and `topology` is
+the output of `weightmeshctl topology`. Both are protobuf's JSON, where 64-bit integers are strings.
+"""
 
 from __future__ import annotations
 
-from typing import Any, Iterator
+from typing import Any, Dict, Iterator
 
-_MACHINES_A_LINE = 4
-_LOST_LINES_MAX = 8
+_MACHINES_A_LINE = 4  # keeps a line of the summary readable
+_LOST_LINES_MAX = 8  # further lost machines are only counted
 _UNKNOWN, _NONE = "BOTTLENECK_KIND_UNSPECIFIED", "BOTTLENECK_KIND_NONE"
+
+Json = Dict[str, Any]  # a message of the daemon
 
 
 def count(number: int, noun: str) -> str:
+    """Such as "1 replica" or "3 replicas"."""
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
@@ -23,11 +30,12 @@ def _describe_bytes(number: int) -> str:
     return f"{number / 1e6:.1f} MB" if number < 1e9 else f"{number / 1e9:.1f} GB"
 
 
-def _local_steps(run: Any) -> list[str]:
+def _local_steps(run: Json) -> list[str]:
     return [count(round(run["local_steps"]), "local step")] * (run["local_steps"] > 1)
 
 
-def describe_pace(run: Any) -> str:
+def describe_pace(run: Json) -> str:
+    """The step, the speed, the remaining time and the local steps, in one line."""
     end, speed = int(run["run_steps"]), run["steps_per_second"]
     parts = [f"step {run['step']}" + f" of {end}" * (end > 0)]
     digits = ".0f" if speed >= 100 else ".3g"
@@ -36,12 +44,12 @@ def describe_pace(run: Any) -> str:
     return ", ".join(parts + _local_steps(run))
 
 
-def describe_bottleneck(found: Any) -> str:
+def describe_bottleneck(found: Json) -> str:
     return ". ".join(filter(None, (found["finding"], found["cure"])))
 
 
-def _other_incidents(run: Any, shown: Any) -> list[Any]:
-    """Leaves out the incident that would repeat `shown`. An older daemon lists none."""
+def _other_incidents(run: Json, shown: Json) -> list[Json]:
+    """The run's incidents, except for the bottleneck already `shown`. Older daemons list none."""
     keys = "kind", "node_id", "is_stall", "is_awaited"
     return [
         each
@@ -50,15 +58,15 @@ def _other_incidents(run: Any, shown: Any) -> list[Any]:
     ]
 
 
-def _describe_lost(machines: list[Any]) -> list[str]:
+def _describe_lost(machines: list[Json]) -> list[str]:
     lines = [each["finding"] for each in machines[-_LOST_LINES_MAX:]]
     if earlier := len(machines) - len(lines):
         lines.append(f"lost {count(earlier, 'more machine')} before these")
     return lines
 
 
-def describe_findings(run: Any) -> list[str]:
-    """The status's lines on what limits the run, what it has lost, and what limited it earlier."""
+def describe_findings(run: Json) -> list[str]:
+    """The lines for `status`: the present bottleneck, lost machines, and earlier bottlenecks."""
     main = run["bottleneck"]
     lines = _describe_lost([each for each in run.get("lost_machines", []) if not each["is_back"]])
     lines.insert(len(lines) if main["kind"] in (_UNKNOWN, _NONE) else 0, describe_bottleneck(main))
@@ -68,7 +76,7 @@ def describe_findings(run: Any) -> list[str]:
     ]
 
 
-def _summarize_findings(run: Any) -> list[str]:
+def _summarize_findings(run: Json) -> list[str]:
     usual = run["usual_bottleneck"]
     lines = [
         f"at times {describe_bottleneck(each['bottleneck'])}"
@@ -80,7 +88,7 @@ def _summarize_findings(run: Any) -> list[str]:
     return [describe_bottleneck(usual), *lines]
 
 
-def summarize(run: Any) -> Iterator[str]:
+def summarize(run: Json) -> Iterator[str]:
     """The launcher's last lines. There are none if no trainer has reported a step."""
     machines = run["machines"]
     if not any(int(each["steps"]) for each in machines):
@@ -95,8 +103,8 @@ def summarize(run: Any) -> Iterator[str]:
         yield f"summary: trained by {', '.join(shares[first : first + _MACHINES_A_LINE])}"
 
 
-def describe_losses(run: Any, topology: Any) -> Iterator[str]:
-    """The summary's last line, because its shares would hide that machines were cut off."""
+def describe_losses(run: Json, topology: Json) -> Iterator[str]:
+    """Warns if half or more of the machines were lost. The shares of training would hide that."""
     present = {node["info"]["node_id"] for node in topology["nodes"] if node["reachable"]}
     present |= {
         replica["node_id"]
@@ -111,8 +119,8 @@ def describe_losses(run: Any, topology: Any) -> Iterator[str]:
         )
 
 
-def describe_survivors(topology: Any, had_rank_0: bool) -> list[str]:
-    """For a launcher that ends while other machines train on."""
+def describe_survivors(topology: Json, had_rank_0: bool) -> list[str]:
+    """Tells a user who has interrupted this launch that other machines are still training."""
     others = {node["info"]["node_id"] for node in topology["nodes"] if node["reachable"]}
     others &= {
         replica["node_id"]

@@ -1,6 +1,7 @@
-"""Connects through the HTTP proxy of the environment, for the handshakes that explain a failure.
+"""Opens a tunnel through the HTTP proxy in `https_proxy`, for the probes of handshakes.py.
 
-The daemon chooses its routes itself. daemon/control/channel/proxy.cc reads the same forms.
+The daemon makes its own connections. daemon/control/channel/proxy.cc accepts the same forms of
+`https_proxy` and `no_proxy`, so change both together.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from urllib.parse import unquote_to_bytes
 
 from .addresses import Address, is_loopback, parse_address
 
-_HEAD_BYTES_MAX = 16384
+_HEAD_BYTES_MAX = 16384  # limits the response headers that are read from the proxy
+# Advice for the user, by the proxy's HTTP status.
 _FIXES = {
     401: "refuses the user or the password: correct them in https_proxy",
     403: (
@@ -33,10 +35,12 @@ class ProxyError(Exception):
 
 
 def variable(name: str = "https_proxy") -> str:
+    """The environment variable in lower or upper case; empty if it is not set."""
     return (os.environ.get(name) or os.environ.get(name.upper(), "")).strip()
 
 
 def _is_excepted(target: Address, entry: str) -> bool:
+    """Whether this entry of `no_proxy`, a domain or an IP network, matches `target`."""
     if entry.count(":") == 1 or "]" in entry:
         entry = re.sub(f":{target.port}$", "", entry).strip("[]")
     try:
@@ -50,7 +54,7 @@ def _is_excepted(target: Address, entry: str) -> bool:
 
 
 def serves(target: Address) -> bool:
-    """Whether a proxy is named, and may be asked for `target`."""
+    """Whether a proxy is configured, and `no_proxy` allows it for `target`."""
     entries = variable("no_proxy").lower().replace(",", " ").split()
     is_excepted = "*" in entries or any(_is_excepted(target, entry) for entry in entries)
     return bool(variable()) and not is_loopback(target.host) and not is_excepted

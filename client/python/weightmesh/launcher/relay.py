@@ -1,4 +1,8 @@
-"""Relay: copies the trainers' output to one of the launcher's streams, on a thread of its own."""
+"""Copies the trainers' output to the launcher's stdout or stderr, on a thread of its own.
+
+Each trainer, a *source*, writes to a pipe or a pseudo-terminal. This module does the I/O, and
+lines.py decides how the output is merged.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,11 @@ from typing import Collection, Sequence
 from .lines import Lines
 
 _READ_BYTES = 1 << 16
-_TICK_SECONDS = 0.1
+_TICK_SECONDS = 0.1  # the polling interval while a line is unfinished
 # A line that stays unfinished for this long is a prompt or a progress bar.
 _PROMPT_SECONDS = 0.3
 _WINDOW_SIZE = struct.Struct("4H")  # rows, columns, and two sizes in pixels
-# What the kernel holds for one source takes no more reads than this.
+# So many reads drain any pipe's buffer. The limit keeps a chatty source from blocking us forever.
 _CATCH_UP_READS_MAX = 32
 _OUTPUT_FLAGS = 1  # the index in termios.tcgetattr
 
@@ -62,14 +66,14 @@ class Relay:
         return writer
 
     def say(self, line: bytes) -> None:
-        """Writes the line behind all that the sources have written so far."""
+        """Writes a line of the launcher, after all that the sources have written so far."""
         with self._lock:
             self._catch_up()
             self._write(self._lines.say(line))
         self._wake()
 
     def show_status(self, status: bytes | None) -> None:
-        """As in Lines; None forgets it. Does not wait for a terminal that is paused."""
+        """Draws the progress line, or forgets it for None. It never waits for a paused terminal."""
         if not self._lock.acquire(blocking=False):
             return
         try:
@@ -85,7 +89,7 @@ class Relay:
             self._copy_window_size(reader)
 
     def finish(self, seconds: float) -> bool:
-        """Passes on the rest. False: that takes longer, because the stream's reader is slow."""
+        """Flushes all output. Returns False if a slow reader makes that take over `seconds`."""
         self._is_ending = True
         self._wake()
         self._thread.join(seconds)
@@ -134,13 +138,14 @@ class Relay:
             self._write(self._lines.show_status(b""))
 
     def _catch_up(self) -> None:
+        """Copies all output that is waiting. The caller holds the lock."""
         for reader in tuple(self._readers):
             for _ in range(_CATCH_UP_READS_MAX):
                 if not self._copy(reader):
                     break
 
     def _copy(self, reader: int) -> bool:
-        """Returns whether there may be more."""
+        """Copies one chunk from this descriptor. Returns whether there may be more."""
         if reader not in self._readers:
             return False
         try:
@@ -163,6 +168,7 @@ class Relay:
         os.close(reader)
 
     def _release_prompts(self) -> None:
+        """Shows the unfinished lines that look like a prompt or a progress bar."""
         now = time.monotonic()
         for source, text in self._lines.held().items():
             is_late = now > self._held_since.setdefault(source, now) + _PROMPT_SECONDS
@@ -181,6 +187,7 @@ class Relay:
 
 
 def _await(event: int, descriptors: Collection[int], seconds: float | None) -> list[int]:
+    """Polls the descriptors for `event`, and returns those that are ready."""
     poll = select.poll()
     for each in descriptors:
         poll.register(each, event)

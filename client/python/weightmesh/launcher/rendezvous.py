@@ -1,4 +1,8 @@
-"""Rendezvous: how a machine with --join waits for its job, and why it gives up."""
+"""Waits until a machine with --join has found its job, and explains why if it cannot.
+
+The daemon does the joining. Meanwhile this module probes the given members with TLS handshakes
+(handshakes.py), so that a wrong token fails at once and a timeout comes with its cause.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +16,16 @@ from .join_files import JoinFiles
 from .messages import JOB_IS_OVER, Stop, say
 from .node import Node
 
-_PAUSE_SECONDS = 0.05
-_HANDSHAKE_PAUSE_SECONDS = 1
-_PAUSE_GROWTH = 3
-# If this machine has been in the job, the others call it within this time.
+_PAUSE_SECONDS = 0.05  # between two polls of our daemon
+_HANDSHAKE_PAUSE_SECONDS = 1  # between two probes of a member that refuses at once
+_PAUSE_GROWTH = 3  # the backoff factor for a member that is slow or silent
+# Even if all given members refuse us, wait this long. If this machine has been in the job before,
+# its other machines reconnect to it within this time.
 _CALLED_SECONDS = 5
 
 
 class Rendezvous:
-    """The daemon finds the job. The handshakes with `members` only explain a failure."""
+    """Probes `members` once when it is created. `seconds` is the time limit for joining."""
 
     def __init__(self, members: Sequence[Address], handshakes: Handshakes, seconds: int) -> None:
         self._members = members
@@ -39,6 +44,7 @@ class Rendezvous:
 
     @property
     def replicas(self) -> int:
+        """The job's initial number of replicas; 0 if no member has said it."""
         return max(contact.replicas for contact in self._contacts.values())
 
     @property
@@ -47,7 +53,10 @@ class Rendezvous:
         return max(contact.start_over for contact in self._contacts.values())
 
     def await_job(self, node: Node, job: JobLink, join_files: JoinFiles | None) -> None:
-        """Returns when the daemon has found the job, even one that is over. Else raises Stop."""
+        """Returns once the daemon has found the job, even one that is over.
+
+        Otherwise raises Stop.
+        """
         began = tried_at = time.monotonic()
         pause = self._pause_after(_HANDSHAKE_PAUSE_SECONDS)
         awaits_next = False
@@ -76,11 +85,12 @@ class Rendezvous:
             self._try_members()  # for `start_over`: the member may have come since the last try
 
     def _pause_after(self, last_pause: float) -> float:
-        """All machines of a job may call one member. If that is slow, more calls make it slower."""
+        """The next pause. All machines may probe one member, so back off if it is slow."""
         is_clear = all(each.is_closed or each.is_final for each in self._contacts.values())
         return _HANDSHAKE_PAUSE_SECONDS if is_clear else _PAUSE_GROWTH * last_pause
 
     def _try_members(self) -> None:
+        """Probes the members in turn until one accepts us. Prints each one's first problem."""
         for member in self._members:
             contact = self._contacts[member] = self._handshakes.contact(member)
             if not contact.problem:

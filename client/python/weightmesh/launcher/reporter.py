@@ -1,4 +1,8 @@
-"""Narrator: tells the user when the training begins, how far it is, and what it has saved."""
+"""Prints when training begins, how far it has come, and which checkpoints it has saved.
+
+Python trainers publish those events as small files (_trainer_events.py), which this module polls.
+Of a trainer in C or C++ it knows only the daemon's flag that it has joined a run.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,14 @@ from .console import Console
 from .messages import say
 from .progress import count
 
-# Each replica writes the same checkpoint, and a script may save in every step.
+# At most one "saved" line in this time. Each replica reports the same checkpoint, and a script may
+# save in every step.
 _SAVE_LINE_SECONDS = 60.0
-# The speed is the mean over this many reports.
+# The speed is the mean over this many progress reports. At four a second that is 25 s, which
+# smooths out single syncs.
 _REPORTS_MAX = 100
-_STALE_SECONDS = 10.0
-_STEPS_MAX = 2**46  # the callbacks give a later stop to a run that has none
+_STALE_SECONDS = 10.0  # without a report for this long, the speed is no longer shown
+_STEPS_MAX = 2**46  # a larger total means that the run has no end, as in the callbacks
 _NO_MESH = (
     "no trainer on this machine has joined the run, so the script has shared nothing with other "
     "replicas. It must create a weightmesh.Mesh (in C++ a weightmesh::Replica) and call step() "
@@ -32,7 +38,7 @@ _NO_DDP = "the script has trained no DistributedDataParallel model, so no weight
 
 
 def describe_progress(step: int, total: int, replicas: int, steps_per_second: float) -> str:
-    """`total` and `steps_per_second` may be 0."""
+    """The text of the progress line. `total` and `steps_per_second` are 0 if unknown."""
     has_end = step <= total < _STEPS_MAX and total > 0
     parts = [f"step {step} of {total} ({100 * step // total} %)" if has_end else f"step {step}"]
     if steps_per_second > 0:
@@ -45,14 +51,13 @@ def describe_progress(step: int, total: int, replicas: int, steps_per_second: fl
 
 
 class Reporter:
-    """Makes `folder`, in which Python trainers leave their news. Of other trainers it only knows
-    `has_trained`, the daemon's word that one of them has been in a run."""
+    """Creates `folder`, in which the trainers publish their events."""
 
     def __init__(self, folder: Path, console: Console) -> None:
         self.folder = folder
         self._console = console
         self._has_reported_start = False
-        self._reported_save: Any = None
+        self._reported_save: object = None
         self._reported_save_at = -math.inf
         self._reports: collections.deque[Any] = collections.deque(maxlen=_REPORTS_MAX)
         folder.mkdir()
@@ -60,7 +65,7 @@ class Reporter:
             (folder / _trainer_events.PROGRESS).touch()
 
     def follow(self, has_trained: bool) -> None:
-        """Call it a few times a second while the trainers run."""
+        """Call it a few times a second. `has_trained` is the daemon's flag of that name."""
         save = self._read(_trainer_events.SAVE)  # first, so that the start before it is not missed
         self._report_start(has_trained)
         if time.monotonic() > self._reported_save_at + _SAVE_LINE_SECONDS:
@@ -69,9 +74,9 @@ class Reporter:
             self._console.show_progress(self._describe_progress())
 
     def conclude(self, has_trained: bool, should_have_trained: bool, is_ddp: bool = False) -> None:
-        """Call it when the trainers have ended."""
+        """Prints the last events once the trainers have ended, and warns if nothing was trained."""
         self._console.show_progress("")
-        self._report_start(has_trained=False)  # the daemon's word would come too late now
+        self._report_start(has_trained=False)  # it is too late to say "training begins" now
         self._report_save(self._read(_trainer_events.SAVE))
         step = self._read(_trainer_events.FINISHED)
         if should_have_trained and not self._has_reported_start and step is not None:
@@ -79,7 +84,7 @@ class Reporter:
                 f"the job is finished: its checkpoint has all {step} steps, so nothing was "
                 "trained. To train again and keep that file, pass --start-over on the first machine"
             )
-        # A Mesh that stays alone says so itself.
+        # A Mesh that could not join its run has logged that itself.
         if should_have_trained and not has_trained and not self._read(_trainer_events.MESH):
             say(_NO_DDP if is_ddp else _NO_MESH)
 
@@ -88,8 +93,11 @@ class Reporter:
         return bool(self._read(_trainer_events.PREEMPTED))
 
     def entered_at(self, trainer: str) -> float:
-        """When the trainer of this WEIGHTMESH_LOCAL_REPLICA has last entered a run, by
-        CLOCK_BOOTTIME. -inf: never. inf: trainers here tell no news."""
+        """When the trainer with this WEIGHTMESH_LOCAL_REPLICA last entered a run, in
+        CLOCK_BOOTTIME.
+
+        Returns -inf if it never has, and inf if the trainers publish no events.
+        """
         if not self._read(_trainer_events.MESH):
             return math.inf
         return float(self._read(_trainer_events.ENTERED + trainer) or -math.inf)

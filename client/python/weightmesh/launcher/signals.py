@@ -1,4 +1,10 @@
-"""Signals: how the inner process receives the signals that the user sends to the outer one."""
+"""Receives signals in the launcher's inner process (see guard.py).
+
+The user signals the outer process, which forwards each signal as one byte on a pipe. Only those
+signals count. A signal that reaches the inner process directly shows that its sender, such as
+Slurm, has signalled all processes of the job. The launcher must then not send it to the trainers
+again.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +18,8 @@ from typing import Iterator
 
 from .children import ancestors, has_terminal, is_stopped
 
-ENDING = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
-WARNING = signal.SIGUSR1, signal.SIGUSR2
+ENDING = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT  # these end the launch
+WARNING = signal.SIGUSR1, signal.SIGUSR2  # a scheduler's advance warnings
 _OTHERS = *WARNING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH
 # A signal to all processes of a job reaches all within this time.
 _SPREAD_SECONDS = 0.3
@@ -22,20 +28,16 @@ _PAUSE_MILLISECONDS = 5
 
 
 def forwarded_signals() -> list[signal.Signals]:
-    """A signal that is ignored, as under nohup, stays ignored."""
+    """The signals to forward. One that is ignored, as under nohup, stays ignored."""
     return [each for each in ENDING + _OTHERS if signal.getsignal(each) != signal.SIG_IGN]
 
 
 def _do_nothing(_number: int, _frame: object) -> None:
-    """Unlike SIG_IGN, children do not inherit it."""
+    """Ignores a signal. Unlike SIG_IGN, this is not inherited by children."""
 
 
 class Signals:
-    """Reads `pipe`, which has one byte for each signal. The pipe's end counts as SIGTERM.
-
-    A signal that is sent to the inner process itself does not count. It only shows that all
-    processes of the job have got it.
-    """
+    """Reads the forwarded signals from `pipe`. If the pipe closes, that counts as SIGTERM."""
 
     def __init__(self, pipe: int) -> None:
         self.is_orphaned = False  # the outer process has been killed
@@ -44,14 +46,15 @@ class Signals:
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         for number in (*forwarded_signals(), signal.SIGCHLD, signal.SIGIO):
             signal.signal(number, _do_nothing)
+        # These stay blocked, so that sigtimedwait can tell who has sent them to us directly.
         self._blocked = [each for each in forwarded_signals() if each in ENDING + WARNING]
-        self._reached_at: dict[int, float] = {}
+        self._reached_at: dict[int, float] = {}  # when each last came directly from a scheduler
         signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
         fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
 
     def wait(self, seconds: float) -> list[int]:
-        """Returns the new signals. Returns early if there are any, or if a child has ended."""
+        """Waits up to `seconds` for a signal or a child's exit, and returns the new signals."""
         poll = select.poll()
         for each in [self._wakeups] if self.is_orphaned else [self._wakeups, self._pipe]:
             poll.register(each, select.POLLIN)
@@ -66,7 +69,10 @@ class Signals:
         return numbers
 
     def _await_outer_stop(self) -> None:
-        """The trainers must stop after the outer process, which would miss an earlier SIGCONT."""
+        """After Ctrl-Z, waits until the outer process is suspended, before the trainers are.
+
+        Otherwise a quick SIGCONT could reach the outer process too early, and be lost.
+        """
         poll = select.poll()
         poll.register(self._pipe, select.POLLIN)
         while not is_stopped(os.getppid()) and not poll.poll(_PAUSE_MILLISECONDS):
@@ -83,11 +89,12 @@ class Signals:
         return True
 
     def _take_direct(self, seconds: float) -> bool:
-        """Takes one signal that was sent to this process. False: none has come."""
+        """Waits for one signal that was sent directly to this process. False: none has come."""
         sent = signal.sigtimedwait(self._blocked, seconds)
         if sent is None:
             return False
-        # A user's `pkill` or `kill` may hit the launcher alone. 0 is outside this container.
+        # A user's `kill` or `pkill` may hit only the launcher. So trust only a sender outside this
+        # container (pid 0), or an ancestor without a terminal, such as slurmstepd.
         sender = sent.si_pid
         if sender == 0 or (sender in ancestors() and not has_terminal(sender)):
             self._reached_at[sent.si_signo] = time.monotonic()
@@ -111,6 +118,7 @@ class Signals:
             signal.signal(signal.SIGIO, _do_nothing)
 
     def _take(self) -> list[int]:
+        """The signals in the pipe. It does not block."""
         if self.is_orphaned:
             return []
         try:

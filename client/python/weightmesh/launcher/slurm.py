@@ -1,4 +1,8 @@
-"""What Slurm's variables say of a launch: whether it is a task of srun, and its share of a node."""
+"""Reads Slurm's environment: whether this launch is a task of srun, and its share of the node.
+
+Each task of an `srun weightmesh run` is one launch. The variables alone can mislead, because a
+batch script or an interactive shell inherits them without being such a task.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +26,11 @@ def _number(environment: Mapping[str, str], name: str) -> int:
 
 @dataclasses.dataclass(frozen=True)
 class SlurmTask:
-    number: int
+    """One of several tasks of an srun."""
+
+    number: int  # SLURM_PROCID
     count: int
-    step: str  # the same for all tasks of one srun, and for no others
+    step: str  # a name that is equal for all tasks of this srun, and for no others
     on_node: int  # its number among the tasks of its node
     count_on_node: int
 
@@ -41,7 +47,7 @@ class SlurmTask:
 
 
 def _tasks_on_node(environment: Mapping[str, str]) -> int:
-    """SLURM_STEP_TASKS_PER_NODE has a form like 2(x3),1."""
+    """The number of tasks on this node, from a variable with a form like "2(x3),1"."""
     node = _number(environment, "SLURM_NODEID")
     text = environment.get("SLURM_STEP_TASKS_PER_NODE", "")
     for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", text):
@@ -52,7 +58,7 @@ def _tasks_on_node(environment: Mapping[str, str]) -> int:
 
 
 def _only_inherits(environment: Mapping[str, str]) -> bool:
-    """Whether the variables are of an interactive shell, or of the task that called sbatch."""
+    """Whether the task variables are only inherited, by a batch script or an interactive shell."""
     for ancestor in ancestors():
         with contextlib.suppress(OSError):
             title = Path(f"/proc/{ancestor}/cmdline").read_bytes()
@@ -69,7 +75,7 @@ def _only_inherits(environment: Mapping[str, str]) -> bool:
 
 
 def describe_unused_nodes(environment: Mapping[str, str]) -> str:
-    """For a launch that is no task: what else the allocation has. May be empty."""
+    """Warns if a launch that is not a task leaves allocated nodes idle. Otherwise empty."""
     nodes = _number(environment, "SLURM_JOB_NUM_NODES")
     if nodes < 2 or _number(environment, "SLURM_STEP_NUM_TASKS") == 1:
         return ""
@@ -80,7 +86,7 @@ def describe_unused_nodes(environment: Mapping[str, str]) -> str:
 
 
 def cores_of_task(environment: Mapping[str, str], task: SlurmTask | None) -> int:
-    """Slurm may grant fewer cores than it lets a process use."""
+    """The cores that this task should use. Slurm may grant fewer than it lets a process use."""
     allowed = len(os.sched_getaffinity(0))
     tasks = task.count_on_node if task else 1
     granted = _number(environment, "SLURM_CPUS_PER_TASK") if task else 0

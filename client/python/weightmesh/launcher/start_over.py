@@ -1,8 +1,14 @@
-"""The name by which `--start-over` reaches the trainers. A job starts over once for each name.
+"""Implements `--start-over`, which begins a new job instead of resuming the old checkpoints.
 
-A supervisor repeats the line after a failure, and that must resume the new job. So the name
-outlasts such a launch, in a file beside the token's file. Without one the name is that of the
-token, or of Slurm's job.
+The launcher gives the request a *name*, and passes it to the trainers. A job starts over only once
+for each name. That matters because a supervisor repeats the same command after a failure, which
+must resume the new job and not discard it. So the name has to survive such a restart:
+
+- With a token file, it is kept in `TOKEN_FILE.start-over` until the job ends or the user interrupts
+  it.
+- In a Slurm batch job, it is derived from the job's id.
+- With a token from elsewhere, it is derived from the token.
+- Without a token every launch is a new job anyway, so it is random.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ from .messages import say
 
 
 def variables(request: Request, is_first: bool) -> dict[str, str]:
-    """For the trainers of this launch."""
+    """The environment variables for this launch's trainers."""
     found = {FIRST_VARIABLE: str(int(is_first))}
     if is_first and request.starts_over:
         found[START_OVER_VARIABLE] = name = _name(request)
@@ -29,7 +35,11 @@ def variables(request: Request, is_first: bool) -> dict[str, str]:
 
 
 def conclude(request: Request, code: int) -> None:
-    """The same line starts over again after the job's end or Ctrl-C, or if it draws a token."""
+    """After a launch with exit `code`: forgets the name if the job ended or the user pressed
+    Ctrl-C.
+
+    If the same command would now discard an unfinished job, it tells the user how to resume.
+    """
     if not request.starts_over or _is_batch(request):
         return
     repeats = request.token is None
@@ -50,7 +60,7 @@ def _path(token_file: str) -> Path:
 
 
 def _name(request: Request) -> str:
-    if _is_batch(request):  # a requeued job keeps its number, and counts its steps anew
+    if _is_batch(request):  # a requeued Slurm job keeps its id, and numbers its steps anew
         parts = "SLURM_CLUSTER_NAME", "SLURM_JOB_ID", "SLURM_STEP_ID"
         command = zlib.crc32(os.fsencode(" ".join(request.command)))
         return ".".join(["slurm", *(os.environ.get(part, "") for part in parts), f"{command:x}"])

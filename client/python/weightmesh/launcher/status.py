@@ -1,4 +1,8 @@
-"""`weightmesh status`: the jobs that this user's launchers run on this machine."""
+"""Implements `weightmesh status`, which shows the jobs that this user runs on this machine.
+
+It finds their daemons in /proc, queries each with weightmeshctl, and formats the JSON answers:
+`topology`, `runs`, `stats` and `links`, whose messages are defined in proto/weightmesh/v1.
+"""
 
 from __future__ import annotations
 
@@ -8,26 +12,29 @@ import re
 import sys
 import time
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Iterator
 
 from .. import _regime
 from .addresses import CONTROL_PORT, Address, parse_address
 from .ctl import USER_CERTIFICATE, DaemonClient
 from .ports import Hosts
-from .progress import count, describe_findings, describe_pace, describe_time
+from .progress import Json, count, describe_findings, describe_pace, describe_time
 
 NO_JOB = (
     "no job of yours runs on this machine; `weightmesh run` starts one. For other daemons, use "
     "`weightmeshctl status`"
 )
+# A first query makes the daemon refresh its view of the other machines. This is the time for their
+# answers to arrive.
 _RENEWAL_SECONDS = 1.0
 _CLEAR_SCREEN = "\x1b[H\x1b[2J"
 _STATES = {f"READINESS_{word.upper()}": word for word in ("draining", "drained", "ending")}
+# The columns on each machine's slice of the global model, shown only under "auto".
 _PART_COLUMNS = "OWNS", "LOCAL STEPS", "LATE UPDATES", "REPAIRS"
 
 
 def find_daemons(ctl: Path) -> Iterator[DaemonClient]:
-    """By their command lines, because a launcher may have another TMPDIR, or a private one."""
+    """Searches command lines, not folders, because a launcher may have a private TMPDIR."""
     network = os.readlink("/proc/self/ns/net")
     for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
         with contextlib.suppress(OSError, KeyError):
@@ -44,24 +51,24 @@ def find_daemons(ctl: Path) -> Iterator[DaemonClient]:
 
 
 def whole_run_id(run_id: str) -> str:
-    """Under FSDP2 each shard has a run of its own, which adds "#0", "#1", … to the name."""
+    """Strips the suffix "#0", "#1" and so on. Under FSDP2 each shard has a run of its own."""
     return re.sub(r"(?<=.)#[0-9]+$", "", run_id)
 
 
-def _step(replicas: list[Any]) -> int:
-    """Trainers in C may report no steps."""
+def _step(replicas: list[Json]) -> int:
+    """The highest step. Trainers in C may report no steps, and then their rounds are used."""
     step = max((int(each["info"]["step"]) for each in replicas), default=0)
     rounds = max((int(each["info"]["published_round"]) for each in replicas), default=0)
     return step or rounds
 
 
-def _trainers(topology: Any, run_id: str) -> list[Any]:
-    """What the trainers of the run have told. Those of older releases tell nothing."""
+def _trainers(topology: Json, run_id: str) -> list[Json]:
+    """The reports of the run's live trainers. Those of older releases send none."""
     own = [each for each in topology["replicas"] if each["run_id"] == run_id]
     return [each["trainer"] for each in own if each["reachable"] and "trainer" in each]
 
 
-def _describe_run(run: Any, progress: Any, topology: Any, stats: Any) -> Iterator[str]:
+def _describe_run(run: Json, progress: Json | None, topology: Json, stats: Json) -> Iterator[str]:
     name, live = run["run_id"], count(int(run["live_replicas"]), "replica")
     if not run["started"]:
         yield f"run {name} waits: {live} of {run['founding']['config']['replicas_min']}"
@@ -81,8 +88,8 @@ def _describe_run(run: Any, progress: Any, topology: Any, stats: Any) -> Iterato
     yield from _describe_shares(topology, name)
 
 
-def _describe_regime(topology: Any, run_id: str) -> Iterator[str]:
-    """The replicas differ only until their first syncs."""
+def _describe_regime(topology: Json, run_id: str) -> Iterator[str]:
+    """Usually one line. The replicas can disagree on the regime only until their first syncs."""
     own = [each for each in topology["replicas"] if each["run_id"] == run_id and each["reachable"]]
     reported = {each["info"].get("global_part", {}).get("regime") for each in own}
     for name, number in _regime.NUMBERS.items():
@@ -90,7 +97,7 @@ def _describe_regime(topology: Any, run_id: str) -> Iterator[str]:
             yield f"  {_regime.describe(number)}"
 
 
-def _describe_checkpoints(trainers: list[Any]) -> Iterator[str]:
+def _describe_checkpoints(trainers: list[Json]) -> Iterator[str]:
     saved = [each for each in trainers if each["checkpoint_path"]]
     if saved:
         last = min(saved, key=lambda each: int(each["checkpoint_age_ms"]))
@@ -104,21 +111,23 @@ def _describe_checkpoints(trainers: list[Any]) -> Iterator[str]:
         yield f"  {count(len(errors), 'replica')} cannot save: {errors[0]}"
 
 
-def _describe_reports(stats: Any, run_id: str) -> Iterator[str]:
+def _describe_reports(stats: Json, run_id: str) -> Iterator[str]:
+    """The values from Mesh.report, averaged over the replicas."""
     for each in stats.get("run_scalars", []):  # an older daemon has none
         if each["run_id"] == run_id:
             replicas = count(int(each["replicas"]), "replica")
             yield f"  {each['name']} {float(each['mean']):.5g}, the mean of {replicas}"
 
 
-def _describe_shares(topology: Any, run_id: str) -> Iterator[str]:
+def _describe_shares(topology: Json, run_id: str) -> Iterator[str]:
+    """Lists the replicas that sync less often than the others, and why."""
     for each in topology["replicas"]:
         if each["run_id"] == run_id and each.get("share_reason"):
             name, period = each["info"]["name"], each["share_period"]
             yield f"  {name} takes part in 1 of {period} exchanges: {each['share_reason']}"
 
 
-def _describe_parts(replicas: list[Any]) -> list[str]:
+def _describe_parts(replicas: list[Json]) -> list[str]:
     """The cells of _PART_COLUMNS for the replicas of one machine."""
     parts = [each["info"]["global_part"] for each in replicas if "global_part" in each["info"]]
     if not parts:
@@ -135,7 +144,8 @@ def _describe_parts(replicas: list[Any]) -> list[str]:
     ]
 
 
-def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator[list[str]]:
+def _describe_machines(topology: Json, links: Json, run_ids: set[str]) -> Iterator[list[str]]:
+    """The table of machines: its header, and then the cells of each row."""
     paths = {link["node_id"]: link for link in links["links"]}
     has_parts = any(
         each["run_id"] in run_ids and "global_part" in each["info"] for each in topology["replicas"]
@@ -167,7 +177,8 @@ def _describe_machines(topology: Any, links: Any, run_ids: set[str]) -> Iterator
 
 
 def _describe(daemon: DaemonClient) -> str:
-    daemon.progress()  # it renews what it knows of the others
+    """The whole status text of one job."""
+    daemon.progress()  # triggers the refresh
     time.sleep(_RENEWAL_SECONDS)
     progress, now = daemon.progress(), daemon.query("topology")
     runs = [

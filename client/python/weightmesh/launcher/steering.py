@@ -1,5 +1,8 @@
-"""`weightmesh checkpoint`, `stop`, `evict`, `admit` and `undrain`: weightmeshctl's commands of
-those names, sent to a daemon of the job that runs on this machine."""
+"""Implements `weightmesh checkpoint`, `stop`, `evict`, `admit` and `undrain`.
+
+Each runs the weightmeshctl command of the same name. This module only finds the right daemon among
+those that the user's launchers run on this machine.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from .status import NO_JOB, find_daemons, whole_run_id
 
 
 def _choose_daemon(ctl: Path, run_id: str | None) -> DaemonClient:
-    """Several launchers here may be of one job, and then any of their daemons will do."""
+    """The daemon of the only job, or of the job with `run_id`. Any daemon of a job will do."""
     jobs: dict[DaemonClient, set[str]] = {}
     nodes: set[str] = set()
     problem = NO_JOB
@@ -40,7 +43,7 @@ def _choose_daemon(ctl: Path, run_id: str | None) -> DaemonClient:
 
 
 def steer(ctl: Path, options: argparse.Namespace) -> int:
-    """Returns weightmeshctl's exit code."""
+    """Runs the command in `options`, and returns weightmeshctl's exit code."""
     words = [options.action]
     if options.wait_seconds is not None:
         words.append(f"--wait-ms={1000 * options.wait_seconds}")

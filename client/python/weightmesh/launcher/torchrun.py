@@ -1,4 +1,8 @@
-"""Takes Slurm's warning past torchrun, which would die of it, to the workers."""
+"""Finds the workers of a torchrun that the launcher has started as its trainer.
+
+Slurm warns of a time limit with SIGUSR1, which would kill torchrun itself. So the launcher sends
+that signal directly to the workers, which then save a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,12 @@ _COMMANDS = {"torchrun", "torch.distributed.run", "torch.distributed.launch"}
 
 
 def is_in(command: Sequence[str]) -> bool:
-    """Also in the text of `sh -c`."""
+    """Whether the command runs torchrun, also within the text of `sh -c`."""
     return any(os.path.basename(word) in _COMMANDS for word in " ".join(command).split())
 
 
 def workers_of(trainer: int) -> list[int]:
-    """Empty if no torchrun runs in or below that process. A data loader's workers do not count."""
+    """The pids of the torchrun workers below this process, without their own children."""
     return [] if _is_worker(trainer) else list(_workers_below(trainer))
 
 

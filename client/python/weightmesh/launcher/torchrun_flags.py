@@ -1,4 +1,8 @@
-"""Turns the flags of torchrun and `accelerate launch` into the launcher's own options."""
+"""Lets `weightmesh run --ddp` accept the flags of torchrun and `accelerate launch`.
+
+Flags that describe the job, such as --master-addr, are translated into the launcher's own options.
+Flags that have no meaning here are accepted and ignored, with a message that says why.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,9 @@ _IGNORED = {
 }
 _ENDPOINT = "rdzv_endpoint", "master_addr", "master_port"
 _FLAGS = *_ENDPOINT, "local_addr", "standalone", "no_python", *_IGNORED
-_SWITCHES = "standalone", "no_python", "run_path", "virtual_local_rank"
+_SWITCHES = "standalone", "no_python", "run_path", "virtual_local_rank"  # flags without a value
 _SHORT = {"redirects": ["-r"], "tee": ["-t"]}
-# The flags of an inner launcher that concern the whole job, and their names for torchrun.
+# The flags of a launcher within our command that concern the whole job, with torchrun's names.
 _OF_JOB = {
     **{name: name for name in (*_ENDPOINT, "nnodes", "node_rank", "max_restarts", "local_addr")},
     "nproc_per_node": "nproc_per_node",
@@ -51,6 +55,7 @@ def _flag(name: str) -> str:
 
 
 def add_options(run: argparse.ArgumentParser) -> None:
+    """Adds torchrun's flags, with dashes and with underscores, but hides them from --help."""
     for name in _FLAGS:
         spellings = dict.fromkeys([_flag(name), f"--{name}", *_SHORT.get(name, ())])
         action = "store_true" if name in _SWITCHES else "store"
@@ -58,8 +63,10 @@ def add_options(run: argparse.ArgumentParser) -> None:
 
 
 def of_inner_launcher(command: Sequence[str], has_join: bool) -> list[str]:
-    """The flags by which a command such as `torchrun --nnodes 2 train.py` describes the job.
-    Its meeting place does not count if it is for one machine, or if --join names another."""
+    """Extracts the job's flags from a command such as `torchrun --nnodes 2 train.py`.
+
+    Its rendezvous flags are dropped if the job has one machine, or if --join names another address.
+    """
     words = [*map(os.path.basename, command[:1]), *command[1:]]
     words = words[1:] if words and words[0].startswith("python") else words
     head = next((each for each in _LAUNCHERS if words[: len(each)] == each), words)
@@ -76,7 +83,7 @@ def of_inner_launcher(command: Sequence[str], has_join: bool) -> list[str]:
 
 
 def translate(options: argparse.Namespace, has_scheduler: bool) -> None:
-    """Changes `options`. ValueError says what is wrong."""
+    """Applies torchrun's flags to `options`, in place. Raises ValueError for a contradiction."""
     given = [name for name in _FLAGS if getattr(options, name) is not None]
     if given and not options.ddp:
         raise ValueError(f"{_flag(given[0])} is for a torchrun script: add --ddp")
@@ -110,7 +117,7 @@ def _read_endpoint(options: argparse.Namespace) -> Address:
 
 
 def _meet_at(endpoint: Address, options: argparse.Namespace) -> None:
-    """The first machine's daemon listens where torchrun's store would."""
+    """Makes this launch open the job or join it. The first daemon listens on the `endpoint`."""
     if options.rdzv_endpoint and options.node_rank is None:
         is_first = bool(try_port(endpoint.host, 0)) and _claim(endpoint.port)
     else:
@@ -125,7 +132,7 @@ def _meet_at(endpoint: Address, options: argparse.Namespace) -> None:
 
 
 def _has_one_meaning(host: str) -> bool:
-    """Debian maps a machine's own name to a loopback address, which the others cannot reach."""
+    """False for a name that resolves to loopback only here, as a host's own does on Debian."""
     try:
         return is_loopback(host) or not is_loopback(str(socket.getaddrinfo(host, 0)[0][4][0]))
     except OSError:
@@ -133,7 +140,7 @@ def _has_one_meaning(host: str) -> bool:
 
 
 def _claim(port: int) -> bool:
-    """True for one of the launches on this machine, until that one ends."""
+    """Takes a lock for this port, which lasts until we exit. Only one local launch gets it."""
     with socket.socket(socket.AF_UNIX) as lock:
         try:
             lock.bind(f"\0weightmesh-endpoint-{port}")

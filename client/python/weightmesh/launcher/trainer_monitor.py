@@ -1,4 +1,9 @@
-"""Watch: passes signals on to the running trainers, and reports their exits to the daemon."""
+"""The launcher's main loop while trainers run.
+
+A few times a second it forwards signals to the trainers, restarts failed ones, reports their exits
+to the daemon, and ends them if the daemon says that the job is over. It also derives the launcher's
+exit code, from which a supervisor such as systemd learns whether to restart the command.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +20,9 @@ from .signals import ENDING, WARNING, Signals
 from .trainers import Trainers
 
 _WATCH_SECONDS = 0.25
-_SIGNALS_UNTIL_KILL = 3
-# A trainer that ends this soon after SIGUSR1 or SIGUSR2 has saved and stopped. It has not finished.
+_SIGNALS_UNTIL_KILL = 3  # the third Ctrl-C or SIGTERM kills the trainers
+# A trainer that exits this soon after SIGUSR1 or SIGUSR2 has saved and stopped, even with code 0.
+# It has not finished the job.
 _WARNED_SECONDS = 300
 TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
 STOPPED = "an operator has stopped the job. The same commands resume it from its checkpoint"
@@ -32,6 +38,7 @@ _EVICTED = (
 
 
 def describe_wait(failure: str) -> str:
+    """The message for another machine's `failure` before training has begun."""
     return (
         f"{failure} before the run's start. This machine waits for it, by default for 10 minutes: "
         "fix the problem there, and run its command again"
@@ -39,15 +46,21 @@ def describe_wait(failure: str) -> str:
 
 
 class TrainerMonitor:
-    """`machine` is a name for messages. absent() names a remote trainer that will not come.
+    """Supervises the trainers of one launch.
 
-    running  A trainer that fails may start again.
+    `machine` names this machine in messages.
+
+    absent() describes a Slurm task that has not joined in time, and is otherwise empty.
+
+    It moves through these states, and never back. Only the first restarts trainers.
+
+    running  The normal state.
     refused  `_stop` is set, because the job is over. The trainers may still save their model.
-    ending   `_endings` > 0: the trainers have got an ending signal. SIGKILL follows with the third
-             signal, or after a grace from `_ended_at` on.
+    ending   `_endings` > 0: the trainers have got a terminating signal. SIGKILL follows with the
+             third one, or after a grace period that begins at `_ended_at`.
 
-    Only the first state restarts trainers, and no state returns to an earlier one. At an operator's
-    stop the trainers in the run end by themselves. The launcher dismisses all others.
+    At an operator's stop, the trainers that are in the run save and exit by themselves. Those that
+    are still loading would miss the request, so the launcher *dismisses* them with SIGTERM.
     """
 
     def __init__(
@@ -65,18 +78,18 @@ class TrainerMonitor:
         self._signals = signals
         self._machine = machine
         self._absent = absent
-        self._endings = 0
-        self._warned_at = -math.inf
+        self._endings = 0  # the number of terminating signals so far
+        self._warned_at = -math.inf  # when SIGUSR1 or SIGUSR2 last came
         self._ended_at = math.inf  # when the launcher itself has sent SIGTERM
-        self._seen: set[int] = set()
-        self._finished = 0
+        self._seen: set[int] = set()  # the ended trainers that have been reported
+        self._finished = 0  # the trainers that ended as intended
         self._dismissed_at: dict[int, float] = {}
-        self._reported_failure = ""  # of another machine
+        self._reported_failure = ""  # the last failure of another machine that we printed
         self.was_steered = False  # a trainer has ended at an operator's stop
         self.is_interrupted = False  # by Ctrl-C
         self._exit_code = 0  # of the first trainer that has failed
         self._stop: Stop | None = None  # why the launcher has ended the trainers
-        self.failure = ""  # the first trainer that has ended without finishing the job
+        self.failure = ""  # describes the first trainer that ended without finishing
 
     @property
     def is_stopped(self) -> bool:
@@ -103,6 +116,7 @@ class TrainerMonitor:
         raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
 
     def _may_restart(self, code: int) -> bool:
+        """Whether a trainer that has failed with `code` should be restarted."""
         # The trainer has saved before a time limit. torchrun hides the exit code of its workers.
         if self._warned_at > -math.inf and code == 128 + signal.SIGUSR1:
             return False
@@ -130,6 +144,7 @@ class TrainerMonitor:
             self._trainers.send(signal.SIGKILL)
 
     def _follow_job(self) -> None:
+        """Reacts to the state of the job, as the daemon reports it."""
         job = self._job
         if self._stop is not None or self._endings:
             return
@@ -157,6 +172,7 @@ class TrainerMonitor:
                 say(describe_wait(self._reported_failure))
 
     def _dismiss_others(self) -> None:
+        """Sends SIGTERM, and later SIGKILL, to trainers that an operator's stop cannot reach."""
         trainers, now = self._trainers, time.monotonic()
         for k, process in trainers.running.items():
             if k in self._dismissed_at:
@@ -173,6 +189,7 @@ class TrainerMonitor:
         self._ended_at = time.monotonic()
 
     def _report_exits(self) -> None:
+        """Tells the daemon how many trainers are running, have finished, or have failed."""
         self._seen.intersection_update(self._trainers.ended)
         for k, code in self._trainers.ended.items():
             if k in self._seen:
@@ -187,7 +204,7 @@ class TrainerMonitor:
                 self._exit_code = self._exit_code or (code if code >= 0 else 128 - code)
             if self._stop is None and not self.failure and (code or not self._job.has_begun):
                 self.failure = f"{self._trainers.name(k)} of {self._machine} {describe_end(code)}"
-        # A supervisor may start again what it has stopped.
+        # An exit that a signal has caused is no failure, because a supervisor may restart us.
         failure = {} if self._endings else {"failure": self.failure}
         self._job.update(
             trainers=len(self._trainers.running), trainers_finished=self._finished, **failure

@@ -1,4 +1,8 @@
-"""Trainers: the processes of the user's command on this machine."""
+"""Starts, restarts and signals the *trainers*: the processes that run the user's command.
+
+`weightmesh run --local N` has N of them. Under --ddp each trainer is an agent that starts the
+script's ranks. trainer_monitor.py decides when to call the methods here.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,8 @@ from .messages import JOB_IS_OVER, Stop, describe_end, say
 from .reporter import Reporter
 from .signals import WARNING
 
-# `kill` sends these to one process. A trainer that saves a checkpoint then still has its workers.
+# These go to the trainer alone instead of its process group, as `kill` would send them. Its data
+# loader workers then stay alive while it saves a checkpoint.
 _NOT_FOR_GROUPS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 # Trainers that end in the same way within this time get one line.
 _TOGETHER_SECONDS = 1.0
@@ -49,10 +54,10 @@ def resolve_command(command: Sequence[str]) -> list[str]:
 
 
 class Trainers:
-    """Starts them, each in a session of its own. The first one gets the standard input.
+    """Starts the trainers, each in a session of its own. Only the first gets standard input.
 
-    A trainer that fails may start again. With --ranks all start again with it, because they form a
-    process group.
+    Trainers are numbered `k` from 0. One that fails may be restarted. With --ranks all are
+    restarted together, because they form a process group.
     """
 
     def __init__(
@@ -75,7 +80,7 @@ class Trainers:
         self._ranks = request.ranks
         self._restarts_max = request.restarts_max
         self._restarts = [0] * len(self._environments)
-        self._crashes: dict[int, int] = {}  # the last return code that has caused a restart
+        self._crashes: dict[int, int] = {}  # the return code that caused each one's last restart
         self._started_at: dict[int, float] = {}
         self._unlogged: dict[str, list[int]] = {}  # failed trainers, by their message
         self._log_at = 0.0
@@ -90,7 +95,7 @@ class Trainers:
         return ", ".join(f"trainer {k}" for k in sorted(numbers))
 
     def poll(self, may_restart: Callable[[int], bool], has_trained: bool) -> None:
-        """Updates `running` and `ended`. `may_restart` gets the return code."""
+        """Updates `running` and `ended`, and restarts a failed trainer if may_restart(its code)."""
         self._reporter.follow(has_trained)
         for k in list(self.running):
             code = self.running[k].poll()
@@ -116,28 +121,33 @@ class Trainers:
             self._unlogged, self._log_at = {}, 0.0
 
     def is_loading(self, k: int) -> bool:
-        """Whether it has surely not entered a run since its start, or since torchrun's restart."""
+        """Whether trainer `k` has certainly not entered a run since it or its workers started."""
         pid = self.running[k].pid
         began = max(map(started_at, [pid, *torchrun.workers_of(pid)]))
         return self._reporter.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"]) < began
 
     def is_waiting(self, k: int) -> bool:
-        """Whether it has crashed, and has not trained again since."""
+        """Whether trainer `k` has crashed, and has not entered a run since its restart."""
         entered = self._reporter.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"])
         return k in self._crashes and not self._started_at[k] < entered < math.inf
 
     def crash_code(self) -> int:
-        """As an exit code, if all that run are waiting. Otherwise 0."""
+        """The exit code of the last crash if all running trainers are still waiting.
+
+        Otherwise 0.
+        """
         if not self.running or not all(map(self.is_waiting, self.running)):
             return 0
         code = self._crashes[min(self.running)]
         return code if code >= 0 else 128 - code
 
     def announce_eviction(self) -> None:
+        """Lets the trainers see that the coming SIGTERM is due to an eviction."""
         with contextlib.suppress(OSError):
             (self._reporter.folder / _trainer_events.EVICTED).touch()
 
     def send(self, number: int, only: Collection[int] | None = None) -> None:
+        """Sends a signal to all running trainers, or to those in `only`."""
         if number == signal.SIGWINCH:
             self._console.follow_window()
         # The kernel drops SIGTSTP for a process without a terminal.

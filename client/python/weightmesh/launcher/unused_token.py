@@ -1,7 +1,7 @@
-"""Keeps the token that a first machine has drawn, if its job could not begin.
+"""Saves a generated token if the first machine fails before its job has begun.
 
-The other machines still wait, and the user has copied their line. So the next start of the same
-program in the same folder takes that token, once, instead of drawing another.
+The user has already copied the join command to the other machines, which are still waiting. So the
+next start of the same program in the same folder reuses that token, once.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from .command_line import Request
 from .job_token import Token
 from .join_files import read_private, write_private
 
+# Long enough to fix a mistake in the script. Later, the other machines have given up anyway.
 _KEPT_SECONDS = 3600
 
 
@@ -32,6 +33,7 @@ def keep(request: Request, token: Token) -> None:
 
 
 def take(request: Request) -> Token | None:
+    """Returns and deletes the saved token, if there is a recent one."""
     with contextlib.suppress(OSError, ValueError):
         path = _path(request)
         line, age = read_private(path), time.time() - path.stat().st_mtime
