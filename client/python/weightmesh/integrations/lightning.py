@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import functools
 import importlib.util
-import math
 import os
 import signal
 import sys
@@ -34,13 +33,13 @@ from ._framework_replica import (
     Record,
     Settings,
     check_options,
-    next_multiple,
 )
 from ._lightning_best import take_best
 from ._lightning_deferred import Deferred
 from ._lightning_position import Position
 from ._lightning_resume import make_exit, take_sigterm, use_resume_marker
 from ._lightning_savers import SharedSaver, forget_checkpoints, move_aside
+from ._lightning_schedule import divides, next_stop, validates_after
 from ._resume_marker import ResumeMarker, first_rates, scale_rates
 from ._saving import save_with_lightning
 
@@ -450,24 +449,7 @@ class _Training:
         return int(min(positions.last_step(self._trainer, self._known), NO_STOP))
 
     def _next_stop(self, now: Position) -> int:
-        """The next step at which Lightning validates, saves or ends an epoch.
-
-        It is never skipped.
-        """
-        trainer = self._trainer
-        steps = [NO_STOP - now.step]  # candidates, counted from now
-        if not math.isinf(trainer.num_training_batches):
-            steps.append(math.ceil((trainer.num_training_batches - now.batch) / now.accumulation))
-        interval = trainer.val_check_batch
-        if trainer.enable_validation and interval is not None and not math.isinf(interval):
-            batch = now.total_batch if trainer.check_val_every_n_epoch is None else now.batch
-            steps.append((next_multiple(max(batch, 1), interval) - batch) // now.accumulation)
-        intervals = [saver._every_n_train_steps for saver in self._savers]
-        ends = [next_multiple(now.global_step, each) for each in intervals if each]
-        if trainer.max_steps >= 0:
-            ends.append(max(trainer.max_steps, now.global_step))
-        steps += [(end - now.global_step) * now.step // max(now.global_step, 1) for end in ends]
-        return now.step + min(steps)
+        return next_stop(self._trainer, now, [each._every_n_train_steps for each in self._savers])
 
     def _is_consensus_step(self) -> bool:
         """Whether Lightning validates or saves right after this step, and so needs an average."""
@@ -477,18 +459,13 @@ class _Training:
         if now.batch >= trainer.num_training_batches and self._averages_after_epoch(now.epoch):
             return True
         savers = self._averaged_savers
-        if any(_divides(saver._every_n_train_steps, now.global_step) for saver in savers):
+        if any(divides(saver._every_n_train_steps, now.global_step) for saver in savers):
             return True
-        if trainer.check_val_every_n_epoch is None:
-            validates = _divides(trainer.val_check_batch, now.total_batch)
-        else:
-            validates = _divides(trainer.check_val_every_n_epoch, now.epoch + 1)
-            validates &= _divides(trainer.val_check_batch, now.batch)
-        return validates and bool(trainer.enable_validation)
+        return validates_after(trainer, now)
 
     def _averages_after_epoch(self, epoch: int) -> bool:
         """Whether a saver or a stopper acts at the end of this epoch."""
-        saves = any(_divides(saver.every_n_epochs, epoch + 1) for saver in self._averaged_savers)
+        saves = any(divides(saver.every_n_epochs, epoch + 1) for saver in self._averaged_savers)
         return saves or any(stopper._check_on_train_epoch_end for stopper in self._stoppers)
 
     def _is_time_to_save(self, saver: Any) -> bool:
@@ -504,8 +481,3 @@ def _has_triggered(stopper: Any) -> bool:
     """Whether this EarlyStopping has asked the Trainer to stop."""
     reason = getattr(stopper, "stopping_reason", None)  # from Lightning 2.6 on
     return bool(stopper.stopped_epoch if reason is None else reason.value)
-
-
-def _divides(interval: float | None, count: int) -> bool:
-    """Whether `count` is a multiple of `interval`. None or 0 means never."""
-    return bool(interval and count % interval == 0)

@@ -1,0 +1,45 @@
+"""Predicts the steps at which a Lightning Trainer validates, saves or ends an epoch.
+
+All replicas must do a global average at those steps, so a slow replica must not skip them, and a
+joiner must recognize them. Lightning has no method for this. The functions here repeat its rules.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Iterable
+
+from ._framework_replica import NO_STOP, next_multiple
+from ._lightning_position import Position
+
+
+def next_stop(trainer: Any, now: Position, save_intervals: Iterable[int]) -> int:
+    """The first such step from `now` on. `save_intervals` has each `every_n_train_steps`."""
+    steps = [NO_STOP - now.step]  # candidates, counted from now
+    if not math.isinf(trainer.num_training_batches):
+        steps.append(math.ceil((trainer.num_training_batches - now.batch) / now.accumulation))
+    interval = trainer.val_check_batch
+    if trainer.enable_validation and interval is not None and not math.isinf(interval):
+        batch = now.total_batch if trainer.check_val_every_n_epoch is None else now.batch
+        steps.append((next_multiple(max(batch, 1), interval) - batch) // now.accumulation)
+    ends = [next_multiple(now.global_step, each) for each in save_intervals if each]
+    if trainer.max_steps >= 0:
+        ends.append(max(trainer.max_steps, now.global_step))
+    # With several optimizers, Lightning's global_step grows faster than the run's step.
+    steps += [(end - now.global_step) * now.step // max(now.global_step, 1) for end in ends]
+    return now.step + min(steps)
+
+
+def validates_after(trainer: Any, now: Position) -> bool:
+    """Whether a validation follows the step that has led to `now`."""
+    if trainer.check_val_every_n_epoch is None:
+        validates = divides(trainer.val_check_batch, now.total_batch)
+    else:
+        validates = divides(trainer.check_val_every_n_epoch, now.epoch + 1)
+        validates &= divides(trainer.val_check_batch, now.batch)
+    return validates and bool(trainer.enable_validation)
+
+
+def divides(interval: float | None, count: int) -> bool:
+    """Whether `count` is a multiple of `interval`. None or 0 means never."""
+    return bool(interval and count % interval == 0)
