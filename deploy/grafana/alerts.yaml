@@ -1,4 +1,4 @@
-# Alerts of Prometheus for weightmesh. alerts_test.yaml tests them: promtool test rules alerts_test.yaml
+# Alerts of Prometheus for weightmesh. To test them: promtool test rules alerts_*test.yaml
 groups:
   - name: weightmesh
     rules:
@@ -118,9 +118,17 @@ groups:
           summary: "All trainers of run {{ $labels.run }} have died"
           description: Their logs say why. Start them again to resume from the checkpoint.
 
+      # A certificate that has been in use for over a week is probably renewed by hand, so it gets two weeks' notice.
+      # The Kubernetes overlay issues certificates for 168 hours, and renews them when 56 hours are left. Those raise
+      # the alert only in their last 48 hours. Lower that limit if you renew later.
       - alert: WeightmeshCertificateExpiring
-        expr: weightmesh_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: >-
+          weightmesh_certificate_expiry_timestamp_seconds - time() < 48 * 3600
+          or (
+            weightmesh_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+            and weightmesh_certificate_expiry_timestamp_seconds == weightmesh_certificate_expiry_timestamp_seconds offset 7d
+          )
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within two weeks"
-          description: Then no daemon talks to it. Replace its files; it needs no restart.
+          summary: "The certificate of {{ $labels.instance }} expires soon"
+          description: The other daemons will then refuse it. Replace its files; it needs no restart.

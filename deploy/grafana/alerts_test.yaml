@@ -194,13 +194,12 @@ tests:
                 If all of its machines fail, the training since then is lost. `weightmeshctl checkpoint` writes one,
                 or says why it cannot.
 
-  - name: one run crashes, another has a daemon that is cut off, and a certificate nears its end
+  - name: one run crashes, and another has a daemon that is cut off
     interval: 1m
     input_series:
       - {series: 'weightmesh_run_phase{run="dead", phase="crashed", instance="a"}', values: "1x9"}
       - {series: 'weightmesh_run_phase{run="well", phase="crashed", instance="a"}', values: "1x9"}
       - {series: 'weightmesh_run_phase{run="well", phase="training", instance="b"}', values: "1x9"}
-      - {series: 'weightmesh_certificate_expiry_timestamp_seconds{instance="a"}', values: "1209900x9"}
     alert_rule_test:
       - eval_time: 3m
         alertname: WeightmeshRunCrashed
@@ -209,11 +208,18 @@ tests:
             exp_annotations:
               summary: All trainers of run dead have died
               description: Their logs say why. Start them again to resume from the checkpoint.
+
+  - name: a certificate of 168 hours is fresh on one daemon, and has under 48 hours left on another
+    interval: 1m
+    input_series:
+      - {series: 'weightmesh_certificate_expiry_timestamp_seconds{instance="a"}', values: "173100x9"}
+      - {series: 'weightmesh_certificate_expiry_timestamp_seconds{instance="b"}', values: "604800x9"}
+    alert_rule_test:
       - {eval_time: 4m, alertname: WeightmeshCertificateExpiring}
       - eval_time: 6m
         alertname: WeightmeshCertificateExpiring
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
-              summary: The certificate of a expires within two weeks
-              description: Then no daemon talks to it. Replace its files; it needs no restart.
+              summary: The certificate of a expires soon
+              description: The other daemons will then refuse it. Replace its files; it needs no restart.
