@@ -24,7 +24,6 @@ INSTALL_SECONDS_MAX = 15 * 60
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 # While it is imported, dynamo of PyTorch 2.8 tries operators that the double lacks.
 ON_GPU = f"""import torch, torch._dynamo, torch_on_double
-torch.set_default_device("cuda:0")
 {SCRIPT}
 print("trained on", model[0].weight.device, "with PyTorch", torch.__version__)
 """

@@ -23,6 +23,8 @@ LENGTH = 64  # letters that the model sees
 SYMBOLS = 128  # ASCII
 RANK = int(os.environ.get("RANK", 0))  # of this replica, as torchrun and run.sh set it
 REPLICAS = int(os.environ.get("WORLD_SIZE", 1))
+GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0
+DEVICE = f"cuda:{int(os.environ.get('LOCAL_RANK', 0)) % GPUS}" if GPUS else "cpu"
 
 
 def read_texts():
@@ -73,7 +75,7 @@ def learning_rate(progress):
 def train(method, options, learn, test):
     """Returns the loss on the test text, and the seconds that a step took."""
     torch.manual_seed(1)  # all replicas begin with the same weights
-    model = trained = GPT()
+    model = trained = GPT().to(DEVICE)
     rate = options.ddp_lr if method == "DDP" else options.lr  # each method at its best one
     optimizer = torch.optim.AdamW(model.parameters(), rate, (0.9, 0.99), weight_decay=0.1)
     schedule = torch.optim.lr_scheduler.LambdaLR(
@@ -100,7 +102,8 @@ def train(method, options, learn, test):
     numbers = torch.Generator().manual_seed(1000 * (options.seed + first) + RANK)  # its own extracts
     began = time.monotonic()
     for step in mesh.until(options.steps) if mesh else range(options.steps):
-        loss = trained(*draw_batch(learn, options.batch, numbers))
+        letters, following = draw_batch(learn, options.batch, numbers)
+        loss = trained(letters.to(DEVICE), following.to(DEVICE))
         optimizer.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -115,7 +118,8 @@ def train(method, options, learn, test):
         mesh.consensus()  # all replicas get one common model
         mesh.leave()
     with torch.no_grad():
-        return model(*draw_batch(test, 1000, torch.Generator().manual_seed(5))).item(), seconds
+        letters, following = draw_batch(test, 1000, torch.Generator().manual_seed(5))
+        return model(letters.to(DEVICE), following.to(DEVICE)).item(), seconds
 
 
 def number_or_auto(word):
@@ -149,7 +153,7 @@ def main():
     learn, test = read_texts()
     results = {"mesh": train("mesh", options, learn, test)}
     if options.compare:
-        torch.distributed.init_process_group("gloo")
+        torch.distributed.init_process_group("gloo")  # NCCL refuses ranks that share a GPU
         results["DDP"] = train("DDP", options, learn, test)
         torch.distributed.destroy_process_group()
     if RANK == 0:

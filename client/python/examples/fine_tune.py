@@ -20,12 +20,14 @@ import weightmesh  # (1)
 
 MODEL = "distilbert/distilgpt2"
 STEPS = 8
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 
 def read_tokens(file: Path) -> torch.Tensor:
     """One batch with one sequence: as much of the text as the model can take."""
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
-    return torch.tensor([tokenizer.encode(file.read_text().strip(), truncation=True)])
+    tokens = tokenizer.encode(file.read_text().strip(), truncation=True)
+    return torch.tensor([tokens], device=DEVICE)
 
 
 def evaluate(model: torch.nn.Module, tokens: torch.Tensor) -> float:
@@ -42,6 +44,7 @@ def main() -> None:
 
     own, test = read_tokens(options.own), read_tokens(options.test)
     model = AutoModelForCausalLM.from_pretrained(MODEL)
+    model.to(DEVICE)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     mesh = weightmesh.Mesh(model)  # (2)
 

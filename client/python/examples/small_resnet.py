@@ -19,6 +19,8 @@ import weightmesh  # (1)
 
 RANK = int(os.environ.get("RANK", 0))  # of this replica, as torchrun and run.sh set it
 REPLICAS = int(os.environ.get("WORLD_SIZE", 1))
+GPUS = torch.cuda.device_count() if torch.cuda.is_available() else 0
+DEVICE = f"cuda:{int(os.environ.get('LOCAL_RANK', 0)) % GPUS}" if GPUS else "cpu"
 SIZE = 16  # of an image
 # The digits 0 to 9, each 5 wide and 7 high, one above the other.
 FONT = """
@@ -79,7 +81,7 @@ def make_resnet():
 def train(method, options):
     """Returns the share of correct answers on new images, and the seconds that a step took."""
     torch.manual_seed(1)  # all replicas begin with the same weights
-    model = trained = make_resnet()
+    model = trained = make_resnet().to(DEVICE)
     optimizer = torch.optim.SGD(model.parameters(), options.lr, momentum=0.9, weight_decay=1e-4)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, options.lr, options.steps)
     if method == "DDP":
@@ -98,7 +100,7 @@ def train(method, options):
     began = time.monotonic()
     for step in mesh.until(options.steps) if mesh else range(options.steps):
         images, digits = draw_batch(options.batch, numbers)
-        loss = nn.functional.cross_entropy(trained(images), digits)
+        loss = nn.functional.cross_entropy(trained(images.to(DEVICE)), digits.to(DEVICE))
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -114,7 +116,7 @@ def train(method, options):
     model.eval()
     with torch.no_grad():
         images, digits = draw_batch(5000, torch.Generator().manual_seed(5))
-        return (model(images).argmax(1) == digits).float().mean().item(), seconds
+        return (model(images.to(DEVICE)).argmax(1).cpu() == digits).float().mean().item(), seconds
 
 
 def main():
@@ -129,7 +131,7 @@ def main():
     options = parser.parse_args()
     results = {"mesh": train("mesh", options)}
     if options.compare:
-        torch.distributed.init_process_group("gloo")
+        torch.distributed.init_process_group("gloo")  # NCCL refuses ranks that share a GPU
         results["DDP"] = train("DDP", options)
         torch.distributed.destroy_process_group()
     if RANK == 0:

@@ -1,6 +1,7 @@
-"""The manual's scripts and the README's line for one machine, as they stand, in an empty folder.
+"""Runs the README's commands in their order, in one folder that looks like a clone.
 
-With WEIGHTMESH_TEST_INSTALLED it tests the `weightmesh` in PATH, as tests/wheel/installed.sh does.
+Other tests run its lines for the installation, the tests and Slurm. With WEIGHTMESH_TEST_INSTALLED
+this tests the `weightmesh` in PATH, as tests/wheel/installed.sh does.
 """
 
 import os
@@ -11,50 +12,95 @@ import unittest
 
 from daemons import BUILD, CHECKOUT, DaemonTest
 from launcher.launches import Launch
+from manual.pages import Page, missing_lines, record
 
 import torch
 
-README = (CHECKOUT / "README.md").read_text(encoding="utf-8")
-FROM_DDP = (CHECKOUT / "client/docs/from-ddp.md").read_text(encoding="utf-8")
-LINE = shlex.split(re.search(r"(?m)^weightmesh run --local .*", README)[0], comments=True)
+WARNINGS = "same batches|replaced|alone|no consensus|Warning|calls of|too short|reach|is slower"
 
 
-class Readme(DaemonTest):
-    def launch(self, folder):
-        command = LINE
+def words_of(line):
+    return shlex.split(line, comments=True)
+
+
+class ExampleTest(DaemonTest):
+    def setUp(self):
+        self.clone = self.new_folder()
+        (self.clone / "client").symlink_to(CHECKOUT / "client")
+
+    def launch(self, command, folder=None):
         environment = {k: v for k, v in os.environ.items() if not k.startswith("SLURM")}
+        environment["OMP_NUM_THREADS"] = "1"
         if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):
-            command = sys.executable, "-m", *LINE
-            environment["PYTHONPATH"] = str(CHECKOUT / "client/python")
+            command = sys.executable, "-m", *command
+            environment["PYTHONPATH"] = f"{CHECKOUT}/client/python:{CHECKOUT}/tests/python"
             environment["WEIGHTMESH_PROGRAMS"] = str(BUILD / "bin")
-        launch = Launch(self.new_folder(), command, cwd=folder, env=environment)
+        launch = Launch(self.new_folder(), command, cwd=folder or self.clone, env=environment)
         self.addCleanup(launch.kill)
         return launch
 
-    def test_all_replicas_learn_one_model_and_save_it(self):
-        launch = self.check_script(README)
-        self.assertRegex(launch.errors(), "training begins\nweightmesh: saved .* 300 to model.pt\n")
-        self.assertNotIn("is_writer", launch.errors())
+    def assert_succeeds(self, launch):
+        self.assertEqual(launch.wait(), 0, launch)
+        record(launch)
+        self.assertNotRegex(launch.errors(), WARNINGS)
+
+    def assert_one_model(self, replicas, *launches):
+        for launch in launches:
+            self.assert_succeeds(launch)
+        accuracies = re.findall(r"accuracy ([\d.]+)%", "".join(x.output() for x in launches))
+        self.assertEqual(accuracies, accuracies[:1] * replicas, launches[0])
+        self.assertGreater(float(accuracies[0]), 95, launches[0])
+        self.assertIn("0.weight", torch.load(self.clone / "model.pt")["model"])
+
+    def assert_letters_are_learned(self, launch):
+        self.assert_succeeds(launch)
+        self.assertGreater(float(re.search(r"epoch 5: .* ([\d.]+)%", launch.output())[1]), 90)
+
+
+class Readme(ExampleTest):
+    def test_its_commands_work_in_their_order(self):
+        page = Page("README.md")
+        while page.left:
+            if page.left[0][0] == "python":
+                (self.clone / "train.py").write_text(page.take("python"), encoding="utf-8")
+                continue
+            lines = [x for x in page.take("sh").splitlines() if x.startswith("weightmesh ")]
+            if any("--join" in line for line in lines):
+                self.run_on_two_machines(*map(words_of, lines))
+                continue
+            for command in map(words_of, lines):
+                launch = self.run_on_one_machine(command)
+                output = str(launch).replace("with nccl", "with gloo")  # on a machine with a GPU
+                self.assertEqual(missing_lines(page.take("text"), output), [], launch)
+        for file in "letters.pt", "model.pt":
+            self.assertTrue((self.clone / file).exists())
+
+    def run_on_one_machine(self, command):
+        launch = self.launch(command)
+        if "--ddp" in command:
+            self.assert_letters_are_learned(launch)
+        else:
+            self.assert_one_model(int(command[command.index("--local") + 1]), launch)
+            self.assertRegex(launch.errors(), "begins\nweightmesh: saved .* 300 to model.pt\n")
+            self.assertNotIn("is_writer", launch.errors())
+        return launch
+
+    def run_on_two_machines(self, first_command, second_command):
+        """The first machine still has the finished checkpoint of the command before."""
+        first = self.launch([*first_command[:2], "--address=127.0.0.1", *first_command[2:]])
+        printed = first.line_for_others()
+        self.assertEqual(["TOKEN@HOST:PORT" if "@" in x else x for x in printed], second_command)
+        other_clone = self.new_folder()
+        (other_clone / "train.py").symlink_to(self.clone / "train.py")
+        self.assert_one_model(2, first, self.launch(printed, other_clone))
+        self.assertIn("training begins", first.errors())
 
     @unittest.skipUnless(hasattr(torch.amp, "GradScaler"), "needs PyTorch 2.3")
     def test_so_does_the_script_for_those_who_come_from_ddp(self):
-        self.check_script(FROM_DDP)
-
-    def check_script(self, page):
-        folder = self.new_folder()
-        script = re.search(r"(?ms)^```python\n(.*?)^```", page)[1]
-        (folder / LINE[-1]).write_text(script, encoding="utf-8")
-        launch = self.launch(folder)
-        self.assertEqual(launch.wait(), 0, launch)
-
-        accuracies = re.findall(r"accuracy ([\d.]+)%", launch.output())
-        self.assertEqual(len(accuracies), int(LINE[LINE.index("--local") + 1]), launch)
-        self.assertEqual(len(set(accuracies)), 1, launch)
-        self.assertGreater(float(accuracies[0]), 95, launch)
-        self.assertNotRegex(launch.errors(), "same batches|replaced|alone|no consensus|Warning")
-        self.assertNotRegex(launch.errors(), "calls of|too short|reach|is slower")
-        self.assertIn("0.weight", torch.load(folder / "model.pt")["model"])
-        return launch
+        page = Page("client/docs/from-ddp.md")
+        (self.clone / "train.py").write_text(page.take("python"), encoding="utf-8")
+        command = words_of(page.take("sh"))
+        self.assert_one_model(int(command[command.index("--local") + 1]), self.launch(command))
 
 
 if __name__ == "__main__":

@@ -22,7 +22,8 @@ models = []
 def weights():
     (model,) = models
     running = [buffer for name, buffer in model.named_buffers() if "running_" in name]
-    return torch.cat([part.detach().flatten() for part in (*model.parameters(), *running)]).numpy()
+    parts = [part.detach().flatten() for part in (*model.parameters(), *running)]
+    return torch.cat(parts).cpu().numpy()
 
 
 class WatchedMesh(weightmesh.Mesh):

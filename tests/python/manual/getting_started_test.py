@@ -1,124 +1,132 @@
-"""Runs the commands of deploy/docs/getting-started.md in two network namespaces.
+"""Follows deploy/docs/getting-started.md: three daemons, a C++ trainer, gRPC, a Python trainer."""
 
-The build stands in for the installation, whose line tests/wheel/readme_line.py runs. With
-WEIGHTMESH_TEST_INSTALLED the programs in PATH are used.
-"""
-
-import os
+import array
+import json
 import re
-import signal
-import subprocess
-import sys
 import unittest
 
-from daemons import BUILD, CHECKOUT, DaemonTest
 from launcher.launches import eventually, read_text
 from machine import needs
+from manual import grpc_clients_test
+from manual.pages import Page
+from manual.tutorials import TutorialTest
 
 import torch
 
-README = (CHECKOUT / "README.md").read_text(encoding="utf-8")
-PAGE = (CHECKOUT / "deploy/docs/getting-started.md").read_text(encoding="utf-8")
-BLOCKS = re.findall(r"(?ms)^```sh\n# on (\S+)\n(.*?)^```", PAGE)
-ADDRESSES = dict(re.findall(r"`(node-.)` at ([\d.]+\d)", PAGE))
+STOPPED = 80
+WEIGHTS = 4096
 
 
-class Shell:
-    """A user's shell on a machine with a name, a network and a home folder of its own."""
-
-    def __init__(self, test, home, environment):
-        self.home = home
-        self._output = home.with_suffix(".output")
-        self._begun = 0
-        home.mkdir()
-        with self._output.open("w") as output:
-            self.process = test.start_process(
-                ["unshare", "--mount", "--net", "--uts", "bash", "-e"],
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=output,
-                cwd=home,
-                env={**environment, "HOME": str(home)},
-                start_new_session=True,
-            )
-        test.addCleanup(os.killpg, self.process.pid, signal.SIGKILL)
-        self.run(f"hostname {home.name}; mount -t sysfs none /sys; ip link set lo up")
-
-    def __str__(self):
-        return read_text(self._output) + read_text(self.home / "daemon.log")
-
-    def begin(self, commands):
-        self._begun += 1
-        self.process.stdin.write(f"{commands}\necho END OF BLOCK\n".encode())
-        self.process.stdin.flush()
-
-    def finish(self):
-        """Returns the output of the last commands."""
-
-        def find():
-            outputs = read_text(self._output).split("END OF BLOCK\n")
-            assert self.process.poll() is None, f"a command has failed: {self}"
-            return outputs[self._begun - 1 : -1]
-
-        return eventually(find, self.__str__)[0]
-
-    def run(self, commands):
-        self.begin(commands)
-        return self.finish()
+def setUpModule():
+    grpc_clients_test.setUpModule()
 
 
-@needs("networks")
-class GettingStarted(DaemonTest):
-    def setUp(self):
-        folder = self.new_folder()
-        scripts = {"scp": f'exec cp "$1" "$2" "{folder}/${{3%:}}"'}
-        scripts["python"] = f'exec "{sys.executable}" -B "$@"'
-        for name, text in scripts.items():
-            (folder / name).write_text(f"#!/bin/sh\n{text}\n")
-            (folder / name).chmod(0o755)
-        environment = {"PATH": f"{folder}:{os.environ['PATH']}:/usr/sbin:/sbin"}
-        environment["OMP_NUM_THREADS"] = "1"  # the machines share their cores
-        if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):
-            environment["PATH"] = f"{BUILD}/bin:{environment['PATH']}"
-            environment["PYTHONPATH"] = str(CHECKOUT / "client/python")
-            environment["WEIGHTMESH_LIBRARY"] = os.environ["WEIGHTMESH_LIBRARY"]
-        self.shells = {name: Shell(self, folder / name, environment) for name in ADDRESSES}
-        first, second = self.shells.values()
-        first.run(f"ip link add wire type veth peer name wire netns {second.process.pid}")
-        script = re.search(r"(?ms)^```python\n(.*?)^```", README)[1]
-        for name, shell in self.shells.items():
-            shell.run(f"ip address add {ADDRESSES[name]}/24 dev wire; ip link set wire up")
-            (shell.home / "train.py").write_text(script, encoding="utf-8")
+@needs("networks", "program:g++")
+class GettingStarted(TutorialTest):
+    def test_its_commands_lead_to_common_models(self):
+        self.open_page("deploy/docs/getting-started.md", grpc_clients_test.CLIENTS / "grpcurl/bin")
+        self.assertIn("cmake --build build/release", self.page.take("sh"))  # that is BUILD
+        self.complete()
+        self.assert_shown(self.complete())  # the certificates
 
-    def test_its_commands_lead_to_two_trainers_with_one_model(self):
-        self.assertEqual(len(BLOCKS), PAGE.count("```sh"))
-        (_, install), *blocks = BLOCKS
-        self.assertIn(install.strip(), README)
-        outputs = "".join(self.run_block(*block) for block in blocks)
+        self.start_daemons()
+        self.link_trainer()
+        line = self.page.take("sh")
+        trainers = self.begin(line)
+        self.await_shown(trainers[0].output)
+        self.read_tables()
+        self.read_over_grpc()
+        self.assert_shown(self.complete())
+        self.check_resume(line, trainers, self.check_stop(trainers))
+        self.train_in_python()
 
-        first, second = re.findall(r"accuracy ([\d.]+)%", outputs)
+        self.complete()
+        for machine in self.machines.values():
+            self.assertIn(" stopped", read_text(machine.folder / "daemon.log"))
+        self.assertEqual(self.page.left, [])
+
+    def ask(self, command):
+        return self.complete(f"# on node-a, in a second terminal\n{command}")
+
+    def start_daemons(self):
+        for machine in self.machines.values():
+            self.complete()
+            self.await_daemon(machine.folder / "daemon.log")
+        line = self.page.take("sh")
+        self.await_shown(lambda: self.complete(line))
+
+    def await_daemon(self, log):
+        ends = "shows the mesh|weightmeshd: "
+        start = eventually(lambda: re.search(ends, read_text(log)), lambda: read_text(log))
+        self.assertEqual(start[0], "shows the mesh", read_text(log))
+
+    def link_trainer(self):
+        """Compiles only once, because the machines share their cores."""
+        first, *others = (machine.folder for machine in self.machines.values())
+        (first / "trainer.cc").write_text(self.page.take("cpp"), encoding="utf-8")
+        line = self.page.take("sh").replace("all machines", "node-a")
+        self.assertEqual(self.complete(line.replace("g++", "g++ -Wall -Wextra")), "")
+        for folder in others:
+            (folder / "trainer").symlink_to(first / "trainer")
+
+    def read_tables(self):
+        def has_trained():
+            stats = json.loads(self.ask("weightmeshctl --output json stats"))
+            (own,), means = stats["replicas"], stats["run_scalars"]
+            return int(own["step"]) >= 100 and [each["replicas"] for each in means] == [3]
+
+        eventually(has_trained, lambda: self.ask("weightmeshctl stats"))
+        self.assert_shown(self.complete())
+        self.assert_shown(self.complete())
+
+    def read_over_grpc(self):
+        self.assert_shown(output := self.complete())
+        topology = json.loads(output)
+        self.assertEqual([node["reachable"] for node in topology["nodes"]], [True] * 3)
+        self.assertEqual([replica["run_id"] for replica in topology["replicas"]], ["first"] * 3)
+        self.assert_shown(output := self.complete())
+        (own,) = json.loads(output)["replicas"]
+        self.assertGreater(int(own["bytes_received"]), 4 * WEIGHTS)
+
+    def check_stop(self, trainers):
+        """Returns the step of the checkpoints."""
+        for trainer in trainers:
+            self.assertNotRegex(trainer.finish(STOPPED), "no common model|same batches")
+        files = [(m.folder / "trainer.checkpoint").read_bytes() for m in self.machines.values()]
+        (weights,) = {file[-4 * WEIGHTS :] for file in files}
+        (step,) = {array.array("Q", file[:8])[0] for file in files}
+        # Each step moves the mean weight by about 1 / WEIGHTS of its distance from 1.
+        expected = 1 - (1 - 1 / WEIGHTS) ** step
+        mean = sum(array.array("f", weights)) / WEIGHTS
+        self.assertAlmostEqual(mean, expected, delta=expected / 2)
+        return step
+
+    def check_resume(self, line, trainers, step):
+        self.begin(line)
+        for trainer in trainers:
+            trainer.says(f"training from step {step}\n")
+
+        def can_be_stopped():
+            replicas = json.loads(self.ask("weightmeshctl --output json topology"))["replicas"]
+            live = [each for each in replicas if int(each["info"]["step"]) > step + 1]
+            return sum(each.get("trainer", {}).get("is_steerable", 0) for each in live) == 3
+
+        eventually(can_be_stopped, lambda: self.ask("weightmeshctl topology"))
+        self.ask("weightmeshctl stop")
+        self.assertGreater(self.check_stop(trainers), step)
+
+    def train_in_python(self):
+        folders = [self.machines[name].folder for name in ("node-b", "node-c")]
+        for folder in folders:
+            (folder / "train.py").write_text(Page("README.md").first("python"), encoding="utf-8")
+        self.assert_shown(output := self.complete())
+        first, second = re.findall(r"accuracy ([\d.]+)%", output)
         self.assertEqual(first, second)
         self.assertGreater(float(first), 95)
-        self.assertNotRegex(outputs, "same batches|replaced|alone|no consensus|Warning")
-        models = [torch.load(shell.home / "model.pt") for shell in self.shells.values()]
+        self.assertNotRegex(output, "same batches|replaced|alone|no consensus|Warning")
+        models = [torch.load(folder / "model.pt") for folder in folders]
         torch.testing.assert_close(models[0]["model"], models[1]["model"], rtol=0, atol=0)
         self.assertTrue(models[0]["is_agreed"])
-        for shell in self.shells.values():
-            self.assertIn(" stopped", str(shell))
-
-    def run_block(self, place, commands):
-        shells = list(self.shells.values()) if place == "both" else [self.shells[place]]
-        if commands.endswith("topology\n"):  # "after a moment"
-            both = r"(?s)(10\.0\.0\.[12]:7473.*){2}"
-            eventually(lambda: re.search(both, shells[0].run(commands)), shells[0].__str__)
-        for shell in shells:
-            shell.begin(commands)
-        if commands.endswith("&\n"):
-            log = shells[0].home / "daemon.log"
-            ends = "shows the mesh|weightmeshd: "
-            start = eventually(lambda: re.search(ends, read_text(log)), shells[0].__str__)
-            self.assertEqual(start[0], "shows the mesh", shells[0])
-        return "".join(shell.finish() for shell in shells)
 
 
 if __name__ == "__main__":
