@@ -15,7 +15,7 @@ weightmesh_python_tests(
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
-weightmesh_python_tests(CI ddp_commands ddp_differential ddp_lost_machine LONG ddp_unusual ALL ddp_differential_sweep
+weightmesh_python_tests(CI check ddp_commands ddp_differential ddp_lost_machine LONG ddp_unusual ALL ddp_differential_sweep
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(LONG notebook NEEDS module:numpy module:ipykernel)
 weightmesh_python_tests(CI bucket NEEDS module:numpy module:s3fs module:moto)
@@ -55,6 +55,11 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(nccl ${options} COMMAND ${nccl_python} -B ddp/${stem}_test.py --verbose)
   weightmesh_script_test(NAME python_${stem}_test TIER CI ${nccl} TwoRanks)
   weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${nccl} EightRanks Torchrun Generated)
+  if(ucx_with_cuda AND NOT WEIGHTMESH_TEST_ON_GPU)
+    set(check ${options} COMMAND env LD_LIBRARY_PATH=${ucx_with_cuda} ${nccl_python} -B check/check_gpu_test.py --verbose)
+    weightmesh_script_test(NAME python_check_gpu_test TIER CI ${check} Healthy)
+    weightmesh_script_test(NAME python_check_gpu_long_test TIER LONG ${check} Broken BrokenKernels)
+  endif()
   weightmesh_script_test(NAME bench_host_copies_smoke TIER ALL ${common}
     ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/host_copies.py --smoke)
   if(NOT WEIGHTMESH_TEST_ON_GPU)

@@ -195,6 +195,41 @@ def _add_steering_options(command: argparse.ArgumentParser, name: str) -> None:
     add("--json", action="store_true", help="print the result as JSON")
 
 
+def _add_check_options(check: argparse.ArgumentParser) -> None:
+    add = check.add_argument
+    role = check.add_mutually_exclusive_group().add_argument
+    role("--serve", action="store_true", help="also try a second machine; prints the line for it")
+    role("--join", metavar="[TOKEN@]HOST:PORT", help="be the second machine of a check")
+    add(
+        "--token-file", metavar="FILE", help=f"holds the token [{job_token.VARIABLE}, or a new one]"
+    )
+    add("--address", metavar="HOST[:PORT]", help="where the other machine reaches this one")
+    add("--port", type=_number_up_to(65535, least=0), help=f"this machine's port [{CONTROL_PORT}]")
+    add(
+        "--join-seconds",
+        type=_number_up_to(3600),
+        default=60,
+        metavar="S",
+        help="how long to wait for the other machine [60]",
+    )
+    add(
+        "--daemon-option",
+        action="append",
+        default=[],
+        metavar="OPTION",
+        help="for the daemon that reaches the other machine, as in --daemon-option=--device=eth0",
+    )
+
+
+def make_check_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
+    """The machines of a check find each other like those of a job with two replicas."""
+    if options.address is not None and not (options.serve or options.join):
+        raise ValueError("--address is for a check with a second machine: add --serve or --join")
+    job = parse(["run", "check"], version="")
+    vars(job).update(vars(options), replicas=2 if options.serve else None)
+    return make_request(job, {job_token.VARIABLE: environment.get(job_token.VARIABLE, "")})
+
+
 def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="weightmesh", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"weightmesh {version}")
@@ -210,6 +245,9 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
         allow_abbrev=False,
     )
     _add_run_options(run)
+    about = "Tries this machine's GPUs, NCCL and network paths, and prints a report."
+    check = actions.add_parser("check", aliases=["doctor"], help=about, description=about)
+    _add_check_options(check)
     about = "Makes a token for a new job, so that all of its machines can start at once."
     token = actions.add_parser("token", help=about, description=about)
     token.add_argument("file", nargs="?", help="a new file that only you can read [print it]")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Callable
 
 from .._version import VERSION
+from ..check.command import run_checks
 from . import command_line, job_token, slurm, steering
 from .folder import PrivateFolder
 from .guard import run_guarded
@@ -60,11 +61,19 @@ def _run(request: command_line.Request) -> int:
     return run_guarded(Launch(request, programs, folder.path).run, folder.remove)
 
 
+def _check(request: command_line.Request) -> int:
+    if request.token is not None and request.shows_token:
+        _start_again_without(request.token)
+    return run_checks(request)
+
+
 def _act() -> int:
     options = command_line.parse(sys.argv[1:], VERSION)
     if options.action == "token":
         _write_token(options.file)
         return 0
+    if options.action in ("check", "doctor"):
+        return _check(command_line.make_check_request(options, os.environ))
     if options.action == "status":
         (watch_status if options.watch else show_status)(Programs.find().ctl)
         return 0

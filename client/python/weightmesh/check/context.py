@@ -1,0 +1,81 @@
+"""What a worker gives to its checks: the settings, the recorder, and daemons to test with."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import re
+import signal
+from pathlib import Path
+from typing import NamedTuple
+
+from ..launcher.addresses import parse_address
+from ..launcher.children import ends_with_parent
+from ..launcher.ctl import Ctl, DaemonClient
+from ..launcher.daemon import Daemon
+from ..launcher.handshakes import peer_name
+from ..launcher.job_token import Token
+from ..launcher.programs import Programs
+from .doctor import Examination, examine
+from .groups import Settings
+from .results import Recorder
+
+_UNSPECIFIED_HOSTS = "0.0.0.0", "::"
+
+
+class RunningDaemon(NamedTuple):
+    process: Daemon
+    client: DaemonClient
+
+    @property
+    def socket(self) -> str:
+        return self.process.socket
+
+    def examine(self) -> Examination:
+        return examine(self.client)
+
+
+class _GpuWarnings(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.texts: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if re.search("GPU|host memory", text := record.getMessage()):
+            self.texts.append(text)
+
+
+class Context:
+    """`folder` is the worker's own, and lies in the one that holds the settings."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.settings = Settings.read(folder.parent)
+        self.recorder = Recorder(folder / "results")
+        self._daemon_numbers = itertools.count()
+        self._warnings = _GpuWarnings()
+        logging.getLogger("weightmesh").addHandler(self._warnings)
+
+    def make_ctl(self) -> Ctl:
+        token = Token(self.settings.token, "the settings")
+        return Ctl(Programs.find().ctl, self.folder / f"tls{next(self._daemon_numbers)}", token)
+
+    def start_daemon(self, *options: str, listen: str = "127.0.0.1:0") -> RunningDaemon:
+        """Starts a daemon with TLS, as `weightmesh run` does. It ends with this process."""
+        self.recorder.progress("starting a daemon")
+        programs, ctl = Programs.find(), self.make_ctl()
+        # The name is short because the path of a socket has at most 107 bytes.
+        folder = self.folder / str(next(self._daemon_numbers))
+        folder.mkdir()
+        tls = ctl.certify("peer", peer_name("check", 2))
+        daemon = Daemon(programs.daemon, folder, f"--tls={tls}", *options, listen=listen)
+        daemon.start(preexec_fn=ends_with_parent(signal.SIGKILL))
+        address = parse_address(daemon.address if listen.endswith(":0") else listen, 0)
+        if address.host in _UNSPECIFIED_HOSTS:
+            address = address._replace(host="127.0.0.1")
+        return RunningDaemon(daemon, DaemonClient(programs.ctl, address, ctl.user_certificate))
+
+    def raise_if_warned(self) -> None:
+        """The library only warns when it falls back from the GPU to the CPU. A check must fail."""
+        if self._warnings.texts:
+            raise RuntimeError(self._warnings.texts[0])

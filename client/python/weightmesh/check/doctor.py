@@ -1,0 +1,71 @@
+"""Reads the report of `weightmeshctl doctor`, whose fields are in weightmesh/v1/doctor.proto."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from typing import Mapping, NamedTuple
+
+from ..launcher.ctl import DaemonClient
+
+
+class Pull(NamedTuple):
+    """Test data that the daemon has pulled from another one."""
+
+    problem: str
+    transport: str  # as UCX names it, such as "rc_mlx5"; empty for GPU memory
+    is_encrypted: bool
+    bytes_per_second: float
+
+    def describe(self) -> str:
+        """Returns the speed, or raises the problem."""
+        if self.problem:
+            raise RuntimeError(self.problem)
+        megabits = 8e-6 * self.bytes_per_second
+        speed = f"{megabits / 1000:.1f} Gbit/s" if megabits >= 1000 else f"{megabits:.1f} Mbit/s"
+        transport = f" by {self.transport}" if self.transport else ""
+        return speed + transport + (", encrypted" if self.is_encrypted else "")
+
+
+class Examination(NamedTuple):
+    daemon_version: str
+    ucx_version: str
+    rdma_devices: list[str]  # all that the machine has
+    uses_rdma: bool
+    rdma_problem: str
+    host_memory: Pull
+    gpu_memory: Pull
+    problems: dict[str, str]  # by the name of doctor's check: what it found, and what to do
+
+
+def examine(client: DaemonClient) -> Examination:
+    command = [str(client.program), f"--daemon={client.address}", f"--tls={client.certificate}"]
+    command += ["--output=json", "doctor"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if not done.stdout:  # The exit code is also 1 if doctor has found a problem.
+        raise RuntimeError(done.stderr.strip())
+    report = json.loads(done.stdout)
+    found, machine = report["examination"], report["examination"]["machine"]
+    return Examination(
+        daemon_version=found["version"],
+        ucx_version=found["ucx_version"],
+        rdma_devices=machine["rdma_devices"],
+        uses_rdma=any(device["transport"] != "tcp" for device in machine["devices"]),
+        rdma_problem=found["rdma_problem"],
+        host_memory=_read_pull(found["host_memory"]),
+        gpu_memory=_read_pull(found.get("gpu_memory", {"problem": "gpu_snapshots is off"})),
+        problems={
+            check["name"]: f"{check['found']}: {check['cure']}"
+            for check in report["checks"]
+            if not check["ok"]
+        },
+    )
+
+
+def _read_pull(pull: Mapping[str, str]) -> Pull:
+    return Pull(
+        problem=pull["problem"],
+        transport=pull.get("transport", ""),
+        is_encrypted=bool(pull.get("encrypted")),
+        bytes_per_second=1e6 * int(pull.get("bytes", 0)) / max(1, int(pull.get("time_us", 0))),
+    )
