@@ -1,4 +1,7 @@
-"""The agent's entry. The launcher gives the Plan as JSON, and then the command."""
+"""The entry point of the agent, which replaces torchrun on one machine under `--ddp`.
+
+The launcher passes the user's options as a Plan in JSON, followed by the script's command line.
+"""
 
 import json
 import sys

@@ -1,4 +1,9 @@
-"""The replaced methods of modules, which show that a script reads or evaluates its model."""
+"""Replaces methods of torch.nn.Module, to notice when a script reads or evaluates its model.
+
+Under `--ddp` the machines have different weights between syncs. So `eval()`, `state_dict()` and the
+like are reported to the Rank, which may average the weights first. access_patterns.py decides which
+of these accesses are worth that.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +22,16 @@ from .rank import Rank
 
 
 def install(rank: Rank) -> None:
+    """Hooks `train(False)`, `state_dict`, copying, pickling and moving for all modules."""
     on_access, is_nested = untraced(rank.on_access), False
 
     def call(
         access: Access, inner: Function, module: Module, /, *arguments: object, **named: object
     ) -> object:
-        """These methods recurse into submodules, and only the outermost call counts."""
+        """Reports the access, and then calls the original method `inner`.
+
+        These methods recurse into submodules, and only the outermost call is reported.
+        """
         nonlocal is_nested
         if is_compiling() or is_nested or id(module) not in rank.models.module_ids:
             return inner(module, *arguments, **named)
@@ -46,7 +55,7 @@ def install(rank: Rank) -> None:
 
 
 def watch_calls(wrapper: DistributedDataParallel, rank: Rank) -> None:
-    """Notices the passes that bypass the wrapper."""
+    """Reports the evaluations that call `wrapper.module` directly, and so bypass DDP's forward."""
     on_access, model = untraced(rank.on_access), id(wrapper)
 
     def before_call(module: Module, inputs: object) -> None:
@@ -61,7 +70,10 @@ def watch_calls(wrapper: DistributedDataParallel, rank: Rank) -> None:
 
 
 def _register_private_hook(module: Module, hook: Function) -> None:
-    """Copies and pickles of the module do not get the hook, so they do not need this package."""
+    """Registers a forward pre-hook that copies and pickles of the module do not get.
+
+    Otherwise a saved model could only be loaded where this package is installed.
+    """
     hooks = module._forward_pre_hooks
 
     def reduce_to_others(protocol: int) -> tuple[object, ...]:

@@ -19,7 +19,10 @@ _REPEATS_MAX = 8  # a hint at random steps stays free through two long gaps in a
 
 
 class Access(enum.Enum):
-    """All but a hint are *explicit*. The values are for messages."""
+    """How a script touches its weights. The values are for messages.
+
+    A hint may or may not need the average. All other accesses are *explicit*, and do need it.
+    """
 
     HINT = "a read of the weights"  # state_dict(), a barrier, no_grad in training mode
     EVALUATION = "the evaluation"
@@ -30,11 +33,16 @@ class Access(enum.Enum):
 
 @dataclasses.dataclass
 class _History:
+    """What is known about the accesses from one line of the script."""
+
     last_update: int
     repeats: int = 0
 
 
 class AccessPatterns:
+    """Recognizes the lines that a script runs so often that they are a part of its training
+    loop."""
+
     def __init__(self) -> None:
         self._histories: dict[tuple[Access, Hashable], _History] = {}
 
@@ -51,8 +59,10 @@ class AccessPatterns:
         return history.repeats >= _REPEATS_MIN
 
     def on_save(self, since_update: int) -> None:
-        """A hint that always leads to a save must keep its average, because the script may copy
-        the weights between the two."""
+        """Forgets the repeats of the hints since that update, because a save has followed them.
+
+        Such a hint must keep its average, because the script may copy the weights between the two.
+        """
         for (access, _), history in self._histories.copy().items():  # the caller may be any thread
             is_new = history.last_update >= since_update and history.repeats < _REPEATS_MIN
             if access == Access.HINT and is_new:
@@ -71,8 +81,11 @@ class TimeBudget:
         self._refused_step = -1
 
     def allows(self, step: int, now: float) -> bool:
-        """A refusal holds for its whole step. Each rank has its own clock, so a later request of
-        this rank, perhaps with swapped weights, would meet another rank's earlier one."""
+        """Returns whether there is time for an average. A refusal holds for the whole step.
+
+        Each rank has its own clock. If this rank's budget recovered within a step, its later
+        request, perhaps with swapped weights, would be paired with another rank's earlier one.
+        """
         if self.remaining(now) < 0:
             self._refused_step = step
         return step != self._refused_step

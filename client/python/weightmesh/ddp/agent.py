@@ -1,5 +1,9 @@
-"""Agent: takes a node rank, starts the machine's ranks with torchrun's variables, and ends them all
-when one fails. It starts them again if a machine leaves before the first step, or a rank asks."""
+"""Agent: the process that replaces torchrun on one machine under `--ddp`.
+
+It gets a node rank from the daemon, starts the machine's ranks with torchrun's variables, and
+passes their requests on through a Hub. When one rank fails, it ends them all. It starts them again
+if a machine leaves before the first step, or if a rank requests a restart.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,8 @@ from .save_record import RESTART_REQUEST, START_INFO, StartInfo
 
 _SAME_END_SECONDS = 2  # for ranks that fail for one reason to say it
 _GRACE_SECONDS = 30  # from SIGTERM to SIGKILL, as under torchrun
+# Restarts in a row before the first step. Each mended machine costs one, and the limit only ends a
+# loop in which one machine always fails.
 _FALSE_STARTS_MAX = 16
 _AGENT_FORMAT = b"\xff"  # the ranks of release 0.6 make the first all-gather, and refuse this byte
 # Other signals come to the whole process group.
@@ -52,6 +58,7 @@ class _Ended(Exception):
 
 
 def _count_ranks(text: str) -> int:
+    """Turns the value of --nproc-per-node into a number, as torchrun does."""
     if text.isdecimal():
         return int(text)
     count = 0 if text == "cpu" else len(gpus.visible(os.environ))
@@ -61,6 +68,7 @@ def _count_ranks(text: str) -> int:
 
 
 def _end_command(handover: Handover, command: subprocess.Popen[bytes]) -> None:
+    """Tells a command with an inner torchrun that its ranks have ended, and waits for its exit."""
     handover.close()
     with contextlib.suppress(subprocess.TimeoutExpired):
         command.wait(_GRACE_SECONDS)
@@ -68,6 +76,8 @@ def _end_command(handover: Handover, command: subprocess.Popen[bytes]) -> None:
 
 
 class Agent:
+    """Runs `command` on this machine until it has finished or failed."""
+
     def __init__(self, plan: Plan, command: Sequence[str]) -> None:
         self._plan, self._command = plan, command
         self._name = os.environ.get("WEIGHTMESH_REPLICA_PREFIX") or socket.gethostname()
@@ -125,6 +135,7 @@ class Agent:
         return restarts
 
     def _count_restart(self, cause: Exception) -> None:
+        """Counts a restart, and raises Stop if the job keeps failing before its first step."""
         if self._daemon.has_begun:
             self._restart_count, self._false_starts = self._restart_count + 1, 0
             self._expects_resume = True
@@ -135,6 +146,7 @@ class Agent:
             raise Stop(f"the machines cannot start together: {cause_text}. See their output")
 
     def _serve(self, folder: str) -> None:
+        """Takes a node rank, fetches the last checkpoint, and runs the ranks until they end."""
         plan, nnodes = self._plan, _names.replicas_min()
         if (plan.node_rank or 0) >= nnodes:
             raise ValueError(
@@ -204,6 +216,7 @@ class Agent:
                 raise
 
     def _prepare_files(self, node_rank: int, run_info: bytes) -> StartInfo:
+        """Brings the script's last checkpoint to this machine, unless it joins a running job."""
         self._gathers = 0
         if run_info:
             known = json.loads(run_info)[-1]
@@ -222,6 +235,7 @@ class Agent:
         return info
 
     def _gather(self, value: object) -> list[Any]:
+        """An all-gather among the agents, before the ranks start. All machines must be present."""
         own = pack_strings(_AGENT_FORMAT + json.dumps(value).encode())
         reply = self._daemon.request(
             Request(Op.ALL_GATHER, Key.of_collective(self._gathers), value=own)
@@ -247,6 +261,7 @@ class Agent:
             self._daemon.request(last._replace(op=Op.FINISH, value=b""))
 
     def _environment(self, k: int, node: NodeInfo, given: Mapping[str, str]) -> dict[str, str]:
+        """The variables of local rank `k`: those of torchrun, and those that install the hooks."""
         rank, size = node.node_rank * node.local_world_size + k, node.nnodes * node.local_world_size
         paths = str(Path(__file__).with_name("boot")), given.get("PYTHONPATH")
         digits = len(str(node.nnodes - 1))
@@ -300,6 +315,7 @@ class Agent:
             rank.send_signal(number)
 
     def _poll(self, sockets: Sockets, seconds: float = POLL_SECONDS) -> Sockets:
+        """Returns the sockets that can be read. Raises if the ranks must end or restart."""
         ready = select.select(sockets, [], [], seconds)[0]
         if self._is_evicted:
             raise Stop("this was the job's last machine", JOB_IS_OVER)
@@ -318,7 +334,10 @@ class Agent:
         return ready
 
     def _end_ranks(self, at_once: bool) -> None:
-        """After a signal each rank has got it, and may be saving."""
+        """Gives the ranks time to end by themselves, and then sends SIGTERM and SIGKILL.
+
+        After a signal they get longer, because they may be saving a checkpoint.
+        """
         may_save = self._signal or Path(self._folder, SAVE_MARK).exists()
         first = CHECKPOINT_GRACE_SECONDS if may_save else _SAME_END_SECONDS
         if at_once:

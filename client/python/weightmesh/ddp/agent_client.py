@@ -1,4 +1,9 @@
-"""AgentClient: a rank's connection to the hub of its agent, and its position in the job."""
+"""AgentClient: one rank's connection to its machine's agent, and its position in the job.
+
+All communication between machines takes this way: the rank sends a Request, the agent's hub merges
+it with those of the other local ranks, and the daemons exchange it. While a rank waits for its
+reply, it may be *interrupted*: another rank needs it for an average first.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +16,7 @@ from .hub import FOLDER_VARIABLE, NodeInfo, connect_to_hub
 from .keys import Key
 from .passes import Passes
 
+# So often a waiting rank serves machines that need a copy of its model.
 _IDLE_SECONDS = 0.25
 # Only a partly broken network holds a result back for a minute. The limit is a count and no time,
 # so that all ranks of a machine give up together.
@@ -18,8 +24,11 @@ _RESULT_POLL_SECONDS, _RESULT_POLLS_MAX = 0.01, 6000
 
 
 class AgentClient:
-    """on_interrupt(key) takes part in an all-gather that another rank has begun. on_idle() runs
-    again and again during a long wait."""
+    """Connects to the agent that has started this process.
+
+    on_interrupt(key) must take part in the all-gather that another rank has begun. on_idle() is
+    called repeatedly during a long wait.
+    """
 
     def __init__(
         self, passes: Passes, on_interrupt: Callable[[Key], None], on_idle: Callable[[], None]
@@ -64,6 +73,10 @@ class AgentClient:
         return [rank for node in sorted(nodes) for rank in self.ranks_of(node)]
 
     def make_request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Request:
+        """Adds this rank's step and timing.
+
+        By default `key` is that of the script's next collective.
+        """
         key = key or Key.of_collective(self.collective_count)
         step_us = int(1e6 * self.passes.step_seconds)
         return Request(
@@ -78,7 +91,12 @@ class AgentClient:
         )
 
     def begin_training(self, run_info: bytes, is_restartable: bool) -> None:
-        """Tells the daemon what becomes of a machine that starts from now on."""
+        """Tells the daemon that the training begins, and what to do with a machine that starts
+        later.
+
+        With `run_info` that machine joins the running job. If the job `is_restartable`, it waits
+        until all machines restart. Otherwise it is turned away.
+        """
         self.is_restartable, self.may_restart = is_restartable, False
         if self.local_rank == 0:
             self.send(self.make_request(Op.BEGIN, value=run_info)._replace(restarts=is_restartable))
@@ -117,5 +135,6 @@ class AgentClient:
         return self.complete(self.make_request(op, key, value))
 
     def values_by_rank(self, reply: Reply) -> dict[int, bytes]:
+        """Splits the value of each machine in an all-gather's reply into those of its ranks."""
         readers = {node: Reader(value) for node, value in reply.values.items()}
         return {k: each.string() for node, each in readers.items() for k in self.ranks_of(node)}

@@ -1,7 +1,13 @@
 """Averager: gives all ranks the same model before a script evaluates it, saves it or ends.
 
-Any rank may request an average alone. The others are interrupted where they next wait: at the start
-of a step, or in a collective. Then all ranks vote, average, and compare checksums.
+Under `--ddp` the machines have different weights between syncs. Any rank may request an average
+alone, as rank 0 does before it saves. The others are interrupted where they next wait: at the start
+of a step, or in a collective. An average then has three phases:
+
+1. All ranks exchange a Vote about the state of their weights. From these, each finds the same
+   *obstacle*, if there is one: a reason against averaging, as text for the user.
+2. They average. Live weights go through the Mesh, and swapped-in ones such as an EMA bypass it.
+3. They compare checksums.
 """
 
 from __future__ import annotations
@@ -52,13 +58,15 @@ _BACKEND_TIMEOUT_SHARE = 0.8
 
 
 class _Request(NamedTuple):
+    """Why this rank wants an average. One that `is_budgeted` counts against the TimeBudget."""
+
     access: Access
     site: CallSite
     is_budgeted: bool = False
 
 
 class _Outcome(NamedTuple):
-    """Of the last vote at this rank's own step."""
+    """The result of the last vote at this rank's own step."""
 
     obstacle: str = ""
     has_other_requester: bool = False  # one that is not final, and so may request again
@@ -137,16 +145,19 @@ class Averager:
             self._reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", _OTHER_THREAD)
 
     def average(self) -> None:
-        """For this package's own saves and copies."""
+        """Averages for this package's own saves and copies, whatever the cost."""
         self._obtain(_Request(Access.SAVE, CallSite()), self.watch.sample())
 
     def hold_vote(self) -> None:
-        """Without an average, to carry a proposal."""
+        """Makes all ranks exchange their votes without averaging, so that they see a Proposal."""
         self._request_once(None)
 
     def on_jump(self) -> None:
-        """Holds a vote, after which the step barrier waits until all machines have reached it. So a
-        reset cannot reach a machine that has yet to save its model."""
+        """Call it when the script has reset or rolled back its weights.
+
+        It holds a vote, after which the step barrier waits until all machines have reached this
+        step. So the reset cannot reach a machine that has yet to save its model.
+        """
         recurs = self._patterns.recurs(Access.HINT, "a jump", self.watch.updates)
         if self._replica.has_replaced_weights() and not recurs:
             self._reset_step = self._passes.step
@@ -159,9 +170,11 @@ class Averager:
         self._wants_buffers = False
 
     def on_interrupt(self, key: Key) -> None:
+        """Takes part in the vote that another rank has begun."""
         self._take_part(key, None)
 
     def _obtain(self, request: _Request, now: WeightSample) -> str:
+        """Requests an average unless the weights are equal already. Returns the obstacle, or ""."""
         if self.has_averaged:
             if self._passes.step == self._first_step or not self.watch.edit(now).share:
                 return ""
@@ -184,6 +197,7 @@ class Averager:
         return obstacle
 
     def _request_until_settled(self, request: _Request) -> str:
+        """Repeats the request while its obstacle may pass. Returns the last obstacle, or ""."""
         failures = 0
         while obstacle := self._request_once(request):
             failures += obstacle in (STILL_DIFFERENT, AT_DIFFERENT_LINES)
@@ -199,6 +213,7 @@ class Averager:
         return obstacle
 
     def _request_once(self, request: _Request | None) -> str:
+        """Holds one vote, and returns its obstacle. Without a `request` it asks for no average."""
         agent, step = self._agent, self._passes.step
         self._outcome = _Outcome(_RANKS_DO_NOT_COME)
         key, newest = Key.of_vote(agent.collective_count, step, 0), self._newest_votes.get(step)
@@ -219,6 +234,7 @@ class Averager:
         return self._outcome.obstacle
 
     def _vote(self, key: Key, request: _Request | None) -> Vote:
+        """Describes this rank's weights and wishes for the vote `key`."""
         watch, obstacle = self.watch, ""
         watch.check_last_update()
         now = watch.sample()
@@ -252,11 +268,12 @@ class Averager:
         return vote
 
     def _all_gather(self, key: Key, value: bytes) -> dict[int, bytes]:
-        """Ranks that do not train give no value."""
+        """Returns the values by rank. Ranks that do not train give none, and are left out."""
         values = self._agent.values_by_rank(self._agent.request(Op.ALL_GATHER, key, value))
         return {rank: each for rank, each in values.items() if each}
 
     def _take_part(self, key: Key, request: _Request | None) -> None:
+        """Exchanges the votes, acts on them, and records the outcome."""
         step = self._passes.step
         values = self._all_gather(key, self._vote(key, request).encode())
         votes = {rank: Vote.decode(each) for rank, each in values.items()}
@@ -275,7 +292,7 @@ class Averager:
                 self._peer_has_left_at = step
 
     def _act_on(self, key: Key, votes: dict[int, Vote], request: _Request | None) -> str:
-        """Averages unless there is an obstacle, and returns that."""
+        """Averages unless the votes show an obstacle. Returns that obstacle, or ""."""
         if all(each.site is None for each in votes.values()):
             # Background syncs might pair one machine's reset with an older update of another.
             if all(each.has_reset and not each.obstacle for each in votes.values()):
@@ -302,6 +319,10 @@ class Averager:
         return "" if is_equal else STILL_DIFFERENT
 
     def _average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
+        """Takes a global average through the Mesh.
+
+        Returns whether the checksums agree afterwards.
+        """
         step, now = self._passes.step, self.watch.sample()
         self.backups.before_average(now)
         self.watch.before_average(now)

@@ -1,6 +1,8 @@
-"""Axis: the collectives of a group that is one dimension of a DeviceMesh, and spans machines.
+"""Axis: the collectives of a process group that is one dimension of a DeviceMesh and spans
+machines.
 
-All groups of a dimension call together, so one all-gather of the world serves them all.
+The daemons only offer all-gathers of the whole world. But all groups of one dimension make their
+calls together, so a single all-gather serves them all, and each group picks its members' values.
 """
 
 from __future__ import annotations
@@ -39,11 +41,18 @@ class Axis:
         return (values[sender] if is_needed else data)[select(b"")]
 
     def _of_members(self, values: list[Buffer]) -> list[Buffer]:
+        """Picks the members' values from those of the world.
+
+        The lowest present member stands in for an absent one.
+        """
         absent = set(self._agent.absent_ranks()) - {self._agent.rank}
         stand_in = min(set(self._members) - absent)
         return [values[stand_in if rank in absent else rank] for rank in self._members]
 
 
 def _without_sizes(name: str) -> str:
-    """The groups may hold shards of different sizes."""
+    """Removes the tensor's size from a call's name.
+
+    Names must be equal on all ranks, but the groups may hold shards of different sizes.
+    """
     return f"{name.partition(' of ')[0]} along a DeviceMesh"

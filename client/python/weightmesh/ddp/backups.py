@@ -19,7 +19,11 @@ from .weight_watch import WeightWatch
 
 
 class Backups:
-    """One rank holds each part of the global model, so the other ranks need its broadcast."""
+    """Keeps this rank's weights from before each average, and repairs a restore.
+
+    Within a machine only one rank holds each part of the global model, so the caller must broadcast
+    the repaired weights to the other local ranks.
+    """
 
     def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
         self._watch, self._replica = watch, replica
@@ -28,6 +32,7 @@ class Backups:
         self._copy: list[torch.Tensor] = []  # by the place in WeightWatch.parameters
 
     def before_average(self, now: WeightSample) -> None:
+        """Copies the weights to the host, if there is room for that."""
         if self._watch.has_undone_average(now):
             self.redo_average(now)
         elif self._has_global_model:
@@ -42,7 +47,10 @@ class Backups:
         self._copy.clear()
 
     def redo_average(self, now: WeightSample) -> bool:
-        """Returns whether the script has undone the last average, or a part of it."""
+        """Writes the average back into weights that the script has restored from a backup.
+
+        Returns whether the script had undone the last average, or a part of it.
+        """
         watch, outdated = self._watch, self._watch.outdated_parameters(now)
         is_sparse_edit = watch.has_mostly_old_elements(now)
         is_old = is_sparse_edit or watch.is_near_old_weights(now)

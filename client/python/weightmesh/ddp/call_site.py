@@ -1,4 +1,7 @@
-"""CallSite: the place in the script from which a hook was reached."""
+"""CallSite: the line of the user's script that has led to the current call of a hook.
+
+Messages name that line. Ranks also compare its `id`, to see whether they are at the same place.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +61,10 @@ class CallSite:
 
 @functools.lru_cache(1024)
 def _identify(frames: tuple[Frame, ...]) -> int:
+    """A hash of the call stack.
+
+    It leaves out what may differ between machines: paths, and the line numbers within libraries.
+    """
     places = [(each.function, 0 if each.is_in_library else each.line) for each in frames]
     return zlib.crc32(repr(places).encode())
 

@@ -1,7 +1,9 @@
 """CheckpointCopy: before the scripts start, gives all machines the checkpoint that one has written.
 
-The agents compare their records, and the *source* is the machine with the last save. The others get
-its files under the same names, as if all had one disk. On a shared disk nothing differs.
+Scripts usually save on rank 0 alone, and resume on all ranks. Without a shared disk the other
+machines would lack the files. So the agents compare their SaveRecords, which list the files of each
+save. The *source* is the machine with the newest one. The others get its files under the same
+names, as if all had one disk. On a shared disk nothing differs, and nothing is copied.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ _Offer = Dict[str, Union[List[int], str]]
 
 
 class _Report(NamedTuple):
+    """What each agent tells the others about the checkpoints on its disk."""
+
     job: int
     position: list[int]  # the start and the step of the last checkpoint; empty without a record
     restart_count: int
@@ -43,10 +47,13 @@ class CheckpointCopy:
         self.lacks_files = False  # of the last checkpoint, which seemed unneeded
 
     def insist(self, needed: str = "") -> None:
+        """Makes the next start copy the last checkpoint, and also the save with the file
+        `needed`."""
         self._insists, self.lacks_files = True, False
         self._needed.add(needed)
 
     def saved_step(self) -> int:
+        """The step of the last checkpoint that still exists on this disk, or 0."""
         save = SaveRecord.read(self._record_path).last_checkpoint()
         return save.step if save and (not save.files or any(map(stamp_of, save.files))) else 0
 
@@ -61,7 +68,10 @@ class CheckpointCopy:
     def run(
         self, gather: Gather, node_rank: int, restart_count: int, expects_resume: bool
     ) -> StartInfo:
-        """All agents call it. Raises TransferError if a machine dies, and OSError."""
+        """Finds the source, copies what other machines lack, and returns what the ranks must know.
+
+        All agents call it. It raises TransferError if a machine dies, and OSError.
+        """
         record = SaveRecord.read(self._record_path)
         last = record.last_checkpoint()
         position = [last.start, last.step] if last else []
@@ -105,8 +115,12 @@ class CheckpointCopy:
         )
 
     def _make_offer(self, record: SaveRecord, insists: bool) -> tuple[_Offer, list[ScriptSave]]:
-        """All recorded files, and the saves that the script is likely to read. If that guess is
-        wrong, the machines restart when the script shows it."""
+        """Returns all recorded files of the source, and the saves that the script is likely to
+        read.
+
+        Only those saves are copied. If the guess is wrong, the machines restart when the script
+        opens another one.
+        """
         names = {name for save in record.saves for name in save.files}
         is_likely = insists or not record.is_finished or "resume" in " ".join(self._command)
         arguments = self._command if is_likely else ()
@@ -128,7 +142,11 @@ class CheckpointCopy:
         meeting: tuple[int, int],
         step: int,
     ) -> None:
-        """The source wants no file."""
+        """Sends or receives `files`. `wanted` are those that this machine lacks, none on the
+        source.
+
+        A different file of the same name is moved aside, unless an earlier copy has put it there.
+        """
         from .file_transfer import FileTransfer  # most starts need neither it nor the library
 
         stamps = {name: each for name, each in files.items() if not isinstance(each, str)}
@@ -155,6 +173,7 @@ class CheckpointCopy:
     def _update_record(
         self, record: SaveRecord, job: int, chosen: list[ScriptSave], offer: _Offer
     ) -> None:
+        """Notes the received saves, and removes the copies whose originals are gone."""
         record.received = {k: x for k, x in record.received.items() if stamp_of(k) == x}
         if record.received and not offer:  # the user has removed the originals, to start over
             kept = keep_files(record.received, self._record_path, self._folder)
@@ -173,7 +192,10 @@ class CheckpointCopy:
 
 
 def _record_path(command: Sequence[str]) -> str:
-    """A resume may have other arguments, so only the script's name counts."""
+    """Where the SaveRecord lies.
+
+    A resume may have other arguments, so only the script's name counts.
+    """
     script = next((x for x in command if x.endswith(".py")), command[2 * ("-m" in command[1:2])])
     folders, key = local_folders(), os.path.basename(script)
     if not os.access(folders[0], os.W_OK):
@@ -182,6 +204,7 @@ def _record_path(command: Sequence[str]) -> str:
 
 
 def _describe(name: str) -> list[int] | str:
+    """The size and time of a file, or the target of a link. Equal ones need no copy."""
     if not os.path.islink(name):
         return stamp_of(name)
     return os.path.relpath(os.path.realpath(name), os.path.realpath(os.path.dirname(name)))

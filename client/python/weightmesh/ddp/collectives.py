@@ -1,6 +1,8 @@
-"""Collectives: all-gathers and broadcasts of bytes, of which all the script's collectives are made.
+"""Collectives: all-gathers and broadcasts of bytes between all ranks of the job.
 
-Data of any size travels in pieces, and each piece is one all-gather of the daemons.
+group.py builds every collective of torch.distributed from these two. Data of any size travels in
+pieces, and each piece is one all-gather of the daemons. The first piece begins with a Header, by
+which matching.py checks that all ranks have made the same call.
 """
 
 from __future__ import annotations
@@ -44,6 +46,8 @@ def select_nothing(first_piece: bytes) -> slice:
 
 
 class _Call(NamedTuple):
+    """One collective of the script."""
+
     description: str  # equal on all ranks; its first word is the collective's name
     site: CallSite
     source: int | None = None  # the only rank that has data
@@ -59,6 +63,9 @@ class _Call(NamedTuple):
 
 
 class _Pieces(NamedTuple):
+    """The result of one all-gather of the daemons: the part of each rank's data from `offset`
+    on."""
+
     offset: int
     sizes: Mapping[int, int]  # of each rank's whole data
     values: Mapping[int, bytes]  # of the ranks that have been present for all pieces so far
@@ -66,7 +73,9 @@ class _Pieces(NamedTuple):
 
 class Collectives:
     """If a rank is absent, the lowest present rank's data stands in, so that a mean stays a mean.
-    save_model() runs on all ranks before a collective raises an error."""
+
+    save_model() runs on all ranks before a collective raises an error.
+    """
 
     def __init__(self, agent: AgentClient, reports: Reports, save_model: Callable[[], None]):
         self._agent, self._reports, self._save_model = agent, reports, save_model
@@ -78,6 +87,10 @@ class Collectives:
         self._predicted: dict[tuple[int, bytes], list[Buffer]] = {}  # by number and own data
 
     def stop_recording(self) -> None:
+        """Call it when the training begins.
+
+        A late machine replays only the collectives before that.
+        """
         self._recording_room = 0
 
     def all_gather(self, name: str, data: Buffer, select: Selector = select_all) -> list[Buffer]:
@@ -184,7 +197,10 @@ class Collectives:
         return self._agent.is_joining or call.is_machine_local
 
     def _exchange(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
-        """Yields at least once, and always the value of some rank."""
+        """Sends `data` piece by piece, and yields the pieces of all ranks.
+
+        It yields at least once, and each result has the value of at least one rank.
+        """
         agent, began, progress = self._agent, time.monotonic(), Progress(call.place)
         op = Op.LOCAL_GATHER if self._stays_local(call) else Op.ALL_GATHER
         # The daemons accept 1 / nnodes of their limit from a machine, also for a broadcast.
@@ -269,6 +285,7 @@ class Collectives:
         return [values.get(rank, stand_in) for rank in range(self._agent.world_size)]
 
     def _report_absence(self, call: _Call, values: Mapping[int, Buffer]) -> None:
+        """Names a result that lacks a rank, or fails under --exact-collectives."""
         if len(values) == self._agent.world_size or call.is_machine_local:
             return
         absent = [rank for rank in range(self._agent.world_size) if rank not in values]

@@ -1,4 +1,9 @@
-"""DaemonClient: the agent's connection to its daemon, as proto/collective.h describes it."""
+"""DaemonClient: the agent's connection to its daemon, through which collectives reach other
+machines.
+
+The agent sends one Request at a time for its whole machine, and waits for the Reply. The bytes are
+those that proto/collective.h defines for the daemon.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +53,8 @@ class Op(enum.IntEnum):
 
 
 class Request(NamedTuple):
+    """What a rank, or the hub for all its ranks, waits for."""
+
     op: Op
     key: Key
     step: int = 0
@@ -91,6 +98,8 @@ def pack_strings(*strings: bytes) -> bytes:
 
 
 class Reader(io.BytesIO):
+    """Reads the little-endian numbers and the strings of a daemon's message."""
+
     def number(self, size: int) -> int:
         return int.from_bytes(self.read(size), "little")
 
@@ -124,7 +133,11 @@ class DaemonClient:
     def enter(
         self, nnodes: int, local_world_size: int, node_rank: int | None, saved_step: int
     ) -> None:
-        """A size of 0 takes that of the other machines, and None takes any free node rank."""
+        """Asks the daemon for a place in the job.
+
+        A `local_world_size` of 0 takes that of the other machines, and a `node_rank` of None takes
+        any free one. `saved_step` is that of the checkpoint on this disk.
+        """
         wanted = nnodes, local_world_size, NONE if node_rank is None else node_rank
         # Free node ranks go out in the order of the ids. So each start of the same machines gives
         # them the same ranks, and they find the files that those ranks have written.
@@ -177,6 +190,7 @@ class DaemonClient:
             self._exchange(self._begin)
 
     def _exchange(self, request: Request) -> Reply:
+        """Sends one request and returns its reply. Notices that come in between are printed."""
         numbers = request.step, request.source, request.step_us, request.timeout_ms
         terms = struct.pack(
             "<10Q", request.op, *request.key, *numbers, request.restarts, request.saved_step

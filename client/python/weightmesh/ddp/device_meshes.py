@@ -1,7 +1,8 @@
-"""Keeps the shards of FSDP2 within each machine, whose gradient stands in for the others'.
+"""Keeps the shards of FSDP2 within each machine, so that no step waits for the slow link.
 
-A mesh of one dimension shrinks to the machine. An HSDP mesh stays, because it may be tied to other
-dimensions, and only the all-reduce of its gradients is replaced.
+Each machine then holds a whole model, and its gradient stands in for those of the others. A
+DeviceMesh of one dimension shrinks to the machine's ranks. An HSDP mesh keeps its shape, because it
+may be tied to other dimensions, and only the all-reduce of its gradients is replaced.
 """
 
 from __future__ import annotations
@@ -25,7 +26,11 @@ _Base: Any = ProcessGroup
 
 
 class _LocalReplicas(_Base):  # type: ignore[misc]
-    """It has the size of `replicas`, but reduces only among those in `local`, if there are any."""
+    """Replaces the process group in which HSDP all-reduces its gradients.
+
+    It has the size of `replicas`, but reduces only among the ranks of `local`, if there are any. A
+    sum is multiplied by the number of machines, so that its scale stays right.
+    """
 
     def __init__(self, replicas: ProcessGroup, local: ProcessGroup | None) -> None:
         super().__init__(replicas.rank(), replicas.size())
@@ -40,6 +45,8 @@ class _LocalReplicas(_Base):  # type: ignore[misc]
 
 
 class DeviceMeshes:
+    """Derives this machine's meshes and groups from the script's, and caches them."""
+
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
         # Equal meshes may belong to different calls of init_process_group.
@@ -48,6 +55,10 @@ class DeviceMeshes:
         self._replicas: dict[ProcessGroup, ProcessGroup] = {}
 
     def shrink(self, mesh: DeviceMesh) -> DeviceMesh:
+        """Returns the part of a one-dimensional mesh that lies on this machine.
+
+        Other meshes stay.
+        """
         if mesh.ndim > 1 or not spans_machines(group := mesh.get_group()):
             return mesh
         if (mesh, group) not in self._shrunk:
@@ -55,7 +66,10 @@ class DeviceMeshes:
         return self._shrunk[mesh, group]
 
     def as_hsdp(self, mesh: DeviceMesh, dims: Any) -> tuple[DeviceMesh, Any]:
-        """A mesh that comes with `dp_mesh_dims` must keep all its ranks, so it cannot shrink."""
+        """Splits the sharded dimension into one across machines and one within them.
+
+        This is for a mesh that comes with `dp_mesh_dims`, which must keep all its ranks.
+        """
         if dims.replicate_names or not spans_machines(group := mesh.get_group(dims.shard_names[0])):
             return mesh, dims
         if (mesh, group) not in self._hybrid:
@@ -79,6 +93,7 @@ class DeviceMeshes:
             self._refuse("it shards weights across machines, and each machine needs a whole model")
 
     def check_model(self, parameters: list[torch.Tensor], was_shrunk: bool) -> None:
+        """Refuses a layout in which one machine does not hold the whole model."""
         agent = self._rank.agent
         if any(map(is_cut_across_machines, parameters)):
             self._refuse("its tensor parallelism spans machines")

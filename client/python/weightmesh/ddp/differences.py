@@ -28,13 +28,19 @@ _OF_ONE_MACHINE = re.compile(r"--((node|machine|local)[-_])?rank")
 
 
 class Summary(NamedTuple):
+    """What one machine sends about its invocation."""
+
     script: str  # a hash
     pytorch: str
     arguments: list[str]  # a hash of each name with its values
 
 
 def group_arguments(words: Sequence[str]) -> dict[str, list[str]]:
-    """The values by a name that may be printed. The order of options does not matter."""
+    """Returns the values of each option, by a name that may be printed.
+
+    The order of options does not matter. Those that differ by design, such as --node-rank, are left
+    out.
+    """
     groups: dict[str, list[str]] = {}
     option, positions = "", 0
     for word in words:
@@ -49,7 +55,7 @@ def group_arguments(words: Sequence[str]) -> dict[str, list[str]]:
 
 
 class Invocation:
-    """`argv` is this machine's. `salt` is equal on all machines."""
+    """How this machine's script was started. `salt` must be equal on all machines."""
 
     def __init__(self, argv: Sequence[str], pytorch: str, salt: int) -> None:
         def digest(value: object) -> str:
@@ -64,6 +70,7 @@ class Invocation:
         self.summary = Summary(script, pytorch.partition("+")[0], list(self._names))
 
     def differences_from(self, first: Summary) -> list[str]:
+        """Describes each difference from the first machine, without any value."""
         own = self.summary
         found = ["the text of the script"] * (own.script != first.script)
         found += [x for key, x in self._names.items() if key not in first.arguments][:_NAMED_MAX]

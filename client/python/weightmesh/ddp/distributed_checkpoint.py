@@ -99,6 +99,8 @@ def _gloo_group_of_machine(rank: Rank) -> object:
 
 
 class _Writer:
+    """Merges the entries of all ranks into one state_dict, and lets the lowest machine write it."""
+
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
         # By a kind of checkpoint and by rank: the entries that not all ranks have, such as a data
@@ -156,6 +158,7 @@ def _hash(path: _Path) -> bytes:
 
 
 def _entries(tree: _Tree, path: _Path = ()) -> Iterator[tuple[_Path, object]]:
+    """Yields each leaf of nested dictionaries, with the keys that lead to it."""
     for key, value in tree.items():
         if isinstance(value, Mapping):
             yield from _entries(value, (*path, key))
@@ -164,7 +167,10 @@ def _entries(tree: _Tree, path: _Path = ()) -> Iterator[tuple[_Path, object]]:
 
 
 def _with_entry(tree: _Tree, path: _Path, value: object) -> _Tree:
-    """Leaves the script's own dictionaries as they are."""
+    """Returns a copy of `tree` with `value` at `path`.
+
+    The script's own dictionaries stay as they are.
+    """
     if len(path) > 1:
         branch = tree.get(path[0])
         value = _with_entry(branch if isinstance(branch, Mapping) else {}, path[1:], value)

@@ -1,7 +1,10 @@
-"""Ending: the Controller's adapter for `--ddp`, where all machines save, stop or restart together.
+"""Ending: carries out `weightmesh checkpoint`, `weightmesh stop` and restarts under `--ddp`.
 
-Each rank asks its own controller at the step barrier. A plan that concerns everybody becomes a
-proposal in a vote. If it needs a write, all carry it out at the first step that none has reached.
+All machines must save, stop or restart at the same step, although they may be some steps apart. So
+each rank asks its own Controller at the step barrier, which returns a SavePlan. A plan that
+concerns everybody travels as a Proposal in a vote (see averaging.py). If it needs a write, all
+ranks carry it out at the first step that none of them has reached yet.
+
 Signals remain the script's own business, as under torchrun.
 """
 
@@ -28,6 +31,7 @@ from .script_files import ScriptFiles
 from .votes import Proposal
 from .world_ranks import WorldRanks
 
+# In seconds. While rank 0 is lost, another rank saves the model this often.
 _RESCUE_INTERVAL = Interval(300)
 # After the script's own averages the rescue file is renewed sooner, within a tenth of the time.
 _PAUSES_PER_WRITE = 10
@@ -60,6 +64,7 @@ class Ending:
         self._signalled_step = -1  # of the last vote in which some machine had got a signal
 
     def at_step_barrier(self) -> None:
+        """Carries out the agreed plan if its step has come. Without one, it asks the Controller."""
         has_saved = self._files.end_step()
         if self._files.last is not None and self._agent.rank == 0:
             self._agent.saved_step = self._files.last.step
@@ -82,6 +87,8 @@ class Ending:
         del self._averager.propose, self._averager.on_proposals
 
     def _decide(self, has_saved: bool) -> None:
+        """Proposes the Controller's plan to all ranks, or starts a write that needs no other
+        machine."""
         agent, controller, writes = self._agent, self._controller, self._controller.writes
         script_saves = not self._loop.is_framework and agent.present_nodes[0] == 0
         is_cheap = self._averager.has_averaged and writes.age() > _PAUSES_PER_WRITE * writes.seconds
@@ -128,7 +135,11 @@ class Ending:
             self._carry_out(plan, lambda: Saved(first.saved_step, first.saved_path))
 
     def _follow_saves(self, proposals: dict[int, Proposal]) -> None:
-        """If each rank saves under a name of its own, a lost one has nothing to restart from."""
+        """Notes rank 0's last save, and gives up restarts if each rank saves under a name of its
+        own.
+
+        A lost machine would then have nothing to restart from.
+        """
         agent, first = self._agent, proposals[0]
         agent.saved_step = first.saved_step
         names = [x.saved_names for x in proposals.values() if x.saved_step == first.saved_step]
@@ -136,11 +147,15 @@ class Ending:
             agent.begin_training(b"", is_restartable=False)
 
     def _framework_saves(self) -> bool:
-        """Frameworks gather shards on rank 0, for which no other rank can stand in."""
+        """Whether transformers or Lightning can write the checkpoint.
+
+        They gather shards on rank 0, for which no other rank can stand in.
+        """
         lacks_writer = self._replica.is_sharded and 0 not in self._agent.present_nodes
         return self._loop.is_framework and not lacks_writer
 
     def _save(self, plan: SavePlan) -> Saved:
+        """Writes the framework's checkpoint, or else the plain state_dict."""
         ranks = WorldRanks(self._agent, self._collectives)
         if self._framework_saves():
             path = self._loop.save(ranks, is_last=plan.write == WriteKind.LAST)
@@ -162,6 +177,7 @@ class Ending:
         self._agent.request(Op.LOCAL_BARRIER)  # the agent ends all ranks when the first has ended
 
     def _announce(self, plan: SavePlan) -> None:
+        """Says at which step the job ends, and from where it will resume."""
         step, path = self._controller.writes.saved or Saved(0, "")
         text = f"the job stops after step {step}"
         if plan.sequel == Sequel.RESTART:

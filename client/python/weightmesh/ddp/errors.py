@@ -1,4 +1,4 @@
-"""How a rank refuses a script."""
+"""Ends a script that cannot be right under `--ddp`, with its cause, its line and the cure."""
 
 from __future__ import annotations
 

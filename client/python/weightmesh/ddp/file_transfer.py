@@ -1,4 +1,8 @@
-"""FileTransfer: copies files from one agent to others through the daemons, into drafts."""
+"""FileTransfer: copies checkpoint files from one agent to others, through the daemons.
+
+A received file first goes into a Draft, a temporary file that replaces the target only on `commit`.
+So a copy that fails destroys nothing.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +25,12 @@ _FIRST_PROGRESS_SECONDS, _NEXT_PROGRESS_SECONDS = 5, 30
 
 
 class FileTransfer:
-    """`stamps` are those of the source's files, and only the source has no `wanted` ones. The
-    library compares checksums, so a file that has the same bytes already gets no draft."""
+    """`stamps` has the size and time of each of the source's files, and `title` names them in
+    messages.
+
+    `wanted` are the files that this machine lacks, and is empty only on the source. The library
+    compares checksums, so a file that has the same bytes already gets no draft.
+    """
 
     def __init__(self, stamps: Mapping[str, list[int]], wanted: set[str], title: str) -> None:
         self._stamps, self._wanted, self._title = stamps, wanted, title
@@ -32,7 +40,10 @@ class FileTransfer:
         self._report_at = time.monotonic() + _FIRST_PROGRESS_SECONDS
 
     def run(self, meeting: int, machines: int, poll: Callable[[], object]) -> None:
-        """Raises TransferError, OSError, and what poll() raises."""
+        """All `machines` call it with the same `meeting`, a number that identifies this transfer.
+
+        It raises TransferError, OSError, and what poll() raises.
+        """
         if not self._names:
             return
         total = sum(size for size, _ in self._stamps.values())
@@ -63,6 +74,7 @@ class FileTransfer:
         return zipfile.is_zipfile(name) and not zipfile.is_zipfile(draft.location)
 
     def commit(self, name: str) -> None:
+        """Puts the received file in place, with the time of its original."""
         draft, stamp = self.drafts[name], self._stamps[name]
 
         def set_time() -> bool:

@@ -1,4 +1,9 @@
-"""The replaced functions of FSDP2 and DTensor, installed at a script's first `fully_shard`."""
+"""Replaces functions of FSDP2 and DTensor, from a script's first `fully_shard` on.
+
+The hooks do for a sharded model what model_hooks.py does for DistributedDataParallel: they report
+its forward passes to the Rank. They also keep the shards within each machine (device_meshes.py),
+and get an average before the script gathers its weights to save them.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,7 @@ class _Unit:
 
 
 def _unit(module: Module) -> _Unit:
-    """The module holds it, so that a deleted model is freed."""
+    """Returns the module's _Unit. It is stored in the module, so that a deleted model is freed."""
     unit: _Unit = vars(module).setdefault("_weightmesh_unit", _Unit())
     return unit
 
@@ -70,6 +75,7 @@ class FsdpHooks:
         self._hook_gathers()
 
     def fully_shard(self, inner: Function, module: Module | list[Module], **named: Any) -> object:
+        """Calls PyTorch's `fully_shard`, which is `inner`, with this machine's part of the mesh."""
         mesh = named.pop("mesh", None) or internals.FSDP_DEFAULT_MESH.get()()
         modules = [module] if isinstance(module, Module) else module
         if (dims := named.get("dp_mesh_dims")) is None:
@@ -87,6 +93,7 @@ class FsdpHooks:
         return inner(module, mesh=own, **named)
 
     def _hook_setup(self) -> None:
+        """Follows the creation of sharded modules, and keeps their gradients within the machine."""
         after_forward = untraced(self._after_forward)
 
         @internals.FSDP_INIT.around
@@ -126,6 +133,10 @@ class FsdpHooks:
                 forwards[model] = forwards[model]._replace(syncs_gradients=requires_gradient_sync)
 
     def _hook_passes(self) -> None:
+        """Reports the outermost forward pass.
+
+        No average may fall within it, as it gathers weights.
+        """
         rank, passes = self._rank, self._rank.passes
 
         @internals.FSDP_PRE_FORWARD.around
@@ -163,8 +174,10 @@ class FsdpHooks:
             self._rank.after_forward(_unit(module).wrapper, output)
 
     def _find_trained_models(self, called: Module) -> None:
-        """Those are the outermost sharded modules that an optimizer holds. Only by their first
-        pass has the script initialized or loaded their weights."""
+        """Adopts the outermost sharded modules that an optimizer holds.
+
+        This waits for a forward pass, because only then has the script initialized or loaded them.
+        """
         models = self._rank.models
         self._searched_at = models.optimizer_count
         held = {id(x) for each in models.all_optimizers() for x in parameters_of(each)}
@@ -182,6 +195,10 @@ class FsdpHooks:
                 _unit(called).wrapper, _unit(called).frozen = unit.wrapper, unit.frozen
 
     def _adopt(self, root: Module, shards: list[torch.Tensor]) -> None:
+        """Ends the present run, if there is one.
+
+        The next step begins a run that includes `root`.
+        """
         rank, unit = self._rank, _unit(root)
         self._meshes.check_model(shards, was_shrunk=unit.shrink_factor > 1)
         if rank.agent.is_joining:

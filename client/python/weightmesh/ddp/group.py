@@ -1,7 +1,8 @@
-"""WorldGroup: a process group that spans machines.
+"""WorldGroup: the process group that a script gets if its ranks span machines.
 
-Each rank computes a result from the values of all ranks, in their order, so all get the same bits.
-Every collective is complete when its call returns.
+It implements PyTorch's collectives on the all-gather and broadcast of collectives.py. Each rank
+computes a result from the values of all ranks, in rank order, so all get the same bits. Every
+collective is complete when its call returns.
 """
 
 from __future__ import annotations
@@ -126,6 +127,8 @@ _Base: Any = dist.ProcessGroup  # the signatures differ between releases
 
 
 class WorldGroup(_Base):  # type: ignore[misc]
+    """Its methods are those of c10d's ProcessGroup, which PyTorch calls."""
+
     def __init__(self, owner: Rank, rank: int, size: int) -> None:
         super().__init__(rank, size)
         self._owner = owner
@@ -134,6 +137,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
 
     @contextlib.contextmanager
     def collective(self, outputs: Tensors = ()) -> Iterator[Collectives | Axis]:
+        """Surrounds one collective that is going to write into `outputs`."""
         agent = self._owner.agent
         size = agent.world_size if self.is_axis else self.size()
         with self._owner.collective(size, outputs) as world:
@@ -267,6 +271,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
         return [_from_bytes(each, tensor.dtype) for each in values]
 
     def _reduce(self, name: str, output: Tensor, tensor: Tensor, options: object) -> Tensor:
+        """Returns the flat reduction over all ranks. Half precision is summed in float32."""
         self._owner.guards.check_reduced(tensor)
         wanted = dist.ReduceOp.SUM if options is None else getattr(options, "reduceOp", options)
         op = next((each for each in _REDUCTIONS if wanted == getattr(dist.ReduceOp, each)), None)
@@ -296,7 +301,11 @@ class WorldGroup(_Base):  # type: ignore[misc]
         return _from_bytes(data, output.dtype)
 
     def _all_to_all(self, outputs: Tensors, inputs: Tensors) -> list[Tensor]:
-        """The bounds of the parts travel with them, so that a stand-in has its own."""
+        """Each rank sends all its parts to everybody, and each receiver keeps its own.
+
+        The bounds of the parts travel with them, so they also fit if this rank stands in for an
+        absent one.
+        """
         bounds = struct.Struct(f"<{len(inputs) + 1}Q")
 
         def select_own(first_piece: bytes) -> slice:

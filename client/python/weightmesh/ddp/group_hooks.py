@@ -1,7 +1,7 @@
-"""The replaced functions of torch.distributed.
+"""Replaces the functions of torch.distributed that create process groups and call collectives.
 
-A group that spans machines becomes a WorldGroup. A group within a machine is a real one, on the
-script's own backend.
+A group that spans machines becomes a WorldGroup, whose collectives go through the daemons. A group
+within one machine is a real one, on the script's own backend.
 """
 
 from __future__ import annotations
@@ -37,19 +37,22 @@ _COLLECTIVES = (
 
 
 def spans_machines(group: object) -> bool:
-    """None stands for the default group."""
+    """Whether a process group has ranks on several machines. None stands for the default group."""
     return isinstance(dist.group.WORLD if group is None else group, WorldGroup)
 
 
 def is_cut_across_machines(value: Any) -> bool:
-    """Of a DTensor or a ShardedTensor. It is False for any other value."""
+    """Whether `value` is a DTensor or ShardedTensor with shards on several machines."""
     places = enumerate(getattr(value, "placements", ()))
     groups = (value.device_mesh.get_group(k) for k, each in places if not each.is_replicate())
     return hasattr(value, "local_shards") or any(map(spans_machines, groups))
 
 
 def _show_backend(group: object, backend: str) -> None:
-    """Scripts choose their devices by dist.get_backend()."""
+    """Makes dist.get_backend() return the backend that the script has asked for.
+
+    Scripts choose their devices by it.
+    """
     backends = internals.BACKENDS_OF_GROUPS.get()
     backends[group] = dist.Backend(backend), *backends[group][1:]
     if internals.CONFIGS_OF_GROUPS.exists():
@@ -206,7 +209,12 @@ def _hook_state_dict_broadcast(module: ModuleType) -> None:
 
 
 def _call_collective(rank: Rank, inner: Function, /, *arguments: object, **named: object) -> object:
-    """A rank must not block in its backend while another one needs it for an average."""
+    """Calls a function of torch.distributed. Within a machine, the ranks first wait for each other
+    at the hub.
+
+    There they can be interrupted for an average, which is impossible once they block in NCCL or
+    gloo.
+    """
     if is_compiling():
         return inner(*arguments, **named)
     group = next((x for x in (*arguments, *named.values()) if isinstance(x, ProcessGroup)), None)

@@ -1,4 +1,8 @@
-"""Guards: refuses what cannot be right when the machines have different weights and gradients."""
+"""Guards: refuses the scripts that cannot be right under `--ddp`.
+
+Such scripts rely on equal weights or gradients on all machines, or bypass DistributedDataParallel.
+Each check looks at one call of the script, and ends it with the cause and the cure.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,11 @@ class Guards:
         self._spread_weights_at: int | None = None  # the count of updates at that time
 
     def check_update(self, optimizer: Optimizer) -> None:
-        """To set up its state, a script may step an optimizer with no gradients or with zeros."""
+        """Refuses an optimizer step whose gradients DDP has not averaged.
+
+        A step with no gradients, or with zeros, is allowed: scripts use it to set up the
+        optimizer's state.
+        """
         if self._passes.step or not _has_gradients(optimizer):
             return
         if self._passes.is_in_backward and self._models.is_sharded:  # from a gradient's hook
@@ -75,7 +83,7 @@ class Guards:
             )
 
     def check_other_optimizer(self, optimizer: Optimizer) -> None:
-        """Of an optimizer that holds none of the models' parameters."""
+        """Refuses an optimizer that holds master copies instead of the models' parameters."""
         own, trained = parameters_of(optimizer), self._models.trained()
         has_same_size = sum(map(torch.numel, own)) == sum(map(torch.numel, trained))
         if has_same_size and not self._models.optimizers():
@@ -87,8 +95,11 @@ class Guards:
     def check_outputs(
         self, outputs: Sequence[torch.Tensor], are_parameters: bool, updates: int
     ) -> None:
-        """Some optimizers let each rank update a part of the weights, and then spread the new
-        weights or their changes. Each part would learn only from the data of one machine."""
+        """Refuses a collective that writes updates into the trained parameters in each step.
+
+        Some optimizers let each rank update a part of the weights, and then spread the new weights
+        or their changes. Each part would learn only from the data of one machine.
+        """
         size = max(map(torch.numel, outputs))
         may_be_weights = are_parameters or (size >= _WEIGHTS_MIN and not self._passes.open)
         optimizer = _stepping_optimizer() if may_be_weights else None
@@ -105,6 +116,7 @@ class Guards:
             )
 
     def check_reduced(self, tensor: torch.Tensor) -> None:
+        """Refuses an all-reduce of a gradient, or of all gradients in one flat tensor."""
         groups = list(map(parameters_of, self._models.all_optimizers()))
         for parameters in groups or [self._models.trained()]:
             gradients = [local_part(each.grad) for each in parameters if each.grad is not None]
@@ -121,6 +133,8 @@ class Guards:
                 refuse("it reduces gradients by hand across machines", _WRAP)
 
     def check_gathered(self, tensor: torch.Tensor) -> None:
+        """Refuses a gather of FSDP2's shards, or of features within a step, as for a contrastive
+        loss."""
         if self._models.is_sharded and share_memory([tensor], self._models.trained()):
             refuse(
                 "it gathers shards across machines, but each machine holds a whole model",

@@ -1,5 +1,9 @@
-"""The entry into a rank. PyTorch loads only a backend that the script names, and has no hook for
-most of what a Rank must know, so functions are replaced."""
+"""Installs all hooks in a rank. boot/sitecustomize.py calls `install` when the script imports
+PyTorch.
+
+A backend of our own would not do, because PyTorch loads only one that the script names. PyTorch
+also has no official hook for most of what a Rank must know. So its functions are replaced.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ def install() -> None:
 
 
 def _install_all() -> None:
-    """These imports need a release of PyTorch that fits."""
+    """The imports are here because they fail with a release of PyTorch that does not fit."""
     from . import (
         access_hooks,
         group_hooks,
@@ -61,6 +65,7 @@ def _install_all() -> None:
 
 
 def _hook_torchrun(folder: str, launcher: ModuleType) -> None:
+    """Makes a torchrun within the command hand its ranks over to the agent; see inner_launch.py."""
     from .hub import connect_to_hub
     from .inner_launch import hand_over
 

@@ -1,7 +1,9 @@
-"""Hub: merges the requests of a machine's ranks, because the daemon sees a machine as one member.
+"""Hub: the agent's server for the ranks of its machine.
 
-Ranks also wait for each other here before they enter a collective on NCCL or gloo. Unlike those,
-the hub can interrupt a waiting rank when another rank needs it for an average.
+The daemon sees a machine as one member, so the hub waits until every local rank has sent a request,
+merges them, and forwards the result. Ranks also wait for each other here before they enter a
+collective on NCCL or gloo. Unlike those, the hub can interrupt a waiting rank when another rank
+needs it for an average.
 """
 
 from __future__ import annotations
@@ -69,7 +71,10 @@ def connect_to_hub(folder: str) -> Connection:
 
 
 class Hub:
-    """Messages are pickled, so only this user may enter `folder`. All ranks are local ranks."""
+    """Listens in `folder`, which only this user may enter, because messages are pickled.
+
+    Every rank number in this class is a local rank.
+    """
 
     def __init__(self, folder: str, daemon: DaemonClient, node: NodeInfo) -> None:
         self._folder, self._daemon, self._node = folder, daemon, node
@@ -145,6 +150,10 @@ class Hub:
                 self._reply(arrived, Reply())
 
     def _forward(self, request: Request) -> Reply:
+        """Sends a request to the daemon.
+
+        Raises Restart if a machine has left before the first step.
+        """
         self.last_forwarded = request
         reply = self._daemon.request(request)
         is_starting = not (self._daemon.has_begun or self._node.run_info)
@@ -155,7 +164,10 @@ class Hub:
         return reply
 
     def _check_sizes(self, reply: Reply) -> None:
-        """The daemons do not know how many ranks a command has started by itself."""
+        """Raises Stop if another machine has a different number of ranks.
+
+        The daemons cannot check that if the command has started the ranks by itself.
+        """
         self._has_checked_sizes, own = True, self._node.local_world_size
         for node_rank, value in reply.values.items():
             reader, size = Reader(value), 0
@@ -178,13 +190,21 @@ class Hub:
         return sorted(rank for rank, each in self._requests.items() if each.op == op)
 
     def _expire_requests(self) -> None:
-        """The other ranks may wait where no hook sees it, perhaps for this rank's file."""
+        """Answers the requests that have timed out with an empty reply.
+
+        The other ranks may wait where no hook sees it, perhaps for this rank's file.
+        """
         for rank in self._requesting(Op.AVERAGE) + self._requesting(Op.BEFORE_ERROR):
             if time.monotonic() > self._requested_at[rank] + self._requests[rank].timeout_ms / 1e3:
                 self._reply([rank], Reply())
 
     def _decide(self) -> None:
-        """Every living rank waits, so at least one must get a reply."""
+        """Call it when every living rank waits. At least one of them gets a reply, or it raises
+        Stop.
+
+        A request for an average interrupts all ranks. Otherwise they must all have made the same
+        request.
+        """
         ranks, averaging = sorted(self._requests), self._requesting(Op.AVERAGE)
         first, all_live = self._requests[ranks[0]], len(ranks) == self._node.local_world_size
         if averaging and all_live:

@@ -1,4 +1,8 @@
-"""Runs code when the script imports a module. `boot` loads this file without its package."""
+"""Runs a function right after the script has imported a module, so that the module can be patched.
+
+Importing PyTorch or a framework ourselves would be slow, and too early for a script that sets
+variables first. `boot` loads this file without its package, so it has no relative imports.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,8 @@ def after_import(name: str, act: Callable[[ModuleType], None]) -> None:
 
 
 class _Finder:
+    """An import hook. It lets the other finders locate the module, and wraps its loader."""
+
     def __init__(self, name: str, act: Callable[[ModuleType], None]) -> None:
         self._name, self._act = name, act
         self._is_searching = (

@@ -1,5 +1,8 @@
-"""InPlaceWrapper: stands where DistributedDataParallel would, for a module that `fully_shard` or
-`replicate` has made data-parallel without wrapping it."""
+"""InPlaceWrapper: lets the hooks treat `fully_shard` and `replicate` like DistributedDataParallel.
+
+Those two make a module data-parallel in place, without wrapping it. This class offers the few
+attributes of DDP's wrapper that the rest of the package reads.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,11 @@ from .._state.values import local_part
 
 
 class InPlaceWrapper:
-    """PyTorch averages the gradients of `parameters`. FSDP2 replaces them in the module while they
-    are gathered, so only this list always has the shards."""
+    """`parameters` are those whose gradients PyTorch averages.
+
+    FSDP2 replaces them in the module while they are gathered, so only this list always has the
+    shards.
+    """
 
     broadcast_buffers = False
 
@@ -34,6 +40,7 @@ class InPlaceWrapper:
         return False
 
     def mark_gradients(self) -> None:
+        """Remembers one gradient after a backward pass, for `is_accumulating`."""
         found = ((x, x.grad) for x in self._parameters if x.grad is not None)
         self._mark = next(((x, weakref.ref(grad), _version(grad)) for x, grad in found), None)
 

@@ -35,7 +35,10 @@ class Workers(NamedTuple):
 
 
 class Handover(Exception):
-    """The agent's side. The command waits until `close`."""
+    """Raised in the agent when a command's torchrun has sent its workers.
+
+    That command waits until `close`.
+    """
 
     def __init__(self, connection: Connection, workers: Workers) -> None:
         self._connection = connection
@@ -53,7 +56,10 @@ class Handover(Exception):
 def hand_over(
     hub: Connection, config: Any, entrypoint: object, arguments: Sequence[object]
 ) -> None:
-    """The command's side. It takes the arguments of torchrun's `launch_agent`."""
+    """Runs in the command, in place of torchrun's `launch_agent`, whose arguments it takes.
+
+    It returns when the ranks have succeeded, and exits otherwise.
+    """
     if getattr(entrypoint, "__name__", "") == "run_script_path":
         entrypoint = sys.executable
     if not isinstance(entrypoint, str):

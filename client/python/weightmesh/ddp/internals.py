@@ -16,6 +16,7 @@ from . import patching
 
 
 def unfit(cause: object, oldest: str = "1.13") -> SystemExit:
+    """Returns the error for a release of PyTorch with which the hooks do not work."""
     return SystemExit(
         f"weightmesh: the hooks of --ddp do not fit PyTorch {torch.__version__} ({cause}). Install "
         f"a release from {oldest} to 2.16, or a newer weightmesh"
@@ -23,6 +24,8 @@ def unfit(cause: object, oldest: str = "1.13") -> SystemExit:
 
 
 class Name(NamedTuple):
+    """A private function, class or table of PyTorch. It is looked up only when it is used."""
+
     module: str
     path: str  # within the module
 
@@ -36,11 +39,14 @@ class Name(NamedTuple):
             return False
 
     def around(self, outer: patching.Function) -> None:
-        """A decorator, as patching.around."""
+        """A decorator that replaces the function everywhere; see patching.around."""
         patching.around(*self._place())(outer)
 
     def set(self, value: object) -> None:
-        """Unlike `around`, it spares the modules that have imported the name."""
+        """Replaces it only in its own module.
+
+        Modules that have imported the name keep the original.
+        """
         setattr(*self._place(), value)
 
     def _place(self) -> tuple[object, str]:

@@ -1,7 +1,9 @@
-"""What a late machine gets from the others, as JSON.
+"""Serializes what a late machine needs to join a job that transformers or Lightning is training.
 
-It gets the *run info* with its node rank, before its script starts. It gets the *position* of the
-others' loop when it is ready to train. The Mesh brings the weights and the optimizers' state.
+It gets the *run info* together with its node rank, before its script starts: the run's settings,
+and the results of the collectives that the others have made during their setup. It gets the
+*position* of the others' loop when it is ready to train. The Mesh brings the weights and the
+optimizers' state.
 """
 
 from __future__ import annotations
@@ -29,7 +31,8 @@ _NODE_BYTES_MAX, _WORLD_BYTES_MAX = 16 << 20, 256 << 20
 def _convert(
     recording: Mapping[int, list[dict[int, _From]]], convert: Callable[[_From], _To]
 ) -> dict[int, list[dict[int, _To]]]:
-    """Also restores the keys, which JSON turns into strings."""
+    """Applies `convert` to each recorded value, and restores the keys, which JSON turns into
+    strings."""
     return {
         int(name): [{int(rank): convert(x) for rank, x in each.items()} for each in results]
         for name, results in recording.items()
@@ -37,7 +40,10 @@ def _convert(
 
 
 def write_run_info(config: RunConfig, recording: Recording, start: StartInfo) -> bytes:
-    """The late machine's agent reads the last entry."""
+    """Returns a JSON list.
+
+    Its last entry is for the late machine's agent, and the rest for its ranks.
+    """
     as_text = _convert(recording, lambda value: base64.b64encode(value).decode())
     return json.dumps([FORMAT, config, as_text, {"job": start.job, "start": start.start}]).encode()
 
@@ -50,7 +56,10 @@ def read_run_info(data: bytes) -> tuple[RunConfig, Recording]:
 
 
 def write_position(agent: AgentClient, loop: Loop) -> bytes:
-    """If the position cannot travel, this gives the reason, which ends only the late machine."""
+    """Returns the loop's position as JSON.
+
+    If the position cannot be sent, it returns the reason instead. That ends only the late machine.
+    """
     try:
         split = Split(loop.position())
         position = encode([split.data, split.notes], "the Trainer's state")
@@ -63,7 +72,8 @@ def write_position(agent: AgentClient, loop: Loop) -> bytes:
 
 
 def read_position(data: bytes, agent: AgentClient, loop: Loop) -> Position:
-    """Also sets the counts of `agent`."""
+    """Returns the position, and makes `agent` count collectives and runs like the other
+    machines."""
     if isinstance(found := json.loads(data), str):
         refuse(f"it cannot come back, because {found}", "Resume with all machines")
     agent.collective_count, agent.run_count, position = found

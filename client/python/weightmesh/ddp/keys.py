@@ -26,6 +26,11 @@ PIECES_MAX = _BLOCK - PHASES_MAX * ATTEMPTS_MAX
 
 
 class Key(NamedTuple):
+    """A *vote* is the first all-gather of an average, and the checksums are a later *phase* of it.
+
+    `attempt` counts the votes within one step. See averaging.py.
+    """
+
     sequence: int = 0
     purpose: int = SCRIPT
     step: int = 0  # 0 for SCRIPT

@@ -1,4 +1,8 @@
-"""The collectives of frameworks whose purpose is known, so that they need not be exact."""
+"""Recognizes calls from transformers, TRL, accelerate and Lightning that need no exact collective.
+
+An exact collective waits for the slow link, and fails without its source. Where the call stack
+shows that a cheaper answer is harmless, collectives.py gives that instead.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ def concerns_one_machine(site: CallSite) -> bool:
 
 
 def feeds_training_log(site: CallSite) -> bool:
-    """Only where TRL itself calls accelerate. The user's model or loss may gather, too."""
+    """Whether this is a gather of TRL whose result only goes into the training log.
+
+    TRL itself must be the caller of accelerate, because the user's model or loss may gather too.
+    """
     callers = itertools.dropwhile(lambda each: "/accelerate/" not in each.file, site.frames)
     caller = next((each for each in callers if "/accelerate/" not in each.file), None)
     if caller is None or not _LOGGING_TRAINERS.search(caller.file):
@@ -34,7 +41,8 @@ def feeds_training_log(site: CallSite) -> bool:
 
 
 def any_rank_can_be_source(site: CallSite) -> bool:
-    """In these broadcasts of accelerate and Lightning, each rank has a usable value."""
+    """Whether this is a broadcast of accelerate or Lightning for which each rank has a usable
+    value."""
     if site.functions[:1] == ["broadcast"] and len(site.frames) > 1:
         return bool(re.search(r"(lightning/pytorch|pytorch_lightning)/", site.frames[1].file))
     return "synchronize_rng_state" in site.functions

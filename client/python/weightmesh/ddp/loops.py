@@ -1,4 +1,9 @@
-"""The loop that trains: a script's own, or that of a framework, whose position can be set."""
+"""Loop: what `--ddp` knows about the loop that trains the model.
+
+A script's own loop reveals nothing. The Trainer of transformers or Lightning tells its step, its
+length and its loss, can write a checkpoint on request, and can be moved to the step of the other
+machines. That lets a late machine join.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,10 @@ Position = Any
 
 
 class Loop:
-    """A script's own loop. The methods are called at a step's first forward pass."""
+    """A script's own loop, and the base class for frameworks.
+
+    The methods are called at the first forward pass of a step.
+    """
 
     is_framework = False
     is_joinable = False  # a late machine can move it to the position of the others
@@ -43,8 +51,10 @@ class Loop:
         return None
 
     def save(self, ranks: Ranks, is_last: bool) -> str:
-        """Only for a framework. All ranks call it, and get the path of the checkpoint or an error.
-        If it `is_last`, the next start resumes from it."""
+        """Writes the framework's checkpoint. All ranks call it, and all get its path or the error.
+
+        If it `is_last`, the next start resumes from it.
+        """
         raise NotImplementedError
 
     def predict_next_gather(self, site: CallSite) -> bytes:
@@ -52,7 +62,7 @@ class Loop:
         return b""
 
     def position(self) -> Position:
-        """All that a late machine needs, beside the weights and the optimizers."""
+        """Returns all that a late machine needs besides the weights and the optimizers."""
 
     def join_at_start(self, join: Callable[[], Position]) -> None:
         """Called before the training. When that begins, the loop goes to position join()."""
@@ -71,6 +81,8 @@ def find_loop() -> Loop:
 
 
 def _marked(trainer: Any, is_last: bool) -> ContextManager[None]:
+    """While it is active, a last checkpoint is noted as the one from which the next start
+    resumes."""
     marker = getattr(trainer, RESUME_MARKER, None)
     return replaced(marker, is_active=is_last) if marker else contextlib.nullcontext()
 
@@ -136,6 +148,7 @@ class _Transformers(Loop):
         }
 
     def _take(self, position: Position) -> None:
+        """Sets the Trainer's state to the result of another machine's `position`."""
         trainer = self._trainer
         vars(trainer.state).update(position["state"])
         if not os.path.isdir(trainer.state.best_model_checkpoint or ""):

@@ -1,4 +1,8 @@
-"""MachineShards: the weights of a Mesh, in any layout of DTensors within one machine."""
+"""MachineShards: shows the Mesh the local shards of a model's DTensors, in any layout within a
+machine.
+
+Each local rank syncs its own shards with the same local rank of the other machines.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,10 @@ from .._state.values import local_part
 
 
 def _coordinates(value: Any) -> tuple[int, ...]:
-    """Equal on the ranks that hold the same part of the tensor."""
+    """Identifies this rank's part of a DTensor.
+
+    It is equal on all ranks that hold the same part.
+    """
     places = enumerate(getattr(value, "placements", ()))
     return tuple(value.device_mesh.get_local_rank(k) for k, x in places if not x.is_replicate())
 
@@ -39,10 +46,18 @@ class MachineShards(ShardWeights):
         self.ranks = self._machine
 
     def is_gathered(self) -> bool:
-        """Then no rank may use the weights alone: it would reshard them, and gather them alone."""
+        """Whether FSDP2 has gathered the weights.
+
+        No rank may then use them alone, because it would reshard them and wait forever in the next
+        gather.
+        """
         return self._has_changed()
 
     def _select(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Returns the tensors that this rank owns.
+
+        The ownership of shared parts goes round in turn.
+        """
         own = {name: _coordinates(x) for name, x in tensors.items() if local_part(x).numel()}
         self._layout = self._layout or self._machine.on_all(lambda: own)
         self._shared: list[tuple[torch.Tensor, int, list[int]]] = []  # with owner and holders
@@ -58,6 +73,7 @@ class MachineShards(ShardWeights):
         return owned
 
     def pass_on(self) -> None:
+        """Sends each shared part from its owner to its other holders. All local ranks call it."""
         for value, owner, holders in self._shared:
             for each in (value, *self._masters([value])):
                 if each is not None:

@@ -41,8 +41,12 @@ class Header(NamedTuple):
 
 
 def _have_uneven_inputs(first: Header, second: Header) -> bool:
-    """Without Join they would hang under torchrun, but release 0.6 has run such scripts. A rank
-    that has missed a periodic call instead comes to that line after twice the steps, or more."""
+    """Whether two ranks at different steps may still be making the same call.
+
+    With Join they are. Without it torchrun would hang, but release 0.6 has run such scripts, so a
+    small difference at one line is tolerated. A rank that has missed a periodic call instead
+    reaches that line after twice the steps, or more.
+    """
     if first.may_be_uneven or second.may_be_uneven:
         return True
     previous = max(first.previous_step, second.previous_step)
@@ -52,6 +56,7 @@ def _have_uneven_inputs(first: Header, second: Header) -> bool:
 
 
 def belong_together(first: Header, second: Header) -> bool:
+    """Whether the calls of two ranks are parts of one collective."""
     if first.call != second.call:
         return False
     if first.step != second.step and not _have_uneven_inputs(first, second):

@@ -1,4 +1,9 @@
-"""The replaced methods of DistributedDataParallel and autograd, which show the script's steps."""
+"""Replaces methods of DistributedDataParallel and autograd under `--ddp`.
+
+DDP gets the process group of its own machine, so that no gradient crosses the slow link. Its
+forward and backward passes are reported to the Rank, which finds the training steps in them. In
+each hook, `inner` is the function that it replaces.
+"""
 
 from __future__ import annotations
 
@@ -53,11 +58,15 @@ def install(rank: Rank) -> None:
 
 
 def _hook_wrapping(rank: Rank) -> None:
+    """Gives DDP the machine's group, after copying rank 0's initial weights to all machines."""
     default_group = internals.DEFAULT_GROUP_OF_DDP.get()  # it raises if there is none
     internals.DEFAULT_GROUP_OF_DDP.set(lambda: default_group() and rank.machine_group)
 
     def copies_buffers(given: dict[str, Any]) -> bool:
-        """Older releases always copy them at the start, and so does the newer argument."""
+        """Whether DDP copies the buffers at its start, given these arguments.
+
+        Older releases always do, whatever `broadcast_buffers` says.
+        """
         asked = given.get("broadcast_buffers")
         known = supported(internals.SYNC_MODULE_STATES.get(), broadcast_buffers=asked)
         return all(known.values()) or given.get("forward_sync_buffers") is not None
@@ -104,7 +113,8 @@ def _hook_wrapping(rank: Rank) -> None:
 
 
 def _hook_replicate(rank: Rank) -> None:
-    """`replicate` wraps a list of the parameters at the first pass, and never calls `forward`."""
+    """Hooks `replicate`, which makes its DDP wrapper at the first pass and never calls its
+    `forward`."""
 
     @functools.lru_cache(None)
     def install_once() -> None:

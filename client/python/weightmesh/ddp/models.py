@@ -1,4 +1,8 @@
-"""Models: the modules that a script has made data-parallel, and its optimizers."""
+"""Models: the modules that a script has made data-parallel, and their optimizers.
+
+A *wrapper* is a DistributedDataParallel object, or an InPlaceWrapper under FSDP2. A script may have
+several, as a GAN does, and they are all synced together as one model.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,10 @@ def _buffers_of(wrapper: Wrapper, are_broadcast: bool) -> dict[str, torch.Tensor
 
 
 class Models:
-    """It keeps none of them alive. All lists have the same order on all ranks."""
+    """It holds only weak references, so the script can free a model.
+
+    All lists have the same order on all ranks.
+    """
 
     def __init__(self) -> None:
         # Each wrapper, with the ids of the parameters whose gradients it averages.
@@ -72,11 +79,15 @@ class Models:
         return [each for each in self.wrappers() if isinstance(each, InPlaceWrapper)]
 
     def forget_in_place(self) -> None:
-        """Their DTensors are useless without their process groups."""
+        """Call it when the process groups are destroyed, because DTensors are useless without
+        them."""
         self._wrappers = [x for x in self._wrappers if not isinstance(x[0](), InPlaceWrapper)]
 
     def are_joinable(self) -> bool:
-        """A late machine gets the optimizers of one rank, and needs its model before any pass."""
+        """Whether a late machine can join.
+
+        It gets the optimizer state of one rank, which ZeRO and FSDP2 do not have whole.
+        """
         return not (self.optimizer_shards or self.in_place())
 
     def wrappers(self) -> list[Wrapper]:
@@ -94,6 +105,7 @@ class Models:
         return list({id(each.module): each.module for each in wrappers}.values())
 
     def trained(self) -> list[torch.Tensor]:
+        """The parameters whose gradients the wrappers average."""
         ids = {key for _, trained in self._wrappers for key in trained}
         return [x for each in self.wrappers() for x in each.parameters() if id(x) in ids]
 
@@ -107,6 +119,7 @@ class Models:
         }
 
     def statistics(self) -> dict[str, torch.Tensor]:
+        """The running statistics of all normalization layers."""
         return {
             f"{k}.{name}": buffer.detach()
             for k, wrapper in enumerate(self.wrappers())
@@ -136,7 +149,11 @@ class Models:
 
     @contextlib.contextmanager
     def unfrozen(self) -> Iterator[None]:
-        """A GAN may freeze each model while it trains the other."""
+        """Makes all trained parameters require gradients for a moment, so that the Mesh includes
+        them.
+
+        A GAN may freeze each model while it trains the other.
+        """
         frozen = [each.requires_grad_() for each in self.trained() if not each.requires_grad]
         try:
             yield

@@ -1,4 +1,8 @@
-"""Compares parameters and buffers across machines, and makes them equal without the Mesh."""
+"""Compares, copies and averages tensors across machines, without going through the Mesh.
+
+The Mesh only handles the live weights of a run. These functions serve the initial weights, buffers,
+and weights that a script has swapped in, such as an EMA.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +35,11 @@ _FLOAT64_TOLERANCE = 1e-6  # some rounding errors of float32, relative to the la
 
 
 class Fingerprint(NamedTuple):
-    """Shows whether an average has made parameters equal. It leaves float64 its own digits beyond
-    float32, so a sample of that type is compared with a tolerance."""
+    """Shows whether an average has made the parameters of two machines equal.
+
+    An average is exact only up to float32, and float64 keeps each machine's further digits. So a
+    sample of such parameters is compared with a tolerance.
+    """
 
     checksum: int
     float64_sample: list[float]
@@ -64,7 +71,7 @@ def parameter_checksum(parameters: Iterable[torch.Tensor]) -> int:
 
 
 def buffer_checksum(buffers: NamedTensors) -> str | None:
-    """Of all bytes."""
+    """Unlike `parameter_checksum`, this reads every byte on the host."""
     return checksum(dict(buffers))
 
 
@@ -130,7 +137,8 @@ def _transfer(
 
 
 def assign(tensors: NamedTensors, values: Mapping[str, torch.Tensor | None]) -> None:
-    """Writes through `.data`, because a backward pass may still need the tensor."""
+    """Copies `values` into `tensors` through `.data`, because a backward pass may still need
+    them."""
     for name, own in tensors.items():
         value = values.get(name)
         if value is None or (value.shape, value.dtype) != (own.shape, own.dtype):

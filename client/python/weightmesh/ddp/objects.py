@@ -1,7 +1,8 @@
-"""The collectives of objects. PyTorch sends their sizes first, and a machine might die in between.
+"""The collectives of Python objects, for process groups that span machines.
 
-Each function takes the arguments of its namesake in torch.distributed, by name. All ranks are
-counted within the group.
+PyTorch's own versions first exchange the sizes and then the data, and a machine might die in
+between. These need only one collective. Each function gets the arguments of its namesake in
+torch.distributed by name, in `given`. All ranks are counted within the group.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ def _load_all(values: list[Buffer], outputs: list[object], given: dict[str, Any]
 
 
 def _root(name: str, given: dict[str, Any]) -> int:
+    """The rank in the argument `src` or `dst`, under either of its names."""
     return given.get(name) or given.get(f"group_{name}") or 0
 
 

@@ -1,4 +1,9 @@
-"""The replaced methods of optimizers and of GradScaler, which show where an update ends."""
+"""Replaces methods of optimizers and of GradScaler, to tell the Rank where each update begins and
+ends.
+
+Background syncs may change the weights only between two complete updates. The GradScaler hooks also
+make all machines skip an update together, as they would under DDP.
+"""
 
 from __future__ import annotations
 
@@ -91,6 +96,7 @@ def _hook_grad_scaler(rank: Rank) -> None:
 
     @untraced
     def end_skipped_update(optimizer: Optimizer) -> None:
+        """A skipped update runs no hook of the optimizer, but it ends the step all the same."""
         if rank.passes.awaits_update and rank.models.is_trained_by(optimizer):
             rank.before_update(optimizer)
             rank.after_update(optimizer)

@@ -29,7 +29,10 @@ class Forward(NamedTuple):
 
 
 class Passes:
-    """A `model` is the id of a Wrapper."""
+    """Counts one rank's steps, and knows in which part of a step the script is.
+
+    A `model` is the id of a Wrapper. A forward pass is *open* until its backward pass.
+    """
 
     def __init__(self) -> None:
         self.step = 0
@@ -75,15 +78,19 @@ class Passes:
             self.is_uninterruptible = before
 
     def is_evaluation(self, model: int, is_training: bool) -> bool:
-        """Of a forward pass with gradients. Some scripts train in eval mode, to avoid dropout."""
+        """Whether a forward pass with gradients is an evaluation.
+
+        Eval mode alone does not show that, because some scripts train in it to avoid dropout.
+        """
         return not is_training and self._trained_modes.get(model) == {True}
 
     def has_open_graph(self) -> bool:
+        """Whether a trained model has made a forward pass that still awaits its backward pass."""
         has_any = not self._trained_modes.keys().isdisjoint(self.open)
         return has_any and self._backwards < _BACKWARDS_OF_STEP_MAX
 
     def begins_step(self, model: int) -> bool:
-        """Of a forward pass with gradients."""
+        """Whether this model's forward pass, which has gradients, is the first of a new step."""
         return self._has_step_ended and (model in self.open or not self.has_open_graph())
 
     def on_new_model(self, model: int) -> None:
@@ -102,7 +109,11 @@ class Passes:
         self._timed_from = now
 
     def on_cleared_gradients(self, model: int) -> None:
-        """Before a backward pass. A machine that has skipped an update may clear only now."""
+        """Call it before a backward pass if the gradients were cleared, so that it counts as a new
+        step.
+
+        A machine that has skipped an update may clear them only after the forward pass.
+        """
         if model in self.accumulating:
             self.accumulating.clear()
             self._backwards = 0

@@ -20,7 +20,7 @@ is_compiling: Callable[[], bool] = getattr(
 
 
 def untraced(function: Function) -> Function:
-    """torch.compile runs it and all that it calls as plain Python."""
+    """Returns a wrapper that torch.compile runs as plain Python, with all that it calls."""
     disable: Callable[[Function], Function] = getattr(torch, "_disable_dynamo", lambda same: same)
     return disable(lambda *arguments: function(*arguments))  # it takes no bound method
 
@@ -46,11 +46,12 @@ def around(owner: object, name: str) -> Callable[[Function], None]:
 
 
 def by_name(function: Function, arguments: tuple[object, ...], named: Named) -> dict[str, Any]:
-    """The arguments of a call, without the defaults."""
+    """Returns the arguments of a call of `function` by their names, without the defaults."""
     return dict(_signature(function).bind(*arguments, **named).arguments)
 
 
 def supported(function: Function, **named: object) -> dict[str, Any]:
-    """Those arguments that are not None, and that this release of PyTorch has."""
+    """Returns those arguments that are not None, and that `function` has in this release of
+    PyTorch."""
     known = _signature(function).parameters
     return {name: value for name, value in named.items() if value is not None and name in known}

@@ -1,4 +1,5 @@
-"""What the user has asked of `--ddp`, and the options that say it."""
+"""The command-line options of `weightmesh run --ddp`, and the Plan that carries them to the
+agent."""
 
 from __future__ import annotations
 
@@ -25,10 +26,11 @@ class Plan(NamedTuple):
     is_exact: bool  # a collective without some rank is an error
 
     def agent(self, command: Sequence[str]) -> list[str]:
+        """Returns the command line of the agent that runs `command`."""
         return [sys.executable, "-m", "weightmesh.ddp", json.dumps(self), *command]
 
     def options(self) -> list[str]:
-        """For another machine."""
+        """Returns the options for the line that the launcher prints for the other machines."""
         words = ["--ddp", *["--nproc-per-node", self.nproc_per_node] * bool(self.nproc_per_node)]
         words += ["--steps", str(self.steps)] * bool(self.steps)
         return words + ["--exact-collectives"] * self.is_exact
@@ -72,7 +74,7 @@ def add_options(
 
 
 def read_plan(options: argparse.Namespace) -> Plan | None:
-    """ValueError if an option lacks --ddp, or does not go with it."""
+    """Returns None without --ddp. Raises ValueError if an option needs --ddp or contradicts it."""
     if not options.ddp:
         for name in "nproc_per_node", "node_rank", "steps", "exact_collectives", "socket":
             if (value := getattr(options, name)) is not None and value is not False:
@@ -89,7 +91,10 @@ def read_plan(options: argparse.Namespace) -> Plan | None:
 
 
 def looks_like_ddp(command: Sequence[str]) -> bool:
-    """By the text of the script. It may still make a Mesh in another file."""
+    """Guesses from a script's text whether it was written for torchrun.
+
+    It may still make a Mesh in another file.
+    """
     for word in command:
         with contextlib.suppress(OSError):
             if word.endswith(".py"):

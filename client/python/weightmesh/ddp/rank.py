@@ -1,4 +1,10 @@
-"""Rank: one process of the script. The hooks report to it, and it starts and ends the runs."""
+"""Rank: the state of one process of a script under `--ddp`.
+
+All hooks report to this one object: new models, forward and backward passes, updates, collectives
+and reads of the weights. At the first training step it starts a *run*, in which the machines sync
+their weights through a Mesh. The run ends with an average when the script ends, destroys its
+process group, or wraps another model.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +69,7 @@ class Rank:
         self._last_course: Course = {}
 
     def connect(self) -> None:
+        """Connects to the agent at the first init_process_group, and notes the calling thread."""
         if not hasattr(self, "agent"):
             self.agent = AgentClient(self.passes, self._on_interrupt, self._on_idle)
             self._collectives = Collectives(self.agent, self.reports, self._save_before_error)
@@ -74,6 +81,7 @@ class Rank:
         self._thread = os.getpid(), threading.get_ident()
 
     def meet_machines(self) -> None:
+        """Waits for all machines. The first time, it also warns if they run different scripts."""
         if self.agent.hosts:
             torch.distributed.barrier()
         else:
@@ -97,6 +105,8 @@ class Rank:
                 self.run.replica.serve_joiners()
 
     def _on_interrupt(self, key: keys.Key) -> None:
+        """Takes part in an all-gather that another rank has begun: a vote, or a late machine's
+        join."""
         with self.passes.internal():
             if self.run is not None and key.is_vote:
                 return self.run.averager.on_interrupt(key)
@@ -140,7 +150,10 @@ class Rank:
             yield self._collectives
 
     def wait_for_local_ranks(self, ranks: Sequence[int] | None = None) -> None:
-        """Call it before a collective within the machine. None stands for all its ranks."""
+        """Call it before a collective within the machine. None stands for all of its ranks.
+
+        A rank that waits here can be interrupted for an average. Within NCCL or gloo it could not.
+        """
         if self.run is None or not self.is_in_script():
             return
         agent = self.agent
@@ -152,6 +165,7 @@ class Rank:
     # --- models and steps ---
 
     def copy_module(self, module: torch.nn.Module, with_buffers: bool) -> None:
+        """Gives all machines the first machine's weights, as DDP does when it wraps a module."""
         self.wait_for_local_ranks()
         with self.passes.internal():
             if self.run is not None:
@@ -160,7 +174,10 @@ class Rank:
                 self._starter.copy_module(module, with_buffers)
 
     def compare_module(self, module: torch.nn.Module) -> None:
-        """For a sharded one. The start of the run gives all machines the first one's shards."""
+        """Checks that all machines have the same sharded model.
+
+        Its weights are copied when the run starts.
+        """
         with self.passes.internal():
             self._starter.compare_module(module, with_buffers=False)
 
@@ -176,6 +193,7 @@ class Rank:
             self.loop.join_at_start(self._join_run)
 
     def on_access(self, access: Access) -> None:
+        """The script is about to read its weights, so the machines may have to average them."""
         if self.run is not None and self.is_in_script() and not guards.is_capturing():
             with self.passes.internal():
                 self.run.averager.on_access(access)
@@ -262,6 +280,8 @@ class Rank:
         return Replica(self.models, config, group, start_step, is_awaited, course)
 
     def _found_run(self) -> TrainingRun:
+        """Starts a run together with all present machines, at the step from which the script
+        resumes."""
         agent, loop = self.agent, self.loop
         if agent.is_joining:
             refuse("it trains in another loop than the other machines", "Give all the same script")
@@ -301,13 +321,16 @@ class Rank:
         return run
 
     def _resumed_step(self, point: ResumePoint) -> int:
-        """Of a plain loop. Weights without an optimizer's state usually begin a new job."""
+        """The step from which a script's own loop resumes, or 0.
+
+        Weights without an optimizer's state usually begin a new job.
+        """
         is_resumed = point.has_optimizer_state or self.files.info.restart_count > 0
         counted = 0 if self.agent.plan.steps else point.optimizer_step
         return (self.files.resumed_step or counted) * is_resumed
 
     def _join_run(self) -> Position:
-        """For a late machine. Returns the position of the others' loop."""
+        """Lets a late machine enter the others' run. Returns the position of their loop."""
         agent = self.agent
         with self.passes.internal():
             config = join_state.read_run_info(agent.run_info)[0]
@@ -387,6 +410,10 @@ class Rank:
         self.run = None
 
     def _at_exit(self) -> None:
+        """Ends the run.
+
+        Other machines than the first stay until rank 0 has ended, in case it dies before its save.
+        """
         if self._thread[0] != os.getpid():
             return
         self.files.flush()
@@ -408,6 +435,7 @@ class Rank:
             self._save_before_error()
 
     def _save_before_error(self) -> None:
+        """Averages if that is still possible, and writes the model to the rescue file."""
         is_blocked = self.passes.is_in_backward or self.agent.is_waiting
         can_wait = self.is_own_thread() and not is_blocked
         if guards.is_capturing():

@@ -1,5 +1,8 @@
-"""Replica: the Mesh of a script's models. Unlike with a plain Mesh, the script counts the steps and
-sets the learning rates."""
+"""Replica: the Mesh that syncs one machine's models under `--ddp`.
+
+It differs from a plain Mesh in that the script counts the steps and sets the learning rates. So the
+Mesh is advanced to the script's step at each sync point, and must leave the rates alone.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,10 @@ def _concerns_script(record: logging.LogRecord) -> bool:
 
 class Replica(Mesh):
     """`group` has this machine's ranks. `start_step` is None for a late machine.
-    is_awaited() ends a step's wait for a machine that itself waits for an average."""
+
+    is_awaited() returns whether another machine waits for this one to average. A step then stops
+    waiting for that machine, which would otherwise be a deadlock.
+    """
 
     if TYPE_CHECKING:
         _weights: ModuleWeights
@@ -119,6 +125,7 @@ class Replica(Mesh):
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
     def course(self) -> Course:
+        """The state of the sync schedule and the outer optimizer, which a resume needs."""
         return dict(self._training.course.record())
 
     def advance_to(self, step: int) -> None:
@@ -170,18 +177,21 @@ class Replica(Mesh):
             return False
 
     def on_large_edit(self, replaced: list[torch.Tensor]) -> None:
-        """Otherwise the library would take a reset for divergence, and a move that is alike on all
-        machines for a sign of equal batches."""
+        """Tells the library that the script itself has changed these parameters.
+
+        Otherwise it would take a reset for divergence, and a move that is alike on all machines for
+        a sign of equal batches.
+        """
         self._weights.note_loaded(replaced)
 
     def has_replaced_weights(self) -> bool:
-        """Since the last sync, by load_state_dict or by a large edit."""
+        """Whether load_state_dict or a large edit has replaced weights since the last sync."""
         return bool(self._weights.has_loads())
 
     def global_values(
         self, parameters: list[torch.Tensor]
     ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Pairs each with its value in the global model, if this rank syncs it."""
+        """Yields each parameter that this rank syncs, with its value in the global model."""
         if not parameters or self._weights.holders.rank > 0 or not self.fits_model():
             return
         wanted = set(map(id, parameters))
@@ -191,6 +201,7 @@ class Replica(Mesh):
                 yield stretch.value, value
 
     def broadcast_within_machine(self, tensors: list[torch.Tensor]) -> None:
+        """Gives all local ranks the values of the rank that syncs them. All local ranks call it."""
         if isinstance(self._weights, MachineShards):
             self._weights.ranks.on_all(bool)
             self._weights.pass_on()
@@ -203,7 +214,10 @@ class Replica(Mesh):
         return self._weights.ranks.on_first(lambda: value)
 
     def serve_joiners(self) -> None:
-        """The machine for which this one waits may need its state, to join again."""
+        """Sends the model to machines that need it.
+
+        The one for which this machine waits may be among them.
+        """
         if not (isinstance(self._weights, MachineShards) and self._weights.is_gathered()):
             self._replica.look()
             self._replica.serve()
@@ -240,6 +254,7 @@ class Replica(Mesh):
 
     @contextlib.contextmanager
     def _keeping_rates(self) -> Iterator[None]:
+        """Restores the learning rates afterwards, because a join replaces the optimizers' state."""
         rates = [[group.get("lr") for group in each.param_groups] for each in self._optimizers]
         yield
         for optimizer, own in zip(self._optimizers, rates):

@@ -1,4 +1,5 @@
-"""Reports: names the lines of a script that cost much time, or get less than under torchrun."""
+"""Reports: tells the user which lines of a script cost much time under `--ddp`, or get another
+result than under torchrun. Each line is named once."""
 
 from __future__ import annotations
 
@@ -10,6 +11,7 @@ from typing import Sequence
 
 from .. import _once
 
+# A line that takes more of the time than this is worth changing.
 _TIME_SHARE_MAX = 0.1
 _JUDGED_AFTER_SECONDS = 60  # the first waits include the warm-up of other machines
 # Less time is not worth a line. An average takes a few seconds on any link.
@@ -40,8 +42,11 @@ class Reports:
         self._began = min(self._began, time.monotonic())
 
     def on_wait(self, place: str, seconds: float, cost: float) -> None:
-        """`cost` is the least that any rank has waited there so far. The rest of a wait is due to
-        a slower machine, and not to the call."""
+        """This rank has waited `seconds` at `place`.
+
+        `cost` is the least that any rank has waited there so far. The rest of a wait is due to a
+        slower machine, and not to the call.
+        """
         if self._began < math.inf:
             self.waited[place] += seconds
             self._costs[place] = cost
@@ -96,6 +101,7 @@ class Reports:
             log(f"these results were estimates, because ranks were absent: {places}")
 
     def _judge(self, place: str) -> None:
+        """Names `place` if it has taken too large a share of the training time."""
         cost, seconds = self._costs[place], time.monotonic() - self._began
         least = _AVERAGE_SECONDS_MIN if place.startswith(AVERAGE) else _SECONDS_MIN
         if cost <= max(_TIME_SHARE_MAX * seconds, least) or place in self._named:

@@ -1,4 +1,9 @@
-"""Rescue: saves the model when the script cannot, because rank 0 is lost or the job must stop."""
+"""Rescue: writes the model's state_dict to `weightmesh-model.pt` when the script cannot save it.
+
+That is so when rank 0 is lost, when an operator stops the job, and before an error. The *writer* is
+the lowest rank that is present. Under FSDP2 the other ranks of its machine first hand it their
+shards, through files.
+"""
 
 from __future__ import annotations
 
@@ -50,12 +55,16 @@ class Rescue:
     def watch(
         self, model: torch.nn.Module | None, step_offset: int = 0, is_sharded: bool = False
     ) -> None:
-        """The model stays here after its run has ended, because rank 0 may die in its last save."""
+        """Sets the model to save.
+
+        It stays set after its run has ended, because rank 0 may die in its last save.
+        """
         self._model, self._step_offset, self._is_sharded = model, step_offset, is_sharded
         named = model.named_parameters() if model is not None else ()
         self._trained = {name: each for name, each in named if each.requires_grad}
 
     def stands_in(self) -> bool:
+        """Whether this rank is the writer because rank 0 is lost."""
         return self._agent.rank != 0 and self._is_writer()
 
     def request_shards(self) -> bool:
@@ -73,7 +82,11 @@ class Rescue:
                 self._offer("final").await_removal()
 
     def prepare_in_background(self) -> tuple[Save, bool]:
-        """Returns a write for rank 0, and whether the training may go on beside it."""
+        """Returns the function that writes the file, and whether the training may go on while it
+        runs.
+
+        That needs a copy of the weights, for which the host may lack the memory.
+        """
         self._log_loss()
         if (offered := self._offered) is not None:
             self._offered = None
@@ -88,7 +101,8 @@ class Rescue:
         return functools.partial(self._write, state, self._step()), has_copy
 
     def stand_in_for_rank_0(self) -> None:
-        """At the end of the training. It does nothing while rank 0 is present."""
+        """Writes the final model at the end of the training, unless rank 0 is present to do
+        that."""
         is_due = self._agent.node_rank > 0 and self._step() != self._final_step
         if is_due and self._is_writer():
             self._log_loss()
@@ -116,7 +130,10 @@ class Rescue:
             say(f"the model's state_dict of step {saved.step} is in {saved.path}")
 
     def write(self) -> Saved:
-        """Raises RuntimeError, and the earlier file stays then."""
+        """Writes the file now.
+
+        If that fails, it raises RuntimeError, and the earlier file stays.
+        """
         if self.writes is not None:
             self.writes.cancel()
         if self._offered is not None:
@@ -141,6 +158,7 @@ class Rescue:
         return self._model is not None and is_lowest and not self._agent.is_joining
 
     def _offer(self, occasion: str) -> ShardFiles:
+        """Writes this rank's shards to a temporary file, for the writer."""
         agent, folder = self._agent, self.path.parent
         folder = folder if os.access(folder, os.W_OK) else local_folders()[-1]
         name = f".weightmesh-shard-{agent.generation:x}-{agent.node_rank}-{occasion}-{self._step()}"
@@ -176,6 +194,10 @@ class Rescue:
             return None
 
     def _write(self, state: dict[str, Any], step: int, cancellation: Cancellation) -> Saved:
+        """Writes into the script's folder, or else into a local one.
+
+        It refuses a model with NaN.
+        """
         if not all(
             state.get(k, local_part(x)).cpu().isfinite().all() for k, x in self._trained.items()
         ):
@@ -198,7 +220,8 @@ class Rescue:
         raise RuntimeError(f"{self.path} is not written: {errors[0]}. Check the disk")
 
     def _make_room(self, path: Path) -> bool:
-        """The file may be all that is left of another job."""
+        """Renames a file that this job has not written, because it may be all that is left of
+        another job."""
         if path not in self._own_files and path.exists():
             names = (path.with_suffix(f".{k}.pt") for k in itertools.count(1))
             kept = path.rename(next(each for each in names if not each.exists()))

@@ -1,4 +1,9 @@
-"""Lets transformers and Lightning go on from the checkpoint of a stop, with the same command."""
+"""Lets transformers and Lightning resume after `weightmesh stop`, with an unchanged command.
+
+The stop writes the framework's checkpoint, and a *resume marker* that names it. These hooks make
+the next `train` or `fit` start from that checkpoint, and remove the marker when the training has
+finished.
+"""
 
 from __future__ import annotations
 
@@ -97,8 +102,11 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
 
 
 def _as_on_lowest_rank(rank: Rank, start: Any, folder: str) -> Any:
-    """A machine without rank 0 has folders that hold only its random state, and the script may have
-    taken the highest of them for the last checkpoint."""
+    """Returns the checkpoint that the lowest rank resumes from, as a path on this machine.
+
+    A machine without rank 0 has folders that hold only its random state, and the script may have
+    taken the highest of them for the last checkpoint.
+    """
     find_last = sys.modules["transformers.trainer_utils"].get_last_checkpoint
     own = find_last(folder) if start is True and os.path.isdir(folder) else start
     name = rank.world().on_first(
@@ -151,12 +159,15 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
 
 
 def _note_sigterm(inner: Function, *arguments: object) -> None:
-    """Lightning's handler makes a broadcast that the machines without the signal do not expect."""
+    """Runs Lightning's handler without its broadcast, which machines without the signal do not
+    expect."""
     with replaced(torch.distributed, broadcast=lambda *unused, **unused_too: None):
         inner(*arguments)
 
 
 def _restore_and_scale(trainer: Any, connector: Any, rates: list[float]) -> None:
+    """Restores the checkpoint, and then applies the user's change of the learning rates since
+    it."""
     del connector.restore_training_state
     rates, marker = rates or first_rates(trainer.optimizers), getattr(trainer, RESUME_MARKER, None)
     connector.restore_training_state()

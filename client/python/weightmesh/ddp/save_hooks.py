@@ -1,4 +1,9 @@
-"""The replaced functions that write a model into a file."""
+"""Replaces torch.save and the functions of safetensors under `--ddp`.
+
+Before a script writes its model, the machines must average their weights, or the file would hold
+only one machine's latest training. Afterwards the file is recorded, so that a restart can copy it
+to the other machines. A model is recognized by the shapes of its tensors.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +25,8 @@ from .patching import Function, around, by_name
 from .rank import Rank
 
 _DEPTH_MAX = 8  # of nested containers; this also ends a cycle
+# A file with a smaller share of the weights than one of so many is taken for an output of the
+# script.
 _FILES_OF_A_MODEL_MAX = 16
 
 
@@ -62,6 +69,7 @@ def after_save(rank: Rank, content: object, target: object) -> None:
 
 
 def _has_optimizer(content: object, depth: int) -> bool:
+    """Whether `content` holds an optimizer or its state_dict, at most `depth` containers deep."""
     if not depth or not isinstance(content, (Mapping, list, tuple)):
         return isinstance(content, torch.optim.Optimizer)
     if isinstance(content, Mapping) and any(
@@ -96,7 +104,11 @@ def before_save(rank: Rank, content: object) -> bool:
 
 
 def _is_copy(tensor: torch.Tensor, parameter: torch.Tensor) -> bool:
-    """A gathered tensor begins with the first shard, whose rank usually saves."""
+    """Whether `tensor` has the values of `parameter`.
+
+    Under FSDP2 it compares the start of a gathered tensor with this rank's shard, because the rank
+    with the first shard usually saves.
+    """
     if tensor.shape != parameter.shape or not is_plain_tensor(local_part(tensor)):
         return False
     own = local_part(parameter).detach()
@@ -117,8 +129,11 @@ def _tensors_in(content: object, depth: int) -> Iterator[torch.Tensor]:
 
 @contextlib.contextmanager
 def _only_writer(path: Path) -> Iterator[None]:
-    """Some scripts let every machine write the same file on a shared disk. Under torchrun all write
-    the same bytes, but here a mix would pair the optimizer moments of different machines."""
+    """Locks a file while it is written.
+
+    Some scripts let every machine write the same file on a shared disk. Under torchrun all write
+    the same bytes, but here a mix would pair the optimizer moments of different machines.
+    """
     lock = path.with_name(f".{path.name}.lock")
     while True:
         with lock.open("w") as file:

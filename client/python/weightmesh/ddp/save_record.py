@@ -1,7 +1,8 @@
-"""SaveRecord: which files a script's checkpoints consist of, kept in its working folder.
+"""SaveRecord: a hidden file in the script's working folder that lists the files of its checkpoints.
 
-The next start reads it, to copy the checkpoint to the machines that lack it. It is JSON with the
-fields of SaveRecord. Without it nothing is lost, but the user has to copy the files.
+The next start reads it, to copy the checkpoint to the machines that lack it (checkpoint_copy.py).
+It is JSON with the fields of SaveRecord. Without it nothing is lost, but the user has to copy the
+files.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Any, Dict, Iterable, NamedTuple
 from .._folder import read_json, write_json
 
 KEPT_FOLDER = ".weightmesh-kept"
+# Older saves are forgotten, which keeps the record small. The last checkpoint always stays.
 _SAVES_MAX = 32
 
 Course = Dict[str, Any]
@@ -45,7 +47,7 @@ class SaveRecord:
 
     @staticmethod
     def read(path: str) -> SaveRecord:
-        """An empty one if the file is missing or damaged."""
+        """Returns an empty record if the file is missing or damaged."""
         with contextlib.suppress(OSError, LookupError, TypeError):
             note = read_json(Path(path))
             saves = [ScriptSave(*each) for each in note["saves"]]
@@ -71,7 +73,10 @@ class SaveRecord:
             del self.saves[self.saves[0] == self.last_checkpoint()]
 
     def last_checkpoint(self) -> ScriptSave | None:
-        """A script that ever saves its optimizer does not resume from its weights alone."""
+        """Returns the newest save with an optimizer's state, or else the newest save.
+
+        A script that ever saves its optimizer does not resume from its weights alone.
+        """
         return max(reversed(self.saves), key=lambda each: each.has_optimizer, default=None)
 
     def find(self, file: str) -> ScriptSave | None:
@@ -97,6 +102,8 @@ START_INFO, RESTART_REQUEST = "start", "restart"
 
 
 def recorded_name(path: str, folder: str) -> str:
+    """The path relative to the working `folder` if it lies inside, and otherwise the absolute
+    one."""
     relative = os.path.relpath(path, folder)
     return os.path.abspath(path) if relative.split(os.sep)[0] == os.pardir else relative
 

@@ -38,7 +38,7 @@ _FILES_MAX = 256  # between two steps; an evaluation may write thousands of samp
 
 
 class ScriptFiles:
-    """Any thread may report to it. Only local rank 0 keeps the record."""
+    """Any thread may report to it. Only local rank 0 writes the SaveRecord to the disk."""
 
     def __init__(self, agent_folder: str) -> None:
         self._agent_folder, self._process = agent_folder, os.getpid()
@@ -87,6 +87,7 @@ class ScriptFiles:
             self.flush(is_remote)
 
     def on_load(self, path: str) -> None:
+        """The script reads a file. Before the first step, that shows from which save it resumes."""
         name = recorded_name(path, self.info.folder)
         if self._step is None and (save := self._record.find(name)) is not None:
             if name in self.info.uncopied:
@@ -103,7 +104,10 @@ class ScriptFiles:
         return save is not None and save == self.last
 
     def flush(self, is_news: bool = False) -> None:
-        """A machine may vanish at any time, so this follows each change."""
+        """Records the present save.
+
+        A machine may vanish at any time, so this follows each change.
+        """
         with self._lock:
             if self._save is None:
                 return
@@ -129,6 +133,8 @@ class ScriptFiles:
         return [zlib.crc32(os.fsencode(x)) for x in (self.last.files[:8] if self.last else ())]
 
     def keep_unread_checkpoint(self) -> None:
+        """Copies the last checkpoint aside, because the script has not resumed and will overwrite
+        it."""
         if (save := self._record.last_checkpoint()) is not None:
             names = [x for x in save.files if stamp_of(os.path.join(self.info.folder, x))]
             kept = keep_files(names, *self.info[:2], copies=True)
@@ -139,7 +145,11 @@ class ScriptFiles:
             )
 
     def restart(self, needed: str = "") -> NoReturn:
-        """The agent ends this process, and the other machines then notice its absence."""
+        """Has the agent restart this machine's ranks. The other machines notice that, and restart
+        too.
+
+        `needed` is a file that all machines must get first.
+        """
         self.flush()
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
@@ -149,6 +159,7 @@ class ScriptFiles:
         os._exit(1)  # the script's own handlers would take the restart for the end of the job
 
     def _checkpoint_files(self) -> list[str]:
+        """Returns the files with the model, followed by the others that belong to the same save."""
         for path in self._others if self._buffer_sizes else ():
             if self._buffer_sizes.intersection(stamp_of(path)[:1]):
                 self._models[path] = None
@@ -167,7 +178,10 @@ class ScriptFiles:
         return list(dict.fromkeys([*self._models, *filter(belongs, self._others)]))
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """It runs before the operation, and an exception would make that fail."""
+        """Python's audit hook.
+
+        It runs before the operation, and an exception would make that fail.
+        """
         if event not in _EVENTS or self._process != os.getpid():
             return
         with contextlib.suppress(OSError, TypeError, ValueError):

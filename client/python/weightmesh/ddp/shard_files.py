@@ -1,6 +1,7 @@
-"""ShardFiles: joins the shards of a machine's ranks into a plain state_dict.
+"""ShardFiles: joins the FSDP2 shards of a machine's ranks into one plain state_dict, for rescue.py.
 
-They meet in temporary files, because a rescue may come when the process groups are gone or busy.
+The ranks hand their shards over in temporary files. A collective would not do, because a rescue may
+come when the process groups are destroyed or busy.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ class ShardFiles:
         self._own, self._is_first = self._paths[local_rank], local_rank == 0
 
     def offer(self, state: Mapping[str, Any]) -> None:
-        """Raises OSError or RuntimeError."""
+        """Writes this rank's part of each tensor, with its offsets.
+
+        Raises OSError or RuntimeError.
+        """
         parts: dict[str, tuple[object, ...]] = {}
         for name, value in state.items():
             if (part := local_part(value)) is not value and part.shape != value.shape:
@@ -44,6 +48,7 @@ class ShardFiles:
             draft.unlink(missing_ok=True)
 
     def join(self) -> dict[str, Any]:
+        """Waits for the files of all ranks, and returns the whole tensors."""
         self._wait(until_removed=False)
         state: dict[str, Any] = {}
         for path in self._paths:
@@ -60,7 +65,10 @@ class ShardFiles:
             path.unlink(missing_ok=True)
 
     def await_removal(self) -> None:
-        """The first rank that fails ends all others, so none may leave before the model is safe."""
+        """Waits until rank 0 has written the model.
+
+        The first rank that exits with an error ends all others.
+        """
         self._wait(until_removed=True)
 
     def _wait(self, until_removed: bool) -> None:

@@ -1,4 +1,9 @@
-"""The entries of the libraries that shard a model or an optimizer: FSDP, ZeRO and DeepSpeed."""
+"""Hooks the entry points of the libraries that shard a model or an optimizer, when they are
+imported.
+
+FSDP2 and ZeroRedundancyOptimizer are made to shard within each machine. FSDP1 and DeepSpeed are
+refused, because they would send gradients over the slow link in each step.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ def install(rank: Rank) -> None:
 
 @functools.lru_cache(None)
 def _fsdp_hooks(rank: Rank) -> FsdpHooks:
+    """Installs the hooks of FSDP2, once."""
     internals.check(internals.FOR_FSDP, oldest="2.6")
     from .fsdp_hooks import FsdpHooks
 
@@ -51,7 +57,7 @@ def _hook_fsdp(rank: Rank, fsdp: ModuleType) -> None:
 
 
 def _hook_replicate_with_fsdp(rank: Rank) -> None:
-    """It is HSDP without shards."""
+    """This version of `replicate` is HSDP without shards, so it needs the same hooks."""
 
     @internals.REPLICATE_WITH_FSDP.around
     def replicate(inner: Function, *arguments: object, **named: object) -> object:

@@ -1,7 +1,8 @@
-"""What all present machines do together when the training starts: they copy the weights and buffers
-of rank 0, check that they resume from one checkpoint, and found a run.
+"""Starter: what all present machines do together when the training begins under `--ddp`.
 
-Copies and runs need the number of machines beforehand, so they begin again if a machine dies.
+They copy the weights and buffers of rank 0, check that they resume from the same checkpoint, and
+start a run of the Mesh. Copies and runs need the number of machines beforehand, so they begin again
+if a machine dies.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from .keys import Key
 from .models import ignored_names
 from .replica import Replica
 
+# Each try can lose one machine. More failures in a row have another cause, which is then reported.
 _TRIES_MAX = 3
 _SKIPPED_SHARE_MAX = 0.1  # of the updates; a GradScaler skips far fewer
 
@@ -75,7 +77,10 @@ class Starter:
         return tensors, len(models)
 
     def found_run(self, own: ResumePoint, enter: Callable[[str, int], Replica]) -> Replica:
-        """enter(run_id, nnodes) makes this machine's replica."""
+        """Starts a run on all present machines.
+
+        enter(run_id, nnodes) makes this machine's replica.
+        """
         agent, points = self._agent, self._collectives.gather_from_nodes("the first step", own)
         self._check_resume({agent.ranks_of(k)[0]: ResumePoint(*x) for k, x in points.items()})
         made: list[Replica] = []
@@ -91,6 +96,10 @@ class Starter:
         return made[0]
 
     def _check_resume(self, points: dict[int, ResumePoint]) -> None:
+        """Refuses the job unless all machines resume from the same checkpoint.
+
+        `points` are by rank.
+        """
         first = points[min(points)]
         for rank, point in points.items():
             # Each machine may have saved for itself, after it had skipped other updates.

@@ -29,6 +29,7 @@ class Stragglers:
         self._is_training = False
 
     def on_wait(self, missing: int, seconds: float, timeout: float) -> None:
+        """Names the rank `missing` once the others have waited so long that it probably hangs."""
         limit = min(_HANG_SECONDS, timeout) if self._is_training else timeout
         if seconds > limit and not self._has_named_hang:
             self._has_named_hang = True
@@ -47,6 +48,8 @@ class Stragglers:
             self._delays.clear()
 
     def _judge_step(self, seconds: float) -> None:
+        """Ends a step of that length, and names a rank that has been slow for too many steps in a
+        row."""
         earlier, self._streaks = self._streaks, {}
         for rank, delay in self._delays.items():
             if delay <= _SLOW_SHARE * seconds or rank in self._named_slow:

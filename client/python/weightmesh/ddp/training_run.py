@@ -25,7 +25,10 @@ from .script_files import ScriptFiles
 
 
 class TrainingRun:
-    """It lives as long as `replica`. Call its methods within Passes.internal."""
+    """One rank's part in a run. It lives as long as `replica`.
+
+    Call its methods within Passes.internal.
+    """
 
     def __init__(
         self,
@@ -51,7 +54,11 @@ class TrainingRun:
         self._has_common_buffers: set[int] = set()  # ids of wrappers
 
     def on_step_start(self) -> bool:
-        """Returns False if this rank alone calls the model, so that no step begins."""
+        """Call it at the first forward pass of a step. It syncs here if the weights are the live
+        ones.
+
+        Returns False if this rank alone calls the model, so that no step begins.
+        """
         watch = self.watch
         watch.check_last_update()
         now = watch.sample()
@@ -95,6 +102,7 @@ class TrainingRun:
         self.watch.before_update()
 
     def after_update(self) -> None:
+        """Syncs here instead, for a script that restores its weights just before each update."""
         self.watch.after_update()
         self.averager.backups.free()
         self._passes.awaits_update = False
@@ -122,6 +130,10 @@ class TrainingRun:
         return list(map(any, zip(*self._agent.values_by_rank(reply).values())))
 
     def _pass_step_barrier(self) -> bool:
+        """Waits while this machine is too far ahead.
+
+        Returns False if the other local ranks do not come.
+        """
         agent = self._agent
         agent.is_joining = False
         self.ending.at_step_barrier()
@@ -135,6 +147,7 @@ class TrainingRun:
         return True
 
     def _sync(self) -> bool:
+        """Lets the Mesh catch up with the script's step, which may change the weights."""
         self._synced_step = self._passes.step
         try:
             self.replica.advance_to(self._passes.step)

@@ -1,10 +1,14 @@
-"""Decides whether the ranks' weights may be averaged. All ranks see the same votes, so they all
-reach the same verdict.
+"""Decides whether the ranks' weights may be averaged.
 
-Weights that one rank has swapped in must not be mixed with the live weights of others. But an edit
-that all ranks make, such as the move of Lookahead, is no obstacle. So edits are compared. A swap
-may go no further than that move, but its direction differs, which shows in its residual. Noise is
-all residual, too, but only a swap leads back to earlier weights.
+Before each average, every rank sends a Vote. All ranks see the same votes, so they all reach the
+same decision. The main danger is a *swap*: a script puts other weights into its model for a moment,
+such as an EMA for an evaluation. Those must not be mixed with the live weights of other ranks.
+
+So each vote describes the rank's *edit*: how the script has changed its weights since the optimizer
+left them. An edit that all ranks make, such as the move of Lookahead, is no obstacle. A swap may go
+no further than that move, but it has another direction. That shows in its *residual*, the part that
+neither Lookahead nor a weight decay explains. Noise is all residual too, but only a swap leads back
+to earlier weights.
 """
 
 from __future__ import annotations
@@ -55,6 +59,8 @@ class Edit(NamedTuple):
         return self.backward_share > _BACKWARD_SHARE_MIN
 
     def is_jump(self, last_move: float) -> bool:
+        """Whether it is far larger than the last optimizer update, whose distance is
+        `last_move`."""
         return self.distance > _JUMP_UPDATES_MIN * last_move
 
     def exceeds(self, usual: Edit, ratio: float, last_move: float) -> bool:
@@ -82,7 +88,7 @@ class Edit(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """What a rank knows about saving and ending. See ending.py."""
+    """What a rank wants to do about saving and ending. It travels with the vote; see ending.py."""
 
     sequel: int = 0  # these two are of its SavePlan
     write: int = 0
@@ -163,13 +169,16 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
 
 
 def by_shard(values: Mapping[int, T], shards: int) -> list[dict[int, T]]:
-    """Groups values by rank, so that the ranks of each group hold the same part of the model."""
+    """Takes values by rank, and returns one group for each shard, of the ranks that hold it."""
     return [{k: x for k, x in values.items() if k % shards == shard} for shard in range(shards)]
 
 
 def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, shards: int) -> str:
-    """Edits are comparable only within a shard. But the ranks of a machine may be at different
-    lines, and then one may have swapped its shard, and another not yet."""
+    """As `find_obstacle`, for FSDP2. Edits are comparable only among ranks with the same shard.
+
+    The ranks of a machine may also be at different lines, so that one has swapped its shard and
+    another not yet.
+    """
     for alike in by_shard(votes, shards):
         if obstacle := find_obstacle(alike, step, attempt, local_world_size=1):
             return obstacle

@@ -1,4 +1,10 @@
-"""WeightHistory: explains the direction of an edit by the places where the weights have been."""
+"""WeightHistory: tells from the direction of an edit what kind of code has made it.
+
+An *edit* is a change of the weights outside the optimizer (weight_watch.py). A weight decay moves
+towards zero, Lookahead towards its slow weights, and a swapped-in EMA towards a moving average of
+earlier weights. Noise moves towards none of them. This class tracks those places for a sample of
+the weights, and fits each edit to them. votes.py uses the result.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +29,13 @@ class WeightHistory:
         self._averages = torch.empty(0, 0, device="cpu")  # a row for each decay
 
     def add(self, sample: WeightSample) -> None:
+        """Updates the moving averages with the weights of one step."""
         decays = sample.values.new_tensor(_DECAYS)[:, None]
         self._averages = sample.values + decays * self._ways_back(sample)
 
     def explain(self, before: WeightSample, after: WeightSample) -> Edit:
-        """The edit, with its residual after a decay and a pull towards the slow weights."""
+        """Returns the edit, with the residual that a decay and a pull towards the slow weights
+        leave."""
         edit = after.edit_since(before)
         if not edit.share or not self._can_compare(before, after):
             return edit
@@ -61,14 +69,18 @@ class WeightHistory:
         return torch.stack([start.values, to_slow, *self._ways_back(start)])
 
     def _ways_back(self, start: WeightSample) -> torch.Tensor:
+        """The directions from `start` to each moving average."""
         if self._averages.shape[1] != len(start.values):
             return torch.zeros_like(start.values)[None]
         return self._averages - start.values
 
 
 def _residual(change: torch.Tensor, way: torch.Tensor, old: torch.Tensor) -> torch.Tensor:
-    """What is left of the change after `pull * way + decay * old`. Each two neighbours determine
-    these factors, and the medians ignore the elements that a clamp or a mask has touched."""
+    """Returns what is left of `change` after the best fit of `pull * way + decay * old`.
+
+    Each pair of neighbouring elements gives two equations for the two factors. Their medians ignore
+    the elements that a clamp or a mask has touched.
+    """
     at = change != 0
     pull = (_determinants(change[at], old[at]) / _determinants(way[at], old[at])).nanmedian()
     rest = change - pull.nan_to_num(0).clamp(0, _PULL_MAX) * way
@@ -76,11 +88,15 @@ def _residual(change: torch.Tensor, way: torch.Tensor, old: torch.Tensor) -> tor
 
 
 def _determinants(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
+    """The 2 x 2 determinant of each pair of neighbouring elements, for Cramer's rule."""
     return first * second.roll(1) - first.roll(1) * second
 
 
 def _explained_variance(change: torch.Tensor, ways: torch.Tensor, usual: int) -> float:
-    """Of what the first `usual` ways leave of the change, the share that the others explain."""
+    """Fits `change` with the first `usual` directions of `ways`, and then with all of them.
+
+    Returns the share of the first fit's remaining variance that the second one removes.
+    """
     if len(change) < _FITTED_ELEMENTS_MIN:
         return 0
     # No parameter with large updates may decide alone.

@@ -1,6 +1,7 @@
 """WeightSample: a few elements of each trained parameter, at one moment.
 
-Only values show every change, because a write through `.data` leaves no other trace.
+weight_watch.py compares such samples to see how a script has changed its weights. Version counters
+would not do, because a write through `.data` leaves no trace in them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from .votes import Edit
 
 
 class WeightSample:
-    """To take a sample waits for no GPU, but to compare it does."""
+    """Taking a sample does not wait for the GPU, but comparing two does."""
 
     def __init__(self, parts: list[torch.Tensor], owners: torch.Tensor, traces: list[int]) -> None:
         self._parts = parts
@@ -52,7 +53,10 @@ class WeightSample:
         return Edit(float(difference.ne(0).double().mean()), float(difference.norm()), writes)
 
     def change_beyond_decay(self, earlier: WeightSample) -> float:
-        """The median of the changed elements, so it ignores a clamp, too."""
+        """The typical change of an element since `earlier`, apart from a scaling of all weights.
+
+        It is a median, so it also ignores a clamp.
+        """
         if not (change := self._difference(earlier)).any():
             return 0
         change, new = torch.stack([change, self.values])[:, change != 0]
@@ -60,8 +64,12 @@ class WeightSample:
         return float(rest.abs().median())
 
     def undone_share(self, before: WeightSample, after: WeightSample) -> float:
-        """Of the elements that are not equal in all three, the share with the value of `before`.
-        Zeros do not count, because a pruning mask may have set them."""
+        """How much of the change from `before` to `after` this sample has reverted, as a share of
+        the elements.
+
+        Elements that are equal in all three do not count. Nor do zeros, because a pruning mask may
+        have set them.
+        """
         is_old, is_new = self._difference(before) == 0, self._difference(after) == 0
         counts = ~(is_old & is_new) & (self.values != 0)
         return int((is_old & counts).sum()) / max(int(counts.sum()), 1)

@@ -34,7 +34,7 @@ _REMEMBERED_EDITS = 256  # more than the steps by which one machine can lead ano
 
 
 class _Kind(enum.IntEnum):
-    """Of an edit."""
+    """The kinds of accepted edits, from the least to the most significant."""
 
     CLAMP = 0  # it changes few elements
     DECAY = 1  # it scales or rounds most
@@ -43,7 +43,11 @@ class _Kind(enum.IntEnum):
 
 
 class WeightWatch:
-    """on_large_edit(replaced) tells the library of an edit, and of the parameters it replaces."""
+    """Compares samples of the weights with a *baseline*: the weights as an optimizer or a sync has
+    left them.
+
+    on_large_edit(replaced) tells the library of an edit, and of the parameters that it replaces.
+    """
 
     def __init__(
         self,
@@ -100,10 +104,12 @@ class WeightWatch:
         return bool(edit.share) and edit.may_be_swap(self.last_edit, self.last_move())
 
     def may_defer_sync(self) -> bool:
+        """Whether a sync may still wait for an optimizer update that the hooks have not seen."""
         return self._deferred_steps < self._deferred_steps_max
 
     def outdated_parameters(self, now: WeightSample) -> list[torch.Tensor]:
-        """Those that the script has restored from a backup which it took before the average."""
+        """The parameters that the script has restored from a backup which it took before the
+        average."""
         if (before := self._old_weights(now)) is None:
             return []
         is_old = (now.distances(before) == 0) & (now.distances(self._baseline) > 0)
@@ -136,6 +142,7 @@ class WeightWatch:
         return self._before_average if self.is_averaged and not now.equals(self._baseline) else None
 
     def last_move(self) -> float:
+        """How far the last update, with the sync before it, has moved the sampled weights."""
         return self._last_move[1].edit_since(self._last_move[0]).distance if self._last_move else 0
 
     def accepted_edit(self, step: int) -> Edit:
@@ -205,6 +212,7 @@ class WeightWatch:
         self._at_forward, self.is_averaged = self._baseline, True
 
     def _remember(self, step: int, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
+        """Records an edit for the votes, and returns its kind."""
         self._accepted.append((step, edit))
         if not edit.is_rewrite:
             return _Kind.CLAMP
@@ -220,6 +228,10 @@ class WeightWatch:
         return _Kind.MOVE
 
     def _accept(self, before: WeightSample, after: WeightSample, step: int) -> bool:
+        """Takes an edit as a part of the training.
+
+        Returns whether it is a jump, such as a reset.
+        """
         edit, had_lookahead = self._history.explain(before, after), self._history.has_lookahead
         kind = self._remember(step, edit, before, after)
         is_jump = self._is_jump(edit)
@@ -239,6 +251,7 @@ class WeightWatch:
         return edit.is_jump(move) and edit.may_be_swap(self.last_edit, move)
 
     def _report(self, edit: Edit, before: WeightSample, after: WeightSample) -> None:
+        """Tells the library about an edit that it would otherwise mistake for a fault."""
         if self._last_move is not None:
             usual = WeightSample.distances(*self._last_move)
             is_far = after.distances(before) > _REPLACEMENT_FACTOR * usual
