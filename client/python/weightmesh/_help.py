@@ -24,7 +24,7 @@ ARGUMENTS_AND_ATTRIBUTES = """
         optimizer and its scheduler. A replica that takes over weights gets their state, too. A data
         loader whose state holds its seed stays each replica's own.
       checkpoint: a URL such as s3://bucket/run.pt, or a path in a folder that exists. The mesh
-        resumes from it, writes it by the clock, and writes the common model at the end of a loop
+        resumes from it, writes it periodically, and writes the common model at the end of a loop
         over `until` or `epochs`. After SIGTERM or SIGUSR1 it writes at the next step, runs the
         script's own handler, and raises SystemExit with 128 plus the signal's number. Replicas may
         share the file. An edited learning rate or schedule takes effect. A file of another job
@@ -32,16 +32,16 @@ ARGUMENTS_AND_ATTRIBUTES = """
       start_over: a name, such as "second-try". All replicas then begin a new job, and move their
         files of `checkpoint` aside. That happens once for each name, so a restart resumes. It is
         enough that one replica gives it. WEIGHTMESH_START_OVER overrides it.
-      checkpoint_every: the seconds between two writes by the clock. Default: 600, or five times
+      checkpoint_every: the seconds between two periodic writes. Default: 600, or five times
         the length of a write if that is more.
       checkpoint_frozen: as `frozen` of `save`. False leaves the base of LoRA out of that file.
       resume: the path of a checkpoint from `save`. It gives the model, `state` and the step, unless
         the file of `checkpoint` exists. The file's learning rate replaces the script's. A missing
         file means a first start, and a damaged one raises ValueError. Resume only from files that
         you trust: before PyTorch 2.10 a crafted one can corrupt memory.
-      start_step: for checkpoints of another kind: their step, and 0 for a new model. Load the model
-        and `state` first. Without it the run begins at step 0, with the weights whose optimizer has
-        counted the most steps.
+      start_step: if the script loads its own checkpoint: its step, and 0 for a new model. Load the
+        model and `state` first. Without it the run begins at step 0, with the weights whose
+        optimizer has counted the most steps.
       master_weights: for an optimizer that keeps float32 copies of half-precision parameters: a
         function that returns the copy of a parameter, or None while it has none.
       group: a torch.distributed.ProcessGroup whose ranks are one replica, such as the processes of
@@ -64,13 +64,13 @@ ARGUMENTS_AND_ATTRIBUTES = """
       mode: "lockstep" (default) waits for each round. "overlap" mixes a round one step later, so
         the link works while the trainer computes. "async" also takes weights of older rounds.
       staleness_rounds_max: in "async": how many rounds older they may be. Default: 8.
-      wire: how weights travel: "fp32" (default), "bf16", "int8", or their low bits, "mod8" or
-        "mod4".
+      wire: the format on the network: "fp32" (default), "bf16", "int8", or their low bits, "mod8"
+        or "mod4".
       peers: with how many replicas each part of the model is averaged in a round, 1 (default) to 4.
       alpha: the weight of a peer in the average, above 0 and at most 1. Default: 0.5.
-      schedule: who reads whom: "hash_cycle" (default), "derangement" or "exponential".
+      schedule: which replicas pair up: "hash_cycle" (default), "derangement" or "exponential".
       seed: of that schedule. It has nothing to do with the attribute `seed`.
-      segments: into how many parts a round cuts the model. Default: as suits its size.
+      segments: into how many parts a round cuts the model. Default: chosen by its size.
       start_round: the rounds are counted from this number on.
       replicas_max: the run does not start with more replicas, as when two jobs have one name.
       round_deadline_ms, start_timeout_ms, rejoin_timeout_ms: hard limits for a round, for the start

@@ -58,8 +58,8 @@ class _StepWatch:
         ):
             return False
         _log.warning(
-            "the loop has repeated step %d for %d turns, and nothing is synced, because only "
-            "mesh.step() moves it on. Call that after optimizer.step()",
+            "the loop has repeated step %d for %d iterations, and nothing is synced, because only "
+            "mesh.step() advances it. Call that after optimizer.step()",
             *(mesh.steps, self._iterations),
         )
         return True

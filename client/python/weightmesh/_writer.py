@@ -103,8 +103,8 @@ class _Folder:
         if not self._has_warned and (is_behind or not self._has_writer_of_run(own)):
             self._has_warned = True
             _log.warning(
-                "another process writes to %s, or has left a later model there. If it is of "
-                "another job, use another folder",
+                "another process writes to %s, or has left a later model there. If it belongs "
+                "to another job, use another folder",
                 self._path,
             )
         return False

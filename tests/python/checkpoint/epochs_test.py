@@ -85,7 +85,7 @@ class PastStops(CheckpointTest):
         with self.assertLogs("weightmesh", "WARNING") as logs:
             self.run_stops(16, "{}", resume="12")
         self.assertEqual([stored(self.folder / x)[0] for x in ("8", "12", "16")], [8, 12, 16])
-        self.assertIn("the stop 4 was over", str(logs.output))
+        self.assertIn("the loop up to step 4 was over", str(logs.output))
 
     def test_a_scheduler_is_named_and_set_back(self):
         for epochs, saves_first in (1, False), (3, False), (3, True):

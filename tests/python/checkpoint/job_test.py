@@ -101,7 +101,7 @@ class Founders(JobTest):
         self.job("a", 20)
 
         def refusal(name):
-            with self.assertRaisesRegex(ValueError, "unclear which one is meant") as caught:
+            with self.assertRaisesRegex(ValueError, "unclear which to resume") as caught:
                 self.enter(name, run_id="both", replicas_min=2)
             return str(caught.exception)
 

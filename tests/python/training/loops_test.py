@@ -27,12 +27,12 @@ class WithoutStep(MeshTest):
         with self.assertLogs("weightmesh", "WARNING") as logs:
             self.turn(50, trains=True)
         self.assertEqual(len(logs.output), 1)
-        self.assertIn("repeated step 0 for 8 turns", logs.output[0])
+        self.assertIn("repeated step 0 for 8 iterations", logs.output[0])
 
     def test_any_loop_is_told_after_many_turns(self):
         with self.assertLogs("weightmesh", "WARNING") as logs:
             self.turn(1001, trains=False)
-        self.assertIn("only mesh.step() moves it on", logs.output[0])
+        self.assertIn("only mesh.step() advances it", logs.output[0])
 
     def test_gradient_accumulation_is_no_fault(self):
         with self.assertNoLogs("weightmesh", "WARNING"):

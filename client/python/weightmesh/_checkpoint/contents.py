@@ -63,10 +63,10 @@ class Contents:
         other = [name for name in base if whole_checksum(self.own[name]) != base[name]]
         if other:
             raise UnfitCheckpoint(
-                f"the checkpoint {path} leaves frozen values out, and is of another base: the "
-                f"model has other values or types in its frozen {list_names(other)}. Load the same "
-                "base in the same precision before you make the Mesh; if it is random, use the "
-                "same seed"
+                f"the checkpoint {path} omits the frozen weights, and is of another base model: "
+                f"this model has other values or types in its frozen {list_names(other)}. Load the "
+                "same base in the same precision before you create the Mesh; if it is random, use "
+                "the same seed"
             )
 
     def load(self, path: Location, weights: Mapping[str, Any], rest: Checkpoint) -> None:

@@ -120,7 +120,7 @@ def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpo
 def read_header(path: Location, entries: object) -> ModelVersion:
     """Raises UnfitCheckpoint if `entries` are not a checkpoint's, or are of a later format."""
     if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
-        raise foreign(path, "it has no number of a format")
+        raise foreign(path, "it has no format number")
     if entries["format"] > FORMAT:
         raise FatalCheckpoint(
             f"the checkpoint {path} has format {entries['format']}, and this release of weightmesh "
@@ -200,7 +200,7 @@ def foreign(path: Location, cause: str) -> UnfitCheckpoint:
     """The error for a file that weightmesh has not written."""
     return UnfitCheckpoint(
         f"{path} is not a checkpoint of Mesh.save for this kind of model: {cause}. Name another "
-        "path. To begin with its weights, load them yourself before you make the Mesh"
+        "path. To start from its weights, load them yourself before you create the Mesh"
     )
 
 

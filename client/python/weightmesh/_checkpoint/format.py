@@ -61,7 +61,7 @@ URL_ADVICE = (
     "Check the network and the endpoint, that the bucket exists, and that the keys may list, read, "
     "write and delete there"
 )
-_DISK_ADVICE = "Its folder must be writable, and have room for a second one"
+_DISK_ADVICE = "Its folder must be writable, and have room for two checkpoints"
 
 
 def write_checkpoint(path: LocationLike, model: Any, rest: Checkpoint, since: float) -> bool:

@@ -127,7 +127,7 @@ def describe_refusal(reports: Sequence[Report], choice: Choice) -> str:
     keeps = f"To begin a new job and keep the old files, use {START_OVER}"
     if choice.verdict == Verdict.WHICH_JOB:
         return (
-            "the checkpoints are of different jobs, and it is unclear which one is meant. Nothing "
+            "the checkpoints are of different jobs, and it is unclear which to resume. Nothing "
             f"has started, and no file has changed.{files}\nMove the files of the other job away, "
             f"and start again. {keeps}"
         )
@@ -137,5 +137,5 @@ def describe_refusal(reports: Sequence[Report], choice: Choice) -> str:
         return f"{cause}. No replica has a usable checkpoint, so nothing has started. {keeps}"
     if choice.verdict == Verdict.WHICH_REQUEST:
         names = sorted({each.starts_over for each in reports} - {""})
-        return f"the replicas start over by different names, {names}: give only one of them"
+        return f"the replicas have different start_over names, {names}: use only one of them"
     return ""

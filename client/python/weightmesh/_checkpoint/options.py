@@ -77,7 +77,7 @@ def _try_write(location: Location, is_sharded: bool) -> None:
         draft.commit(lambda: True)
     try:
         if trial.read_bytes() != _TRIAL:
-            raise OSError("a trial file has come back with other content")
+            raise OSError("a test file was read back with different content")
     finally:
         trial.unlink()
     if is_sharded and isinstance(trial, Path):

@@ -54,7 +54,7 @@ class OverwriteGuard:
         except (UnfitCheckpoint, OSError) as error:
             is_new = isinstance(path, Path) and path.stat().st_mtime > self._tracker.began_at
             if not (is_new and isinstance(error, PermissionError)):  # a replica of another user
-                self._move(path, "unusable", "is no checkpoint of this job", is_explicit)
+                self._move(path, "unusable", "is not a checkpoint of this job", is_explicit)
             return
         # A file that was written since this job began is judged by its run's name, not its job. A
         # replica that has never met the run does not know the job, and another run of the same job
@@ -87,7 +87,7 @@ class OverwriteGuard:
 
     def _move_checkpoint(self, path: Location, header: Header, is_explicit: bool) -> Location:
         run_id, step = header.version.run_id, header.version.step
-        cause = f"holds step {step} of run {run_id}, which this job does not go on from"
+        cause = f"holds step {step} of run {run_id}, which this job does not resume from"
         location = self._move(path, f"{run_id}-step-{step}", cause, is_explicit)
         # Two jobs that keep writing to one path would fill the disk with moved files. So delete the
         # other job's earlier file, which that job meant to replace anyway.

@@ -383,8 +383,8 @@ class Resumption:
         elif overwrite_guard.rejected and report.path and report.continues_job and not is_explicit:
             _log.warning(
                 "the run keeps its own model, because %s is of another job or was trained alone "
-                "(run %s, step %d). That file is kept. To go on from it, start a new job in which "
-                "no replica has another one",
+                "(run %s, step %d). That file is kept. To resume from it, start a new job in which "
+                "no replica has a different checkpoint",
                 *(report.path, report.run_id, report.step),
             )
         if path is not None:
@@ -477,6 +477,6 @@ def _lock_of_readers(path: Location) -> FolderLock | UrlLock:
 
 
 _LOST_WEIGHTS = (
-    "the replicas have changed while they compared their checkpoints, so nothing has started. No "
-    "file has changed: start again"
+    "replicas joined or left while the checkpoints were being compared, so nothing has started. "
+    "No file has changed: start again"
 )

@@ -260,7 +260,8 @@ class Saver:
         elif path not in self._paths:
             self._has_warned_misnamed = True
             _log.warning(
-                "the stop %d was over when this replica came, so the model of step %d is in its "
-                "new file %s, and in those of other past stops. Loop over mesh.epochs",
+                "the loop up to step %d was over when this replica came, so the later model of "
+                "step %d was saved to its file %s, and to those of other finished loops. Loop over "
+                "mesh.epochs, which skips finished epochs",
                 *self._misnamed,
             )

@@ -71,7 +71,7 @@ class WritePolicy:
             text = f"{path} stays as it is: another replica has saved a later step there"
             if version.steps_outside(version.run_id):
                 model.write(path := beside(path, f"alone-{self._replica_name}"))
-                lost = f"This one has lost the run in step {version.shared_step}"
+                lost = f"This one was cut off from the run in step {version.shared_step}"
                 _log.warning("%s", f"{text}. {lost}, and saves to {path}")
             elif model.is_explicit:
                 _log.warning("%s", text)

@@ -140,8 +140,8 @@ class EpochSchedules:
         for name in set(wrong) - self._warned:
             self._warned.add(name)
             _log.warning(
-                "the script moves the scheduler state[%r] at stops that are over, so the mesh sets "
-                "it and the learning rate back. Loop over mesh.epochs, which leaves them out",
+                "the script moves the scheduler state[%r] at stops that are over, so the mesh "
+                "resets it and the learning rate. Loop over mesh.epochs, which skips those epochs",
                 name,
             )
 

@@ -261,5 +261,5 @@ def unfit(path: str, kind: str) -> TypeError:
     """The error for a value of an unsupported type."""
     return TypeError(
         f"neither a checkpoint nor another replica can get {path}, which is a {kind}. Let "
-        "state_dict() return only numbers, texts, tensors, arrays, and containers of them"
+        "state_dict() return only numbers, strings, tensors, arrays, and containers of them"
     )
