@@ -88,6 +88,7 @@ spec:
             - --count-steps
             - --outlive-drain
             - --start-timeout-ms=600000
+            - --checkpoint=/checkpoints/letters.checkpoint
           env:
             - name: REPLICA
               valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
@@ -100,8 +101,12 @@ spec:
             limits: {cpu: "1", memory: 512Mi}
           volumeMounts:
             - {name: attach, mountPath: /run/weightmesh, readOnly: true}
+            - {name: checkpoints, mountPath: /checkpoints}
       volumes:
         - name: attach
           emptyDir: {sizeLimit: 1Mi}
         - name: state
+          emptyDir: {sizeLimit: 16Mi}
+        # `weightmeshctl stop` saves here. To resume from that, name a persistentVolumeClaim that is ReadWriteMany.
+        - name: checkpoints
           emptyDir: {sizeLimit: 16Mi}

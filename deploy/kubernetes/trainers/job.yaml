@@ -56,6 +56,7 @@ spec:
             - --count-steps
             - --outlive-drain
             - --start-timeout-ms=600000
+            - --checkpoint=/checkpoints/letters.checkpoint
           env:
             - name: REPLICA
               valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
@@ -69,9 +70,13 @@ spec:
           volumeMounts:
             - {name: attach, mountPath: /run/weightmesh, readOnly: true}
             - {name: daemon-started, mountPath: /run/daemon-started, readOnly: true}
+            - {name: checkpoints, mountPath: /checkpoints}
       volumes:
         - name: attach
           hostPath: {path: /run/weightmesh, type: Directory}
         # Holds the pod back until the node's daemon has made its socket. Without a daemon it would train alone.
         - name: daemon-started
           hostPath: {path: /run/weightmesh/attach.sock, type: Socket}
+        # `weightmeshctl stop` saves here. To resume from that, name a persistentVolumeClaim that is ReadWriteMany.
+        - name: checkpoints
+          emptyDir: {sizeLimit: 16Mi}
