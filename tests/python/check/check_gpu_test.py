@@ -88,7 +88,7 @@ class Broken(GpuTest):
         self.assertRegex(rows["shared GPU memory"], "^not tested: .*cannot share memory")
 
     def test_an_all_reduce_that_fails_or_does_nothing(self):
-        for result, cause in (2, "NCCL error"), (0, "different weights|lacks the training"):
+        for result, cause in (2, "NCCL.*system error"), (0, "different weights|lacks the training"):
             broken = self.library("nccl.so", f"int ncclAllReduce() {{ return {result}; }}")
             variables = {"LD_PRELOAD": f"{broken}:{os.environ['LD_PRELOAD']}"}
             launch = self.start("ddp", CUDA_VISIBLE_DEVICES="0,1", **variables)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# 256 KiB span four of the daemon's blocks, and cross a link of 1 Mbit/s in two seconds.
+# In two segments, 256 KiB fill four whole blocks. They cross a link of 1 Mbit/s in two seconds.
 _WEIGHTS = 1 << 16
 # A replica waits this long for its peer, which may be loading PyTorch or waiting for doctor.
 _ROUND_DEADLINE_MS = 45_000
@@ -58,7 +58,7 @@ class KnownReplica:
         self._index = index
         self._weights = _zeros(gpu)
         self._write(_values(index))
-        self._mesh = join_pair(self._as_model(), run_id, index, socket, **options)
+        self._mesh = join_pair(self._as_model(), run_id, index, socket, segments=2, **options)
 
     def exchange(self, flag: bool = False) -> bool:
         """Verifies one gossip round. Returns whether both replicas have set `flag`."""
