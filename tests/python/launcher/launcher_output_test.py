@@ -111,7 +111,7 @@ class News(OutputTest):
     def test_the_summary_tells_a_cut_off_half_from_one_that_has_left(self):
         run = {"run_id": "r", "machines": [{"node_id": name, "steps": "5"} for name in "ab"]}
         nodes = [{"info": {"node_id": name}, "reachable": name == "a"} for name in "ab"]
-        for state, said in ("ACTIVE", "only 1 of 2 machines finished together"), ("LEFT", "^$"):
+        for state, said in ("ACTIVE", "1 of 2 machines finished alone"), ("LEFT", "^$"):
             other = {"run_id": "r", "node_id": "b", "info": {"state": f"REPLICA_STATE_{state}"}}
             lines = describe_losses(run, {"nodes": nodes, "replicas": [other]})
             self.assertRegex("".join(lines), said)

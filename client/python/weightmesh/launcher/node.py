@@ -126,7 +126,9 @@ class Node:
                 self._pause_seconds = 0
             self._restart_at = now + self._pause_seconds
             self._pause_seconds = min(2 * self._pause_seconds + 0.5, _RESTART_PAUSE_SECONDS_MAX)
-            say(f"the daemon {describe_end(code)}. Restarting it; until then trainers do not sync")
+            say(
+                f"the daemon {describe_end(code)}. Restarting it; until then the trainers are alone"
+            )
         if now >= self._restart_at:
             self._restart()
 

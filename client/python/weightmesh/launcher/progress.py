@@ -114,8 +114,8 @@ def describe_losses(run: Json, topology: Json) -> Iterator[str]:
     machines = {each["node_id"] for each in run["machines"] if int(each["steps"])}
     if machines - present and 2 * len(machines & present) <= len(machines):
         yield (
-            f"summary: only {len(machines & present)} of {len(machines)} machines finished "
-            "together; the rest died or were cut off, and their later steps are not in this model"
+            f"summary: {len(machines & present)} of {len(machines)} machines finished alone. The "
+            "rest died or were cut off, and their later steps are not in this model"
         )
 
 
