@@ -20,6 +20,9 @@ sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
 from machines import Machines, address  # noqa: E402
 
 LAST = f"{address(2)}:7473"
+# After the right finding has appeared, the test reads the finding this many more times. Most of
+# these must be right, too. A busy host can cause a few others, such as a starved daemon.
+POLLS = 11
 COLLECTIVES = """
 import os, time, torch, torch.distributed as dist
 dist.init_process_group("gloo")
@@ -70,14 +73,23 @@ class Bottlenecks(DaemonTest):
         return self.output(BUILD / "bin/weightmeshctl", *options.split(), *words)
 
     def await_bottleneck(self, kind, machine="", step=20):
-        def find():
-            time.sleep(0.5)
-            for run in json.loads(self.ask("--output=json", "status"))["runs"]:
-                found = run["bottleneck"]["kind"], run["bottleneck"]["machine"]
-                if found == (f"BOTTLENECK_KIND_{kind}", machine) and int(run["step"]) >= step:
-                    return run
+        """The finding must appear, and then stay. A daemon that guessed would be right at times."""
+        expected = f"BOTTLENECK_KIND_{kind}", machine
 
-        return eventually(find, lambda: self.ask("status") + str(self.launches[2]))
+        def poll():
+            time.sleep(0.5)
+            return json.loads(self.ask("--output=json", "status"))["runs"]
+
+        def finding(run):
+            return run["bottleneck"]["kind"], run["bottleneck"]["machine"]
+
+        def find():
+            return [run for run in poll() if finding(run) == expected and int(run["step"]) >= step]
+
+        (run,) = eventually(find, lambda: self.ask("status") + str(self.launches[2]))
+        later = [finding(each) for _ in range(POLLS) for each in poll()]
+        self.assertGreater(later.count(expected), POLLS // 2, later)
+        return run
 
     def test_none(self):
         self.train()
