@@ -1,4 +1,7 @@
-"""Real daemons for tests. One that ends unasked fails its test at once, and shows its log."""
+"""Starts real daemons for tests.
+
+If a daemon ends unexpectedly, its test fails at once and shows the daemon's log.
+"""
 
 import os
 import pathlib

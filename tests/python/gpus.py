@@ -1,4 +1,4 @@
-"""The GPUs of a test: those of the driver's double if its runtime is preloaded, else real ones.
+"""The GPUs for a test: those of the mock CUDA driver if its runtime is preloaded, else real ones.
 
 Importing this does not initialize CUDA, so the test can still fork.
 """

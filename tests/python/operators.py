@@ -1,4 +1,4 @@
-"""Operator: asks a daemon for a checkpoint and then for a stop, while a test's trainers run."""
+"""Operator: plays a user who requests a checkpoint and then a stop while a test's trainers run."""
 
 import json
 import subprocess

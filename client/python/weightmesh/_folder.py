@@ -31,7 +31,7 @@ _FRESH_SECONDS = 3.0
 # A holder without a heartbeat for this long counts as dead. It is long, because network file
 # systems cache reads, and a wrong verdict would create a second writer.
 _SILENT_SECONDS = 20.0
-_POLL_SECONDS = 0.05
+_POLL_SECONDS = 0.05  # between two checks of a held lock; each one lists the folder
 
 _held: set[FolderLock] = set()  # the locks that this process holds
 

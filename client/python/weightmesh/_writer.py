@@ -26,7 +26,7 @@ _STATUS_FILE = ".weightmesh-written"
 # Before its lock is taken away, a writer gets this long to update its status or finish a write.
 _GRACE_SECONDS = 5.0
 _STATUS_WAIT_SECONDS = 1.0  # how long a new writer may take to write its status
-_POLL_SECONDS = 0.02
+_POLL_SECONDS = 0.02  # short, because the script is blocked in is_writer meanwhile
 # A replica counts as left behind from this many steps on. Smaller gaps are usual among replicas
 # that train together.
 _STEPS_BEHIND = 16

@@ -1,4 +1,8 @@
-"""Checkpoints at URLs, most of them in an S3 server on loopback."""
+"""Tests checkpoints at URLs, mostly against an S3 server on loopback (buckets.py).
+
+They cover saving and resuming, failed and hanging uploads, renewed credentials, and the local copy
+that replaces a refused last write.
+"""
 
 import contextlib
 import io

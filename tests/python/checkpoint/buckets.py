@@ -1,4 +1,7 @@
-"""Bucket: moto's S3 server on loopback, with a check of the key and faults on request."""
+"""A fake S3 store for tests: moto's server on loopback.
+
+It checks the access key, and a test can make it fail on purpose.
+"""
 
 import json
 import logging

@@ -1,4 +1,9 @@
-"""Checkpoint files of NumPy arrays, without a daemon. Most cases hold for modules, too."""
+"""Tests writing and reading checkpoint files of NumPy arrays, without a daemon.
+
+They cover the stored types, old formats, and concurrent writers. Most cases also apply to the files
+of PyTorch modules.
+"""
+
 import errno
 import multiprocessing
 import os

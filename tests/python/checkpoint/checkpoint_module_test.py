@@ -1,4 +1,8 @@
-"""Checkpoint files of PyTorch's modules, without a daemon."""
+"""Tests writing and reading checkpoint files of PyTorch modules, without a daemon.
+
+Plain PyTorch must be able to load these files, and loading a foreign file must never run code.
+"""
+
 import os
 import subprocess
 import sys

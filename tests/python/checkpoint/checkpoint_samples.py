@@ -1,4 +1,8 @@
-"""What the tests of checkpoints store. The files in checkpoints/ hold it too, and never change."""
+"""The sample models and state that the checkpoint tests save.
+
+The files in tests/python/checkpoints hold the same values. They are never regenerated, so they
+prove that old checkpoints still load.
+"""
 
 import collections
 import pathlib

@@ -1,4 +1,5 @@
-"""Checkpoints of models under FSDP2."""
+"""Tests checkpoints of models under FSDP2, which are folders that all ranks write together."""
+
 import os
 import pickle
 import resource

@@ -1,4 +1,7 @@
-"""What the user edits in the script takes effect when the job resumes, and nothing else changes."""
+"""Tests that an edited learning rate, schedule or other setting takes effect when a job resumes.
+
+All settings that were not edited must keep their saved values.
+"""
 
 import functools
 import shutil

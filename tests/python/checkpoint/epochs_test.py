@@ -1,4 +1,8 @@
-"""A resume or a join repeats nothing: no epoch, no move of a scheduler, no file and no batch."""
+"""Tests that a replica which resumes or joins repeats nothing that its run has already done.
+
+It must not train a finished epoch, step a scheduler twice, overwrite an earlier epoch's file, or
+read a peer's batches.
+"""
 
 import unittest
 

@@ -1,4 +1,7 @@
-"""One live process is the writer of a folder, with locks and without."""
+"""Tests weightmesh.is_writer: exactly one live process may write to a shared folder.
+
+That must also hold on file systems without working locks, and after the writer has died.
+"""
 
 from __future__ import annotations
 

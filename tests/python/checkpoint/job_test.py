@@ -1,5 +1,8 @@
-"""Which job a start resumes, and that no file of another one is lost. The library's table of all
-situations is in tests/client/entry/start_choice_test.cc."""
+"""Tests which checkpoint a run resumes from when the machines hold files of different jobs.
+
+A file of another job must never be lost. These tests use real files and meshes; the table of all
+situations is in tests/client/entry/start_choice_test.cc.
+"""
 
 import io
 import shutil

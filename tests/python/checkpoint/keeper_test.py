@@ -1,4 +1,4 @@
-"""Mesh(checkpoint=) writes by the clock and at the end, and outlasts a disk that fails."""
+"""Tests Mesh(checkpoint=): it saves periodically and at the end, and survives a failing disk."""
 
 import errno
 import threading

@@ -1,4 +1,4 @@
-"""Mesh(checkpoint=) with PyTorch: groups, FSDP2, a frozen base, and a data loader's workers."""
+"""Tests Mesh(checkpoint=) with PyTorch: DDP groups, FSDP2, frozen weights and loader workers."""
 
 import multiprocessing
 import os

@@ -1,4 +1,7 @@
-"""Mesh.save(average=False): a replica saves its own weights, and a run resumes from such files."""
+"""Tests Mesh.save(average=False), with which a replica saves without waiting for the others.
+
+A run must be able to resume from such files, whether each replica has its own or all share one.
+"""
 
 import threading
 import unittest

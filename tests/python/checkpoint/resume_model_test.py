@@ -1,4 +1,7 @@
-"""A resume brings unusual models back, also from a file without their frozen base."""
+"""Tests that a resume restores unusual modules, such as quantized ones or ones with extra state.
+
+They also cover checkpoints that leave out the frozen base model, as for LoRA.
+"""
 
 import copy
 import unittest

@@ -1,4 +1,7 @@
-"""A resume and a join bring `state` back as it was, or the first save says what they cannot."""
+"""Tests that a resume or a join restores optimizers and other objects in `state` exactly.
+
+If something cannot be restored, the first save must say so.
+"""
 
 import collections
 import enum

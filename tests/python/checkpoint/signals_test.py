@@ -1,4 +1,8 @@
-"""Scripts with Mesh(checkpoint=) that get a signal at a chosen place, or end in another way."""
+"""Tests that a script with Mesh(checkpoint=) saves before it ends.
+
+Each script gets a signal at a chosen point, or ends in another way. Its own signal handler must run
+only after the write.
+"""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""weightmeshctl asks the trainers of a real daemon for a checkpoint or a stop."""
+"""Tests requests for a checkpoint or a stop, sent by weightmeshctl to a real daemon."""
 
 import itertools
 import json

@@ -1,4 +1,7 @@
-"""Which replica writes a shared checkpoint, what a write copies, and what it asks of a disk."""
+"""Tests how a checkpoint is written: by which replica, with which copies, and with which I/O.
+
+Replicas that share a file must write it once, and another must take over if the writer fails.
+"""
 
 import contextlib
 import errno

@@ -1,4 +1,7 @@
-"""Four machines train one model while trainers and daemons are killed, twice all at once."""
+"""The shared harness of the chaos tests. Four machines train one model while processes are killed.
+
+The faults hit one trainer, one daemon, one machine, all but one trainer, and everything at once.
+"""
 
 import contextlib
 import multiprocessing

@@ -1,4 +1,7 @@
-"""Faults cost no accuracy. The result varies a little with the time that a restart takes."""
+"""Tests that a model trained under the faults of chaos.py is as accurate as one without faults.
+
+The result varies a little with the time that a restart takes.
+"""
 
 import os
 

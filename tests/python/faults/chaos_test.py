@@ -1,4 +1,4 @@
-"""After one fault of each kind, all machines train together again and save one model."""
+"""Tests that after the faults of chaos.py all machines train together and save one model."""
 
 from faults.chaos import FAULTS, ChaosTest
 

@@ -1,4 +1,7 @@
-"""What every machine of chaos.py runs: letters, with checkpoints on its own disk."""
+"""The trainer that each machine of chaos.py runs.
+
+It learns to recognize letters, and keeps checkpoints on its own disk.
+"""
 
 import itertools
 import pathlib

@@ -1,4 +1,4 @@
-"""The most trained weights win, whoever restarts."""
+"""Tests that the most trained weights win when trainers or daemons restart, in any order."""
 
 import threading
 import unittest

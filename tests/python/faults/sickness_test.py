@@ -1,4 +1,8 @@
-"""Weights that are NaN, that jump, or that hold a constant -inf."""
+"""Tests that one replica's bad weights, such as NaN or a sudden jump, do not spread to the others.
+
+Legitimate values must still be synced: a large move of all replicas, or weights next to a constant
+-inf.
+"""
 
 import math
 import threading

@@ -1,4 +1,4 @@
-"""Plays a seeded script: real daemons, and one process with a Mesh for each replica.
+"""Plays a random scenario for undoing_test.py, with real daemons and one process for each replica.
 
 Each step adds noise with the mean 1 to the weights, so their mean is the *progress*. Most replicas
 train steadily, and then save. The others each have a role, which begins at a step. No event comes

@@ -1,4 +1,6 @@
-"""No replica undoes the training of the others, whatever it does. See undoing_script.py.
+"""Tests with random scenarios that no replica can undo the training of the others.
+
+undoing_script.py generates and plays the scenarios.
 
 WEIGHTMESH_UNDOING_SEEDS sets the number of scripts, and WEIGHTMESH_TEST_SEED the first seed.
 The folder of a script that fails stays, with all logs.

@@ -1,4 +1,8 @@
-"""Which model a run goes on from, and which one a file keeps. No trained model is lost."""
+"""Tests which model wins when replicas have different histories, in the run and in its files.
+
+For example, one may come with a file of another run, or may have trained alone. No trained model
+may be lost.
+"""
 
 import pathlib
 import threading

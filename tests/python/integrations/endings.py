@@ -1,4 +1,8 @@
-"""Endings: what both callbacks do at a stop or a signal, and at the next start."""
+"""Test cases that the Lightning and transformers callbacks share.
+
+They check that a Trainer saves at an operator's stop or a signal, and that the same script then
+resumes.
+"""
 
 import contextlib
 import signal

@@ -1,4 +1,8 @@
-"""What the tests of the frameworks' callbacks share: a scripted mesh, and a real run's joiner."""
+"""Fixtures for the tests of the Lightning and transformers callbacks.
+
+ScriptedMesh replaces Mesh, so that a test can make the run's step jump. Latecomer lets a replica
+join a real run at a chosen step.
+"""
 
 import copy
 import inspect

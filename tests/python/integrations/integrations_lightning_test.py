@@ -1,4 +1,8 @@
-"""The callback for Lightning, with a scripted mesh and with a real one."""
+"""Tests MeshCallback for Lightning.
+
+Some cases use a scripted mesh (frameworks.py), whose step jumps as the test says, and check that
+the Trainer follows. Others use real daemons.
+"""
 
 import datetime
 import logging

@@ -1,4 +1,8 @@
-"""The callback for the Trainer of transformers, with a scripted mesh and with a real one."""
+"""Tests MeshCallback for the Trainer of transformers.
+
+Some cases use a scripted mesh (frameworks.py), whose step jumps as the test says, and check that
+the Trainer follows. Others use real daemons.
+"""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The callbacks give each replica its own order of the data, whatever the loader is."""
+"""Tests that the callbacks give each replica its own order of the data, for each kind of loader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""An HTTP proxy for tests, at port 3128. It prints each target, and alone knows `first.test`.
+"""An HTTP CONNECT proxy for tests, on port 3128.
+
+It prints each target. Only this proxy can resolve the host name `first.test`.
 
 Usage: connect_proxy.py USER:PASSWORD ADDRESS_OF_FIRST        it allows only port 7473
 """

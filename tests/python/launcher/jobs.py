@@ -1,4 +1,7 @@
-"""JobTest: machines with an address each on loopback, which run job_trainer.py by the launcher."""
+"""JobTest, the base class for tests of jobs with several machines.
+
+Each machine is a loopback address of its own, on which `weightmesh run` starts job_trainer.py.
+"""
 
 import pathlib
 import socket

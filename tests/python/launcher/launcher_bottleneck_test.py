@@ -1,4 +1,8 @@
-"""Causes each bottleneck in a job of three machines, and reads its name over gRPC."""
+"""Tests that the daemon names what limits a job.
+
+Each case causes one bottleneck in a job of three machines in network namespaces, and reads the
+daemon's finding over gRPC.
+"""
 
 import functools
 import json

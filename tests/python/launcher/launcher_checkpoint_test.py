@@ -1,4 +1,4 @@
-"""`weightmesh run` with trainers that write their checkpoint after a signal."""
+"""Tests `weightmesh run` with checkpoints: signals, resuming and --start-over."""
 
 import signal
 import unittest

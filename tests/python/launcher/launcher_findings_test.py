@@ -1,4 +1,7 @@
-"""Under --ddp, the status and the summary name hung, slow and lost machines, and slow links."""
+"""Tests that under --ddp `weightmesh status` and the final summary name the cause of a slowdown.
+
+The causes are hung, slow and lost machines, and slow links.
+"""
 
 from __future__ import annotations
 

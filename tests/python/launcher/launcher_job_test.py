@@ -1,4 +1,4 @@
-"""A job and its launches: machines come back, come too late, fail, and begin the next job."""
+"""Tests a job of several machines that restart, fail, join too late, or begin the next job."""
 
 import contextlib
 import os

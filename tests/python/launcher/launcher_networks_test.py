@@ -1,4 +1,4 @@
-"""Jobs of machines in network namespaces: behind a proxy, and with addresses that change."""
+"""Tests jobs in network namespaces: behind an HTTP proxy or with changing addresses."""
 
 import functools
 import os

@@ -1,4 +1,4 @@
-"""What a user sees of a launch: the trainers' lines, the progress, the news and the advice."""
+"""Tests what `weightmesh run` prints: the trainers' lines, progress, checkpoints and advice."""
 
 import collections
 import subprocess

@@ -1,4 +1,7 @@
-"""An operator steers jobs by `weightmesh`: on one machine, and on six with two behind NAT."""
+"""Tests the commands `weightmesh checkpoint`, `stop` and `evict` on running jobs.
+
+The jobs run on one machine, and on six machines of which two are behind NAT.
+"""
 
 import functools
 import json

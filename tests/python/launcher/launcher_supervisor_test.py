@@ -1,4 +1,7 @@
-"""Four machines under a supervisor that repeats each failed line, with kills drawn from a seed."""
+"""Tests four machines under a supervisor that restarts each failed command, as systemd would.
+
+Processes are killed at random. There must be one model throughout, whose step never goes back.
+"""
 
 import contextlib
 import json

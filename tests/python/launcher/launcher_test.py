@@ -1,4 +1,4 @@
-"""`weightmesh run` with real daemons on loopback: jobs, tokens, signals, and what stays behind."""
+"""Tests `weightmesh run` with real daemons on loopback: joining, tokens, signals and clean-up."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`weightmesh run torchrun`: the workers of each machine are one replica."""
+"""Tests `weightmesh run torchrun …`, where the workers of each machine form one replica."""
 
 import importlib.metadata
 import signal

@@ -1,4 +1,4 @@
-"""What the launcher reads and says: tokens, modules, Slurm's variables, causes, and its status."""
+"""Tests how the launcher parses tokens, commands and Slurm's variables, and what it then prints."""
 
 import codecs
 import json

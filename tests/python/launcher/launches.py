@@ -1,4 +1,4 @@
-"""Launch: one `weightmesh run` as a test sees it, by its output and its processes."""
+"""Launch: starts one `weightmesh run` for a test, and observes its output and its processes."""
 
 import contextlib
 import json

@@ -1,4 +1,7 @@
-"""A trainer whose one argument is JSON: what makes it slow. It ends when the file `end` exists."""
+"""A trainer with a chosen bottleneck, for launcher_bottleneck_test.py.
+
+Its one argument is JSON with the arguments of `train`. It ends when the file `end` exists.
+"""
 
 import json
 import os

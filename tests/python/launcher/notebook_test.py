@@ -1,4 +1,4 @@
-"""weightmesh.launch() in a real kernel of Jupyter, and the example notebook."""
+"""Tests weightmesh.launch() in a real Jupyter kernel, and runs the example notebook."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Terminal: a pseudo-terminal for a launch, and what a user would see on it."""
+"""Terminal: gives a launch a pseudo-terminal, and renders what a user would see on it."""
 
 import contextlib
 import fcntl

@@ -1,4 +1,6 @@
-"""A torchrun script with troubles. Its argument is JSON, and files in its folder steer it.
+"""A torchrun script that can hang, slow down or fail, for launcher_findings_test.py.
+
+Its argument is JSON. A test controls it by creating these files in its folder:
 
 hang.RANK, slow.RANK  That rank's data loader hangs, or is slow, while the file exists.
 fail.RANK             That rank raises an error.

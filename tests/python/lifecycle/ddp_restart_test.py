@@ -1,4 +1,7 @@
-"""Machines with separate disks fail under `--ddp`, and come back."""
+"""Tests that a `--ddp` job restarts from the script's checkpoint after a machine has failed.
+
+The machines have separate disks, so the checkpoint must also be copied between them.
+"""
 
 import shutil
 import signal

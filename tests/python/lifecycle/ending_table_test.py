@@ -1,4 +1,4 @@
-"""The whole table of table.py."""
+"""Runs all cases of table.py. endings_test.py runs a subset that is fast enough for CI."""
 
 import unittest
 

@@ -1,4 +1,4 @@
-"""The cells of table.py that CI can afford."""
+"""Runs the cases of table.py that are fast enough for CI. ending_table_test.py runs all of them."""
 
 import unittest
 

@@ -1,4 +1,4 @@
-"""Every way to end, by every way to train, by every place for checkpoints.
+"""Generates a test for each combination of how a job ends, how it trains, and where it saves.
 
 Each cell ends a job of two machines and starts it again. It checks the exit codes, the step from
 which both machines go on, and that their weights have the training of that step.

@@ -1,4 +1,4 @@
-"""PyTorch's CUDA tensors train like those of the CPU, by the kernels and by host copies.
+"""Tests that CUDA tensors train like CPU tensors, with the GPU kernels and through host copies.
 
 CMakeLists.txt gives this test two GPUs of the driver's double, or the real ones.
 """

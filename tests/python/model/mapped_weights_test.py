@@ -1,4 +1,4 @@
-"""weightmesh.Mesh with weights that are mapped from a file, as from_pretrained leaves them."""
+"""Tests Mesh with weights that are memory-mapped from a file, as from_pretrained leaves them."""
 
 import mmap
 import pathlib

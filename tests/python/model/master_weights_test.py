@@ -1,4 +1,7 @@
-"""An optimizer's float32 copies follow whenever the mesh replaces the parameters."""
+"""Tests that an optimizer's float32 master weights follow whenever Mesh replaces the parameters.
+
+Otherwise the next optimizer step would undo a resume or a join.
+"""
 
 import unittest
 

@@ -1,4 +1,7 @@
-"""What the training changes and the mesh does not mix is named once, and nothing else is."""
+"""Tests the warnings about tensors that training changes but Mesh does not sync.
+
+Each must be reported once, and nothing else may be reported.
+"""
 
 import logging
 import os

@@ -1,4 +1,8 @@
-"""A script with checkpoints of its own learns when an entry has replaced its weights."""
+"""Tests scripts that load their own checkpoint, and do not give Mesh its step.
+
+The most trained weights should win. If another replica's weights replace the loaded ones, the
+script must get a warning.
+"""
 
 import itertools
 import unittest

@@ -1,4 +1,4 @@
-"""Several modules in one Mesh, each with its optimizer, as in a GAN."""
+"""Tests one Mesh with several modules that each have their own optimizer, as in a GAN."""
 
 import unittest
 

@@ -1,4 +1,7 @@
-"""Copies of the weights in `state` are found by their values, and a consensus makes them equal."""
+"""Tests shadow weights: copies of the parameters in `state`, such as an EMA.
+
+They must be recognized by their values, and a global average must make them equal on all replicas.
+"""
 
 import copy
 import unittest

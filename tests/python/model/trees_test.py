@@ -1,4 +1,4 @@
-"""Models that are nested containers of NumPy arrays, as JAX and Keras have them."""
+"""Tests models that are nested containers of NumPy arrays, as in JAX and Keras."""
 
 import collections
 import unittest

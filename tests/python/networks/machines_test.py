@@ -1,4 +1,4 @@
-"""Machines of client/python/examples leaves no process behind."""
+"""Tests that the machines of client/python/examples/machines.py leave no process behind."""
 
 import subprocess
 import sys

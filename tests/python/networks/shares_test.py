@@ -1,4 +1,7 @@
-"""Four machines by the launcher, of which one sends slowly."""
+"""Tests a job of four machines, one of which has a slow uplink.
+
+That machine syncs less often, but all of its training must still reach the model.
+"""
 
 import functools
 import json

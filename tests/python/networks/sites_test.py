@@ -1,4 +1,4 @@
-"""Daemons at several sites: address translation, relays, encryption, and paths that fail.
+"""Tests daemons at several network sites: NAT, relays, encryption, and paths that fail.
 
 Nothing here depends on the machine's speed. sites_timing_test.py adds the checks that do.
 """

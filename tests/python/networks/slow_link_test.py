@@ -1,4 +1,4 @@
-"""weightmesh.Mesh over links on which a model takes seconds. It asserts no speed."""
+"""Tests Mesh over links so slow that a model takes seconds to send. No case asserts a speed."""
 
 import multiprocessing
 import sys

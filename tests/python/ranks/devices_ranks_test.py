@@ -1,5 +1,8 @@
-"""Groups, FSDP2 and the frameworks' callbacks give the CPU's bits on GPUs, by the kernels and by
-host copies. Only forks use CUDA. Ranks talk by gloo, or by NCCL if there are two real GPUs."""
+"""Tests that DDP groups, FSDP2 and the callbacks give the same bits on GPUs as on the CPU.
+
+They cover the GPU kernels and host copies. Only forked children use CUDA. The ranks communicate by
+gloo, or by NCCL if there are two real GPUs.
+"""
 
 import contextlib
 import functools

@@ -1,4 +1,4 @@
-"""The global model with replicas of several processes: groups, and FSDP2."""
+"""Tests local_steps="auto" with replicas of several processes: DDP groups and FSDP2."""
 
 from __future__ import annotations
 

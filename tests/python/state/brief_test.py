@@ -1,4 +1,8 @@
-"""Under "auto" a joiner gets no weights inside the state, and on request only little of Adam's."""
+"""Tests the compression of the optimizer state that a joiner receives under "auto".
+
+Copies of the weights are never sent. If the joiner asks for *brief* state, Adam's moments are
+reduced to row and column means.
+"""
 
 from __future__ import annotations
 

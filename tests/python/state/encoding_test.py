@@ -1,4 +1,7 @@
-"""What a checkpoint can hold reaches other replicas too, and their bytes run no code."""
+"""Tests the encoding of `state` for other replicas.
+
+Whatever a checkpoint can hold must also reach a joiner, and a peer's bytes must never run code.
+"""
 
 import collections
 import json

@@ -1,4 +1,4 @@
-"""Huge state reaches a replica that joins."""
+"""Tests that many gigabytes of state reach a replica that joins."""
 
 import itertools
 import time

@@ -1,4 +1,4 @@
-"""A join with state outlasts the death of its donor, and a link that breaks halfway."""
+"""Tests that a joiner still gets its state if the sender dies or the link breaks halfway."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The library's transfer of state, between replicas on threads and through real daemons."""
+"""Tests the library's bulk transfer of state, between replicas on threads with real daemons."""
 
 import ctypes
 import json

@@ -1,4 +1,7 @@
-"""All of state_dict() and `state` is equal after a start, a join, a consensus and a resume."""
+"""Tests that all replicas have an equal state_dict and `state` whenever they should.
+
+That is after a start, a join, a global average and a resume.
+"""
 
 import unittest
 

@@ -1,4 +1,4 @@
-"""What a course keeps across a resume, and "auto" on a fast link."""
+"""Tests the sync schedule, or *course*: what a resume keeps of it, and "auto" on a fast link."""
 
 from __future__ import annotations
 

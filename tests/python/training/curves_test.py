@@ -1,4 +1,4 @@
-"""A real daemon keeps the curves of its trainers while nobody looks at its page."""
+"""Tests that a daemon records the curves for its status page even while nobody views that page."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A consensus gives all replicas their exact mean with equal bits, with every wire."""
+"""Tests that Mesh.consensus gives all replicas their exact mean, bit for bit, with any `wire`."""
 
 import threading
 import unittest

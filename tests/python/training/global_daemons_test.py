@@ -1,4 +1,4 @@
-"""A global model over several daemons: their paths, their ends, and what they show of it."""
+"""Tests local_steps="auto" across several daemons: network paths, restarts and status output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The global model of "auto", through a real daemon."""
+"""Tests local_steps="auto", in which the replicas share one global model, with a real daemon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The outer step of "auto" with PyTorch: gain, weight decay and orthogonalization."""
+"""Tests the outer step of "auto" with PyTorch: its gain, weight decay and orthogonalization."""
 
 from __future__ import annotations
 

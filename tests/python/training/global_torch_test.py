@@ -1,4 +1,4 @@
-"""The global model with PyTorch: half precision, unusual memory, and what a checkpoint holds."""
+"""Tests local_steps="auto" with PyTorch: half precision, memory layouts and checkpoints."""
 
 from __future__ import annotations
 

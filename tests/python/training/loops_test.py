@@ -1,4 +1,8 @@
-"""Loops that do not follow the run's step: one without mesh.step, and one with its own counter."""
+"""Tests training loops that do not follow the run's step count.
+
+One kind never calls mesh.step, and must get a warning. The other has its own counter, and may train
+past the end of the run.
+"""
 
 import itertools
 import threading

@@ -1,4 +1,7 @@
-"""A consensus averages those who are there, at one step, and costs no training."""
+"""Tests Mesh.consensus when replicas call it at different steps, too often, or not at all.
+
+It must average the replicas that are there, bring them to one step, and lose no training.
+"""
 
 import functools
 import tempfile

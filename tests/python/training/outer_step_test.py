@@ -1,4 +1,7 @@
-"""The outer step does no harm, with fragments and without: two replicas of NumPy arrays."""
+"""Tests that the outer optimizer does no harm when a script prunes, clamps or resets weights.
+
+Each case has two replicas of NumPy arrays, with fragments and without.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The outer step leaves alone what no optimizer of a PyTorch module trains."""
+"""Tests that the outer optimizer leaves alone the parameters that a PyTorch module has frozen."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a run has ended, as a daemon that outlives its trainers tells it."""
+"""Tests that a daemon reports how a run has ended after its trainers are gone."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The steps of exchange and the weights of each mode with given numbers, as they were recorded."""
+"""Regression tests: the sync steps and the weights of each mode must match recorded values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The regime of public models. It downloads three of them."""
+"""Tests that real pretrained models are told apart from new ones. It downloads three models."""
 
 import unittest
 

@@ -1,4 +1,4 @@
-"""A run tells pretraining from fine-tuning once, and keeps the answer."""
+"""Tests how a run chooses its *regime*, pretraining or fine-tuning, and keeps that choice."""
 
 import copy
 import os

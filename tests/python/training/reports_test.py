@@ -1,4 +1,4 @@
-"""Reported numbers travel between real daemons, to scripts and to operators."""
+"""Tests that values from Mesh.report travel between real daemons, to scripts and to operators."""
 
 import json
 import math

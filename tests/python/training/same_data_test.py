@@ -1,4 +1,4 @@
-"""Replicas that train on the same batches are told so in every mode, and no others are."""
+"""Tests the warning for replicas that train on the same batches. It must have no false alarms."""
 
 from __future__ import annotations
 

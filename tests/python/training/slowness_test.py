@@ -1,4 +1,4 @@
-"""When a slow replica is warned that its schedules must follow the run's step."""
+"""Tests when a slow replica, which skips steps, is warned about its learning rate schedule."""
 
 import unittest
 

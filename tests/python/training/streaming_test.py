@@ -1,4 +1,4 @@
-"""Mesh(local_steps=..., fragments=...) and the wires of low bits, with NumPy."""
+"""Tests local steps with fragments, as in streaming DiLoCo, and low-bit formats, with NumPy."""
 
 import logging
 import threading

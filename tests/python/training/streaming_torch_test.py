@@ -1,4 +1,4 @@
-"""Fragments with PyTorch: half precision, checkpoints and groups."""
+"""Tests local steps with fragments under PyTorch: half precision, checkpoints and DDP groups."""
 
 import unittest
 from unittest import mock

@@ -1,4 +1,8 @@
-"""What the mesh learns of optimizers that come late, take turns or leave no trace. No daemon."""
+"""Tests how Mesh observes optimizers: their updates, learning rates and weight decay.
+
+The cases include optimizers that appear late, take turns, or run in a CUDA graph. No daemon is
+needed.
+"""
 
 from __future__ import annotations
 

@@ -65,10 +65,8 @@ class Election:
     def _is_needless(self) -> bool:
         """Whether another replica's write has made ours unnecessary. Sets `recent` if so."""
         if (found := self._find_newer()) is not None:
-            age, is_new = (
-                max(time.time() - found.saved_at, 0),
-                self._seen and found not in self._seen,
-            )
+            age = max(time.time() - found.saved_at, 0)
+            is_new = self._seen and found not in self._seen  # it appeared during this election
             if is_new or age < self._every_seconds:
                 self.recent, self.write_seconds = found, age if is_new else 0
         self._seen.add(found)

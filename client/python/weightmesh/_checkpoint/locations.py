@@ -18,7 +18,7 @@ Location = Union[Path, Url]
 LocationLike = Union[str, "os.PathLike[str]", Url]  # as the script passes it
 
 _URL = re.compile(r"[A-Za-z][\w+.:-]*://")
-# a URL that went through pathlib
+# Matches a URL that has lost a slash by going through pathlib.
 _URL_AS_PATH = re.compile(r"(s3a?|gc?s|az|abfss?|https?|s?ftp|hdfs):/(?!/)")
 _LABEL_LENGTH_MAX = 80  # leaves room for the checkpoint's name within the usual 255 bytes
 

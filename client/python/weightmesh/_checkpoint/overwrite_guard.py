@@ -81,7 +81,7 @@ class OverwriteGuard:
 
     def _is_foreign(self, header: Header) -> bool:
         """Whether the checkpoint belongs to another job."""
-        # step 0 gets a new job number
+        # A run that begins from a file of step 0 gets a new job number, but that file is ours.
         is_untrained = header == self.loaded and not header.version.step
         return header.job.number != self._tracker.job.number and not is_untrained
 

@@ -117,13 +117,9 @@ class Resumption:
         state: State,
         initial_model: InitialModel | None,
     ) -> None:
-        self._options, self._weights, self._state, self._initial_model = (
-            options,
-            weights,
-            state,
-            initial_model,
-        )
-        # the start-over name; cleared if the job is already training
+        self._options, self._weights, self._state = options, weights, state
+        self._initial_model = initial_model
+        # The start-over name; cleared if the job is already training.
         self._request = options.start_over
         self._report = Report()  # describes what this replica has loaded
         self._start: Start | None = None  # None: `load` must read the disk
@@ -273,7 +269,7 @@ class Resumption:
         if not again.args:
             return
         counted, runs_request = again.args
-        # too late to start over
+        # The run is already training, so it is too late to start over.
         if self._start is not None and self._start.step == _START_OVER_STEP:
             if runs_request != self._request and self._weights.ranks.rank == 0:
                 _log.warning("this replica joins a run that trains, instead of starting over")

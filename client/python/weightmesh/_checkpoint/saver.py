@@ -80,12 +80,8 @@ class Saver:
         replica: Replica,
         overwrite_guard: OverwriteGuard,
     ) -> None:
-        self._weights, self._state, self._initial_model, self._training = (
-            weights,
-            state,
-            initial_model,
-            training,
-        )
+        self._weights, self._state = weights, state
+        self._initial_model, self._training = initial_model, training
         self._tracker, self._replica = training.version_tracker, replica
         self.has_global_model = bool(replica.options.has_global_model)
         self._overwrite_guard = overwrite_guard
@@ -222,7 +218,7 @@ class Saver:
         rest = Checkpoint(version, state, record, self._tracker.job)
         capture = Capture(copies, self._training.global_copy() if is_global else None)
         write_to = prepare_checkpoint(path, self._weights.model, rest, capture)
-        # only the first attempt can use the election's lease
+        # Only the first attempt can use the election's lease.
         leases = [won_lease] if won_lease else []
 
         def write_at(location: Location, cancellation: Cancellation) -> bool:

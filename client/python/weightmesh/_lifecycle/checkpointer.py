@@ -69,7 +69,7 @@ class Checkpointer(CheckpointHooks):
         self._ended_with: Progress | None = None
         self._depth = 0  # the nesting of `busy` blocks
         self._steps_in_iteration = 0
-        # more training is expected, so signals stay deferred outside `busy`
+        # More training is expected, so signals stay deferred outside `busy`.
         self._awaits_step = False
         self._is_closed = False
         _checkpointers.add(self)

@@ -83,7 +83,7 @@ class HeldSignals:
         self._holders: set[Holder] = set()
         self._lock = threading.RLock()
         self._number = 0  # the last signal received, other than Ctrl-C; 0: none
-        # by signal: the script's handlers that are still to run
+        # By signal: the script's handlers that are still to run.
         self._held: dict[int, _Handler] = {}
         self._on_interrupt: _Handler = None  # the script's handler for Ctrl-C
         self._running_handlers: set[int] = set()  # signals whose script handler is running now

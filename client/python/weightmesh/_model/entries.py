@@ -109,7 +109,7 @@ def _load(module: torch.nn.Module, weights: Mapping[str, Any], doubtful: list[st
     refused = set(getattr(result, "unexpected_keys", doubtful))
     # Older PyTorch silently skips an entry such as "weight.absmax".
     refused |= {name for name in doubtful if name.rpartition(".")[0] in parameters}
-    # most of these are views of the layer's memory
+    # Most of these are views of the layer's memory.
     for name in refused & own.keys() & weights.keys():
         if memory_of(own[name]) and own[name].shape == getattr(weights[name], "shape", None):
             own[name].detach().copy_(weights[name])

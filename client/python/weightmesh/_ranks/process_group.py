@@ -28,8 +28,8 @@ _TIMEOUT = datetime.timedelta(days=20)
 # A rank that has requested a stop waits this long to see whether all others do so, too. It is the
 # delay that a script pays once if only one rank requests it.
 _STOP_WAIT_SECONDS = 5.0
-_POLL_SECONDS = 0.005
-# by the script's group
+_POLL_SECONDS = 0.005  # short, because this wait is within a training step
+# The gloo group for each of the script's groups.
 _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 _thread = threading.local()

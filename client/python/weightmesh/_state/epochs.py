@@ -42,7 +42,7 @@ class EpochSchedules:
     def __init__(self, parts: Mapping[Any, Any], schedules: Mapping[Any, Schedule]) -> None:
         inner = {name: unwrap(part) for name, part in parts.items()}
         needed = "last_epoch", "step", "optimizer", "state_dict"
-        # every scheduler
+        # All schedulers, by their key in `state`.
         self._all = {k: x for k, x in inner.items() if all(hasattr(x, each) for each in needed)}
         self._schedules = schedules  # leaves out those like ReduceLROnPlateau
         self._followers: list[Any] = []  # whose `last_epoch` was equal to the present epoch

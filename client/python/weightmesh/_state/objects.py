@@ -24,7 +24,7 @@ _SCALARS = (type(None), bool, int, float, str, bytes)
 _SETS = (set, frozenset)
 _COLLECTIONS = (list, tuple, collections.deque, *_SETS)
 _MAPPINGS = (collections.Counter, collections.OrderedDict, dict)
-# the known factories of a defaultdict
+# The known factories of a defaultdict.
 _FACTORIES = (int, float, bool, str, *_COLLECTIONS, *_MAPPINGS)
 # Suffixes of paths: for a note about a dict's key, and for the list of its removed functions.
 _KEY, _GAPS = " (the key)", " (its functions)"

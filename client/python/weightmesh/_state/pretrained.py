@@ -16,7 +16,7 @@ from typing import Any
 from .._model.protocol import ModelWeights
 from .packing import checksum
 
-SIGNAL_STEP = 1
+SIGNAL_STEP = 1  # the lowest step above 0, so that any real step wins
 TAKEN = "taken"  # the key for the winner's optimizer count in that transfer
 
 

@@ -243,7 +243,7 @@ class _Unit:
                 self.schedulers[name].load_state_dict(state)
         for group, settings in zip(self.optimizer.param_groups, values.groups):
             for key, value in settings.items():
-                # in place, because a compiled optimizer has its address
+                # In place, because a compiled optimizer has its address.
                 if is_tensor(group.get(key)):
                     group[key].fill_(value)
                 elif not _is_same(_plain(group.get(key)), value) or key == "lr":

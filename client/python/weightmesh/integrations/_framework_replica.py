@@ -142,7 +142,7 @@ class FrameworkReplica:
         self._model, self._callbacks = model, list(callbacks)
         self.ranks = ranks
         self._own_order = settings.own_order
-        # whether this step's average succeeded; None: not tried
+        # Whether this step's average succeeded; None: not tried.
         self._has_averaged: bool | None = None
         self._averaged_at: int | None = None  # the step of the last average, until the next sync
         self._has_requested_stop = False  # with several ranks, mesh.should_stop lags behind

@@ -54,7 +54,7 @@ class ResumeMarker:
             repr([_describe(*each) for each in model.named_parameters()]).encode()
         )
         self._at_start = self._read()  # the marker's content before this training
-        # the step and path of this replica's last checkpoint
+        # The step and path of this replica's last checkpoint.
         self._last: tuple[int, str] | None = None
         self._rates: list[float] = []
         self._has_resumed = False

@@ -199,7 +199,7 @@ class _Training:
         # except after state has arrived from a peer, when `_known` is that peer's position.
         self._own = self._known = positions.read_position(trainer)
         self._has_stepped = False
-        # a loaded checkpoint that must not be overwritten
+        # A loaded checkpoint that must not be overwritten.
         self._dropped_file: os.stat_result | None = None
         self._show_loss_at = 0  # the next step at which to report the loss
         self._loaders: Any = None  # the loaders that already have their own order

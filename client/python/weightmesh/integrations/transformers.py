@@ -268,7 +268,7 @@ class _Training(transformers.TrainerCallback):
         if not self._is_cut_short and self._replica.stop_handler.conclude():
             self._is_cut_short = self._trainer.control.should_training_stop = True
             if self._args.save_total_limit == 1:
-                # or the Trainer deletes the new checkpoint
+                # Otherwise the Trainer's final clean-up would delete the new checkpoint.
                 self._state.best_model_checkpoint = None
 
     def on_epoch_end(self, *unused: object, **unused_too: object) -> None:

@@ -21,7 +21,7 @@ CHECKPOINT_MARK = "checkpoint-of-weightmesh"
 CHECKPOINT_GRACE_SECONDS = 120  # the same for such a trainer, whose upload may be slow
 # How long to wait after SIGKILL. A process that is stuck on a dead disk or GPU never ends.
 _KILL_SECONDS_MAX = 30
-_PAUSE_SECONDS = 0.02
+_PAUSE_SECONDS = 0.02  # between two checks for ended children; it delays each exit
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 # Indices into the result of `_fields`.

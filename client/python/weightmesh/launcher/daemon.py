@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, Callable
 
 _READY_SECONDS_MAX = 60  # generous, for an overloaded machine; a crash is seen at once
-_PAUSE_SECONDS = 0.05
-_MESSAGE_BYTES_MAX = 4096
+_PAUSE_SECONDS = 0.05  # between two checks of whether a starting daemon has died
+_MESSAGE_BYTES_MAX = 4096  # ample for the few lines of one notification
 _LOG_BYTES_SHOWN = 2000  # the tail of the log that is searched for the cause of a failure
 
 

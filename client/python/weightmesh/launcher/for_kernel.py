@@ -27,7 +27,7 @@ from .programs import Programs
 from .signals import Signals
 from .trainer_monitor import describe_wait
 
-_WATCH_SECONDS = 0.25
+_WATCH_SECONDS = 0.25  # between two checks of the daemon; a request wakes us at once
 
 
 class _KernelLaunch(Launch):

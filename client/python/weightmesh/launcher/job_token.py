@@ -11,7 +11,7 @@ import re
 import secrets
 
 VARIABLE = "WEIGHTMESH_TOKEN"
-_BYTES = 32
+_BYTES = 32  # 256 random bits
 _FILE_BYTES_MAX = 4096  # never read more, in case the user names a wrong, huge file
 
 

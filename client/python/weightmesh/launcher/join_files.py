@@ -28,7 +28,7 @@ from .messages import Stop
 from .slurm import SlurmTask
 
 VARIABLE = "WEIGHTMESH_SHARED_FOLDER"
-_PAUSE_SECONDS = 0.1
+_PAUSE_SECONDS = 0.1  # between two listings of the shared folder
 _FIX = f"set {VARIABLE} to a folder that all nodes share, and in which you can write"
 _ENDED = "ended: "  # begins a withdrawn file
 

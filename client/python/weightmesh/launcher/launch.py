@@ -43,7 +43,7 @@ from .signals import ENDING, Signals
 from .trainers import Trainers
 from .trainer_monitor import STOPPED, TOO_LATE, TrainerMonitor
 
-_PAUSE_SECONDS = 0.25
+_PAUSE_SECONDS = 0.25  # the polling interval while the launch ends; a signal wakes us at once
 # How long the daemon may take to tell the other machines that we leave, before it is killed.
 _DRAIN_SECONDS_MAX = 60
 _ONE_FOLDER = (

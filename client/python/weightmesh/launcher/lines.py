@@ -27,7 +27,7 @@ class Lines:
         self._prefixes = prefixes
         self._held = [b""] * len(prefixes)
         self._open: int | None = None  # the source whose unfinished line was written last
-        # sources whose open line we ended; their next newline is dropped
+        # Sources whose open line we ended; their next newline is dropped.
         self._cut: set[int] = set()
         self._status = b""  # the status that is on the screen
 

@@ -16,7 +16,7 @@ from .messages import say
 # How long to wait for an earlier launch to free the port. A launcher that was killed ends its
 # trainers and its daemon within this time.
 _PREDECESSOR_SECONDS = 10
-_PAUSE_SECONDS = 0.2
+_PAUSE_SECONDS = 0.2  # between two tries of the port
 # The ports to use if the default one is taken. They lie below Linux's ephemeral ports.
 _SPARE_PORTS = range(20000, 30000)
 _PRIVATE = "10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"

@@ -19,7 +19,7 @@ from typing import Collection, Sequence
 
 from .lines import Lines
 
-_READ_BYTES = 1 << 16
+_READ_BYTES = 1 << 16  # the default capacity of a pipe on Linux
 _TICK_SECONDS = 0.1  # the polling interval while a line is unfinished
 # A line that stays unfinished for this long is a prompt or a progress bar.
 _PROMPT_SECONDS = 0.3

@@ -23,8 +23,8 @@ WARNING = signal.SIGUSR1, signal.SIGUSR2  # a scheduler's advance warnings
 _OTHERS = *WARNING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH
 # A signal to all processes of a job reaches all within this time.
 _SPREAD_SECONDS = 0.3
-_BYTES_MAX = 4096
-_PAUSE_MILLISECONDS = 5
+_BYTES_MAX = 4096  # per read of a pipe, which has one byte for each signal
+_PAUSE_MILLISECONDS = 5  # short, because the trainers run on until this wait is over
 
 
 def forwarded_signals() -> list[signal.Signals]:

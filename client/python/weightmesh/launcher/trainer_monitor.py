@@ -19,7 +19,7 @@ from .node import Node
 from .signals import ENDING, WARNING, Signals
 from .trainers import Trainers
 
-_WATCH_SECONDS = 0.25
+_WATCH_SECONDS = 0.25  # one pass of the loop; a signal or an exit wakes it at once
 _SIGNALS_UNTIL_KILL = 3  # the third Ctrl-C or SIGTERM kills the trainers
 # A trainer that exits this soon after SIGUSR1 or SIGUSR2 has saved and stopped, even with code 0.
 # It has not finished the job.
