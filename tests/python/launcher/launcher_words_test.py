@@ -50,6 +50,15 @@ class Launches(JobTest):
             launch.line_for_others()[4:], ["--max-restarts", "2", "-m", "package", *words]
         )
 
+    def test_the_printed_line_hides_the_password_and_the_query_of_a_url(self):
+        url = "https://user:hunter2@store.test/run.pt?signature=swordfish"
+        options = "--replicas=1", "--address=127.0.0.1", "--port=0"
+        launch = self.launch(*options, *python("tell('ready', words=sys.argv)"), url)
+        self.assertEqual(launch.events("ready")[0]["words"][1:], [url])
+        launch.says(r"fill in the \*\*\* of the URL")
+        self.assertIn("https://***@store.test/run.pt?***", launch.errors())
+        self.assertNotRegex(launch.errors(), "hunter2|swordfish")
+
     def test_certificates_are_valid_whatever_the_clock_says(self):
         launch = self.launch(TRAINER)
         folder = launch.says(r"--tls=(\S+)/operator/user")[1]
