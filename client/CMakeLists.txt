@@ -35,14 +35,14 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/participation.cc
   src/entry/retry_policy.cc
   src/entry/start_choice.cc
-  src/global/batch_watch.cc
+  src/global/same_batch_detector.cc
   src/global/code.cc
   src/global/fresh_weights.cc
-  src/global/gather.cc
+  src/global/pending_updates.cc
   src/global/global_model.cc
-  src/global/joining.cc
+  src/global/join_progress.cc
   src/global/layout.cc
-  src/global/meeting.cc
+  src/global/consensus_exchange.cc
   src/global/message.cc
   src/global/orthogonalize.cc
   src/global/outbox.cc
@@ -52,7 +52,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/protocol.cc
   src/global/record.cc
   src/global/repair.cc
-  src/global/roster.cc
+  src/global/membership.cc
   src/global/table_step.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
@@ -85,12 +85,12 @@ add_library(weightmesh_client_objects OBJECT
   src/round/session.cc
   src/transfer/donor.cc
   src/transfer/transfer.cc
-  src/updater/follow_watch.cc
-  src/updater/loads.cc
-  src/updater/move_watch.cc
+  src/updater/sync_monitor.cc
+  src/updater/load_tracker.cc
+  src/updater/update_monitor.cc
   src/updater/passes.cc
   src/updater/schedule.cc
-  src/updater/turns.cc
+  src/updater/update_queue.cc
   src/updater/updater.cc
   src/weights/change_watch.cc
   src/weights/code_kernels.cc

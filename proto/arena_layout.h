@@ -150,7 +150,7 @@ constexpr bool Streams(WireFormat wire, uint32_t fragments) {
   return fragments != 0 || IsModulo(wire);
 }
 
-// A run with a global model moves its weights by parcels (mail.h). Its rounds carry only their
+// A run with a global model moves its weights by datagrams (mail.h). Its rounds carry only their
 // StepRecord, so a fragment has one segment of one parameter.
 inline bool HasEmptyRounds(const std::vector<uint64_t>& bounds, uint32_t fragments) {
   return fragments != 0 && bounds.size() == 2 && bounds.back() == 1;

@@ -1,5 +1,5 @@
 // The messages between a trainer and its daemon about a *mailbox*, through which the replicas of a
-// run send each other *parcels*. A mailbox has a connection of its own to the attach socket.
+// run send each other *datagrams*. A mailbox has a connection of its own to the attach socket.
 //
 //   trainer -> daemon   kMailRequest
 //   daemon  -> trainer  kArena            the window: its size, and one descriptor
@@ -7,8 +7,8 @@
 //   both ways           kMailNotes *
 //   trainer -> daemon   kMailReport *     for operators
 //
-// The window has `slots` slots for parcels that leave, and then as many for those that arrive. Only
-// trainers read the bytes. As with datagrams, a parcel may be lost, repeated or overtaken.
+// The window has `slots` slots for datagrams that leave, and then as many for those that arrive.
+// Only trainers read the bytes. A datagram may be lost, repeated or overtaken.
 #pragma once
 
 #include <cstdint>
@@ -38,7 +38,7 @@ struct Request {
 struct Note {
   enum class Kind : uint32_t {
     kSend = 1,     // from the trainer: the slot holds `bytes` for `peer`
-    kSent = 2,     // the slot is free again; `bytes`: the size of parcels that suits `peer`
+    kSent = 2,     // the slot is free again; `bytes`: the size of datagrams that suits `peer`
     kArrived = 3,  // the slot holds `bytes` from `peer`
     kRead = 4,     // from the trainer: that slot is free again
   };

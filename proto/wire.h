@@ -31,9 +31,9 @@ constexpr uint64_t kFirstWeights = ~uint64_t{0};
 // `round` is the chunk's position (daemon/core/transfer/chunk_window.h).
 constexpr uint64_t kChunk = kFirstWeights - 1;
 constexpr uint64_t kChunkAcknowledged = kFirstWeights - 2;
-// The same of a request for the next parcel of a mailbox (mail.h). Its `round` is the most bytes
+// The same of a request for the next datagram of a mailbox (mail.h). Its `round` is the most bytes
 // that the reader takes, and that of the data is their number.
-constexpr uint64_t kParcel = kFirstWeights - 3;
+constexpr uint64_t kDatagram = kFirstWeights - 3;
 
 // A bit of PullRequestFrame::remaining_ms. Earlier releases never set it, and read it as a long
 // time.

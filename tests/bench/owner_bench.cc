@@ -32,7 +32,7 @@ class OwnerSubject {
     }
     model_.Found(0);
     protocol_.context().latency = 0;
-    protocol_.SetRoster(std::vector<mail::Member>{{1}, {2}});
+    protocol_.SetMembership(std::vector<mail::Member>{{1}, {2}});
     sched_getaffinity(0, sizeof allowed_, &allowed_);
   }
 
@@ -53,7 +53,7 @@ class OwnerSubject {
   }
 
  private:
-  // The other replica says that it is rounded, so this one owns all segments.
+  // The other replica says that it is quantized, so this one owns all segments.
   void SubmitUpdates() {
     protocol_.context().outbox.Forget(2);
     ++number_;
@@ -64,7 +64,7 @@ class OwnerSubject {
                                 .tags = {{2, number_}},
                                 .steps = 10,
                                 .code = codes_[0]};
-      protocol_.Receive(2, {.messages = {update}, .is_rounded = true});
+      protocol_.Receive(2, {.messages = {update}, .is_quantized = true});
       update.code = codes_[1];
       protocol_.updates().Submit(update);
     }

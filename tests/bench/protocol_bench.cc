@@ -39,14 +39,14 @@ class ProtocolSubject {
   double JoinSeconds() {
     double seconds = INFINITY;
     TimeOnCpu(&seconds, [this] {
-      SetRoster(/*joins=*/true);
+      SetMembership(/*joins=*/true);
       const auto record =
           std::make_shared<global::Record>(global::Record{.version = {1, 1}, .pieces = {{}}});
       for (uint32_t copies = 0; copies < layout_.count();) {
         protocol_.SetTime(now_ += global::Protocol::kTickSeconds);
-        for (const auto& [to, ask] : TakeMessages(Kind::kAsk)) {
+        for (const auto& [to, request] : TakeMessages(Kind::kRequest)) {
           Receive(to, {.kind = Kind::kCopy,
-                       .segment = ask.segment,
+                       .segment = request.segment,
                        .version = record->version,
                        .code = code_,
                        .record = record});
@@ -59,7 +59,7 @@ class ProtocolSubject {
 
   // The mean of the schedule's decisions and one tick. The messages are not counted.
   double StepSeconds(uint64_t steps) {
-    SetRoster(/*joins=*/false);
+    SetMembership(/*joins=*/false);
     global::Schedule schedule(&layout_);
     std::deque<uint32_t> open;
     double sum = 0;
@@ -88,8 +88,8 @@ class ProtocolSubject {
   }
 
  private:
-  void SetRoster(bool joins) {
-    protocol_.SetRoster(
+  void SetMembership(bool joins) {
+    protocol_.SetMembership(
         std::vector<mail::Member>{{.id = kSelf, .is_joining = joins}, {2}, {3}, {4}});
   }
   void Receive(global::PeerId from, const global::Message& message) {
@@ -97,7 +97,7 @@ class ProtocolSubject {
   }
   std::vector<std::pair<global::PeerId, global::Message>> TakeMessages(Kind kind) {
     std::vector<std::pair<global::PeerId, global::Message>> messages;
-    while (const auto taken = protocol_.TakeParcel(0, {1, [](auto) { return 1 << 20; }})) {
+    while (const auto taken = protocol_.TakeDatagram(0, {1, [](auto) { return 1 << 20; }})) {
       protocol_.Sent(0);
       for (const global::Message& message : taken->second.messages) {
         if (message.kind == kind) messages.emplace_back(taken->first, message);

@@ -1,8 +1,9 @@
-// Fuzz target: other replicas send arbitrary parcels to the protocol of a global model, while its
+// Fuzz target: other replicas send arbitrary datagrams to the protocol of a global model, while its
 // trainer steps, loads weights and meets them.
 //
-// The input is a list of steps: each has a byte for its kind, and then its values. A parcel is raw
-// bytes with a right checksum, or a message whose small numbers often name what the replica has.
+// The input is a list of steps: each has a byte for its kind, and then its values. A datagram is
+// raw bytes with a right checksum, or a message whose small numbers often name what the replica
+// has.
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
@@ -18,24 +19,24 @@ namespace {
 
 namespace global = client::global;
 
-constexpr int kParcelStepsMax = 200;
+constexpr int kDatagramStepsMax = 200;
 constexpr uint32_t kOwnSender = 1;
 
-class Parcels {
+class Datagrams {
  public:
-  explicit Parcels(Input* input) : input_(*input) { (void)updater_.Found(weights_, 0); }
+  explicit Datagrams(Input* input) : input_(*input) { (void)updater_.Found(weights_, 0); }
 
   void Run() {
-    SetRoster(0b111);
-    for (int step = 0; step < kParcelStepsMax && !input_.AtEnd(); ++step) {
+    SetMembership(0b111);
+    for (int step = 0; step < kDatagramStepsMax && !input_.AtEnd(); ++step) {
       One();
       while (std::optional<global::Reduction> reduction = protocol_.TakeReduction()) {
         reduction->Compute(&scratch_);
         protocol_.Finish(&*reduction);
       }
       // Whatever it has heard, the replica sends only what fits a slot, and what others can read.
-      while (const auto taken = protocol_.TakeParcel(0, {1, [](auto) { return 4096; }})) {
-        if (!ReadParcel(Write(taken->second), 0, layout_).has_value()) std::abort();
+      while (const auto taken = protocol_.TakeDatagram(0, {1, [](auto) { return 4096; }})) {
+        if (!ReadDatagram(Write(taken->second), 0, layout_).has_value()) std::abort();
         protocol_.Sent(0);
       }
     }
@@ -66,14 +67,14 @@ class Parcels {
         for (int tick = input_.Byte() % 32; tick >= 0; --tick) protocol_.SetTime(now_ += 0.5);
         return;
       case 6:
-        return SetRoster(input_.Byte());
+        return SetMembership(input_.Byte());
       case 7:
         return updater_.NoteSet();
       case 8:
-        if (protocol_.meeting().state() == global::Meeting::State::kNone)
-          return updater_.BeginMeeting(1 + input_.Byte() % 2, 2, false, protocol_);
+        if (protocol_.consensus().state() == global::ConsensusExchange::State::kNone)
+          return updater_.BeginConsensus(1 + input_.Byte() % 2, 2, false, protocol_);
         Advance();
-        return updater_.EndMeeting(protocol_);
+        return updater_.EndConsensus(protocol_);
       default:
         for (float& weight : x_) weight += 0.01F;
         updater_.BeginStep({.step = ++step_, .step_seconds = 0.1}, protocol_);
@@ -87,12 +88,12 @@ class Parcels {
   }
 
   // The low bits say who is there, and the next ones who is in another site.
-  void SetRoster(uint8_t bits) {
+  void SetMembership(uint8_t bits) {
     std::vector<mail::Member> members;
     for (uint64_t id = 1; id <= 4; ++id) {
       if ((bits >> (id - 1) & 1) != 0) members.push_back({id, 1U + (bits >> (id + 3) & 1U)});
     }
-    protocol_.SetRoster(members);
+    protocol_.SetMembership(members);
   }
 
   uint64_t Near(uint64_t known) {
@@ -109,7 +110,7 @@ class Parcels {
     const global::Segment& segment = layout_.segments[message.segment];
     global::Record record = model_.RecordOf(message.segment);
     message.version = {Near(record.version.training), Near(record.version.id), Near(step_)};
-    message.step = Near(step_), message.steps = Near(3), message.meeting = Near(0);
+    message.step = Near(step_), message.steps = Near(3), message.consensus = Near(0);
     message.detail = Near(2), message.since = Near(record.version.training);
     for (int count = input_.Byte() % 4 == 3 ? 2 : 1; count > 0; --count) {
       message.tags.push_back(
@@ -119,7 +120,7 @@ class Parcels {
     message.weight = Near(1);
     message.spreads.assign(segment.pieces.size(), static_cast<float>(input_.Byte()));
     if (message.kind == Kind::kCopy) {
-      record.origin = Near(record.origin), record.meeting = message.meeting;
+      record.origin = Near(record.origin), record.consensus = message.consensus;
       if (input_.Byte() % 2 != 0) record.senders.clear();
       record.Add(message.tags);
       message.record = std::make_shared<global::Record>(record);
@@ -137,12 +138,12 @@ class Parcels {
     return message;
   }
 
-  std::vector<uint8_t> Write(const global::Parcel& parcel) const {
-    size_t size = global::kParcelHeaderBytes;
-    for (const global::Message& message : parcel.messages) size += BytesMax(message);
-    if (size > ParcelBytesMax(layout_)) std::abort();
+  std::vector<uint8_t> Write(const global::Datagram& datagram) const {
+    size_t size = global::kDatagramHeaderBytes;
+    for (const global::Message& message : datagram.messages) size += BytesMax(message);
+    if (size > DatagramBytesMax(layout_)) std::abort();
     std::vector<uint8_t> bytes(size);
-    bytes.resize(WriteParcel(parcel, 0, bytes));
+    bytes.resize(WriteDatagram(datagram, 0, bytes));
     return bytes;
   }
 
@@ -150,8 +151,8 @@ class Parcels {
     const uint64_t checksum =
         XXH3_64bits_withSeed(bytes.data() + sizeof checksum, bytes.size() - sizeof checksum, 0);
     std::memcpy(bytes.data(), &checksum, sizeof checksum);
-    if (const auto parcel = ReadParcel(bytes, 0, layout_))
-      protocol_.Receive(1 + input_.Byte() % 5, *parcel);
+    if (const auto datagram = ReadDatagram(bytes, 0, layout_))
+      protocol_.Receive(1 + input_.Byte() % 5, *datagram);
   }
 
   Input& input_;
@@ -176,6 +177,6 @@ class Parcels {
 
 extern "C" int LLVMFuzzerTestOneInput(const uint8_t* data, size_t size) {
   weightmesh::fuzz::Input input(data, size);
-  weightmesh::fuzz::Parcels(&input).Run();
+  weightmesh::fuzz::Datagrams(&input).Run();
   return 0;
 }

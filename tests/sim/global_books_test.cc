@@ -36,7 +36,7 @@ class Audit {
 
   // Ends the run with a consensus. Returns the updates that its replicas report as dropped.
   uint64_t Close() {
-    EXPECT_EQ(world_.Meet(), world_.replicas.size());
+    EXPECT_EQ(world_.RunConsensus(), world_.replicas.size());
     std::map<PeerId, uint64_t> found;
     for (uint32_t k = 0; k < world_.layout.count(); ++k) CheckSegment(k, &found);
     uint64_t all_dropped = 0;
@@ -89,7 +89,7 @@ class Audit {
     for (const auto& [step, replicas] : steps) {
       const size_t count =
           std::max<size_t>(step.tags.size() - std::ranges::count(step.tags, 0, &Tag::count),
-                           step.meeting != 0 ? 0 : replicas);
+                           step.consensus != 0 ? 0 : replicas);
       for (const Tag& tag : step.tags) {
         EXPECT_TRUE(seen.insert(NameOf(k, tag)).second) << "an update counts twice";
         if (tag.count == 0) continue;
@@ -131,7 +131,7 @@ TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) 
   }
 }
 
-TEST(SimGlobalBooks, LostParcelsAndJoinsCostNoUpdate) {
+TEST(SimGlobalBooks, LostDatagramsAndJoinsCostNoUpdate) {
   for (const uint64_t site : {0, 1}) {
     GlobalWorld world(6, TestSeed(), 2048, {site, 2 * site});
     Audit audit(&world);
@@ -141,15 +141,15 @@ TEST(SimGlobalBooks, LostParcelsAndJoinsCostNoUpdate) {
     world.RunFor(20);
     world.faults = 0;
     EXPECT_EQ(audit.Close(), 0);
-    EXPECT_TRUE(world.lapses.empty());
+    EXPECT_TRUE(world.problems.empty());
   }
 }
 
 TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndAJoin) {
-  GlobalWorld world(3, TestSeed(), 5 * Rota::kLooksMax * 1024, {0}, 1, /*owners=*/1000);
-  ASSERT_GT(world.layout.count(), 3 * Rota::kLooksMax);
+  GlobalWorld world(3, TestSeed(), 5 * RoundRobin::kBatchMax * 1024, {0}, 1, /*owners=*/1000);
+  ASSERT_GT(world.layout.count(), 3 * RoundRobin::kBatchMax);
   Audit audit(&world);
-  world.parcel_bytes = 1 << 18;
+  world.datagram_bytes = 1 << 18;
   world.faults = 0.02;
   world.RunFor(1);
   world.replicas.at(1).hangs_until = world.now() + 2;
@@ -162,7 +162,7 @@ TEST(SimGlobalBooks, AModelOfMoreSegmentsThanATickLooksAtOutlivesLossesAHangAndA
   audit.Close();
 }
 
-// The link carries a rounded model in 15 exchanges, or in 100.
+// The link carries a quantized model in 15 exchanges, or in 100.
 TEST(SimGlobalBooks, LateUpdatesEnterAndVeryLateOnesAreDroppedOpenly) {
   for (const uint64_t site : {0, 1}) {
     for (const bool is_very_late : {false, true}) {
@@ -173,14 +173,14 @@ TEST(SimGlobalBooks, LateUpdatesEnterAndVeryLateOnesAreDroppedOpenly) {
       world.RunFor(0.15);
       slow.downlink_rate = is_very_late ? 400 : 3000;
       world.RunFor(150);
-      const Counts counts = slow.protocol.context().counts;
+      const Counters counts = slow.protocol.context().counts;
       world.RunFor(200);
-      const Counts& now = slow.protocol.context().counts;
+      const Counters& now = slow.protocol.context().counts;
       EXPECT_GT(now.settled_updates, counts.settled_updates + 15);
       EXPECT_EQ(is_very_late ? now.updates - counts.updates
                              : now.dropped_updates - counts.dropped_updates,
                 0);
-      EXPECT_EQ(world.lapses.contains({1, Lapse::kDropped}), is_very_late);
+      EXPECT_EQ(world.problems.contains({1, SyncProblem::kDropped}), is_very_late);
       slow.downlink_rate = INFINITY;
       world.RunFor(20);
       EXPECT_EQ(audit.Close(), now.dropped_updates) << "the others lose none";

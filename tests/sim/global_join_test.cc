@@ -32,20 +32,20 @@ struct JoinWorld : GlobalWorld {
   // Returns at the joiner's first step.
   Replica& Join() {
     Add(/*joins=*/true);
-    for (auto& [id, replica] : replicas) ShowRoster(&replica);
+    for (auto& [id, replica] : replicas) ShowMembership(&replica);
     Replica& joiner = replicas.at(last_id);
     for (const double end = now() + 100; joiner.is_joining && now() < end;) RunFor(kTick / 2);
     return joiner;
   }
   bool IsOwner(PeerId id) {
     return std::ranges::any_of(replicas, [id](auto& each) {
-      return std::ranges::count(each.second.protocol.context().roster.owners(), id) > 0;
+      return std::ranges::count(each.second.protocol.context().membership.owners(), id) > 0;
     });
   }
   // After a consensus: the largest difference between the moves of two weights of one segment. A
-  // rounded copy has about 1000 times kMove.
+  // quantized copy has about 1000 times kMove.
   float RoundingInModel() {
-    EXPECT_EQ(Meet(), replicas.size());
+    EXPECT_EQ(RunConsensus(), replicas.size());
     std::vector<float> moves = replicas.begin()->second.x;
     for (auto& [id, replica] : replicas) EXPECT_TRUE(replica.x == moves) << id;
     std::ranges::transform(moves, start, moves.begin(), std::minus());
@@ -67,9 +67,9 @@ TEST(SimGlobalJoin, OnASlowLinkItTrainsFirstAndOwnsOnlyWhenEachSegmentHasComeOnc
     const double begun = world.now();
     GlobalWorld::Replica& joiner = world.Join();
     EXPECT_LT(world.now() - begun, kExactSeconds / 2);
-    EXPECT_TRUE(joiner.protocol.joining().is_brief());
+    EXPECT_TRUE(joiner.protocol.join_progress().is_brief());
     EXPECT_EQ(world.copies[32], 0);
-    while (!joiner.model.rounded().empty() && world.now() < 200) {
+    while (!joiner.model.quantized().empty() && world.now() < 200) {
       ASSERT_FALSE(world.IsOwner(4));
       world.RunFor(GlobalWorld::kTick / 2);
     }
@@ -80,7 +80,7 @@ TEST(SimGlobalJoin, OnASlowLinkItTrainsFirstAndOwnsOnlyWhenEachSegmentHasComeOnc
     EXPECT_EQ(world.copies[8], world.layout.count());
     EXPECT_EQ(world.copies[32], world.layout.count());
     EXPECT_EQ(joiner.protocol.context().counts.dropped_updates, 0);
-    EXPECT_TRUE(world.lapses.empty());
+    EXPECT_TRUE(world.problems.empty());
   }
 }
 
@@ -93,7 +93,7 @@ TEST(SimGlobalJoin, ItCountsAsSlowOnlyIfItsLinkCannotCarryTheSteps) {
     GlobalWorld::Replica& joiner = world.Join();
     joiner.downlink_rate /= is_slow ? 10 : 1;
     const Context& context = joiner.protocol.context();
-    const Counts& others = world.replicas.at(1).protocol.context().counts;
+    const Counters& others = world.replicas.at(1).protocol.context().counts;
     const auto pace = [&] { return static_cast<double>(others.updates) / world.now(); };
     const double before = pace();
     while (!context.is_left_out() && world.now() < (is_slow ? 600 : 100)) world.RunFor(0.2);
@@ -119,15 +119,15 @@ TEST(SimGlobalJoin, ItWaitsForTheExactStateIfThatTakesFewSteps) {
   world.RunFor(1);
   GlobalWorld::Replica& joiner = world.Join();
   EXPECT_FALSE(joiner.is_joining);
-  EXPECT_FALSE(joiner.protocol.joining().is_brief());
-  EXPECT_TRUE(joiner.model.rounded().empty());
+  EXPECT_FALSE(joiner.protocol.join_progress().is_brief());
+  EXPECT_TRUE(joiner.model.quantized().empty());
 }
 
 TEST(SimGlobalJoin, AConsensusWaitsForTheExactValues) {
   JoinWorld world(2);
   GlobalWorld::Replica& joiner = world.Join();
   world.RunFor(2.5);
-  ASSERT_FALSE(joiner.model.rounded().empty());
+  ASSERT_FALSE(joiner.model.quantized().empty());
   EXPECT_FALSE(joiner.protocol.HasCompany());
   EXPECT_LT(world.RoundingInModel(), JoinWorld::kMove);
 }
@@ -147,13 +147,13 @@ TEST(SimGlobalJoin, IfAllExactReplicasDieTheJoinersTrainOnAndSaySo) {
   world.Kill(1);
   world.RunFor(120);
   EXPECT_TRUE(world.IsOwner(2) && world.IsOwner(3));
-  EXPECT_TRUE(world.lapses.contains({2, Lapse::kRounded}) ||
-              world.lapses.contains({3, Lapse::kRounded}));
+  EXPECT_TRUE(world.problems.contains({2, SyncProblem::kQuantized}) ||
+              world.problems.contains({3, SyncProblem::kQuantized}));
   EXPECT_GT(world.RoundingInModel(), 100 * JoinWorld::kMove);
 }
 
 TEST(SimGlobalJoin, AfterAnyFaultsNoRoundingIsInTheModelUnlessAReplicaHasSaidSo) {
-  // A rounded segment is on a branch that loses; in the last a slow joiner recovers in the
+  // A quantized segment is on a branch that loses; in the last a slow joiner recovers in the
   // consensus.
   std::vector<uint64_t> seeds = {215, 231, 347};
   for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 10); ++k)
@@ -170,8 +170,10 @@ TEST(SimGlobalJoin, AfterAnyFaultsNoRoundingIsInTheModelUnlessAReplicaHasSaidSo)
     world.faults = 0;
     world.RunFor(90);
     const float rounding = world.RoundingInModel();
-    const auto tells = [](const auto& lapse) { return lapse.second == Lapse::kRounded; };
-    EXPECT_TRUE(rounding < 10 * JoinWorld::kMove || std::ranges::any_of(world.lapses, tells))
+    const auto tells = [](const auto& problem) {
+      return problem.second == SyncProblem::kQuantized;
+    };
+    EXPECT_TRUE(rounding < 10 * JoinWorld::kMove || std::ranges::any_of(world.problems, tells))
         << rounding;
   }
 }

@@ -22,7 +22,7 @@ double MeanOf(std::span<const float> values) {
 
 // After a consensus.
 std::span<const float> EndOf(GlobalWorld* world) {
-  EXPECT_EQ(world->Meet(), world->replicas.size());
+  EXPECT_EQ(world->RunConsensus(), world->replicas.size());
   return world->replicas.begin()->second.x;
 }
 
@@ -119,7 +119,7 @@ TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
       if (world.step % every == 0) world.replicas.at(id).updater.NoteSet(tensors);
     };
     world.RunFor(40);
-    EXPECT_TRUE(world.lapses.empty());
+    EXPECT_TRUE(world.problems.empty());
     // The model follows before any consensus.
     return MeanOf(world.replicas.at(1).x) / static_cast<double>(world.step);
   };
@@ -141,7 +141,7 @@ TEST(SimGlobalScript, AReplicaThatOverwritesItsWeightsIsToldAndNoOtherIs) {
       if (id == 1 && loads) world.replicas.at(id).updater.NoteSet();
     };
     world.RunFor(loads ? 24 : 16);
-    EXPECT_EQ(world.lapses, (decltype(world.lapses){{1, Lapse::kUndone}})) << loads;
+    EXPECT_EQ(world.problems, (decltype(world.problems){{1, SyncProblem::kUndone}})) << loads;
   }
 }
 
@@ -152,7 +152,7 @@ TEST(SimGlobalScript, AReplicaThatPullsItsOwnWayIsNotTold) {
     for (float& weight : x) weight += id == 1 ? 1 : 0;
   };
   world.RunFor(60);
-  EXPECT_TRUE(world.lapses.empty());
+  EXPECT_TRUE(world.problems.empty());
 }
 
 TEST(SimGlobalScript, AReplicaThatHearsNothingOfTheOthersIsTold) {
@@ -161,27 +161,27 @@ TEST(SimGlobalScript, AReplicaThatHearsNothingOfTheOthersIsTold) {
   world.replicas.at(1).downlink_rate = 1e-3;
   world.replicas.at(1).side = 1;  // and no daemon tells of it
   world.RunFor(60);
-  EXPECT_EQ(world.lapses, (decltype(world.lapses){{1, Lapse::kNoSteps}}));
+  EXPECT_EQ(world.problems, (decltype(world.problems){{1, SyncProblem::kNoSteps}}));
 }
 
 // The rate falls a thousandfold, and returns. The library has seen its peak, or is told the rate.
 TEST(SimGlobalScript, AWarmRestartIsNoBadBatch) {
-  for (const bool is_told : {false, true}) {
+  for (const bool is_reported : {false, true}) {
     GlobalWorld world(2, 1, 1024);
     const auto rate = [&] {
       return world.step >= 2400 ? 1
-             : is_told          ? 1e-3
+             : is_reported      ? 1e-3
                                 : std::pow(1e-3, static_cast<double>(world.step) / 2400);
     };
     world.learn = [&](PeerId, std::vector<float>& x) {
-      world.terms.learning_rate = is_told ? rate() : 0;
+      world.terms.learning_rate = is_reported ? rate() : 0;
       for (float& weight : x) weight += static_cast<float>(rate());
     };
     world.RunFor(479.9);
     const double before = MeanOf(world.replicas.at(1).x);
     world.RunFor(4);
-    EXPECT_NEAR(MeanOf(EndOf(&world)) - before, 20, 1.1) << is_told;
-    EXPECT_EQ(world.anomalies, 0) << is_told;
+    EXPECT_NEAR(MeanOf(EndOf(&world)) - before, 20, 1.1) << is_reported;
+    EXPECT_EQ(world.anomalies, 0) << is_reported;
   }
 }
 

@@ -10,7 +10,7 @@ namespace {
 
 // Ends the run with a consensus, and returns its weights.
 std::vector<float> ExpectOneModel(GlobalWorld* world) {
-  EXPECT_EQ(world->Meet(), world->replicas.size());
+  EXPECT_EQ(world->RunConsensus(), world->replicas.size());
   GlobalWorld::Replica& first = world->replicas.begin()->second;
   for (auto& [id, replica] : world->replicas) {
     EXPECT_TRUE(replica.x == first.x) << id;
@@ -61,7 +61,7 @@ TEST(SimGlobal, HundredsOfReplicasOutliveAnOwnerAndTakeAJoiner) {
   for (const auto& [count, parameters] : {std::pair(256, 4096), {48, 48 * 1024}}) {
     GlobalWorld world(count, 1, parameters);
     world.RunFor(1.1);
-    const std::vector<PeerId>& owners = world.replicas.at(1).protocol.context().roster.owners();
+    const std::vector<PeerId>& owners = world.replicas.at(1).protocol.context().membership.owners();
     EXPECT_EQ(std::set(owners.begin(), owners.end()).size(), parameters / 1024);
     world.Kill(owners[0]);
     world.Add(/*joins=*/true);
@@ -75,7 +75,7 @@ TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
   world.replicas.at(1).delay = 3;
   world.RunFor(60);
   GlobalWorld::Replica& other = world.replicas.at(2);
-  EXPECT_EQ(std::ranges::count(other.protocol.context().roster.owners(), 1), 0);
+  EXPECT_EQ(std::ranges::count(other.protocol.context().membership.owners(), 1), 0);
   EXPECT_LT(other.updater.schedule().local_steps(), 3);
   ExpectTraining(&world, 0.9, 1.05);
 }
@@ -83,9 +83,9 @@ TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
 TEST(SimGlobal, ADownlinkThatCannotCarryTheStepsTakesItsTurnsAndGetsTheConsensus) {
   GlobalWorld world(5, 1, 1 << 16);
   GlobalWorld::Replica& slow = world.replicas.at(1);
-  slow.downlink_rate = 1000;  // a rounded model takes a minute, and an exact segment 16 s
+  slow.downlink_rate = 1000;  // a quantized model takes a minute, and an exact segment 16 s
   world.RunFor(500);
-  EXPECT_EQ(std::ranges::count(world.replicas.at(2).protocol.context().roster.owners(), 1), 0);
+  EXPECT_EQ(std::ranges::count(world.replicas.at(2).protocol.context().membership.owners(), 1), 0);
   for (uint32_t k = 0; k < world.layout.count(); ++k)
     EXPECT_GT(slow.model.VersionOf(k).step, world.step / 2) << k;
   ExpectTraining(&world, 0.93, 1.02);
@@ -96,7 +96,7 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
   for (auto& [id, replica] : world.replicas) replica.downlink_rate = 8000;
   world.RunFor(20);
   const auto owns = [&] {
-    return std::ranges::count(world.replicas.at(2).protocol.context().roster.owners(), 1) > 0;
+    return std::ranges::count(world.replicas.at(2).protocol.context().membership.owners(), 1) > 0;
   };
   world.replicas.at(1).hangs_until = world.now() + 100;
   world.RunFor(400);
@@ -113,12 +113,12 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
 TEST(SimGlobal, ALinkThatFallsToATenthSoonLosesItsSegmentsAndNoOtherDoes) {
   for (const uint32_t count : {3, 5}) {
     GlobalWorld world(count, 1, 1 << 17, {0}, 1, /*owners=*/32);
-    world.parcel_bytes = 4000;
+    world.datagram_bytes = 4000;
     for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = 64000;
     world.RunFor(30);
     world.replicas.at(1).downlink_rate = world.replicas.at(1).uplink_rate = 6400;
     world.RunFor(15);  // about 15 exchanges of the others
-    const std::vector<PeerId>& owners = world.replicas.at(2).protocol.context().roster.owners();
+    const std::vector<PeerId>& owners = world.replicas.at(2).protocol.context().membership.owners();
     for (auto& [id, each] : world.replicas) EXPECT_EQ(std::ranges::count(owners, id) == 0, id == 1);
   }
 }
@@ -128,7 +128,7 @@ TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
   constexpr double kRate = 16000;
   for (const bool starts_late : {true, false}) {
     GlobalWorld world(5, 1, 1 << 18, {0}, 1, /*owners=*/256);
-    world.parcel_bytes = 1000;
+    world.datagram_bytes = 1000;
     for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = kRate;
     GlobalWorld::Replica& late = world.replicas.at(1);
     const Context& context = late.protocol.context();
@@ -138,7 +138,7 @@ TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
     ASSERT_TRUE(context.is_left_out());
     late.downlink_rate = late.uplink_rate = kRate;
     world.RunFor(starts_late ? 40 : 250);
-    EXPECT_GT(context.roster.owned_parameters(), 0) << starts_late;
+    EXPECT_GT(context.membership.owned_parameters(), 0) << starts_late;
     ExpectOneModel(&world);
   }
 }
@@ -146,7 +146,8 @@ TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
 TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
   for (const uint32_t backlog_ms : {0, 250}) {
     GlobalWorld world(16, 1, 1 << 14);
-    for (auto& [id, each] : world.replicas) each.backlog_ms = backlog_ms, world.ShowRoster(&each);
+    for (auto& [id, each] : world.replicas)
+      each.backlog_ms = backlog_ms, world.ShowMembership(&each);
     world.replicas.at(1).delay = 3;
     world.RunFor(30);
     EXPECT_EQ(world.replicas.at(1).protocol.context().counts.late_updates == 0, backlog_ms != 0);
@@ -179,8 +180,8 @@ TEST(SimGlobal, AReplicaKnowsOfAConsensusAtItsStepUntilItTrainsOn) {
   Protocol& caller = world.replicas.at(1).protocol;
   const Context& other = world.replicas.at(2).protocol.context();
   EXPECT_FALSE(other.is_awaited());
-  caller.context().tempo.step += 10;
-  caller.Rest();
+  caller.context().trainer.step += 10;
+  caller.PauseUpdates();
   world.RunFor(1);
   EXPECT_TRUE(other.is_awaited());
   world.RunFor(2);
@@ -221,7 +222,7 @@ TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
 TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
   GlobalWorld world(4, 1);
   world.RunFor(10);
-  EXPECT_EQ(world.Meet([&] { world.Kill(2); }), 0);
+  EXPECT_EQ(world.RunConsensus([&] { world.Kill(2); }), 0);
   ExpectTraining(&world, 0.95, 1.02);
 }
 

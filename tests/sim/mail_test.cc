@@ -36,12 +36,12 @@ SimOptions TwoSites(uint32_t north, uint32_t south, double uplink_rate) {
 }
 
 struct Post {
-  explicit Post(SimOptions options, uint32_t parcel_bytes = 5000) : sim(std::move(options)) {
+  explicit Post(SimOptions options, uint32_t datagram_bytes = 5000) : sim(std::move(options)) {
     sim.Watch(&warnings);
     sim.StartAll();
     EXPECT_TRUE(RunUntilAll(&sim, absl::Minutes(1), Trains));
     for (uint32_t k = 0; k < sim.trainers(); ++k)
-      boxes.emplace_back(&sim, sim.trainer(k), parcel_bytes);
+      boxes.emplace_back(&sim, sim.trainer(k), datagram_bytes);
     sim.RunFor(absl::Seconds(kSeconds));
   }
   ~Post() { EXPECT_EQ(sim.Audit(), ""); }
@@ -115,7 +115,7 @@ TEST(SimMail, ASlowLinkHoldsNoOtherUp) {
   EXPECT_THAT(post.warnings.lines(), IsEmpty());
 }
 
-TEST(SimMail, AnEmptyRoundDoesNotWaitBehindTheParcelsOfASlowLink) {
+TEST(SimMail, AnEmptyRoundDoesNotWaitBehindTheDatagramsOfASlowLink) {
   SimOptions options = Machines(8);
   options.run.mode = Mode::kLockstep;
   options.links[0] = LinkOf(kRate / 10);

@@ -161,19 +161,19 @@ TEST(StreamLinks, AMessageIsLargeOnlyIfOthersFollowIt) {
   EXPECT_EQ(SegmentsQueuedOf(100), 3U);
 }
 
-TEST(StreamLinks, AParcelLeavesWholeAndTheNextOneWaits) {
+TEST(StreamLinks, ADatagramLeavesWholeAndTheNextOneWaits) {
   ScriptedStream stream({});
   stream.links.Connect({kPeer, "there", 4, kReceiveToken});
   stream.links.Accept(kPeer, stream.NewPipe());
-  const std::vector<std::byte> parcel(1 << 20);
+  const std::vector<std::byte> datagram(1 << 20);
   for (uint64_t id = 1; id <= 2; ++id) {
     PullRequest request = RequestOf(id);
-    request.oldest_round = Round{wire::kParcel};
+    request.oldest_round = Round{wire::kDatagram};
     stream.pipes[0]->Bring(
         FrameOf(MakeRequestFrame(kReceiveToken, request, /*takes_push=*/true).frame));
     stream.Settle();
-    stream.links.Send(DataFor(id), HostRegion(parcel), SendId{id});
-    EXPECT_EQ(stream.pipes[0]->unsent_bytes() >> 16, parcel.size() >> 16);
+    stream.links.Send(DataFor(id), HostRegion(datagram), SendId{id});
+    EXPECT_EQ(stream.pipes[0]->unsent_bytes() >> 16, datagram.size() >> 16);
   }
 }
 

@@ -125,7 +125,7 @@ Status Consensus::EndTraining(const weightmesh_weights* given, const WaitLimit& 
                               Weights* weights, weightmesh_agreement* result) {
   weightmesh_round round = {};
   Status status = replica_.EnterRound(given, weights, &round);
-  if (status.ok() && model_.global != nullptr) model_.global->Rest();
+  if (status.ok() && model_.global != nullptr) model_.global->PauseUpdates();
   // Pulls that still move are not cut off: if only one side mixed them, the mean would move.
   while (status.ok() && rounds()->HasPendingRound()) {
     const bool lets_run = plan_.request.mode != attach::Mode::kLockstep && !limit.IsOver() &&
@@ -374,7 +374,7 @@ Status Consensus::AverageGlobally(const Weights& weights, WaitLimit* limit,
   hard_end_ = limit->hard_end();
   session_.progress().SetText("waits until all replicas agree");
   Anomaly anomaly = Anomaly::kNone;
-  Status status = model_.global->Meet(
+  Status status = model_.global->RunConsensus(
       weights, {page.agreed_at.load(), page.agreed_replicas.load(), only_receives_}, limit,
       [this] { return EndsMeanRun(); }, &anomaly);
   if (anomaly != Anomaly::kNone) result->healed = result->rejoined = 1;

@@ -209,7 +209,7 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
 Status Participation::FetchGlobalModel(WaitLimit* limit) {
   bool is_brief = false;
   Status status = OpenGlobalModel(nullptr);
-  if (status.ok()) status = model_.global->FetchRounded(limit, &session_.progress(), &is_brief);
+  if (status.ok()) status = model_.global->FetchQuantized(limit, &session_.progress(), &is_brief);
   if (status.ok() && plan_.open_state != nullptr) status = fetcher_.FetchState(limit, is_brief);
   if (status.ok()) status = model_.global->Fetch(limit, &session_.progress());
   return session_.link().IsGone() ? session_.Gone() : status;

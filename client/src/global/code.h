@@ -17,7 +17,7 @@ using SharedCode = std::shared_ptr<const Code>;
 
 // Flags of a piece of an update.
 constexpr uint8_t kPlain = 1;    // no optimizer made this move, so it gets no outer step
-constexpr uint8_t kExact = 2;    // it is too large to be rounded, also on the way back
+constexpr uint8_t kExact = 2;    // it is too large to be quantized, also on the way back
 constexpr uint8_t kTrusted = 4;  // it is meant, however large it is
 // The script has replaced the weights. In a step: most replicas have, so the piece begins anew.
 constexpr uint8_t kReset = 8;

@@ -51,12 +51,12 @@ std::optional<double> ScoreCorrelation(std::span<const float> matrix, size_t col
 // Evenly spaced among the weights, so a tile of a small model may count several times.
 std::vector<std::optional<double>> ScoreSample(const Layout& layout,
                                                std::span<const float> values) {
-  const std::span<const Layout::Place> places = layout.PlacesIn(0, layout.parameters);
+  const std::span<const Layout::PieceRef> places = layout.PiecesIn(0, layout.parameters);
   uint64_t total = 0;
-  for (const Layout::Place place : places) total += layout.PieceAt(place).Grid().size();
+  for (const Layout::PieceRef place : places) total += layout.PieceAt(place).Grid().size();
   std::vector<std::optional<double>> scores;
   uint64_t passed = 0;
-  for (const Layout::Place place : places) {
+  for (const Layout::PieceRef place : places) {
     const Piece& piece = layout.PieceAt(place);
     const Piece::Rows grid = piece.Grid();
     if (grid.size() == 0) continue;

@@ -41,9 +41,9 @@ GlobalModel::GlobalModel(const Layout* layout)
 
 void GlobalModel::Count(uint32_t segment, int sign) {
   if (VersionOf(segment).training == 0) missing_ += sign;
-  const Record::Piece* books = RecordOf(segment).pieces.data();
+  const Record::Piece* recorded = RecordOf(segment).pieces.data();
   for (const Piece& piece : layout_.segments[segment].pieces) {
-    const int vote = books++->peak >= kTrainingPeak ? sign : -sign;
+    const int vote = recorded++->peak >= kTrainingPeak ? sign : -sign;
     if (piece.is_matrix) scratch_surplus_ += vote * int64_t{piece.size()};
   }
 }
@@ -58,7 +58,7 @@ void GlobalModel::EditRecord(uint32_t segment, const Edit& edit) {
   has_moved_[segment] = true;
 }
 
-std::vector<uint32_t> GlobalModel::TakeMoved() {
+std::vector<uint32_t> GlobalModel::TakeChangedSegments() {
   for (const uint32_t segment : moved_) has_moved_[segment] = false;
   return std::exchange(moved_, {});
 }
@@ -66,14 +66,14 @@ std::vector<uint32_t> GlobalModel::TakeMoved() {
 void GlobalModel::ForgetSteps(uint32_t segment) {
   segments_[segment].earlier.clear();
   segments_[segment].steps.clear();
-  rounded_.erase(segment);
+  quantized_.erase(segment);
 }
 
 std::span<float> GlobalModel::ValuesOf(uint32_t segment) {
   return values().subspan(layout_.segments[segment].first, layout_.segments[segment].size);
 }
 
-void GlobalModel::Read(Layout::Place place, uint64_t first, std::span<float> to) const {
+void GlobalModel::Read(Layout::PieceRef place, uint64_t first, std::span<float> to) const {
   const Piece& piece = layout_.PieceAt(place);
   const float* const values = &values_[layout_.segments[place.segment].first + piece.first];
   for (uint64_t row = 0; row < piece.rows; ++row) {
@@ -96,9 +96,9 @@ void GlobalModel::Found(uint64_t step) {
   changes_.clear();
 }
 
-void GlobalModel::Yield() {
+void GlobalModel::BeginJoin() {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
-    Confirm(k, {.id = is_rounded(k) ? 0 : VersionOf(k).id});
+    Confirm(k, {.id = is_quantized(k) ? 0 : VersionOf(k).id});
     ForgetSteps(k);
   }
   changes_.clear();
@@ -142,7 +142,7 @@ void GlobalModel::AddStep(const Message& step, bool is_owner) {
   AddCodes(segment, codes, ValuesOf(step.segment));
   EditRecord(step.segment, [&](Record& record) {
     state.earlier.push_back(std::exchange(record.version, After(step)));
-    record.meeting = step.meeting;
+    record.consensus = step.consensus;
     record.Add(step.tags);
     for (size_t k = 0; k < codes.size(); ++k) {
       if (std::isfinite(codes[k].note())) record.pieces[k].peak = codes[k].note();
@@ -159,7 +159,7 @@ void GlobalModel::AddStep(const Message& step, bool is_owner) {
     --kept;
   state.steps.erase(state.steps.begin(), kept);
   if (!is_followed_) return;
-  Owe(step.segment, step.code);
+  QueueChange(step.segment, step.code);
   for (size_t k = 0; k < codes.size(); ++k) {
     if ((codes[k].flags() & kSpike) != 0)
       changes_[step.segment].spikes.emplace(segment.pieces[k].number, step.detail);
@@ -173,7 +173,7 @@ void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool mo
     values[i] -= before;
   }
   if (!is_followed_) return;
-  if (moves_weights) Owe(segment, EncodeSegment(layout_.segments[segment], values, 32));
+  if (moves_weights) QueueChange(segment, EncodeSegment(layout_.segments[segment], values, 32));
   changes_[segment].is_exact = false;
   changes_[segment].has_merge |= !moves_weights;
 }
@@ -182,14 +182,14 @@ void GlobalModel::TakeCopy(const Message& copy, bool merges) {
   SetValues(copy.segment, DecodeSegment(layout_.segments[copy.segment], *copy.code), !merges);
   EditRecord(copy.segment, [&](Record& record) { record = *copy.record; });
   ForgetSteps(copy.segment);
-  if (copy.Is(Message::kMayRound)) rounded_.insert(copy.segment);
+  if (copy.Is(Message::kQuantized)) quantized_.insert(copy.segment);
 }
 
 // Steps are small, and may overtake a copy.
 bool GlobalModel::Refine(const Message& copy) {
   const std::vector<Message>& steps = StepsOf(copy.segment);
   const size_t later = StepsSince(copy.segment, copy.version.id).value_or(SIZE_MAX);
-  if (copy.Is(Message::kMayRound) || later > steps.size() || rounded_.erase(copy.segment) == 0)
+  if (copy.Is(Message::kQuantized) || later > steps.size() || quantized_.erase(copy.segment) == 0)
     return false;
   const Segment& segment = layout_.segments[copy.segment];
   std::vector<float> values = DecodeSegment(segment, *copy.code);
@@ -203,16 +203,16 @@ void GlobalModel::Confirm(uint32_t segment, const Version& version) {
   EditRecord(segment, [&](Record& record) { record.version = version; });
 }
 
-void GlobalModel::Adopt(uint32_t segment) {
+void GlobalModel::AdoptQuantized(uint32_t segment) {
   EditRecord(segment, [&](Record& record) {
     record.version.id = HashOf(ValuesOf(segment));
-    record.meeting = 0;
+    record.consensus = 0;
   });
   ForgetSteps(segment);
 }
 
 // A trainer that pauses takes no changes, so they are summed before they outgrow the model.
-void GlobalModel::Owe(uint32_t segment, SharedCode step) {
+void GlobalModel::QueueChange(uint32_t segment, SharedCode step) {
   Change& change = changes_[segment];
   change.steps.push_back(std::move(step));
   const Segment& shape = layout_.segments[segment];

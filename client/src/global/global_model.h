@@ -2,7 +2,8 @@
 // segment, and with what the replica's weights x have yet to get of them. It outlives the replica's
 // sessions. Pure.
 //
-// Two replicas whose segments have the same Version::id have the same bits, unless one is_rounded.
+// Two replicas whose segments have the same Version::id have the same bits, unless one
+// is_quantized.
 #pragma once
 
 #include <algorithm>
@@ -39,18 +40,18 @@ class GlobalModel {
   std::span<float> values() { return values_; }
   std::span<float> ValuesOf(uint32_t segment);
   // `to` is the flattened model from `first` on. Fills in the values that the piece has there.
-  void Read(Layout::Place place, uint64_t first, std::span<float> to) const;
+  void Read(Layout::PieceRef place, uint64_t first, std::span<float> to) const;
 
   // The values begin a new history.
   void Found(uint64_t step);
   // The replica joins: any version wins over its own. One that it has already need not travel.
-  void Yield();
+  void BeginJoin();
   void Forget();
 
   const Record& RecordOf(uint32_t segment) const { return segments_[segment].record; }
   const Version& VersionOf(uint32_t segment) const { return RecordOf(segment).version; }
-  bool is_rounded(uint32_t segment) const { return rounded_.contains(segment); }
-  const std::set<uint32_t>& rounded() const { return rounded_; }
+  bool is_quantized(uint32_t segment) const { return quantized_.contains(segment); }
+  const std::set<uint32_t>& quantized() const { return quantized_; }
   // How many segments have no version.
   uint32_t missing() const { return missing_; }
   // Whether most weights of the matrices have moved too far for fine-tuning.
@@ -59,7 +60,7 @@ class GlobalModel {
   // The higher one holds.
   void ProposeRegime(Regime regime) { regime_ = std::max(regime_, regime); }
   // The segments that have got another version since the last call.
-  std::vector<uint32_t> TakeMoved();
+  std::vector<uint32_t> TakeChangedSegments();
   // The last few, the newest last.
   const std::vector<Message>& StepsOf(uint32_t segment) const { return segments_[segment].steps; }
   // How many steps have followed the version `id`; nothing if it is long past, or of another
@@ -72,15 +73,15 @@ class GlobalModel {
   void AddStep(const Message& step, bool is_owner);
   // With `merges` x stays as it is, so its next update averages the two branches.
   void TakeCopy(const Message& copy, bool merges);
-  // Makes rounded values exact, if the copy is of their version or a recent one. Returns whether it
-  // was.
+  // Makes quantized values exact, if the copy is of their version or a recent one. Returns whether
+  // it was.
   bool Refine(const Message& copy);
   // Another replica has the same id.
   void Confirm(uint32_t segment, const Version& version);
-  // Rounded values become a branch of their own, because nobody has better ones.
-  void Adopt(uint32_t segment);
+  // Quantized values become a branch of their own, because nobody has better ones.
+  void AdoptQuantized(uint32_t segment);
 
-  // x is about to equal g. From now until Yield it is owed each change.
+  // x is about to equal g. From now until BeginJoin it is owed each change.
   void BeginFollowing();
   // By segment. Whoever applies one to x erases it.
   std::map<uint32_t, Change>& changes() { return changes_; }
@@ -98,14 +99,14 @@ class GlobalModel {
   void Count(uint32_t segment, int sign);
   void ForgetSteps(uint32_t segment);
   void SetValues(uint32_t segment, std::vector<float> values, bool moves_weights);
-  void Owe(uint32_t segment, SharedCode step);
+  void QueueChange(uint32_t segment, SharedCode step);
 
   const Layout& layout_;
   std::vector<float> values_;
   std::vector<State> segments_;
   std::map<uint32_t, Change> changes_;
   bool is_followed_ = false;
-  std::set<uint32_t> rounded_;
+  std::set<uint32_t> quantized_;
   uint32_t missing_ = 0;
   int64_t scratch_surplus_ = 0;  // weights
   Regime regime_ = Regime::kAdaptive;

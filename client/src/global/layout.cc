@@ -115,7 +115,7 @@ Layout::Layout(std::span<const TensorShape> tensors, uint32_t replicas) {
 
 void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
   segments.clear();
-  places_.clear();
+  piece_refs_.clear();
   pieces = 0;
   const uint32_t bytes_max = update_code::PieceBytes(2, most);
   std::optional<size_t> shared;  // the segment that collects small tensors
@@ -134,8 +134,8 @@ void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
       piece.tensor = k;
       piece.flat_first = flat_first + piece.offset;
       piece.first = std::exchange(segment.size, segment.size + piece.size());
-      places_.push_back({static_cast<uint32_t>(&segment - segments.data()),
-                         static_cast<uint32_t>(segment.pieces.size())});
+      piece_refs_.push_back({static_cast<uint32_t>(&segment - segments.data()),
+                             static_cast<uint32_t>(segment.pieces.size())});
       segment.pieces.push_back(piece);
     }
   }
@@ -144,15 +144,15 @@ void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
 }
 
 // Both the first and the last values of the pieces are in the order of their numbers.
-std::span<const Layout::Place> Layout::PlacesIn(uint64_t first, uint64_t count) const {
-  const auto ends_before = [&](Place place) {
+std::span<const Layout::PieceRef> Layout::PiecesIn(uint64_t first, uint64_t count) const {
+  const auto ends_before = [&](PieceRef place) {
     return PieceAt(place).flat_first + PieceAt(place).span() <= first;
   };
-  const auto begins_in_time = [&](Place place) {
+  const auto begins_in_time = [&](PieceRef place) {
     return PieceAt(place).flat_first < first + count;
   };
-  return {std::ranges::partition_point(places_, ends_before),
-          std::ranges::partition_point(places_, begins_in_time)};
+  return {std::ranges::partition_point(piece_refs_, ends_before),
+          std::ranges::partition_point(piece_refs_, begins_in_time)};
 }
 
 // The finalizer of SplitMix64.

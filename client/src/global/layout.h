@@ -1,6 +1,6 @@
 // Layout: how a global model is cut into segments. The same on all replicas of a run. Pure.
 //
-// A segment is a tile of a matrix, a stretch of another tensor, or several small tensors. Tiles are
+// A segment is a tile of a matrix, a range of another tensor, or several small tensors. Tiles are
 // about square, because the orthogonalization gains least from a few long rows.
 #pragma once
 
@@ -41,7 +41,7 @@ struct Piece {
 
     uint32_t size() const { return count * columns; }
   };
-  // All of a tile, or the whole rows in a stretch of a long table. Empty for other pieces.
+  // All of a tile, or the whole rows in a range of a long table. Empty for other pieces.
   Rows Grid() const;
   uint32_t size() const { return rows * columns; }
   // From its first value in the tensor to its last.
@@ -64,13 +64,13 @@ struct Layout {
 
   uint32_t count() const { return static_cast<uint32_t>(segments.size()); }
 
-  struct Place {
+  struct PieceRef {
     uint32_t segment = 0;
     uint32_t piece = 0;  // in it
   };
-  const Piece& PieceAt(Place place) const { return segments[place.segment].pieces[place.piece]; }
-  // The pieces that may have values in that stretch of the flattened model.
-  std::span<const Place> PlacesIn(uint64_t first, uint64_t count) const;
+  const Piece& PieceAt(PieceRef place) const { return segments[place.segment].pieces[place.piece]; }
+  // The pieces that may have values in that range of the flattened model.
+  std::span<const PieceRef> PiecesIn(uint64_t first, uint64_t count) const;
 
   std::vector<Segment> segments;
   uint64_t parameters = 0;
@@ -80,7 +80,7 @@ struct Layout {
   // With segments of at `most` so many parameters.
   void Fill(std::span<const TensorShape> tensors, uint64_t most);
 
-  std::vector<Place> places_;  // by Piece::number
+  std::vector<PieceRef> piece_refs_;  // by Piece::number
 };
 
 // The owner of each segment, among `replicas`. Owners get about equal bytes, and most segments keep

@@ -1,4 +1,4 @@
-// A parcel is a checksum, a byte of flags, and its messages. Most numbers are varints.
+// A datagram is a checksum, a byte of flags, and its messages. Most numbers are varints.
 #include "client/src/global/message.h"
 
 #define XXH_INLINE_ALL
@@ -9,9 +9,9 @@
 namespace weightmesh::client::global {
 namespace {
 
-// The flags of a parcel.
+// The flags of a datagram.
 constexpr uint8_t kSlowSender = 1;
-constexpr uint8_t kRoundedSender = 2;
+constexpr uint8_t kQuantizedSender = 2;
 
 // As varints.
 constexpr size_t kTagBytesMax = 14;
@@ -19,7 +19,7 @@ constexpr size_t kRecordHeaderBytesMax = 56;
 constexpr size_t kRecordPieceBytesMax = 14;
 constexpr size_t kRecordSenderBytesMax = 24;
 
-struct ParcelWriter {
+struct DatagramWriter {
   void Bytes(const void* from, size_t count) {
     if (count != 0) std::memcpy(next, from, count);
     next += count;
@@ -48,7 +48,7 @@ struct ParcelWriter {
   uint8_t* next;
 };
 
-struct ParcelReader {
+struct DatagramReader {
   void Bytes(void* to, size_t count) {
     is_ok &= count <= left.size();
     if (!is_ok || count == 0) return;
@@ -100,7 +100,7 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   stream.Bytes(&message.version.id, sizeof message.version.id);
   stream.Number(message.segment);
   for (auto* number : {&message.version.training, &message.version.step, &message.step,
-                       &message.steps, &message.meeting, &message.detail, &message.since}) {
+                       &message.steps, &message.consensus, &message.detail, &message.since}) {
     stream.Number(*number);
   }
   stream.Rows(message.tags, kTagsMax, [&](auto& tag) {
@@ -119,7 +119,7 @@ void PassHeader(Stream& stream, AnyMessage& message) {
 template <typename Stream, typename AnyRecord>
 void PassRecord(Stream& stream, AnyRecord& record) {
   stream.Bytes(&record.origin, sizeof record.origin);
-  stream.Number(record.meeting);
+  stream.Number(record.consensus);
   stream.Number(record.fullest_step);
   stream.Number(record.forgotten_at);
   stream.Rows(record.pieces, update_code::kPieceMax, [&](auto& piece) {
@@ -141,7 +141,7 @@ size_t RecordBytesMax(size_t pieces, size_t senders) {
 bool FitsLayout(const Message& message, const Layout& layout) {
   using Kind = Message::Kind;
   if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
-  // An answer repeats the tags of its question, and must still fit a parcel.
+  // An answer repeats the tags of its request, and must still fit a datagram.
   if (message.kind != Kind::kUpdate && message.kind != Kind::kStep && message.tags.size() > 1)
     return false;
   if (message.record != nullptr &&
@@ -165,7 +165,7 @@ bool FitsLayout(const Message& message, const Layout& layout) {
 
 Version After(const Message& step) {
   uint64_t id =
-      XXH3_64bits_withSeed(step.code->data(), step.code->size(), step.version.id + step.meeting);
+      XXH3_64bits_withSeed(step.code->data(), step.code->size(), step.version.id + step.consensus);
   id = XXH3_64bits_withSeed(step.tags.data(), step.tags.size() * sizeof(Tag), id);
   return {step.version.training + std::max<uint64_t>(step.steps, 1), id, step.step};
 }
@@ -183,21 +183,21 @@ size_t BytesMax(const Message& message) {
 }
 
 // A small piece may be larger with 8 bits than with 32. No tags outgrow the fullest record.
-size_t ParcelBytesMax(const Layout& layout) {
+size_t DatagramBytesMax(const Layout& layout) {
   size_t largest = 0;
   for (const Segment& segment : layout.segments) {
     largest =
         std::max(largest, segment.CodeBytes(32) + segment.pieces.size() * update_code::kBlock +
                               RecordBytesMax(segment.pieces.size(), Record::kSendersMax));
   }
-  return kParcelHeaderBytes + kMessageHeaderBytesMax + kTagBytesMax + largest;
+  return kDatagramHeaderBytes + kMessageHeaderBytesMax + kTagBytesMax + largest;
 }
 
-size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to) {
+size_t WriteDatagram(const Datagram& datagram, uint64_t lineage, std::span<uint8_t> to) {
   uint8_t* const body = to.data() + sizeof(uint64_t);
-  ParcelWriter out{body};
-  out.Number((parcel.is_slow ? kSlowSender : 0) | (parcel.is_rounded ? kRoundedSender : 0));
-  for (const Message& message : parcel.messages) {
+  DatagramWriter out{body};
+  out.Number((datagram.is_slow ? kSlowSender : 0) | (datagram.is_quantized ? kQuantizedSender : 0));
+  for (const Message& message : datagram.messages) {
     PassHeader(out, message);
     if (message.kind == Message::Kind::kCopy) PassRecord(out, *message.record);
     message.code != nullptr ? out.List(*message.code) : out.Number(0);
@@ -207,19 +207,19 @@ size_t WriteParcel(const Parcel& parcel, uint64_t lineage, std::span<uint8_t> to
   return out.next - to.data();
 }
 
-std::optional<Parcel> ReadParcel(std::span<const uint8_t> bytes, uint64_t lineage,
-                                 const Layout& layout) {
-  ParcelReader in{bytes};
+std::optional<Datagram> ReadDatagram(std::span<const uint8_t> bytes, uint64_t lineage,
+                                     const Layout& layout) {
+  DatagramReader in{bytes};
   uint64_t checksum = 0;
   in.Bytes(&checksum, sizeof checksum);
   if (checksum != XXH3_64bits_withSeed(in.left.data(), in.left.size(), lineage))
     return std::nullopt;
   uint8_t flags = 0;
   in.Number(flags);
-  Parcel parcel = {.is_slow = (flags & kSlowSender) != 0,
-                   .is_rounded = (flags & kRoundedSender) != 0};
+  Datagram datagram = {.is_slow = (flags & kSlowSender) != 0,
+                       .is_quantized = (flags & kQuantizedSender) != 0};
   while (in.is_ok && !in.left.empty()) {
-    Message& message = parcel.messages.emplace_back();
+    Message& message = datagram.messages.emplace_back();
     PassHeader(in, message);
     if (message.kind == Message::Kind::kCopy) {
       Record record = {message.version};
@@ -231,7 +231,7 @@ std::optional<Parcel> ReadParcel(std::span<const uint8_t> bytes, uint64_t lineag
     if (!code.empty()) message.code = std::make_shared<Code>(std::move(code));
     in.is_ok &= FitsLayout(message, layout);
   }
-  return in.is_ok ? std::optional(std::move(parcel)) : std::nullopt;
+  return in.is_ok ? std::optional(std::move(datagram)) : std::nullopt;
 }
 
 }  // namespace weightmesh::client::global

@@ -1,4 +1,4 @@
-// Packs messages into parcels.
+// Packs messages into datagrams.
 #include "client/src/global/outbox.h"
 
 namespace weightmesh::client::global {
@@ -19,26 +19,26 @@ void Outbox::PostFirst(PeerId to, Message message) {
   queue.messages.emplace_front(0, std::move(message));
 }
 
-void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_void) {
+void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_obsolete) {
   const auto found = queues_.find(to);
   if (found == queues_.end()) return;
   Queue& queue = found->second;
   std::erase_if(queue.messages, [&](const auto& each) {
     const Message& message = each.second;
-    if (!is_void(message)) return false;
+    if (!is_obsolete(message)) return false;
     queue.bytes -= BytesMax(message);
     if (message.code != nullptr && --queue.unsent[message.segment] == 0)
       queue.unsent.erase(message.segment);
     return true;
   });
-  if (queue.parcels.empty() && queue.messages.empty()) queues_.erase(found);
+  if (queue.datagrams.empty() && queue.messages.empty()) queues_.erase(found);
 }
 
-std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Limits& limits) {
+std::optional<std::pair<PeerId, Datagram>> Outbox::Take(uint32_t ticket, const Limits& limits) {
   Queue* oldest = nullptr;
   PeerId to = 0;
   for (auto& [peer, queue] : queues_) {
-    if (queue.messages.empty() || queue.parcels.size() >= limits.parcels) continue;
+    if (queue.messages.empty() || queue.datagrams.size() >= limits.datagrams) continue;
     if (limits.wants_full && queue.bytes < limits.bytes(peer)) continue;
     if (oldest != nullptr && oldest->messages.front().first < queue.messages.front().first)
       continue;
@@ -47,17 +47,18 @@ std::optional<std::pair<PeerId, Parcel>> Outbox::Take(uint32_t ticket, const Lim
   }
   if (oldest == nullptr) return std::nullopt;
   tickets_[ticket] = to;
-  std::vector<uint32_t>& segments = oldest->parcels[ticket];
-  Parcel parcel;
-  for (size_t bytes = kParcelHeaderBytes; !oldest->messages.empty(); oldest->messages.pop_front()) {
+  std::vector<uint32_t>& segments = oldest->datagrams[ticket];
+  Datagram datagram;
+  for (size_t bytes = kDatagramHeaderBytes; !oldest->messages.empty();
+       oldest->messages.pop_front()) {
     Message& message = oldest->messages.front().second;
     bytes += BytesMax(message);
-    if (bytes > limits.bytes(to) && !parcel.messages.empty()) break;
+    if (bytes > limits.bytes(to) && !datagram.messages.empty()) break;
     oldest->bytes -= BytesMax(message);
     if (message.code != nullptr) segments.push_back(message.segment);
-    parcel.messages.push_back(std::move(message));
+    datagram.messages.push_back(std::move(message));
   }
-  return std::pair(to, std::move(parcel));
+  return std::pair(to, std::move(datagram));
 }
 
 void Outbox::Sent(uint32_t ticket) {
@@ -65,11 +66,11 @@ void Outbox::Sent(uint32_t ticket) {
   const auto found = to.empty() ? queues_.end() : queues_.find(to.mapped());
   if (found == queues_.end()) return;
   Queue& queue = found->second;
-  for (const uint32_t segment : queue.parcels[ticket]) {
+  for (const uint32_t segment : queue.datagrams[ticket]) {
     if (--queue.unsent[segment] == 0) queue.unsent.erase(segment);
   }
-  queue.parcels.erase(ticket);
-  if (queue.parcels.empty() && queue.messages.empty()) queues_.erase(found);
+  queue.datagrams.erase(ticket);
+  if (queue.datagrams.empty() && queue.messages.empty()) queues_.erase(found);
 }
 
 uint32_t Outbox::Unsent(PeerId to, uint32_t segment) const {

@@ -22,18 +22,18 @@ class Outbox {
   // It overtakes all queued messages. REQUIRES: it has no code.
   void PostFirst(PeerId to, Message message);
   // Drops those of the queued messages.
-  void Withdraw(PeerId to, const std::function<bool(const Message&)>& is_void);
+  void Withdraw(PeerId to, const std::function<bool(const Message&)>& is_obsolete);
   // Drops what is queued for a replica that is gone.
   void Forget(PeerId peer) { queues_.erase(peer); }
 
   struct Limits {
-    size_t parcels = 1;                   // on their way to one replica
-    std::function<size_t(PeerId)> bytes;  // of a parcel with several messages
-    bool wants_full = false;              // more is about to come, so smaller parcels wait
+    size_t datagrams = 1;                 // on their way to one replica
+    std::function<size_t(PeerId)> bytes;  // of a datagram with several messages
+    bool wants_full = false;              // more is about to come, so smaller datagrams wait
   };
-  // The next parcel, for the replica that has waited longest. Sent(ticket) must follow.
-  std::optional<std::pair<PeerId, Parcel>> Take(uint32_t ticket, const Limits& limits);
-  // The parcel has arrived, or is lost.
+  // The next datagram, for the replica that has waited longest. Sent(ticket) must follow.
+  std::optional<std::pair<PeerId, Datagram>> Take(uint32_t ticket, const Limits& limits);
+  // The datagram has arrived, or is lost.
   void Sent(uint32_t ticket);
 
   uint64_t posted_bytes() const { return posted_bytes_; }
@@ -44,10 +44,10 @@ class Outbox {
 
  private:
   struct Queue {
-    std::deque<std::pair<uint64_t, Message>> messages;  // each with its place among all
-    std::map<uint32_t, std::vector<uint32_t>> parcels;  // by ticket: the segments of their values
-    std::map<uint32_t, uint32_t> unsent;                // by segment
-    size_t bytes = 0;                                   // BytesMax of the messages
+    std::deque<std::pair<uint64_t, Message>> messages;    // each with its place among all
+    std::map<uint32_t, std::vector<uint32_t>> datagrams;  // by ticket: the segments of their values
+    std::map<uint32_t, uint32_t> unsent;                  // by segment
+    size_t bytes = 0;                                     // BytesMax of the messages
   };
 
   const size_t queued_max_;

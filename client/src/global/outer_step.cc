@@ -262,27 +262,27 @@ class PieceStep {
   }
 
   // Of a table it changes only `rows`.
-  void Precondition(std::span<float> step, std::span<const size_t> rows, double move_a_step) {
+  void Precondition(std::span<float> step, std::span<const size_t> rows, double move_per_step) {
     if (!IsPretraining(RegimeOf(peak_)))
       return Orthogonalize(step, piece_.rows, piece_.columns, &scratch_);
     const std::span<float> plain = scratch_.Take(step.size());
     std::ranges::copy(step, plain.begin());
     piece_.is_matrix ? Orthogonalize(step, piece_.rows, piece_.columns, &scratch_)
                      : PreconditionRows(step, rows, piece_.table_columns, &scratch_);
-    const auto gain = static_cast<float>(Gain(plain, step, move_a_step));
+    const auto gain = static_cast<float>(Gain(plain, step, move_per_step));
     if (piece_.is_matrix) kernels_.scale(gain, 0, step.data(), step.size());
     for (const size_t row : rows) kernels_.scale(gain, 0, &step[row], piece_.table_columns);
   }
 
   // An orthogonalized step advances less in the direction of the plain one, by their cosine. That
   // does a high learning rate good, but a low one needs the progress back. Overwrites `plain`.
-  double Gain(std::span<float> plain, std::span<const float> orthogonal, double move_a_step) {
+  double Gain(std::span<float> plain, std::span<const float> orthogonal, double move_per_step) {
     AddScaled(-1, orthogonal, plain);
     const double cosine = 1 - std::pow(Length(plain) / Length(orthogonal), 2) / 2;
     if (!(cosine > 0)) return 1;
     reduction_.state.paces.resize(reduction_.segment->pieces.size());
     double& pace = reduction_.state.paces[number_];
-    pace = std::max(pace, cosine * move_a_step / (Length(global_) + 1e-30));
+    pace = std::max(pace, cosine * move_per_step / (Length(global_) + 1e-30));
     return std::clamp(kSufficientPace / pace, 1.0, std::min(1 / cosine, kGainMax));
   }
 
@@ -313,7 +313,7 @@ class PieceStep {
   const size_t number_;
   float& peak_;
   std::vector<Part> parts_;
-  const bool is_final_ = reduction_.step.meeting != 0;
+  const bool is_final_ = reduction_.step.consensus != 0;
   const std::span<const float> global_ = OwnPart(reduction_.global);
 
   double share_ = 1;  // of one part
@@ -371,7 +371,7 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
                           update.is_sum() ? update.spreads[k] : 1, place});
     }
   }
-  const double replicas = reduction.step.meeting != 0 ? 0 : reduction.replicas;
+  const double replicas = reduction.step.consensus != 0 ? 0 : reduction.replicas;
   for (size_t k = 0; k < parts.size(); ++k) {
     const bool is_supported = reduction.step.is_sum() ? std::ranges::all_of(parts[k], SupportsReset)
                                                       : AreMost(parts[k], replicas, SupportsReset);

@@ -57,7 +57,7 @@ struct Reduction {
   // unless the run has another Regime.
   std::vector<Record::Piece> pieces;
   OuterState state;
-  // With a `meeting` it is the plain mean, and the rest of the outer step is owed. Or it is a
+  // With a `consensus` it is the plain mean, and the rest of the outer step is owed. Or it is a
   // delegate's sum.
   Message step;
 };

@@ -33,23 +33,25 @@ const Message* OwnUpdates::Find(uint32_t segment) const {
 
 void OwnUpdates::Send(uint32_t segment) {
   const auto found = open_.find(segment);
-  const PeerId to = context_.roster.targets()[segment];
+  const PeerId to = context_.membership.targets()[segment];
   if (found == open_.end() || to == 0) return;
   Message& update = found->second.update;
   if (!update.Is(Message::kIsMerge)) update.version = context_.model.VersionOf(segment);
-  found->second.overdue_at = context_.now + context_.Patience();
-  to == context_.roster.self() ? (void)owner_.Hold(to, update) : context_.outbox.Post(to, update);
+  found->second.overdue_at = context_.now + context_.ReplyTimeout();
+  to == context_.membership.self() ? (void)owner_.Hold(to, update)
+                                   : context_.outbox.Post(to, update);
 }
 
 void OwnUpdates::Settle(uint32_t segment) {
   const Record& record = context_.model.RecordOf(segment);
   Account& account = accounts_[segment];
-  Counts& counts = context_.counts;
+  Counters& counts = context_.counts;
   const auto found = open_.find(segment);
   const bool closes = found != open_.end() && found->second.update.IsSettledBy(record);
   const uint32_t settled = account.made - (found != open_.end() && !closes ? 1 : 0);
-  const Record::Sender* const books = record.Find(sender_);
-  const uint32_t dropped = settled - std::min(settled, books != nullptr ? books->included : 0);
+  const Record::Sender* const recorded = record.Find(sender_);
+  const uint32_t dropped =
+      settled - std::min(settled, recorded != nullptr ? recorded->included : 0);
   if (closes) {
     const Open open = std::move(open_.extract(found).mapped());
     // x gives the update up, whether the model has it or not.
@@ -75,8 +77,8 @@ void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
 
 void OwnUpdates::Judge(bool is_late) {
   // A joiner's own copies delay it. It is slow only if it cannot follow the steps.
-  const Peer* const own = context_.roster.own();
-  if (own != nullptr && own->is_rounded && !own->is_slow) return;
+  const Peer* const own = context_.membership.own();
+  if (own != nullptr && own->is_quantized && !own->is_slow) return;
   // One step of a large model has hundreds of updates, and one late step makes no slow replica.
   const uint32_t segments = context_.model.layout().count();
   judged_ = std::min(judged_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
@@ -88,23 +90,24 @@ void OwnUpdates::Judge(bool is_late) {
 // at once, and queue on any link.
 bool OwnUpdates::HasQueued(const Message& step) const {
   const uint64_t local_steps = step.steps / step.tags.size();
-  return accounts_[step.segment].made > 1 && !context_.roster.Owns(step.segment) &&
-         context_.tempo.step > step.step + local_steps + kLeadStepsMax;
+  return accounts_[step.segment].made > 1 && !context_.membership.Owns(step.segment) &&
+         context_.trainer.step > step.step + local_steps + kLeadStepsMax;
 }
 
 void OwnUpdates::FollowStep(const Message& step) {
   const auto found = open_.find(step.segment);
   const bool is_in = found != open_.end() && step.Has(found->second.update.tags.front());
   // Only a step of most replicas shows that this one is slower than they are.
-  const bool is_of_most = 2 * step.tags.size() > context_.roster.peers().size();
+  const bool is_of_most = 2 * step.tags.size() > context_.membership.peers().size();
   // A slow replica sends only what its link carries, so an update that it has not made is late,
   // too.
   if (context_.is_left_out() && is_of_most && found == open_.end()) Judge(true);
   if (!context_.is_left_out() && is_of_most && !is_in && HasQueued(step)) Judge(true);
   if (found == open_.end()) return Settle(step.segment);
   Open& open = found->second;
-  const bool is_usual = open.update.meeting == 0 && open.update.flags == 0;
-  if (is_usual && !open.is_late && (is_in || is_of_most) && !context_.roster.Owns(step.segment)) {
+  const bool is_usual = open.update.consensus == 0 && open.update.flags == 0;
+  if (is_usual && !open.is_late && (is_in || is_of_most) &&
+      !context_.membership.Owns(step.segment)) {
     open.is_late = !is_in;
     Judge(open.is_late);
   }
@@ -118,23 +121,23 @@ void OwnUpdates::Detach() {
   for (auto& [segment, open] : open_) open.is_in_weights = false;
 }
 
-void OwnUpdates::EnterMeeting() {
-  const double end = context_.now + kProbePauseMax + context_.Slack();
+void OwnUpdates::EnterConsensus() {
+  const double end = context_.now + kProbePauseMax + context_.OverloadAllowance();
   for (auto& [segment, open] : open_) open.overdue_at = std::min(open.overdue_at, end);
 }
 
-void OwnUpdates::LeaveMeeting() {
+void OwnUpdates::LeaveConsensus() {
   for (auto& [segment, open] : open_) {
-    if (std::exchange(open.update.meeting, 0) != 0) Send(segment);
+    if (std::exchange(open.update.consensus, 0) != 0) Send(segment);
   }
 }
 
 std::vector<uint32_t> OwnUpdates::TakeOverdue() {
   std::vector<uint32_t> overdue;
-  for (const uint32_t segment : rota_.Next(open_)) {
+  for (const uint32_t segment : round_robin_.Next(open_)) {
     Open& open = open_.at(segment);
     if (context_.now < open.overdue_at) continue;
-    open.overdue_at = context_.now + context_.Patience() +
+    open.overdue_at = context_.now + context_.ReplyTimeout() +
                       std::min((context_.now - open.since) / 4, kProbePauseMax);
     overdue.push_back(segment);
   }

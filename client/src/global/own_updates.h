@@ -8,7 +8,7 @@
 
 #include "client/src/global/context.h"
 #include "client/src/global/owner.h"
-#include "client/src/global/rota.h"
+#include "client/src/global/round_robin.h"
 
 namespace weightmesh::client::global {
 
@@ -32,10 +32,10 @@ class OwnUpdates {
   void FollowCopy(uint32_t segment, bool merges);
   // x has been replaced, and no longer holds the open updates.
   void Detach();
-  // A consensus has less patience than a slow replica, so the open updates are overdue sooner.
-  void EnterMeeting();
+  // A consensus has less timeout than a slow replica, so the open updates are overdue sooner.
+  void EnterConsensus();
   // The open updates of a consensus become ordinary ones.
-  void LeaveMeeting();
+  void LeaveConsensus();
   // Some segments whose step is overdue. Each comes ever more rarely.
   std::vector<uint32_t> TakeOverdue();
 
@@ -52,7 +52,7 @@ class OwnUpdates {
     bool is_in_weights = true;
   };
 
-  // Counts of updates.
+  // Counters of updates.
   struct Account {
     uint32_t made = 0;
     uint32_t dropped = 0;
@@ -70,7 +70,7 @@ class OwnUpdates {
   const uint32_t sender_;
   std::vector<Account> accounts_;  // by segment
   std::map<uint32_t, Open> open_;
-  Rota rota_;
+  RoundRobin round_robin_;
   double lateness_ = 0;
   // The updates in that mean. It begins with some punctual ones.
   uint32_t judged_ = std::max(3U, context_.model.layout().count() / 64);

@@ -12,9 +12,9 @@
 #include <vector>
 
 #include "client/src/global/context.h"
-#include "client/src/global/gather.h"
 #include "client/src/global/outer_step.h"
-#include "client/src/global/rota.h"
+#include "client/src/global/pending_updates.h"
+#include "client/src/global/round_robin.h"
 
 namespace weightmesh::client::global {
 
@@ -26,10 +26,10 @@ class Owner {
   // Also for a segment of another owner: the sender may know of a change first. Returns false
   // if the record has settled the update.
   bool Hold(PeerId from, const Message& update);
-  // Whether it holds an update with the segment, the tags and the meeting of `like`.
+  // Whether it holds an update with the segment, the tags and the consensus of `like`.
   bool Holds(const Message& like) const;
   // The segment has another version.
-  void Moved(uint32_t segment);
+  void OnVersionChanged(uint32_t segment);
   // `before`: the earlier owner of a segment that has another owner or delegate now.
   void Reassigned(uint32_t segment, PeerId before);
   void Forget(PeerId peer);
@@ -46,7 +46,8 @@ class Owner {
   std::optional<Reduction> Close(uint32_t segment);
   // Returns whether it is a step for the model: no sum, and not overtaken meanwhile.
   bool Finish(Reduction* reduction);
-  // To those that get it from this replica. Call it when the model has the step, before Moved.
+  // To those that get it from this replica. Call it when the model has the step, before
+  // OnVersionChanged.
   void SendStep(const Message& step);
 
  private:
@@ -57,12 +58,12 @@ class Owner {
     double pause = 0;
   };
   struct Exchange {
-    Exchange(Context* context, uint64_t epoch) : gather(context), began_in(epoch) {}
+    Exchange(Context* context, uint64_t epoch) : pending(context), began_in(epoch) {}
 
-    Gather gather;
+    PendingUpdates pending;
     OuterState state;
     uint64_t reset_at = 0;     // the last one that `state` has followed
-    std::map<bool, Sum> sums;  // by whether it is of a meeting
+    std::map<bool, Sum> sums;  // by whether it is of a consensus
     // The epoch in which a replica has got all steps; 0: it has not. If it is missing, that is
     // `began_in`, unless it joins, is silent or is slow.
     std::map<PeerId, uint64_t> follows;
@@ -75,17 +76,17 @@ class Owner {
     return exchanges_.try_emplace(segment, &context_, epoch_).first->second;
   }
   std::vector<PeerId> SendersOf(const Peer& from, const Message& update) const;
-  bool IsUseless(const Message& update) const;
-  Gather::Choice Choose(uint32_t segment);
+  bool IsTooStale(const Message& update) const;
+  PendingUpdates::Choice Choose(uint32_t segment);
   // Without the code and the tags.
-  Message ResultOf(uint32_t segment, const Gather::Choice& chosen) const;
+  Message ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const;
   void SendSum(Sum* sum);
 
   Context& context_;
   std::map<uint32_t, Exchange> exchanges_;
   std::set<uint32_t> candidates_;
   std::set<uint32_t> waiting_;  // segments that may hold updates or sums
-  Rota rota_;
+  RoundRobin round_robin_;
   // Each StopServing ends an *epoch*. The replica follows only what it has got in a later one.
   uint64_t epoch_ = 1;
   std::map<PeerId, uint64_t> stopped_in_;

@@ -17,9 +17,9 @@
 #include <span>
 #include <utility>
 
+#include "client/src/global/consensus_exchange.h"
 #include "client/src/global/context.h"
-#include "client/src/global/joining.h"
-#include "client/src/global/meeting.h"
+#include "client/src/global/join_progress.h"
 #include "client/src/global/own_updates.h"
 #include "client/src/global/owner.h"
 #include "client/src/global/repair.h"
@@ -38,12 +38,12 @@ class Protocol {
   void SetTime(double now);
 
   // The side of the network.
-  void SetRoster(std::span<const mail::Member> members);
+  void SetMembership(std::span<const mail::Member> members);
   // It calls `pause` between two messages, when the trainer and the arithmetic may have a turn.
-  void Receive(PeerId from, const Parcel& parcel, const std::function<void()>& pause = {});
+  void Receive(PeerId from, const Datagram& datagram, const std::function<void()>& pause = {});
   // As Outbox::Take.
-  std::optional<std::pair<PeerId, Parcel>> TakeParcel(uint32_t ticket,
-                                                      const Outbox::Limits& limits);
+  std::optional<std::pair<PeerId, Datagram>> TakeDatagram(uint32_t ticket,
+                                                          const Outbox::Limits& limits);
   void Sent(uint32_t ticket);
   // Whether all replicas that answer have what this one has sent.
   bool HasSentAll() const;
@@ -57,21 +57,21 @@ class Protocol {
   Context& context() { return context_; }
   OwnUpdates& updates() { return updates_; }
   const SlowWindow& slow_window() const { return slow_window_; }
-  Meeting& meeting() { return meeting_; }
-  // Call it before the first roster. Without it a joiner copies the exact model at once.
-  void BeginRoundedJoin() { joining_.Begin(); }
-  const Joining& joining() const { return joining_; }
+  ConsensusExchange& consensus() { return consensus_; }
+  // Call it before the first membership. Without it a joiner copies the exact model at once.
+  void BeginQuantizedJoin() { join_progress_.Begin(); }
+  const JoinProgress& join_progress() const { return join_progress_; }
   // The segment's values and Change stay as they are until Unpin, whatever else is called. So the
   // trainer's passes need no lock.
   void Pin(uint32_t segment);
   // Returns whether anything has waited for that.
   bool Unpin();
   // No exchange waits for this replica, until its next update.
-  void Rest();
+  void PauseUpdates();
   // Whether g is exact, and others train it with this replica.
   bool HasCompany() const;
-  void BeginMeeting(uint64_t key, uint32_t members);
-  void EndMeeting();
+  void BeginConsensus(uint64_t key, uint32_t members);
+  void EndConsensus();
   // Whether an update of the segment can be submitted, once x has its Change.
   bool IsReady(uint32_t segment) const {
     return updates_.Find(segment) == nullptr && !repair_.IsBehind(segment);
@@ -80,22 +80,22 @@ class Protocol {
  private:
   void Receive(PeerId from, const Message& message);
   void AddStep(const Message& step);
-  void Moved(uint32_t segment);
+  void OnVersionChanged(uint32_t segment);
   void Reassign();
   void Tick();
-  void WatchPeers();
-  void JudgeOwnSpeed();
+  void CheckPeers();
+  void CheckOwnSpeed();
   void SetOwnSpeed(Peer* own, bool is_late);
   void FollowJoin();
-  void ChooseAim();
-  void GreetAll();
+  void ChoosePrecision();
+  void SendHelloToAll();
 
   Context context_;
   Owner owner_{&context_};
   OwnUpdates updates_;
   Repair repair_{&context_, &owner_, &updates_};
-  Meeting meeting_{&context_};
-  Joining joining_{&context_};
+  ConsensusExchange consensus_{&context_};
+  JoinProgress join_progress_{&context_};
   SlowWindow slow_window_{&context_};
 
   std::vector<bool> is_pinned_ = std::vector<bool>(context_.model.layout().count());

@@ -17,12 +17,12 @@ class RateCap {
                   ? std::min(credit_ + rate * seconds, std::max(rate * kBurstSeconds, kBurstBytes))
                   : INFINITY;
   }
-  // Whether a parcel of any size may pass. Its debt then holds back the next ones.
+  // Whether a datagram of any size may pass. Its debt then holds back the next ones.
   bool is_open() const { return credit_ > 0; }
   void Spend(double bytes) { credit_ -= bytes; }
 
  private:
-  // An idle link saves up the larger of these, so the parcels of one step do not wait for each
+  // An idle link saves up the larger of these, so the datagrams of one step do not wait for each
   // other.
   static constexpr double kBurstSeconds = 1;
   static constexpr double kBurstBytes = 32 << 10;

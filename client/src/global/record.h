@@ -72,8 +72,8 @@ struct Record {
   friend bool operator==(const Record&, const Record&) = default;
 
   Version version;
-  uint64_t origin = 0;   // the first Version::id; founders may begin with different weights
-  uint64_t meeting = 0;  // the consensus whose result the version is; 0: none
+  uint64_t origin = 0;     // the first Version::id; founders may begin with different weights
+  uint64_t consensus = 0;  // the consensus whose result the version is; 0: none
   std::vector<Piece> pieces = {};
   std::vector<Sender> senders = {};  // sorted by id
   uint32_t fullest_step = 0;         // its number of updates

@@ -1,6 +1,6 @@
-// Repair: asks for the versions that this replica lacks, and answers such questions. Pure.
+// Repair: asks for the versions that this replica lacks, and answers such requests. Pure.
 //
-// One question serves a lost step, a lost update, another branch and a join. The answer is the
+// One request serves a lost step, a lost update, another branch and a join. The answer is the
 // missing steps if their codes are still there, and otherwise a copy of the segment.
 #pragma once
 
@@ -10,7 +10,7 @@
 #include "client/src/global/context.h"
 #include "client/src/global/own_updates.h"
 #include "client/src/global/owner.h"
-#include "client/src/global/rota.h"
+#include "client/src/global/round_robin.h"
 
 namespace weightmesh::client::global {
 
@@ -21,75 +21,75 @@ class Repair {
       : context_(*context), owner_(*owner), updates_(*updates) {}
 
   // A message has shown that `from` has `version`. The one that is behind will ask.
-  void Notice(PeerId from, uint32_t segment, const Version& version);
-  void Tell(PeerId to, uint32_t segment);
+  void CompareVersion(PeerId from, uint32_t segment, const Version& version);
+  void SendVersion(PeerId to, uint32_t segment);
   // Asks the owner what has become of the open update.
   void Probe(uint32_t segment);
-  void OnAsk(PeerId from, const Message& ask);
-  void OnTell(PeerId from, const Message& tell);
+  void OnRequest(PeerId from, const Message& request);
+  void OnVersion(PeerId from, const Message& announced);
   // Returns whether the copy was taken.
   bool OnCopy(PeerId from, const Message& copy);
   // The segment has another version.
-  void Moved(uint32_t segment);
+  void OnVersionChanged(uint32_t segment);
 
-  // What becomes of rounded values.
-  enum class Aim : uint8_t {
-    kExact,    // the segment waits for the exact ones
-    kRefined,  // it trains on, and a few segments at a time become exact
-    kRounded,  // they will do, also in new copies
+  // What becomes of quantized values.
+  enum class Precision : uint8_t {
+    kExact,      // the segment waits for the exact ones
+    kRefining,   // it trains on, and a few segments at a time become exact
+    kQuantized,  // they will do, also in new copies
   };
-  void SetAim(Aim aim);
+  void SetPrecision(Precision precision);
   // Looks at all segments. Call it when the owners or the replicas have changed.
   void Review();
   // The replica has turned out to be slow, so the answers would clog its link. It asks anew.
-  void TakeBackQuestions();
+  void WithdrawRequests();
   void Tick();
-  // Sends the questions for which there is room.
+  // Sends the requests for which there is room.
   void Advance();
 
-  bool IsBehind(uint32_t segment) const { return wants_.contains(segment) || NeedsCopy(segment); }
+  bool IsBehind(uint32_t segment) const { return gaps_.contains(segment) || NeedsCopy(segment); }
   // Whether the link would carry more answers. Exact copies take only what is left.
   bool HasRoom() const {
-    return !may_round() || (context_.now >= full_until_ && wants_.size() <= Window());
+    return !accepts_quantized() || (context_.now >= full_until_ && gaps_.size() <= Window());
   }
-  bool IsBehindInAny() const { return !wants_.empty(); }
-  bool IsBehindInMost() const { return 2 * wants_.size() > context_.model.layout().count(); }
+  bool IsBehindInAny() const { return !gaps_.empty(); }
+  bool IsBehindInMost() const { return 2 * gaps_.size() > context_.model.layout().count(); }
 
  private:
-  struct Want {
+  struct Gap {
     PeerId source = 0;
     Version version = {};
     uint32_t tries = 0;
   };
 
-  bool may_round() const { return aim_ == Aim::kRounded; }
+  bool accepts_quantized() const { return precision_ == Precision::kQuantized; }
   // Whether the replica fetches the model for its first step.
-  bool is_entering() const { return may_round() && !context_.is_left_out(); }
-  bool is_joiner() const { return aim_ != Aim::kExact && !context_.is_left_out(); }
+  bool is_entering() const { return accepts_quantized() && !context_.is_left_out(); }
+  bool is_joiner() const { return precision_ != Precision::kExact && !context_.is_left_out(); }
   bool NeedsCopy(uint32_t segment) const;
-  void Ask(PeerId to, uint32_t segment);
+  void SendRequest(PeerId to, uint32_t segment);
   void SendAgainIfWanted(PeerId from, const Message& answer);
   PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
   // Gives the want a source that answers, unless it has one.
   void FindSource(uint32_t segment);
-  // Of the questions that may be open.
+  // Of the requests that may be open.
   size_t Window() const;
-  // Ends the question, and fits the window to the time that its values have taken.
-  void Answered(uint32_t segment, bool is_copy = false);
+  // Ends the request, and fits the window to the time that its values have taken.
+  void CloseRequest(uint32_t segment, bool is_copy = false);
   bool MayAdopt(uint32_t segment) const;
 
   Context& context_;
   Owner& owner_;
   OwnUpdates& updates_;
-  std::map<uint32_t, Want> wants_;
-  std::map<uint32_t, double> asked_at_;  // of the wants with an open question
-  Rota rota_;
-  Rota question_rota_;
-  size_t questions_max_ = 4;  // that are open
-  double full_until_ = 0;     // the link, as the last answer has shown; 0: that was quick
-  uint32_t last_asked_ = 0;
+  std::map<uint32_t, Gap> gaps_;
+  std::map<uint32_t, double> requested_at_;  // of the wants with an open request
+  RoundRobin round_robin_;
+  RoundRobin request_round_robin_;
+  size_t requests_max_ = 4;  // that are open
+  double full_until_ = 0;    // the link, as the last answer has shown; 0: that was quick
+  uint32_t last_requested_ = 0;
   uint32_t last_refined_ = 0;
-  Aim aim_ = Aim::kExact;
+  Precision precision_ = Precision::kExact;
 };
 
 }  // namespace weightmesh::client::global

@@ -19,17 +19,17 @@ class SlowWindow {
 
   size_t updates() const { return updates_; }
 
-  void Taken(uint32_t ticket, const Peer& to, const Parcel& parcel) {
+  void Taken(uint32_t ticket, const Peer& to, const Datagram& datagram) {
     if (!context_.is_left_out()) return (void)(updates_ = 0);
     const size_t count =
-        std::ranges::count(parcel.messages, Message::Kind::kUpdate, &Message::kind);
-    parcels_[ticket] = {count,
-                        context_.now + context_.QuickSeconds() + 1e-3 * to.member.round_trip_ms};
+        std::ranges::count(datagram.messages, Message::Kind::kUpdate, &Message::kind);
+    datagrams_[ticket] = {
+        count, context_.now + context_.FastReplySeconds() + 1e-3 * to.member.round_trip_ms};
   }
 
   // Each update brings an answer, so both directions must have room.
   void Sent(uint32_t ticket, bool downlink_has_room) {
-    const auto sent = parcels_.extract(ticket);
+    const auto sent = datagrams_.extract(ticket);
     if (sent.empty()) return;
     const auto [count, due_at] = sent.mapped();
     updates_ = !downlink_has_room || context_.now > due_at
@@ -38,13 +38,13 @@ class SlowWindow {
   }
 
  private:
-  struct OnItsWay {
+  struct InFlight {
     size_t updates = 0;
     double due_at = 0;
   };
 
   const Context& context_;
-  std::map<uint32_t, OnItsWay> parcels_;  // by ticket
+  std::map<uint32_t, InFlight> datagrams_;  // by ticket
   size_t updates_ = 0;
 };
 

@@ -30,7 +30,7 @@ Status Mailbox::Open(const std::string& socket_path, const mail::Request& reques
     (void)channel_.Send(attach::MessageType::kMailRequest, mail::Encode(std::vector{request}),
                         Clock::now() + kMailAnswerTime);
   }
-  while (status.ok() && (window_ == nullptr || !news->roster.has_value()))
+  while (status.ok() && (window_ == nullptr || !news->membership.has_value()))
     status = ReceiveOne(news);
   return status;
 }
@@ -52,7 +52,8 @@ Status Mailbox::ReceiveOne(News* news) {
                              " gives the global model no mailbox: " + end.message;
     return end.code == attach::ReplyCode::kUnavailable ? Alone(text) : Refused(text);
   }
-  if (type == attach::MessageType::kMailRoster) news->roster = mail::Decode<mail::Member>(payload);
+  if (type == attach::MessageType::kMailRoster)
+    news->membership = mail::Decode<mail::Member>(payload);
   if (type != attach::MessageType::kMailNotes) return {};
   for (const mail::Note& note : mail::Decode<mail::Note>(payload)) {
     const bool is_valid = note.kind == mail::Note::Kind::kSent

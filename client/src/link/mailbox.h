@@ -15,7 +15,7 @@ namespace weightmesh::client {
 class Mailbox {
  public:
   struct News {
-    std::optional<std::vector<mail::Member>> roster;
+    std::optional<std::vector<mail::Member>> membership;
     std::vector<mail::Note> notes;
   };
 
@@ -24,8 +24,8 @@ class Mailbox {
   Mailbox(const Mailbox&) = delete;
   Mailbox& operator=(const Mailbox&) = delete;
 
-  // Closes an earlier one. `news` gets the first roster. REFUSED: the daemon has no memory for it.
-  // All of these return ALONE if the daemon or the replica's session has ended.
+  // Closes an earlier one. `news` gets the first membership. REFUSED: the daemon has no memory for
+  // it. All of these return ALONE if the daemon or the replica's session has ended.
   Status Open(const std::string& socket_path, const mail::Request& request, News* news);
   // Adds what the daemon has sent, without a wait. Each note has a valid slot and size.
   Status Receive(News* news);

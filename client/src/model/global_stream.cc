@@ -12,7 +12,7 @@ namespace {
 
 using Seconds = std::chrono::duration<double>;
 
-constexpr double kLookSeconds = 0.02;
+constexpr double kPollSeconds = 0.02;
 constexpr std::chrono::seconds kFlushTime{3};
 // A wait is worth its time if the allowance is at least this share of the real step. The allowance
 // of so many steps can be saved up.
@@ -87,13 +87,15 @@ void GlobalStream::ChooseRegime(uint64_t resumed) {
 Status GlobalStream::Open(GlobalWorker::Options options) {
   Close();
   chooses_regime_ = !options.joins;
-  if (options.joins) model_.Yield();
+  if (options.joins) model_.BeginJoin();
   options.socket_path = plan_.socket_path;
   options.reducers = plan_.mix_threads > 1 ? plan_.mix_threads : Reducers::CountFor(layout_);
   options.rate_max = plan_.bytes_a_second_max;
-  options.on_reduced = [this](const global::Reduction& reduction) { batch_watch_.See(reduction); };
+  options.on_reduced = [this](const global::Reduction& reduction) {
+    same_batch_detector_.See(reduction);
+  };
   worker_ = std::make_unique<GlobalWorker>(&model_, std::move(options));
-  waited_in_vain_at_ = UINT64_MAX;
+  timed_out_at_ = UINT64_MAX;
   stepped_at_ = Clock::now();
   return worker_->Start();
 }
@@ -101,7 +103,7 @@ Status GlobalStream::Open(GlobalWorker::Options options) {
 bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point end,
                          const EndsWait& ends_wait) {
   if (Clock::now() >= end || !worker_->status().ok()) return false;
-  const double pause = kLookSeconds * worker_->protocol().context().TimerStretch();
+  const double pause = kPollSeconds * worker_->protocol().context().TimerSlowdown();
   worker_->Await(lock, std::min(end, After(Clock::now(), pause)));
   lock.unlock();
   const bool goes_on = !ends_wait();
@@ -131,27 +133,28 @@ void GlobalStream::Flush() {
   while (!worker_->protocol().HasSentAll() && Await(lock, end, [] { return false; })) continue;
 }
 
-Status GlobalStream::FetchRounded(WaitLimit* limit, ProgressCaller* progress, bool* is_brief) {
-  const auto waits = [is_brief](const global::Joining& joining) {
-    *is_brief = joining.is_brief();
-    return joining.stage() == global::Joining::Stage::kRounded;
+Status GlobalStream::FetchQuantized(WaitLimit* limit, ProgressCaller* progress, bool* is_brief) {
+  const auto waits = [is_brief](const global::JoinProgress& join_progress) {
+    *is_brief = join_progress.is_brief();
+    return join_progress.stage() == global::JoinProgress::Stage::kQuantized;
   };
   return FetchWhile(waits, limit, progress);
 }
 
 Status GlobalStream::Fetch(WaitLimit* limit, ProgressCaller* progress) {
-  return FetchWhile([](const global::Joining& joining) { return joining.Awaited() != 0; }, limit,
-                    progress);
+  return FetchWhile(
+      [](const global::JoinProgress& join_progress) { return join_progress.Awaited() != 0; }, limit,
+      progress);
 }
 
-Status GlobalStream::FetchWhile(const std::function<bool(const global::Joining&)>& waits,
+Status GlobalStream::FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits,
                                 WaitLimit* limit, ProgressCaller* progress) {
   auto lock = worker_->Lock();
-  const global::Joining& joining = worker_->protocol().joining();
+  const global::JoinProgress& join_progress = worker_->protocol().join_progress();
   uint32_t fetched = 0;
   do {
-    if (!waits(joining)) return {};
-    const uint32_t before = std::exchange(fetched, layout_.count() - joining.Awaited());
+    if (!waits(join_progress)) return {};
+    const uint32_t before = std::exchange(fetched, layout_.count() - join_progress.Awaited());
     if (fetched > before) limit->NoteProgress();
     progress->SetText(
         "waits for the weights of the other replicas, to join them: " + std::to_string(fetched) +
@@ -170,7 +173,7 @@ Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
   return updater_->TakeGlobal(weights, step, Unlocking(lock));
 }
 
-Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
+Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
                           const std::function<bool()>& is_behind, const EndsWait& ends_wait,
                           global::Progress* found, weightmesh_round* result) {
   auto lock = worker_->Lock();
@@ -179,17 +182,17 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
   const global::Context& context = protocol.context();
   global::Schedule& schedule = updater_->schedule();
   const GlobalWorker::Traffic& traffic = worker_->traffic();
-  terms.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
-  terms.rate_max = plan_.bytes_a_second_max;
-  terms.bits = plan_.update_bits;
-  terms.given = given_;
-  terms.learning_rate = weights.learning_rate;
-  if (terms.step_seconds == 0) terms.step_seconds = Seconds(begun - stepped_at_).count();
-  updater_->BeginStep(terms, protocol);
+  inputs.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
+  inputs.rate_max = plan_.bytes_a_second_max;
+  inputs.bits = plan_.update_bits;
+  inputs.given = given_;
+  inputs.learning_rate = weights.learning_rate;
+  if (inputs.step_seconds == 0) inputs.step_seconds = Seconds(begun - stepped_at_).count();
+  updater_->BeginStep(inputs, protocol);
   // The cap holds for the course's clock, which may be the trainer's own.
-  course_seconds_ += terms.step_seconds;
+  course_seconds_ += inputs.step_seconds;
   real_seconds_ += Seconds(begun - stepped_at_).count();
-  worker_->set_rate_max(terms.rate_max * std::max(course_seconds_ / real_seconds_, 1.0));
+  worker_->set_rate_max(inputs.rate_max * std::max(course_seconds_ / real_seconds_, 1.0));
   const bool is_wait_cheap =
       schedule.allowance() >=
       kWaitShareMin * (Seconds(begun - stepped_at_).count() - result->wait_seconds);
@@ -199,16 +202,16 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
   global::Progress progress;
   double pass_seconds = 0;
   uint64_t updates = UINT64_MAX;
-  Clock::time_point patience_ends;
+  Clock::time_point wait_ends;
   for (bool goes_on = true; goes_on;) {
     const Clock::time_point now = Clock::now();
     if (Status status = Advance(lock, weights, &progress); !status.ok()) return status;
     pass_seconds += Seconds(Clock::now() - now).count();
     if (std::exchange(updates, context.counts.settled_updates) != context.counts.settled_updates)
-      patience_ends = After(now, context.Patience());
-    if (now >= patience_ends) waited_in_vain_at_ = updates;
-    // The others' next updates may need this replica's next round, so patience limits each wait.
-    if (!context.may_update() || context.is_left_out() || waited_in_vain_at_ == updates) break;
+      wait_ends = After(now, context.ReplyTimeout());
+    if (now >= wait_ends) timed_out_at_ = updates;
+    // The others' next updates may need this replica's next round, so timeout limits each wait.
+    if (!context.may_update() || context.is_left_out() || timed_out_at_ == updates) break;
     goes_on = schedule.IsOverdue(is_behind() || context.is_awaited())
                   ? Await(lock, Clock::time_point::max(), ends_wait)
                   : is_wait_cheap && schedule.IsLate() &&
@@ -224,34 +227,34 @@ Status GlobalStream::Step(const Weights& weights, global::StepTerms terms,
   return worker_->status();
 }
 
-void GlobalStream::Rest() {
+void GlobalStream::PauseUpdates() {
   const auto lock = worker_->Lock();
-  worker_->protocol().Rest();
+  worker_->protocol().PauseUpdates();
   worker_->Wake();
 }
 
-Status GlobalStream::Meet(const Weights& weights, const MeetingTerms& terms, WaitLimit* limit,
-                          const EndsWait& ends_wait, Anomaly* anomaly) {
-  using State = global::Meeting::State;
+Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& plan,
+                                  WaitLimit* limit, const EndsWait& ends_wait, Anomaly* anomaly) {
+  using State = global::ConsensusExchange::State;
   auto lock = worker_->Lock();
   global::Protocol& protocol = worker_->protocol();
-  updater_->BeginMeeting(terms.key, terms.members, terms.is_outdated, protocol);
+  updater_->BeginConsensus(plan.key, plan.members, plan.is_outdated, protocol);
   worker_->Wake();
   global::Progress progress;
   Status status;
   const uint64_t& awaited = protocol.context().counts.awaited_messages;
   uint64_t seen = UINT64_MAX;
   const auto end = [&] {
-    return std::min(After(limit->end(), protocol.context().Slack()), limit->hard_end());
+    return std::min(After(limit->end(), protocol.context().OverloadAllowance()), limit->hard_end());
   };
   for (bool goes_on = true;; goes_on = Await(lock, end(), ends_wait)) {
     status = Advance(lock, weights, &progress);
-    if (!status.ok() || !goes_on || protocol.meeting().state() != State::kOpen) break;
+    if (!status.ok() || !goes_on || protocol.consensus().state() != State::kOpen) break;
     if (std::exchange(seen, awaited) != awaited) limit->NoteProgress();
   }
   if (status.ok()) status = updater_->Advance(protocol, weights, &progress);
-  const State state = protocol.meeting().state();
-  updater_->EndMeeting(protocol);
+  const State state = protocol.consensus().state();
+  updater_->EndConsensus(protocol);
   worker_->Wake();
   *anomaly = progress.anomaly;
   if (!status.ok() || state == State::kAgreed) return status;
@@ -272,7 +275,7 @@ bool GlobalStream::IsWorthSaving() {
 
 bool GlobalStream::AwaitsExact() {
   const auto lock = LockIfOpen();
-  return worker_ != nullptr && worker_->protocol().joining().AwaitsExact();
+  return worker_ != nullptr && worker_->protocol().join_progress().AwaitsExact();
 }
 
 bool GlobalStream::IsQuantized() {
@@ -280,7 +283,7 @@ bool GlobalStream::IsQuantized() {
   // One that trains on for longer has become the run.
   constexpr double kSurvivorSeconds = 120;
   const auto lock = LockIfOpen();
-  if (!model_.rounded().empty()) return true;
+  if (!model_.quantized().empty()) return true;
   if (worker_ == nullptr) return false;
   const global::Context& context = worker_->protocol().context();
   return context.counts.adoptions != 0 &&
@@ -288,7 +291,7 @@ bool GlobalStream::IsQuantized() {
 }
 
 void GlobalStream::Read(uint64_t first, std::span<float> to) {
-  for (const global::Layout::Place place : layout_.PlacesIn(first, to.size())) {
+  for (const global::Layout::PieceRef place : layout_.PiecesIn(first, to.size())) {
     const auto lock = LockIfOpen();
     model_.Read(place, first, to);
   }
@@ -347,7 +350,7 @@ bool GlobalStream::TakeSameBatches() {
   if (quiet_steps_ > 0) --quiet_steps_;
   if (worker_ == nullptr || quiet_steps_ > 0) return false;
   const auto lock = worker_->Lock();
-  return batch_watch_.TakeFinding();
+  return same_batch_detector_.TakeDetection();
 }
 
 }  // namespace weightmesh::client

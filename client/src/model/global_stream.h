@@ -8,7 +8,7 @@
 #include <span>
 #include <vector>
 
-#include "client/src/global/batch_watch.h"
+#include "client/src/global/same_batch_detector.h"
 #include "client/src/link/wait_limit.h"
 #include "client/src/model/flat_weights.h"
 #include "client/src/model/global_worker.h"
@@ -42,9 +42,9 @@ class GlobalStream {
 
   // The rest REQUIRES that it is open. Each returns ALONE if the mailbox has closed.
 
-  // For a joiner. The first waits until it knows whether the join is brief (global::Joining), and
-  // the second until it can train. START_TIMEOUT or INTERRUPTED if the segments do not come.
-  Status FetchRounded(WaitLimit* limit, ProgressCaller* progress, bool* is_brief);
+  // For a joiner. The first waits until it knows whether the join is brief (global::JoinProgress),
+  // and the second until it can train. START_TIMEOUT or INTERRUPTED if the segments do not come.
+  Status FetchQuantized(WaitLimit* limit, ProgressCaller* progress, bool* is_brief);
   Status Fetch(WaitLimit* limit, ProgressCaller* progress);
   Status TakeGlobal(const Weights& weights, uint64_t step);
 
@@ -53,31 +53,31 @@ class GlobalStream {
   void ChooseRegime(uint64_t resumed);
   // After each step of the trainer. Adds to `result`. `is_behind`: another replica is at a later
   // round.
-  Status Step(const Weights& weights, global::StepTerms terms,
+  Status Step(const Weights& weights, global::StepInputs inputs,
               const std::function<bool()>& is_behind, const EndsWait& ends_wait,
               global::Progress* found, weightmesh_round* result);
   void NoteSet(const uint8_t* tensors);
   // The trainer begins a consensus, so no exchange should wait for it.
-  void Rest();
+  void PauseUpdates();
 
-  struct MeetingTerms {
+  struct ConsensusPlan {
     uint64_t key = 0;
     uint32_t members = 0;
     bool is_outdated = false;
   };
   // The exchange of a consensus. ALONE also if a member has left or has another result.
-  Status Meet(const Weights& weights, const MeetingTerms& terms, WaitLimit* limit,
-              const EndsWait& ends_wait, Anomaly* anomaly);
+  Status RunConsensus(const Weights& weights, const ConsensusPlan& plan, WaitLimit* limit,
+                      const EndsWait& ends_wait, Anomaly* anomaly);
 
   // These also work while it is closed.
 
   // Whether a checkpoint should hold g, and not x.
   bool IsWorthSaving();
-  // As Joining::AwaitsExact.
+  // As JoinProgress::AwaitsExact.
   bool AwaitsExact();
   // As weightmesh_is_quantized.
   bool IsQuantized();
-  // That stretch of the flattened g. Steps go on meanwhile. REQUIRES: it is within the model.
+  // That range of the flattened g. Steps go on meanwhile. REQUIRES: it is within the model.
   void Read(uint64_t first, std::span<float> to);
   // weightmesh_show_global.
   Status Show(const Weights& weights, bool is_shown);
@@ -92,7 +92,7 @@ class GlobalStream {
   global::Unlocked Unlocking(std::unique_lock<std::mutex>& lock);
   Status Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
                  global::Progress* progress);
-  Status FetchWhile(const std::function<bool(const global::Joining&)>& waits, WaitLimit* limit,
+  Status FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits, WaitLimit* limit,
                     ProgressCaller* progress);
   // Returns false if the wait has ended. The trainer's callback runs without the lock.
   bool Await(std::unique_lock<std::mutex>& lock, Clock::time_point end, const EndsWait& ends_wait);
@@ -101,7 +101,7 @@ class GlobalStream {
   const FlatWeights& flat_;
   const global::Layout layout_;
   global::GlobalModel model_{&layout_};
-  global::BatchWatch batch_watch_;
+  global::SameBatchDetector same_batch_detector_;
   uint32_t quiet_steps_ = 0;  // for which its finding is held back
   std::unique_ptr<Coder> coder_;
   std::unique_ptr<global::Updater> updater_;
@@ -114,8 +114,8 @@ class GlobalStream {
   // The time of all steps, as the course has measured it, and as this clock has.
   double course_seconds_ = 0;
   double real_seconds_ = 0;
-  double spare_seconds_ = 0;                 // for waits
-  uint64_t waited_in_vain_at_ = UINT64_MAX;  // Counts::settled_updates
+  double spare_seconds_ = 0;            // for waits
+  uint64_t timed_out_at_ = UINT64_MAX;  // Counters::settled_updates
   std::unique_ptr<GlobalWorker> worker_;
 };
 

@@ -1,4 +1,4 @@
-// The loops of the threads. Parcels are read, written and reduced outside the lock.
+// The loops of the threads. Datagrams are read, written and reduced outside the lock.
 #include "client/src/model/global_worker.h"
 
 #include <poll.h>
@@ -19,12 +19,12 @@ namespace {
 constexpr uint64_t kSlotsOfPeer = 3;
 constexpr uint64_t kMailSlotsMin = 24;
 constexpr uint64_t kMailboxBytesWanted = 64 << 20;
-// Smaller messages share a parcel on any link.
-constexpr size_t kParcelBytesMin = 4096;
-constexpr double kCappedParcelSeconds = 0.05;
+// Smaller messages share a datagram on any link.
+constexpr size_t kDatagramBytesMin = 4096;
+constexpr double kCappedDatagramSeconds = 0.05;
 constexpr double kRateSeconds = 4;
-// Each parcel costs the daemons time. So while more steps are being computed, one that is not full
-// waits for the shorter of these.
+// Each datagram costs the daemons time. So while more steps are being computed, one that is not
+// full waits for the shorter of these.
 constexpr double kLingerSeconds = 0.03;
 constexpr double kLingerSteps = 0.125;
 constexpr std::chrono::seconds kMailReportInterval{1};
@@ -47,9 +47,9 @@ GlobalWorker::GlobalWorker(global::GlobalModel* model, Options options)
     : options_(std::move(options)),
       layout_(model->layout()),
       protocol_(model, options_.replica_low, RandomSeed()) {
-  protocol_.context().tempo.step = options_.step;
-  if (options_.joins && layout_.parameters >= global::Joining::kRoundedParametersMin)
-    protocol_.BeginRoundedJoin();
+  protocol_.context().trainer.step = options_.step;
+  if (options_.joins && layout_.parameters >= global::JoinProgress::kQuantizedParametersMin)
+    protocol_.BeginQuantizedJoin();
 }
 
 GlobalWorker::~GlobalWorker() {
@@ -92,7 +92,7 @@ void GlobalWorker::NoteMove() {
 
 bool GlobalWorker::Lingers() {
   const double seconds =
-      std::min(kLingerSeconds, kLingerSteps * protocol_.context().tempo.step_seconds);
+      std::min(kLingerSeconds, kLingerSteps * protocol_.context().trainer.step_seconds);
   return reducers_.is_busy() && Clock::now() < flushed_at_ + std::chrono::duration<double>(seconds);
 }
 
@@ -118,7 +118,7 @@ Status GlobalWorker::OpenMailbox(uint64_t replicas, Mailbox::News* news) {
     for (uint32_t slot = 0; slot < sent_bytes_.size(); ++slot) protocol_.Sent(slot);
   }
   const auto slot_bytes =
-      static_cast<uint32_t>(AlignUp(global::ParcelBytesMax(layout_), kRegionAlignment));
+      static_cast<uint32_t>(AlignUp(global::DatagramBytesMax(layout_), kRegionAlignment));
   const uint32_t slots = SlotsFor(replicas, slot_bytes);
   arrived_.clear();
   sent_bytes_.assign(slots, 0);
@@ -137,10 +137,10 @@ void GlobalWorker::ServeMailbox() {
     if (watched[1].revents != 0) (void)eventfd_read(doorbell_.get(), &rings);
     Mailbox::News news;
     if (watched[0].revents != 0) status = mailbox_.Receive(&news);
-    if (status.ok() && news.roster.has_value() &&
-        (news.roster->size() >= sent_bytes_.size() ||
-         SlotsFor(news.roster->size(), mailbox_.Slot(0).size()) > 2 * sent_bytes_.size())) {
-      status = OpenMailbox(news.roster->size(), &news);
+    if (status.ok() && news.membership.has_value() &&
+        (news.membership->size() >= sent_bytes_.size() ||
+         SlotsFor(news.membership->size(), mailbox_.Slot(0).size()) > 2 * sent_bytes_.size())) {
+      status = OpenMailbox(news.membership->size(), &news);
     }
     if (status.ok()) status = Serve(news);
     if (status.ok() && served_at_ >= report_due_) status = Report();
@@ -152,7 +152,7 @@ void GlobalWorker::ServeMailbox() {
 Status GlobalWorker::Serve(const Mailbox::News& news) {
   using Kind = mail::Note::Kind;
   std::vector<mail::Note> notes;
-  std::vector<std::optional<global::Parcel>> parcels;
+  std::vector<std::optional<global::Datagram>> datagrams;
   const double seconds = std::chrono::duration<double>(Clock::now() - begun_).count();
   inbound_.SetTime(seconds, rate_max_);
   outbound_.SetTime(seconds, rate_max_);
@@ -162,8 +162,8 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   for (; !arrived_.empty() && inbound_.is_open(); arrived_.pop_front()) {
     const mail::Note& note = arrived_.front();
     inbound_.Spend(note.bytes);
-    parcels.push_back(
-        global::ReadParcel(mailbox_.Slot(note.slot).first(note.bytes), options_.lineage, layout_));
+    datagrams.push_back(global::ReadDatagram(mailbox_.Slot(note.slot).first(note.bytes),
+                                             options_.lineage, layout_));
     notes.push_back({note.peer, Kind::kRead, note.slot, note.bytes});
   }
 
@@ -172,14 +172,14 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   const Clock::time_point now = Clock::now();
   const std::chrono::duration<double> pause = now - std::exchange(served_at_, now);
   protocol_.SetTime(std::chrono::duration<double>(now - begun_).count());
-  if (news.roster.has_value()) protocol_.SetRoster(*news.roster);
-  tick_seconds_ = global::Protocol::kTickSeconds * protocol_.context().TimerStretch();
+  if (news.membership.has_value()) protocol_.SetMembership(*news.membership);
+  tick_seconds_ = global::Protocol::kTickSeconds * protocol_.context().TimerSlowdown();
   if (free_slots_.size() < sent_bytes_.size()) unmeasured_seconds_ += pause.count();
   for (const mail::Note& note : news.notes) {
     if (note.kind != Kind::kSent) continue;
     protocol_.Sent(note.slot);
     free_slots_.push_back(note.slot);
-    parcel_bytes_[last_reader_ = note.peer] = note.bytes;
+    datagram_bytes_[last_reader_ = note.peer] = note.bytes;
     const double kept = std::exp(-unmeasured_seconds_ / kRateSeconds);
     traffic_.recent_seconds =
         kept * traffic_.recent_seconds + std::exchange(unmeasured_seconds_, 0);
@@ -190,63 +190,64 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
     lock.unlock();
     lock = Lock();
   };
-  for (size_t k = 0; k < parcels.size(); ++k) {
+  for (size_t k = 0; k < datagrams.size(); ++k) {
     traffic_.bytes_received += notes[k].bytes;
-    if (parcels[k].has_value()) protocol_.Receive(notes[k].peer, *parcels[k], give_way);
+    if (datagrams[k].has_value()) protocol_.Receive(notes[k].peer, *datagrams[k], give_way);
   }
   const size_t first_sent = notes.size();
-  TakeParcels(&notes, &parcels);
+  TakeDatagrams(&notes, &datagrams);
   reducers_.Wake();
   if (first_sent != 0) NoteMove();
   lock.unlock();
 
   for (size_t k = first_sent; k < notes.size(); ++k) {
     const uint32_t bytes = sent_bytes_[notes[k].slot] =
-        global::WriteParcel(*parcels[k], options_.lineage, mailbox_.Slot(notes[k].slot));
+        global::WriteDatagram(*datagrams[k], options_.lineage, mailbox_.Slot(notes[k].slot));
     outbound_.Spend(static_cast<double>(bytes) -
                     std::exchange(notes[k].bytes, bytes));  // it was a bound
   }
   return mailbox_.Send(notes);
 }
 
-void GlobalWorker::TakeParcels(std::vector<mail::Note>* notes,
-                               std::vector<std::optional<global::Parcel>>* parcels) {
-  // Under a cap a large parcel would keep the other replicas waiting.
+void GlobalWorker::TakeDatagrams(std::vector<mail::Note>* notes,
+                                 std::vector<std::optional<global::Datagram>>* datagrams) {
+  // Under a cap a large datagram would keep the other replicas waiting.
   const size_t bytes_max =
-      rate_max_ > 0 ? static_cast<size_t>(std::min(rate_max_ * kCappedParcelSeconds, 1e9))
+      rate_max_ > 0 ? static_cast<size_t>(std::min(rate_max_ * kCappedDatagramSeconds, 1e9))
                     : SIZE_MAX;
   const global::Outbox::Limits limits = {
       std::max<size_t>(
-          sent_bytes_.size() / std::max<size_t>(protocol_.context().roster.peers().size(), 2), 1),
+          sent_bytes_.size() / std::max<size_t>(protocol_.context().membership.peers().size(), 2),
+          1),
       [&](global::PeerId to) {
-        return std::clamp(std::min(parcel_bytes_[to], bytes_max), kParcelBytesMin,
+        return std::clamp(std::min(datagram_bytes_[to], bytes_max), kDatagramBytesMin,
                           mailbox_.Slot(0).size());
       },
       Lingers()};
   if (!limits.wants_full) flushed_at_ = served_at_;
   full_at_ = protocol_.context().outbox.posted_bytes() + limits.bytes(last_reader_);
   for (; !free_slots_.empty() && outbound_.is_open(); free_slots_.pop_back()) {
-    auto taken = protocol_.TakeParcel(free_slots_.back(), limits);
+    auto taken = protocol_.TakeDatagram(free_slots_.back(), limits);
     if (!taken.has_value()) break;
-    uint32_t bytes = global::kParcelHeaderBytes;
+    uint32_t bytes = global::kDatagramHeaderBytes;
     for (const global::Message& message : taken->second.messages) bytes += BytesMax(message);
     outbound_.Spend(bytes);
     notes->push_back({taken->first, mail::Note::Kind::kSend, free_slots_.back(), bytes});
-    parcels->emplace_back(std::move(taken->second));
+    datagrams->emplace_back(std::move(taken->second));
   }
 }
 
 mail::Report GlobalWorker::Describe() {
   const global::Context& context = protocol_.context();
   mail::Report report = {.parameters = layout_.parameters,
-                         .owned_parameters = context.roster.owned_parameters(),
+                         .owned_parameters = context.membership.owned_parameters(),
                          .updates = context.counts.updates,
                          .late_updates = context.counts.late_updates,
                          .repairs = context.counts.repairs,
                          .bits = static_cast<uint16_t>(bits_),
                          .is_left_out = context.is_left_out()};
   if (bits_ != 0) {
-    report.local_steps = std::lround(context.tempo.local_steps);
+    report.local_steps = std::lround(context.trainer.local_steps);
     report.regime = ToPublic(context.model.regime());
   }
   return report;

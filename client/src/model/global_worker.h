@@ -40,7 +40,7 @@ class GlobalWorker {
   struct Traffic {
     uint64_t bytes_sent = 0;
     uint64_t bytes_received = 0;
-    // Of the time with parcels on their way. Older ones count less.
+    // Of the time with datagrams on their way. Older ones count less.
     double recent_bytes = 0;
     double recent_seconds = 0;
   };
@@ -78,8 +78,8 @@ class GlobalWorker {
   Status OpenMailbox(uint64_t replicas, Mailbox::News* news);
   void ServeMailbox();
   Status Serve(const Mailbox::News& news);
-  void TakeParcels(std::vector<mail::Note>* notes,
-                   std::vector<std::optional<global::Parcel>>* parcels);
+  void TakeDatagrams(std::vector<mail::Note>* notes,
+                     std::vector<std::optional<global::Datagram>>* datagrams);
   Status Report();
   void Reduce();
   void NoteMove();
@@ -96,11 +96,11 @@ class GlobalWorker {
   Mailbox mailbox_;
   std::vector<uint32_t> sent_bytes_;  // by slot
   std::vector<uint32_t> free_slots_;
-  std::map<global::PeerId, size_t> parcel_bytes_;
+  std::map<global::PeerId, size_t> datagram_bytes_;
   global::PeerId last_reader_ = 0;
   global::RateCap outbound_;
   global::RateCap inbound_;
-  std::deque<mail::Note> arrived_;  // parcels that wait for the cap
+  std::deque<mail::Note> arrived_;  // datagrams that wait for the cap
   double tick_seconds_ = global::Protocol::kTickSeconds;
   double unmeasured_seconds_ = 0;
   Clock::time_point served_at_ = begun_;
@@ -112,8 +112,8 @@ class GlobalWorker {
   bool has_moved_ = false;
   global::Protocol protocol_;
   Reducers reducers_{&protocol_, &mutex_, options_.on_reduced};
-  Clock::time_point flushed_at_ = begun_;  // when parcels of any size could last leave
-  uint64_t full_at_ = 0;                   // the Outbox::posted_bytes at which a parcel may be full
+  Clock::time_point flushed_at_ = begun_;  // when datagrams of any size could last leave
+  uint64_t full_at_ = 0;  // the Outbox::posted_bytes at which a datagram may be full
   Traffic traffic_;
   uint32_t bits_ = 0;
   Status status_;

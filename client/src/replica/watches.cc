@@ -40,28 +40,28 @@ std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
   return "";
 }
 
-std::string DescribeLapse(global::Lapse lapse) {
-  switch (lapse) {
-    case global::Lapse::kNoSteps:
+std::string DescribeProblem(global::SyncProblem problem) {
+  switch (problem) {
+    case global::SyncProblem::kNoSteps:
       return "this replica's weights have stopped following the run: nothing of the others' "
              "training has arrived for a long time, so it trains by itself. Look at its link with "
              "weightmeshctl links, and at whether the other trainers hang";
-    case global::Lapse::kDropped:
+    case global::SyncProblem::kDropped:
       return "this replica adds nothing to the model: its link is so much slower than the others' "
              "that its updates come over " +
              std::to_string(global::GlobalModel::kStepsRemembered) +
              " exchanges late. They would not lower the loss, and are dropped. Give it a faster "
              "link, "
              "or take it out of the job";
-    case global::Lapse::kUndone:
+    case global::SyncProblem::kUndone:
       return "this replica's weights have stopped following the run: the script or its optimizer "
              "overwrites what the mesh changes, so it learns nothing from the others. Change the "
              "weights in place, or give Mesh the optimizer's copies as master_weights";
-    case global::Lapse::kRounded:
+    case global::SyncProblem::kQuantized:
       return "the run goes on from weights that were rounded to 8 bits, because all replicas with "
              "the exact ones have gone before this one had them. If that matters, as in "
              "fine-tuning, resume from one of their checkpoints";
-    case global::Lapse::kNone:
+    case global::SyncProblem::kNone:
       break;
   }
   return "";
@@ -119,8 +119,8 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
 
 void Watches::AfterGlobalStep(const global::Progress& found, weightmesh_round* result) {
   if (found.anomaly != Anomaly::kNone) Warn(NewAnomaly(found.anomaly), result);
-  std::string lapse = DescribeLapse(found.lapse);
-  result->warning == nullptr ? Warn(std::move(lapse), result) : WarnLater(std::move(lapse));
+  std::string problem = DescribeProblem(found.problem);
+  result->warning == nullptr ? Warn(std::move(problem), result) : WarnLater(std::move(problem));
   if (model_.global->TakeSameBatches()) WarnLater(kSameBatches);
 }
 

@@ -1,4 +1,4 @@
-// Turns segments into the passes of their pieces.
+// UpdateQueue segments into the passes of their pieces.
 #include "client/src/updater/passes.h"
 
 #include <cstring>
@@ -23,7 +23,7 @@ update_code::Tile Passes::TileOf(const Piece& piece, Ranges* touched) const {
           has_gaps ? piece.columns : piece.size(), piece.size(), piece.is_statistic ? 1U : 0U};
 }
 
-void Passes::Apply(uint32_t segment, const Change& change, const MoveWatch& watch,
+void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
                    const std::function<bool(const Piece&)>& is_held) {
   const Segment& shape = model_.layout().segments[segment];
   std::vector<std::vector<PieceCode>> steps;

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "client/src/global/global_model.h"
-#include "client/src/updater/move_watch.h"
+#include "client/src/updater/update_monitor.h"
 #include "client/src/weights/coder.h"
 
 namespace weightmesh::client::global {
@@ -41,7 +41,7 @@ class Passes {
 
   // Each segment may have one of the next two, and then one Encode.
   // The pieces for which `is_held` is true stay as they are.
-  void Apply(uint32_t segment, const Change& change, const MoveWatch& watch,
+  void Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
              const std::function<bool(const Piece&)>& is_held = {});
   // x = values, in 32 bits. A copy of g in the coder no longer counts.
   void Replace(uint32_t segment, SharedCode values);

@@ -24,36 +24,36 @@ constexpr double kStepSecondsJudged = 0.02;
 // Beyond so many local steps, twice the exchanges are worth more than 4 bits.
 constexpr double kFourBitStepsMax = 4;
 // A consensus may take the longer of these for more than 2 bits.
-constexpr double kMeetingSeconds = 2;
-constexpr double kMeetingSteps = 16;
+constexpr double kConsensusSeconds = 2;
+constexpr double kConsensusSteps = 16;
 // Beyond this it is not worth 32 bits, because 8 carry the last local steps to within a hundredth.
-constexpr double kExactMeetingBytesMax = 256 << 20;
+constexpr double kExactConsensusBytesMax = 256 << 20;
 // The window of a slow replica is at least this part of an owner's segments.
 constexpr size_t kSlowWindowParts = 64;
 // The momentum lasts this many steps, or fits this many times into the run.
 constexpr double kMomentumStepsMax = 60;
 constexpr double kMomentumsOfRun = 16;
-// Of a parcel with one message, without tags and code.
+// Of a datagram with one message, without tags and code.
 constexpr double kUsualHeaderBytes = 38;
 constexpr double kUsualTagBytes = 6;
 
 }  // namespace
 
-Schedule::Schedule(const Layout* layout) : layout_(*layout), turns_(layout->count()) {}
+Schedule::Schedule(const Layout* layout) : layout_(*layout), queue_(layout->count()) {}
 
 void Schedule::Restart(uint64_t step) {
-  turns_ = Turns(layout_.count());
+  queue_ = UpdateQueue(layout_.count());
   ranked_for_.reset();
   exchange_bytes_.clear();
-  terms_.step = step;
+  inputs_.step = step;
   now_ = 0;
 }
 
-double Schedule::ExchangeBytes(uint32_t bits, const Roster& roster) {
-  if (std::exchange(sized_for_, roster.generation()) != roster.generation())
+double Schedule::ExchangeBytes(uint32_t bits, const Membership& membership) {
+  if (std::exchange(sized_for_, membership.generation()) != membership.generation())
     exchange_bytes_.clear();
   if (exchange_bytes_.contains(bits)) return exchange_bytes_[bits];
-  const auto replicas = static_cast<double>(roster.peers().size());
+  const auto replicas = static_cast<double>(membership.peers().size());
   std::map<PeerId, double> owned;
   double all = 0;
   double most = 0;
@@ -61,31 +61,31 @@ double Schedule::ExchangeBytes(uint32_t bits, const Roster& roster) {
     const double bytes =
         layout_.segments[k].CodeBytes(bits) + kUsualHeaderBytes + replicas * kUsualTagBytes / 2;
     all += bytes;
-    most = std::max(most, owned[roster.owners()[k]] += bytes);
+    most = std::max(most, owned[membership.owners()[k]] += bytes);
   }
   return exchange_bytes_[bits] = all + (replicas - 2) * most;
 }
 
 double Schedule::RateFor(double unknown) const {
-  return std::min(terms_.link_rate > 0 ? terms_.link_rate : unknown,
-                  terms_.rate_max > 0 ? terms_.rate_max : INFINITY);
+  return std::min(inputs_.link_rate > 0 ? inputs_.link_rate : unknown,
+                  inputs_.rate_max > 0 ? inputs_.rate_max : INFINITY);
 }
 
 // No window holds a lone replica back, so its steps would outrun the copies of its joiner.
-double Schedule::RateAllowed(const Roster& roster) const {
-  const auto is_rounded = [](const auto& each) { return each.second.is_rounded; };
-  if (2 * std::ranges::count_if(roster.peers(), is_rounded) >= std::ssize(roster.peers()))
+double Schedule::RateAllowed(const Membership& membership) const {
+  const auto is_quantized = [](const auto& each) { return each.second.is_quantized; };
+  if (2 * std::ranges::count_if(membership.peers(), is_quantized) >= std::ssize(membership.peers()))
     return RateFor(INFINITY) / 2;
-  return terms_.rate_max > 0 ? terms_.rate_max : INFINITY;
+  return inputs_.rate_max > 0 ? inputs_.rate_max : INFINITY;
 }
 
-void Schedule::BeginStep(const StepTerms& terms, Context* context) {
-  now_ += static_cast<double>(terms.step > terms_.step ? terms.step - terms_.step : 1);
-  terms_ = terms;
-  const Roster& roster = context->roster;
-  const double judged = std::max(terms.step_seconds, kStepSecondsJudged);
-  const double run = terms.run_steps != 0 ? static_cast<double>(terms.run_steps) : INFINITY;
-  const auto replicas = static_cast<double>(roster.peers().size());
+void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
+  now_ += static_cast<double>(inputs.step > inputs_.step ? inputs.step - inputs_.step : 1);
+  inputs_ = inputs;
+  const Membership& membership = context->membership;
+  const double judged = std::max(inputs.step_seconds, kStepSecondsJudged);
+  const double run = inputs.run_steps != 0 ? static_cast<double>(inputs.run_steps) : INFINITY;
+  const auto replicas = static_cast<double>(membership.peers().size());
   allowance_ = judged * std::clamp(kCostShareOfReplica * replicas, kCostShareMin, kCostShareMax);
   steps_max_ =
       std::clamp(std::floor(run / kRunExchangesMin) - kResultSteps, kIntervalMin, kLocalStepsMax);
@@ -95,28 +95,29 @@ void Schedule::BeginStep(const StepTerms& terms, Context* context) {
                        kIntervalMin);
   encoding_steps_ = interval_;
   const bool has_room =
-      ExchangeBytes(4, roster) <= RateFor(0) * judged * std::max(interval_, kFourBitStepsMax);
-  bits_ = replicas < 2 ? 32 : terms.bits != 0 ? terms.bits : has_room ? 4 : 2;
-  const double bytes_a_second = ExchangeBytes(bits_, roster) / std::max(terms.step_seconds, 1e-6);
-  cap_steps_ = terms.rate_max > 0 ? bytes_a_second / terms.rate_max : 0;
-  interval_ = std::max(interval_, bytes_a_second / RateAllowed(roster));
+      ExchangeBytes(4, membership) <= RateFor(0) * judged * std::max(interval_, kFourBitStepsMax);
+  bits_ = replicas < 2 ? 32 : inputs.bits != 0 ? inputs.bits : has_room ? 4 : 2;
+  const double bytes_per_second =
+      ExchangeBytes(bits_, membership) / std::max(inputs.step_seconds, 1e-6);
+  cap_steps_ = inputs.rate_max > 0 ? bytes_per_second / inputs.rate_max : 0;
+  interval_ = std::max(interval_, bytes_per_second / RateAllowed(membership));
   interval_ = std::min(std::ceil(interval_), steps_max_);
   if (sent_ == 0) local_steps_ = std::max(interval_, now_);
-  ChooseWindow(roster);
-  context->tempo = {terms.step,   terms.step_seconds,
-                    local_steps_, std::clamp(run / kMomentumsOfRun, 1.0, kMomentumStepsMax),
-                    terms.given,  terms.is_from_scratch};
+  ChooseWindow(membership);
+  context->trainer = {inputs.step,  inputs.step_seconds,
+                      local_steps_, std::clamp(run / kMomentumsOfRun, 1.0, kMomentumStepsMax),
+                      inputs.given, inputs.is_from_scratch};
 }
 
 // A larger window would only make the steps older. It covers the wait for the end of a trainer's
-// step, the round trip, and enough parcels to keep the link busy.
-void Schedule::ChooseWindow(const Roster& roster) {
+// step, the round trip, and enough datagrams to keep the link busy.
+void Schedule::ChooseWindow(const Membership& membership) {
   uint32_t round_trip_ms = 0;
-  for (const auto& [id, peer] : roster.peers())
+  for (const auto& [id, peer] : membership.peers())
     round_trip_ms = std::max(round_trip_ms, peer.member.round_trip_ms);
-  const double idle_steps = 1.5 + round_trip_ms / 1e3 / std::max(terms_.step_seconds, 1e-4);
+  const double idle_steps = 1.5 + round_trip_ms / 1e3 / std::max(inputs_.step_seconds, 1e-4);
   const double owned =
-      layout_.count() / static_cast<double>(std::max<size_t>(roster.peers().size(), 1));
+      layout_.count() / static_cast<double>(std::max<size_t>(membership.peers().size(), 1));
   window_ =
       static_cast<size_t>(std::max(1.0, owned / 8) + std::ceil(owned * idle_steps / local_steps_));
 }
@@ -140,52 +141,52 @@ void Schedule::NoteCost(double seconds, uint64_t parameters) {
 // counts from then, and their next updates meet.
 void Schedule::Follow(Protocol& protocol, uint32_t segment) {
   const Context& context = protocol.context();
-  const Turn& turn = turns_.Of(segment);
+  const SegmentTiming& timing = queue_.Of(segment);
   const bool is_open = protocol.updates().Find(segment) != nullptr;
   // A slow replica meets nobody, so it only keeps its own link busy.
-  const double own_order = !context.is_left_out() ? 0 : is_open ? -1 : turn.sent_at;
-  turns_.Place(segment, context.roster.owners()[segment],
-               {own_order, context.model.VersionOf(segment).step, segment});
-  if (!turn.is_open || is_open) return;
-  const double free_at = std::min(now_ - 1, turn.sent_at + steps_max_ - interval_);
-  turns_.Set(segment, {turn.sent_at, std::max(turn.sent_at, free_at), false, false});
+  const double own_order = !context.is_left_out() ? 0 : is_open ? -1 : timing.sent_at;
+  queue_.PieceRef(segment, context.membership.owners()[segment],
+                  {own_order, context.model.VersionOf(segment).step, segment});
+  if (!timing.is_open || is_open) return;
+  const double free_at = std::min(now_ - 1, timing.sent_at + steps_max_ - interval_);
+  queue_.Set(segment, {timing.sent_at, std::max(timing.sent_at, free_at), false, false});
 }
 
 void Schedule::Follow(Protocol& protocol) {
   const Context& context = protocol.context();
-  const std::pair order(context.roster.generation(), context.is_left_out());
+  const std::pair order(context.membership.generation(), context.is_left_out());
   if (std::exchange(ranked_for_, order) != order) {
     for (uint32_t segment = 0; segment < layout_.count(); ++segment) Follow(protocol, segment);
   }
-  for (const uint32_t segment : context.model.TakeMoved()) Follow(protocol, segment);
+  for (const uint32_t segment : context.model.TakeChangedSegments()) Follow(protocol, segment);
   for (const uint32_t segment : std::exchange(taken_, {})) Follow(protocol, segment);
   const size_t slow_window = layout_.count() / kSlowWindowParts + protocol.slow_window().updates();
-  const size_t owners = std::max<size_t>(context.roster.owner_count(), 1);
-  turns_.Fit(context.is_left_out() ? 1 + slow_window / owners : window_);
+  const size_t owners = std::max<size_t>(context.membership.owner_count(), 1);
+  queue_.Fit(context.is_left_out() ? 1 + slow_window / owners : window_);
 }
 
 std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
   Follow(protocol);
-  for (const uint32_t segment : turns_.Due(now_, interval_)) {
+  for (const uint32_t segment : queue_.Due(now_, interval_)) {
     if (!protocol.IsReady(segment)) continue;
-    const Turn& turn = turns_.Of(segment);
-    if (!turn.is_first) {
-      const double steps = std::min(now_ - turn.sent_at, 8 + 4 * local_steps_);
+    const SegmentTiming& timing = queue_.Of(segment);
+    if (!timing.is_first) {
+      const double steps = std::min(now_ - timing.sent_at, 8 + 4 * local_steps_);
       local_steps_ += (steps - local_steps_) / static_cast<double>(std::min<uint64_t>(
                                                    ++sent_, std::max(layout_.count(), 8U)));
     }
-    turns_.Set(segment, {now_, now_, true, false});
+    queue_.Set(segment, {now_, now_, true, false});
     taken_.push_back(segment);
   }
   return taken_;
 }
 
-uint32_t Schedule::BitsOfMeeting(const Context& context) {
+uint32_t Schedule::BitsOfConsensus(const Context& context) {
   const double bytes =
-      RateFor(INFINITY) * std::max(kMeetingSeconds, kMeetingSteps * terms_.step_seconds);
+      RateFor(INFINITY) * std::max(kConsensusSeconds, kConsensusSteps * inputs_.step_seconds);
   for (const uint32_t bits : {32, 8, 4}) {
-    const double most = bits == 32 ? std::min(bytes, kExactMeetingBytesMax) : bytes;
-    if (bits <= terms_.bits || ExchangeBytes(bits, context.roster) <= most) return bits;
+    const double most = bits == 32 ? std::min(bytes, kExactConsensusBytesMax) : bytes;
+    if (bits <= inputs_.bits || ExchangeBytes(bits, context.membership) <= most) return bits;
   }
   return 2;
 }

@@ -12,12 +12,12 @@
 #include <vector>
 
 #include "client/src/global/protocol.h"
-#include "client/src/updater/turns.h"
+#include "client/src/updater/update_queue.h"
 
 namespace weightmesh::client::global {
 
 // What holds for one step of the trainer.
-struct StepTerms {
+struct StepInputs {
   uint64_t step = 0;        // of the run
   uint64_t run_steps = 0;   // its length; 0: unknown
   double step_seconds = 0;  // of a step of the run, as the trainer has measured it
@@ -36,7 +36,7 @@ class Schedule {
 
   // x equals g, and the segments begin one after another.
   void Restart(uint64_t step);
-  void BeginStep(const StepTerms& terms, Context* context);
+  void BeginStep(const StepInputs& inputs, Context* context);
   // The trainer has spent this time on both passes over so many parameters.
   void NoteCost(double seconds, uint64_t parameters);
 
@@ -44,18 +44,18 @@ class Schedule {
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   uint32_t bits() const { return bits_; }
   // The most bits with which the exchange of a consensus is quick.
-  uint32_t BitsOfMeeting(const Context& context);
+  uint32_t BitsOfConsensus(const Context& context);
 
   // The seconds of a step that may go into passes and waits.
   double allowance() const { return allowance_; }
   // Whether a wait would give more exchanges.
-  bool IsLate() const { return turns_.IsAnyLate(now_, interval_); }
+  bool IsLate() const { return queue_.IsAnyLate(now_, interval_); }
   // Whether the run would be too short for its exchanges without a wait. A few slow owners are no
   // reason, because they are about to lose their segments.
   // Only the foremost replicas wait. A wait may outlast a round's deadline, so one that `is_behind`
   // would fall back ever further, and miss the consensus.
   bool IsOverdue(bool is_behind) const {
-    return !is_behind && turns_.HaveMostOwnersWaitedSince(now_ - steps_max_);
+    return !is_behind && queue_.HaveMostOwnersWaitedSince(now_ - steps_max_);
   }
   double interval() const { return interval_; }
   double local_steps() const { return local_steps_; }
@@ -68,20 +68,20 @@ class Schedule {
   void Follow(Protocol& protocol);
   void Follow(Protocol& protocol, uint32_t segment);
   // What one exchange of all segments puts on the busiest link, in each direction.
-  double ExchangeBytes(uint32_t bits, const Roster& roster);
+  double ExchangeBytes(uint32_t bits, const Membership& membership);
   double Cost() const;
   double RateFor(double unknown) const;
-  double RateAllowed(const Roster& roster) const;
-  void ChooseWindow(const Roster& roster);
+  double RateAllowed(const Membership& membership) const;
+  void ChooseWindow(const Membership& membership);
 
   const Layout& layout_;
-  Turns turns_;
-  // Roster::generation and Context::is_left_out, for which the turns are ranked.
+  UpdateQueue queue_;
+  // Membership::generation and Context::is_left_out, for which the turns are ranked.
   std::optional<std::pair<uint64_t, bool>> ranked_for_;
   std::vector<uint32_t> taken_;                // by the last TakeDue
-  uint64_t sized_for_ = 0;                     // a Roster::generation
+  uint64_t sized_for_ = 0;                     // a Membership::generation
   std::map<uint32_t, double> exchange_bytes_;  // by bits
-  StepTerms terms_;
+  StepInputs inputs_;
   double now_ = 0;
   double interval_ = 0;
   double encoding_steps_ = 0;

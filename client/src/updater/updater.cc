@@ -7,10 +7,10 @@ namespace {
 // No weight decay takes more from one exchange to the next.
 constexpr double kDecayShareMax = 0.5;
 // The open exchanges of a consensus. More would only take memory.
-constexpr size_t kMeetingWindowParts = 32;  // parameters for each byte
-constexpr size_t kMeetingWindowBytesMin = 4 << 20;
-constexpr size_t kMeetingWindowBytesMax = 32 << 20;
-constexpr size_t kMeetingWindowOfOwner = 4;
+constexpr size_t kConsensusWindowParts = 32;  // parameters for each byte
+constexpr size_t kConsensusWindowBytesMin = 4 << 20;
+constexpr size_t kConsensusWindowBytesMax = 32 << 20;
+constexpr size_t kConsensusWindowOfOwner = 4;
 // With 2 bits, the rounding would leave about a third of what a reset discards.
 constexpr uint32_t kResetBitsMin = 8;
 
@@ -36,7 +36,7 @@ void Updater::Refresh(uint32_t segment) {
 
 void Updater::Restart(const Weights& weights, uint64_t step) {
   for (uint32_t k = 0; k < layout_.count(); ++k) Refresh(k);
-  follow_watch_.Restart();
+  sync_monitor_.Restart();
   for (const Segment& segment : layout_.segments) {
     for (const Piece& piece : segment.pieces)
       decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
@@ -65,42 +65,44 @@ bool Updater::HasUnsentSet() const {
   return loads_.MayHoldReset() || std::ranges::any_of(locals_, &Local::has_merge);
 }
 
-MoveWatch::Span Updater::SpanOf(uint32_t segment) const {
-  const MoveWatch::Span& before = locals_[segment].taken;
+UpdateMonitor::Span Updater::SpanOf(uint32_t segment) const {
+  const UpdateMonitor::Span& before = locals_[segment].taken;
   return {taken_.steps - before.steps, taken_.rates - before.rates};
 }
 
-void Updater::BeginStep(const StepTerms& terms, Protocol& protocol) {
+void Updater::BeginStep(const StepInputs& inputs, Protocol& protocol) {
   ++taken_.steps;
-  if (std::isfinite(terms.learning_rate)) taken_.rates += std::abs(terms.learning_rate);
-  schedule_.BeginStep(terms, &protocol.context());
+  if (std::isfinite(inputs.learning_rate)) taken_.rates += std::abs(inputs.learning_rate);
+  schedule_.BeginStep(inputs, &protocol.context());
   bits_ = schedule_.bits();
-  follow_watch_.BeginStep(protocol.context(), schedule_.interval());
+  sync_monitor_.BeginStep(protocol.context(), schedule_.interval());
 }
 
-void Updater::BeginMeeting(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol) {
-  bits_ = is_outdated ? 0 : watch_.knows() ? schedule_.BitsOfMeeting(protocol.context()) : 32;
-  is_meeting_ = true;
-  follow_watch_.Restart();
-  for (Local& local : locals_) local.has_met = false;
-  protocol.BeginMeeting(key, members);
+void Updater::BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol) {
+  bits_ = is_outdated                ? 0
+          : monitor_.is_calibrated() ? schedule_.BitsOfConsensus(protocol.context())
+                                     : 32;
+  in_consensus_ = true;
+  sync_monitor_.Restart();
+  for (Local& local : locals_) local.has_contributed = false;
+  protocol.BeginConsensus(key, members);
 }
 
-void Updater::EndMeeting(Protocol& protocol) {
-  is_meeting_ = false;
-  protocol.EndMeeting();
+void Updater::EndConsensus(Protocol& protocol) {
+  in_consensus_ = false;
+  protocol.EndConsensus();
   schedule_.Restart(UINT64_MAX);
 }
 
-// After its result, a segment of x must stay as it is until the meeting has ended.
+// After its result, a segment of x must stay as it is until the consensus has ended.
 void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress) {
-  for (const auto& [segment, values] : std::exchange(protocol.meeting().results(), {})) {
+  for (const auto& [segment, values] : std::exchange(protocol.consensus().results(), {})) {
     passes->Replace(segment, values);
     Refresh(segment);
   }
   std::erase_if(model_.changes(), [&](const auto& entry) {
     const auto& [segment, change] = entry;
-    if (protocol.meeting().HasResult(segment)) return false;
+    if (protocol.consensus().HasResult(segment)) return false;
     Local& local = locals_[segment];
     // Steps before the result of a reset hold discarded training, which that result takes back.
     if (local.has_reset && protocol.updates().Find(segment) != nullptr) return false;
@@ -110,7 +112,7 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
     protocol.Pin(segment);
     progress->parameters += layout_.segments[segment].size;
     loads_.KeepOutSpikes(segment, change, model_.RecordOf(segment));
-    passes->Apply(segment, change, watch_,
+    passes->Apply(segment, change, monitor_,
                   [this](const Piece& piece) { return loads_.Holds(piece); });
     return true;
   });
@@ -118,21 +120,22 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
 
 std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
   const Context& context = protocol.context();
-  if (!is_meeting_)
+  if (!in_consensus_)
     return context.may_update() ? schedule_.TakeDue(protocol) : std::vector<uint32_t>();
-  Meeting& meeting = protocol.meeting();
+  ConsensusExchange& consensus = protocol.consensus();
   std::vector<uint32_t> due;
   size_t bytes = 0;
   size_t open = 0;
-  const size_t bytes_max = std::clamp<size_t>(layout_.parameters / kMeetingWindowParts,
-                                              kMeetingWindowBytesMin, kMeetingWindowBytesMax);
-  for (const uint32_t k : meeting.missing()) {
-    if (meeting.state() != Meeting::State::kOpen) break;
+  const size_t bytes_max = std::clamp<size_t>(layout_.parameters / kConsensusWindowParts,
+                                              kConsensusWindowBytesMin, kConsensusWindowBytesMax);
+  for (const uint32_t k : consensus.missing()) {
+    if (consensus.state() != ConsensusExchange::State::kOpen) break;
     bytes += layout_.segments[k].CodeBytes(std::max(bits_, 2U));
-    if (++open > kMeetingWindowOfOwner * context.roster.peers().size() && bytes > bytes_max) break;
+    if (++open > kConsensusWindowOfOwner * context.membership.peers().size() && bytes > bytes_max)
+      break;
     if (!protocol.IsReady(k)) continue;
     // A copy of a later version has taken the place of the result.
-    std::exchange(locals_[k].has_met, true) ? meeting.Fail() : due.push_back(k);
+    std::exchange(locals_[k].has_contributed, true) ? consensus.Fail() : due.push_back(k);
   }
   return due;
 }
@@ -140,16 +143,16 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
 Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
   const Local& local = locals_[segment];
   Draft draft = {segment, {}};
-  const Record::Piece* books = model_.RecordOf(segment).pieces.data();
+  const Record::Piece* recorded = model_.RecordOf(segment).pieces.data();
   for (const Piece& piece : layout_.segments[segment].pieces) {
     const bool is_set = loads_.Holds(piece) || local.has_merge;
-    const auto [low, high] = watch_.BoundsOf(piece.number);
+    const auto [low, high] = monitor_.BoundsOf(piece.number);
     // The rounding of a consensus would take weights beyond their clamp.
-    const bool is_exact =
-        (is_set && !watch_.knows()) || (is_meeting_ && (low != -INFINITY || high != INFINITY));
+    const bool is_exact = (is_set && !monitor_.is_calibrated()) ||
+                          (in_consensus_ && (low != -INFINITY || high != INFINITY));
     draft.flags.push_back((is_set || !IsTrained(piece, weights) ? kPlain | kTrusted : 0) |
                           (is_exact ? kExact : 0) | (loads_.IsReset(piece) ? kReset : 0) |
-                          (loads_.SupportsReset(piece, *books++) ? kLoaded : 0));
+                          (loads_.SupportsReset(piece, *recorded++) ? kLoaded : 0));
   }
   return draft;
 }
@@ -176,7 +179,7 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
     draft.moves.clear();
     for (const Piece& piece : layout_.segments[draft.segment].pieces) {
       draft.moves.push_back({piece.number, piece.size(), SpanOf(draft.segment), *measure++,
-                             model_.is_rounded(draft.segment)});
+                             model_.is_quantized(draft.segment)});
     }
   }
   return {};
@@ -184,7 +187,7 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
 
 // A move that comes again and again is real, and passes then.
 bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
-  using Verdict = MoveWatch::Verdict;
+  using Magnitude = UpdateMonitor::Magnitude;
   Local& local = locals_[draft->segment];
   bool is_far = false;
   bool needs_bits = false;
@@ -193,14 +196,14 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
     const Piece& piece = layout_.segments[draft->segment].pieces[k];
     if (piece.is_statistic) continue;
     uint8_t& flags = draft->flags[k];
-    const Verdict verdict = watch_.Judge(draft->moves[k]);
+    const Magnitude magnitude = monitor_.Judge(draft->moves[k]);
     // The sample of a load may have missed what the script has changed.
-    if (loads_.IsLoaded(piece) && verdict >= Verdict::kUnusual)
-      flags |= kTrusted | (verdict >= Verdict::kLarge ? kReset : 0);
-    is_far |= verdict == Verdict::kFar && (flags & kTrusted) == 0;
-    needs_bits |= verdict >= Verdict::kLarge && (flags & kExact) == 0;
-    flags |=
-        (verdict >= Verdict::kUnusual ? kPlain : 0) | (verdict >= Verdict::kLarge ? kExact : 0);
+    if (loads_.IsLoaded(piece) && magnitude >= Magnitude::kUnusual)
+      flags |= kTrusted | (magnitude >= Magnitude::kLarge ? kReset : 0);
+    is_far |= magnitude == Magnitude::kFar && (flags & kTrusted) == 0;
+    needs_bits |= magnitude >= Magnitude::kLarge && (flags & kExact) == 0;
+    flags |= (magnitude >= Magnitude::kUnusual ? kPlain : 0) |
+             (magnitude >= Magnitude::kLarge ? kExact : 0);
   }
   local.far_updates = is_far ? local.far_updates + 1 : 0;
   if (is_far && local.far_updates <= JumpGuard::kRoundsKeptOut && *anomaly == Anomaly::kNone)
@@ -210,26 +213,26 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
 
 void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& protocol) {
   Local& local = locals_[draft.segment];
-  const MoveWatch::Span span = SpanOf(draft.segment);
+  const UpdateMonitor::Span span = SpanOf(draft.segment);
   const uint64_t training = model_.VersionOf(draft.segment).training;
   Message update = {.flags = static_cast<uint8_t>(local.has_merge ? Message::kIsMerge : 0),
                     .segment = draft.segment,
-                    .step = protocol.context().tempo.step,
+                    .step = protocol.context().trainer.step,
                     .steps = static_cast<uint64_t>(span.steps),
                     .since = local.since,
                     .code = draft.code};
-  update.reach = static_cast<float>(watch_.Reach(span));
-  if (is_meeting_)
-    update.meeting = protocol.meeting().key(), update.detail = protocol.meeting().members();
+  update.reach = static_cast<float>(monitor_.Reach(span));
+  if (in_consensus_)
+    update.consensus = protocol.consensus().key(), update.detail = protocol.consensus().members();
   local = {.taken = taken_,
            .since = training,
            .far_updates = local.far_updates,
-           .has_met = local.has_met};
+           .has_contributed = local.has_contributed};
   double squared = 0;
   uint8_t* header = draft.code->data();
   for (size_t k = 0; k < draft.moves.size(); ++k) {
     const Piece& piece = layout_.segments[draft.segment].pieces[k];
-    const MoveWatch::Move& move = draft.moves[k];
+    const UpdateMonitor::Move& move = draft.moves[k];
     header[offsetof(update_code::Header, flags)] = draft.flags[k];
     header += update_code::PieceBytes(header[0], piece.size());
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
@@ -240,11 +243,11 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     const bool is_habit =
         loads_.IsLoaded(piece) && !loads_.Holds(piece) && IsTrained(piece, weights);
     if ((draft.flags[k] & kTrusted) != 0 && !is_habit) continue;
-    if (!watch_.knows())
+    if (!monitor_.is_calibrated())
       update.reach =
           std::max(update.reach, std::sqrt(move.measure.squared / static_cast<float>(move.size)));
     squared += move.measure.squared;
-    watch_.Learn(move);
+    monitor_.Learn(move);
   }
   distances_.Set(draft.segment, squared);
   if (local.has_reset) update.since = training;
@@ -256,17 +259,18 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
                         const Unlocked& unlocked) {
   Passes passes = PassesOn(weights, unlocked);
   const auto typical = [this](uint32_t segment, const Piece& piece) {
-    return watch_.Typical(piece.number, SpanOf(segment).steps);
+    return monitor_.Typical(piece.number, SpanOf(segment).steps);
   };
   Status status = loads_.Judge(protocol, weights, typical, &passes);
-  if (status.ok() && !is_meeting_)
-    status = follow_watch_.BeforeChanges(model_, weights, loads_, &passes);
+  if (status.ok() && !in_consensus_)
+    status = sync_monitor_.BeforeChanges(model_, weights, loads_, &passes);
   if (!status.ok()) return status;
   TakeChanges(protocol, &passes, progress);
   status = Update(protocol, weights, &passes, progress);
   progress->has_news |= protocol.Unpin();
-  if (status.ok()) status = follow_watch_.AfterChanges(&passes);
-  if (const Lapse lapse = follow_watch_.TakeLapse(); lapse != Lapse::kNone) progress->lapse = lapse;
+  if (status.ok()) status = sync_monitor_.AfterChanges(&passes);
+  if (const SyncProblem problem = sync_monitor_.TakeProblem(); problem != SyncProblem::kNone)
+    progress->problem = problem;
   return status;
 }
 
@@ -286,9 +290,9 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
   if (anomaly != Anomaly::kNone) {  // a bad batch spoils all weights
     progress->anomaly = anomaly;
     protocol.updates().Detach();
-    follow_watch_.Restart();
+    sync_monitor_.Restart();
     status = passes->ReplaceAll(model_.values(), [&](uint32_t segment) {
-      if (protocol.meeting().HasResult(segment)) return false;
+      if (protocol.consensus().HasResult(segment)) return false;
       model_.changes().erase(segment);
       loads_.Clear(segment);
       locals_[segment].has_merge = false;
@@ -304,7 +308,7 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
     progress->parameters += layout_.segments[draft.segment].size;
   }
   progress->has_news = true;
-  watch_.Sum();
+  monitor_.Sum();
   return {};
 }
 

@@ -8,12 +8,12 @@
 
 #include "client/src/global/protocol.h"
 #include "client/src/guards/jump_guard.h"
-#include "client/src/updater/follow_watch.h"
-#include "client/src/updater/loads.h"
-#include "client/src/updater/move_watch.h"
+#include "client/src/updater/load_tracker.h"
 #include "client/src/updater/passes.h"
 #include "client/src/updater/schedule.h"
 #include "client/src/updater/sum_tree.h"
+#include "client/src/updater/sync_monitor.h"
+#include "client/src/updater/update_monitor.h"
 
 namespace weightmesh::client::global {
 
@@ -23,7 +23,7 @@ struct Progress {
   bool has_news = false;    // for the protocol's other threads
   // x was unusable, and g has replaced it.
   Anomaly anomaly = Anomaly::kNone;
-  Lapse lapse = Lapse::kNone;
+  SyncProblem problem = SyncProblem::kNone;
 };
 
 class Updater {
@@ -35,16 +35,16 @@ class Updater {
   Status Found(const Weights& weights, uint64_t step);
   // x = g. REQUIRES: no update is open.
   Status TakeGlobal(const Weights& weights, uint64_t step, const Unlocked& unlocked = {});
-  // As Loads::Note.
+  // As LoadTracker::Note.
   void NoteSet(const uint8_t* tensors = nullptr) { loads_.Note(tensors); }
   // Whether x holds a reset, or the values of another branch, that are in no update yet.
   bool HasUnsentSet() const;
 
-  void BeginStep(const StepTerms& terms, Protocol& protocol);
+  void BeginStep(const StepInputs& inputs, Protocol& protocol);
   // `is_outdated`: the replica takes the others' mean, and adds nothing to it.
-  void BeginMeeting(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol);
+  void BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol);
   // Call Advance just before, without `unlocked`.
-  void EndMeeting(Protocol& protocol);
+  void EndConsensus(Protocol& protocol);
   // Call it after each Begin, and again whenever more has come.
   Status Advance(Protocol& protocol, const Weights& weights, Progress* progress,
                  const Unlocked& unlocked = {});
@@ -58,24 +58,24 @@ class Updater {
 
  private:
   struct Local {
-    MoveWatch::Span taken = {};  // the training up to the last update
-    uint64_t since = 0;          // Message::since of the next one
-    bool has_reset = false;      // the last one has, and x lacks its result
-    uint32_t far_updates = 0;    // in a row
+    UpdateMonitor::Span taken = {};  // the training up to the last update
+    uint64_t since = 0;              // Message::since of the next one
+    bool has_reset = false;          // the last one has, and x lacks its result
+    uint32_t far_updates = 0;        // in a row
     bool has_merge = false;
-    bool has_met = false;  // it has an update in the present meeting
+    bool has_contributed = false;  // it has an update in the present consensus
   };
   struct Draft {
     uint32_t segment = 0;
     std::vector<uint8_t> flags;  // by piece
     std::shared_ptr<Code> code = {};
-    std::vector<MoveWatch::Move> moves = {};
+    std::vector<UpdateMonitor::Move> moves = {};
   };
 
   void Restart(const Weights& weights, uint64_t step);
   // x has become g.
   void Refresh(uint32_t segment);
-  MoveWatch::Span SpanOf(uint32_t segment) const;
+  UpdateMonitor::Span SpanOf(uint32_t segment) const;
   void TakeChanges(Protocol& protocol, Passes* passes, Progress* progress);
   Status Update(Protocol& protocol, const Weights& weights, Passes* passes, Progress* progress);
   std::vector<uint32_t> TakeDue(Protocol& protocol);
@@ -89,15 +89,15 @@ class Updater {
   const Layout& layout_ = model_.layout();
   const Access access_;
   Schedule schedule_{&layout_};
-  MoveWatch watch_{layout_.pieces};
-  Loads loads_{&layout_};
-  FollowWatch follow_watch_{&layout_};
+  UpdateMonitor monitor_{layout_.pieces};
+  LoadTracker loads_{&layout_};
+  SyncMonitor sync_monitor_{&layout_};
   std::vector<Local> locals_;
   SumTree<double> distances_{layout_.count()};  // the squares of each segment's last update
   std::vector<double> decays_;                  // by piece: weights.decay at its last update
-  MoveWatch::Span taken_;                       // all training so far
+  UpdateMonitor::Span taken_;                   // all training so far
   uint32_t bits_ = 0;
-  bool is_meeting_ = false;
+  bool in_consensus_ = false;
 };
 
 }  // namespace weightmesh::client::global

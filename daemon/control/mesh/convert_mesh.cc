@@ -77,7 +77,7 @@ v1::Link LinkToProto(const LinkSnapshot& link) {
   proto.set_cuts(statistics.cuts);
   *proto.mutable_pull_time_us() = ToProto(statistics.pull_time_us);
   // The pull of an empty round is open while it waits for its source, and nothing moves meanwhile.
-  if (2 * statistics.parcel_bytes_sent > statistics.bytes_sent) {
+  if (2 * statistics.datagram_bytes_sent > statistics.bytes_sent) {
     proto.set_goodput_bytes_per_second(statistics.outbound.rate());
   } else if (statistics.busy_us > 0) {
     proto.set_goodput_bytes_per_second(1e6 * static_cast<double>(statistics.bytes_received) /

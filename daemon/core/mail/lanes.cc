@@ -12,8 +12,8 @@ constexpr int kSlownessOfSlow = 6;
 constexpr int kSlownessMax = 2 * kSlownessOfSlow;
 // A busy processor alone causes such waits.
 constexpr absl::Duration kLaneJitter = absl::Milliseconds(15);
-// The longest delay fades over so many parcels. Its limit keeps a pause from hiding later deaths.
-constexpr int kLongestDelayParcels = 64;
+// The longest delay fades over so many datagrams. Its limit keeps a pause from hiding later deaths.
+constexpr int kLongestDelayDatagrams = 64;
 constexpr absl::Duration kLongestDelayMax = absl::Seconds(2);
 
 }  // namespace
@@ -39,11 +39,11 @@ void Lanes::BeginTurn(absl::Time now) {
   now_ = now;
   ++turn_;
   for (auto& pair : lanes_) {
-    for (Lane& lane : pair) lane.bytes = lane.parcels = 0;
+    for (Lane& lane : pair) lane.bytes = lane.datagrams = 0;
   }
 }
 
-// A parcel that is held up leaves the window, and its reader gets no more meanwhile.
+// A datagram that is held up leaves the window, and its reader gets no more meanwhile.
 void Lanes::Count(Reader* reader, uint64_t bytes, absl::Time sent_at) {
   Lane& lane = LaneOf(*reader);
   if (now_ > sent_at + lane.window.HeldUpAfter(reader->round_trip)) {
@@ -51,13 +51,13 @@ void Lanes::Count(Reader* reader, uint64_t bytes, absl::Time sent_at) {
     return;
   }
   lane.bytes += bytes;
-  ++lane.parcels;
+  ++lane.datagrams;
 }
 
 bool Lanes::Admit(Reader* reader, uint64_t bytes) {
   if (reader->held_up_in == turn_) return false;
   Lane& lane = LaneOf(*reader);
-  if (!lane.window.HasRoom(lane.parcels, lane.bytes)) {
+  if (!lane.window.HasRoom(lane.datagrams, lane.bytes)) {
     lane.full_at = now_;
     return false;
   }
@@ -68,7 +68,7 @@ bool Lanes::Admit(Reader* reader, uint64_t bytes) {
 void Lanes::Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now) {
   Lane& lane = LaneOf(*reader);
   lane.window.Confirmed(bytes, now - sent_at, reader->round_trip, lane.full_at >= sent_at);
-  longest_delay_ -= longest_delay_ / kLongestDelayParcels;
+  longest_delay_ -= longest_delay_ / kLongestDelayDatagrams;
   longest_delay_ = std::clamp(now - sent_at, longest_delay_, kLongestDelayMax);
   JudgeSpeed(reader, std::max(now - sent_at - reader->round_trip, absl::ZeroDuration()));
 }

@@ -1,4 +1,4 @@
-// Lanes: which parcels of a mailbox may leave now. Pure.
+// Lanes: which datagrams of a mailbox may leave now. Pure.
 //
 // A *lane* is a SendWindow for the readers behind one bottleneck. Readers on this machine, in this
 // site and in other sites each have one, and a second one for those that are much slower than the
@@ -31,22 +31,22 @@ class Lanes {
   // As in SendWindow.
   void SetShared(bool is_shared);
 
-  // A *turn*: Count each parcel that is on its way, then Admit those that wait.
+  // A *turn*: Count each datagram that is on its way, then Admit those that wait.
   void BeginTurn(absl::Time now);
   void Count(Reader* reader, uint64_t bytes, absl::Time sent_at);
   bool Admit(Reader* reader, uint64_t bytes);
 
   void Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now);
-  // The size of parcels that suits the reader.
-  uint64_t ParcelBytes(const Reader& reader) { return LaneOf(reader).window.bytes() / 4; }
-  // Of the recent parcels.
+  // The size of datagrams that suits the reader.
+  uint64_t DatagramBytes(const Reader& reader) { return LaneOf(reader).window.bytes() / 4; }
+  // Of the recent datagrams.
   absl::Duration longest_delay() const { return longest_delay_; }
 
  private:
   struct Lane {
     SendWindow window;
     absl::Time full_at = absl::InfinitePast();
-    uint32_t parcels = 0;  // in this turn
+    uint32_t datagrams = 0;  // in this turn
     uint64_t bytes = 0;
   };
 

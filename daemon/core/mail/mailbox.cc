@@ -18,9 +18,9 @@ constexpr uint32_t kMailPullsMax = 16;  // at one replica
 constexpr absl::Duration kMailPullTime = absl::Seconds(30);
 // After a pull that has brought nothing. A request from the other side ends the pause.
 constexpr absl::Duration kMailPause = absl::Seconds(1);
-// A parcel hangs if it takes this much longer than at the least rate, in bytes a second.
-constexpr absl::Duration kParcelHangTime = absl::Seconds(15);
-constexpr double kParcelRateMin = 4000;
+// A datagram hangs if it takes this much longer than at the least rate, in bytes a second.
+constexpr absl::Duration kDatagramHangTime = absl::Seconds(15);
+constexpr double kDatagramRateMin = 4000;
 
 // The first pulls are spread over at most this time, for which the trainers' patience suffices.
 constexpr absl::Duration kFirstPullsSpread = absl::Seconds(64);
@@ -104,12 +104,12 @@ void Mailbox::Drop(uint64_t peer) {
     context_->Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
   }
   for (auto& [id, pull] : pulls_) {
-    if (pull.parcel.peer != peer) continue;
-    pull.parcel.peer = 0;
+    if (pull.datagram.peer != peer) continue;
+    pull.datagram.peer = 0;
     context_->Emit(CancelPull{id});
   }
   for (auto& [id, send] : sends_) {
-    if (send.parcel.peer == peer) send.parcel.peer = 0;
+    if (send.datagram.peer == peer) send.datagram.peer = 0;
   }
 }
 
@@ -118,14 +118,14 @@ void Mailbox::EndHungMoves() {
   std::set<NodeId> hung;
   const auto look_at = [&](Move& move) {
     const absl::Duration way =
-        absl::Seconds(move.parcel.bytes / kParcelRateMin) + context_->LinkPatience(move.node);
-    if (now < move.since + kParcelHangTime + way) return;
+        absl::Seconds(move.datagram.bytes / kDatagramRateMin) + context_->LinkPatience(move.node);
+    if (now < move.since + kDatagramHangTime + way) return;
     move.since = now;
     if (move.node != context_->self().node_id) hung.insert(move.node);
   };
   for (auto& [id, send] : sends_) look_at(send);
   for (auto& [id, pull] : pulls_) {
-    if (pull.parcel.bytes != 0) {
+    if (pull.datagram.bytes != 0) {
       look_at(pull);
     } else if (now >= pull.since + kMailPullTime) {
       pull.since = now;
@@ -160,7 +160,7 @@ void Mailbox::Advance() {
   SendQueued();
 }
 
-// A third of the slots stays free, so that the next request leaves with a parcel's confirmation.
+// A third of the slots stays free, so that the next request leaves with a datagram's confirmation.
 void Mailbox::Ask(uint64_t peer, Correspondent* source) {
   const size_t depth = std::clamp<size_t>(request_.slots * 2 / 3 / peers_.size(), 1, kMailPullsMax);
   if (source->pulls >= depth || context_->now() < source->paused_until) return;
@@ -183,14 +183,14 @@ void Mailbox::Ask(uint64_t peer, Correspondent* source) {
     request.source = replica_->run().MemberAt(source->number).info.replica_id;
     request.reader = replica_->replica();
     request.round = Round{request_.slot_bytes};
-    request.oldest_round = Round{wire::kParcel};
+    request.oldest_round = Round{wire::kDatagram};
     request.remaining_ms = absl::ToInt64Milliseconds(kMailPullTime);
     request.takes_push = true;
     request.round_trip_us = absl::ToInt64Microseconds(context_->LeastRoundTrip(source->node));
-    const mail::Note parcel = {peer, mail::Note::Kind::kArrived, free_slots_.back()};
+    const mail::Note datagram = {peer, mail::Note::Kind::kArrived, free_slots_.back()};
     free_slots_.pop_back();
-    pulls_.emplace(request.request_id, Move{parcel, source->node, context_->now()});
-    context_->Emit(StartPull{request, attach_, parcel.slot, request_.slot_bytes});
+    pulls_.emplace(request.request_id, Move{datagram, source->node, context_->now()});
+    context_->Emit(StartPull{request, attach_, datagram.slot, request_.slot_bytes});
   }
 }
 
@@ -199,36 +199,36 @@ void Mailbox::SendQueued() {
   const absl::Time now = context_->now();
   lanes_.BeginTurn(now);
   for (const auto& [id, send] : sends_) {
-    if (Correspondent* reader = Find(send.parcel.peer))
-      lanes_.Count(&reader->way, send.parcel.bytes, send.since);
+    if (Correspondent* reader = Find(send.datagram.peer))
+      lanes_.Count(&reader->way, send.datagram.bytes, send.since);
   }
-  for (const mail::Note& parcel : std::exchange(queued_, {})) {
-    Correspondent* const reader = Find(parcel.peer);
+  for (const mail::Note& datagram : std::exchange(queued_, {})) {
+    Correspondent* const reader = Find(datagram.peer);
     if (reader == nullptr) {
-      Return(parcel);
+      Return(datagram);
       continue;
     }
-    if (reader->held.empty() || !lanes_.Admit(&reader->way, parcel.bytes)) {
-      queued_.push_back(parcel);
+    if (reader->held.empty() || !lanes_.Admit(&reader->way, datagram.bytes)) {
+      queued_.push_back(datagram);
       continue;
     }
     PullAnswer answer = AnswerTo(reader->held.front(), wire::Verdict::kData);
-    answer.round = Round{parcel.bytes};
+    answer.round = Round{datagram.bytes};
     reader->held.pop_front();
     const SendId id = context_->NewSendId();
-    sends_.emplace(id, Move{parcel, answer.peer, now});
-    context_->link(answer.peer).outbound.Begin(now, parcel.bytes);
-    context_->link(answer.peer).PullOpened(now);  // only the sender can time a parcel
-    context_->Emit(StartSend{answer, attach_, SlotId{parcel.slot}, id, parcel.bytes});
+    sends_.emplace(id, Move{datagram, answer.peer, now});
+    context_->link(answer.peer).outbound.Begin(now, datagram.bytes);
+    context_->link(answer.peer).PullOpened(now);  // only the sender can time a datagram
+    context_->Emit(StartSend{answer, attach_, SlotId{datagram.slot}, id, datagram.bytes});
   }
 }
 
-void Mailbox::Return(mail::Note parcel) {
-  parcel.kind = mail::Note::Kind::kSent;
-  const Correspondent* const reader = Find(parcel.peer);
-  parcel.bytes = reader == nullptr ? 0 : static_cast<uint32_t>(lanes_.ParcelBytes(reader->way));
-  is_with_trainer_[parcel.slot] = true;
-  context_->Emit(PassNote{attach_, parcel});
+void Mailbox::Return(mail::Note datagram) {
+  datagram.kind = mail::Note::Kind::kSent;
+  const Correspondent* const reader = Find(datagram.peer);
+  datagram.bytes = reader == nullptr ? 0 : static_cast<uint32_t>(lanes_.DatagramBytes(reader->way));
+  is_with_trainer_[datagram.slot] = true;
+  context_->Emit(PassNote{attach_, datagram});
 }
 
 bool Mailbox::On(const PullRequested& event) {
@@ -261,58 +261,58 @@ bool Mailbox::On(const PullAnswered& event) {
   const auto found = pulls_.find(event.answer.request_id);
   if (found == pulls_.end()) return false;
   Move& pull = found->second;
-  if (event.answer.verdict != wire::Verdict::kData || pull.parcel.bytes != 0) return true;
-  pull.parcel.bytes = static_cast<uint32_t>(Value(event.answer.round));
+  if (event.answer.verdict != wire::Verdict::kData || pull.datagram.bytes != 0) return true;
+  pull.datagram.bytes = static_cast<uint32_t>(Value(event.answer.round));
   pull.since = context_->now();
-  context_->link(pull.node).inbound.Begin(pull.since, pull.parcel.bytes);
+  context_->link(pull.node).inbound.Begin(pull.since, pull.datagram.bytes);
   return true;
 }
 
 bool Mailbox::On(const PullEnded& event) {
   const auto found = pulls_.extract(event.request_id);
   if (found.empty()) return false;
-  const auto& [parcel, node, since] = found.mapped();
+  const auto& [datagram, node, since] = found.mapped();
   const bool has_landed = event.end == PullEnd::kLanded;
-  if (parcel.bytes != 0) {
-    context_->link(node).inbound.End(context_->now(), parcel.bytes, has_landed);
+  if (datagram.bytes != 0) {
+    context_->link(node).inbound.End(context_->now(), datagram.bytes, has_landed);
   }
-  Correspondent* const source = Find(parcel.peer);
+  Correspondent* const source = Find(datagram.peer);
   if (source != nullptr) --source->pulls;
   if (source == nullptr || !has_landed) {
-    free_slots_.push_back(parcel.slot);
+    free_slots_.push_back(datagram.slot);
     // A request of the source shows that its mailbox has opened since the refusal.
     const bool may_repeat = source == nullptr || event.end == PullEnd::kCancelled ||
                             (event.end == PullEnd::kNoData && source->asked_at > since);
     if (!may_repeat) source->paused_until = context_->now() + kMailPause;
     return true;
   }
-  context_->link(node).bytes_received += parcel.bytes;
+  context_->link(node).bytes_received += datagram.bytes;
   ++context_->link(node).pulls_landed;
-  replica_->CountParcel(source->number, parcel.bytes, /*is_sent=*/false);
-  is_with_trainer_[parcel.slot] = true;
-  context_->Emit(PassNote{attach_, parcel});
+  replica_->CountDatagram(source->number, datagram.bytes, /*is_sent=*/false);
+  is_with_trainer_[datagram.slot] = true;
+  context_->Emit(PassNote{attach_, datagram});
   return true;
 }
 
 bool Mailbox::On(const SendEnded& event) {
   const auto found = sends_.extract(event.send_id);
   if (found.empty()) return false;
-  const auto& [parcel, node, since] = found.mapped();
+  const auto& [datagram, node, since] = found.mapped();
   LinkStatistics& link = context_->link(node);
-  link.outbound.End(context_->now(), parcel.bytes, event.sent);
+  link.outbound.End(context_->now(), datagram.bytes, event.sent);
   link.PullClosed(context_->now());
-  Correspondent* const reader = Find(parcel.peer);
+  Correspondent* const reader = Find(datagram.peer);
   if (reader == nullptr || !event.sent) {
-    queued_.push_front(parcel);
+    queued_.push_front(datagram);
     return true;
   }
-  link.bytes_sent += parcel.bytes;
-  link.parcel_bytes_sent += parcel.bytes;
+  link.bytes_sent += datagram.bytes;
+  link.datagram_bytes_sent += datagram.bytes;
   link.pull_time_us.Add(absl::ToInt64Microseconds(context_->now() - since));
   ++link.sends_ended;
-  replica_->CountParcel(reader->number, parcel.bytes, /*is_sent=*/true);
-  lanes_.Confirmed(&reader->way, parcel.bytes, since, context_->now());
-  Return(parcel);
+  replica_->CountDatagram(reader->number, datagram.bytes, /*is_sent=*/true);
+  lanes_.Confirmed(&reader->way, datagram.bytes, since, context_->now());
+  Return(datagram);
   return true;
 }
 

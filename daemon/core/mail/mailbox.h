@@ -1,7 +1,7 @@
-// Mailbox: moves the parcels of one local replica (proto/mail.h). Core thread.
+// Mailbox: moves the datagrams of one local replica (proto/mail.h). Core thread.
 //
 // It keeps a few pulls open at every other replica of the run. The other side holds these requests,
-// and answers one with each parcel. So a parcel takes half a round trip, over any path, and a
+// and answers one with each datagram. So a datagram takes half a round trip, over any path, and a
 // trainer that reads nothing gets nothing.
 #pragma once
 
@@ -61,7 +61,7 @@ class Mailbox {
   };
   // An open pull or send.
   struct Move {
-    mail::Note parcel;  // of a pull: no bytes until its data begins
+    mail::Note datagram;  // of a pull: no bytes until its data begins
     NodeId node;
     absl::Time since;
   };
@@ -72,7 +72,7 @@ class Mailbox {
   void EndHungMoves();
   void Ask(uint64_t peer, Correspondent* source);
   void SendQueued();
-  void Return(mail::Note parcel);
+  void Return(mail::Note datagram);
 
   const AttachId attach_;
   const mail::Request request_;

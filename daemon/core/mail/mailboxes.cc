@@ -57,7 +57,7 @@ void Mailboxes::Follow() {
     mailbox.Follow();
     delay = std::max(delay, mailbox.longest_delay());
   }
-  context_->mesh().set_parcel_delay(delay);
+  context_->mesh().set_datagram_delay(delay);
   std::erase_if(mailboxes_, [this](const auto& entry) {
     const bool is_free = entry.second.replica() == nullptr && entry.second.is_idle();
     if (is_free) context_->Emit(FreeArena{entry.first});

@@ -1,7 +1,7 @@
-// SendWindow: how many bytes of parcels may be on their way through one bottleneck. Pure.
+// SendWindow: how many bytes of datagrams may be on their way through one bottleneck. Pure.
 //
 // TCP alone would fill the link's queue until packets are lost, and the daemons' own calls would
-// wait there. So the window grows only while parcels are confirmed quickly.
+// wait there. So the window grows only while datagrams are confirmed quickly.
 #pragma once
 
 #include <algorithm>
@@ -16,7 +16,7 @@ class SendWindow {
   static constexpr uint64_t kBytesMin = 16 << 10;  // of all senders together
   static constexpr uint64_t kBytesMax = 64 << 20;
 
-  // Until parcels have shown otherwise, the link may be a slow one.
+  // Until datagrams have shown otherwise, the link may be a slow one.
   static constexpr absl::Duration kFirstDelay = absl::Seconds(1);
 
   // So many mailboxes send through the bottleneck.
@@ -25,17 +25,17 @@ class SendWindow {
   void set_is_shared(bool is_shared) { is_shared_ = is_shared; }
   uint64_t bytes() const { return std::max(bytes_, kBytesMin / senders_); }
 
-  // A lone sender needs two parcels of any size to keep the link busy.
-  bool HasRoom(uint32_t parcels, uint64_t sending_bytes) const {
-    return parcels < (senders_ == 1 ? 2 : 1) || sending_bytes < bytes();
+  // A lone sender needs two datagrams of any size to keep the link busy.
+  bool HasRoom(uint32_t datagrams, uint64_t sending_bytes) const {
+    return datagrams < (senders_ == 1 ? 2 : 1) || sending_bytes < bytes();
   }
 
-  // A parcel that takes longer is held up at its other end.
+  // A datagram that takes longer is held up at its other end.
   absl::Duration HeldUpAfter(absl::Duration round_trip) const {
     return 3 * std::max(DelayMax(round_trip), mean_delay_);
   }
 
-  // `was_full`: another parcel has waited for room meanwhile.
+  // `was_full`: another datagram has waited for room meanwhile.
   void Confirmed(uint64_t sent, absl::Duration delay, absl::Duration round_trip, bool was_full) {
     mean_delay_ += (std::min(delay, HeldUpAfter(round_trip)) - mean_delay_) / 8;
     if (delay > DelayMax(round_trip)) {

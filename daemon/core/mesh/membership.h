@@ -251,8 +251,9 @@ class Membership {
   bool IsStarved() const;
   // To be called several times a second.
   void TimerWasLate(absl::Duration late) { lateness_.Add(late); }
-  // How long the slowest parcels take. Calls wait in the same queues, which fill between two syncs.
-  void set_parcel_delay(absl::Duration delay) { parcel_delay_ = delay; }
+  // How long the slowest datagrams take. Calls wait in the same queues, which fill between two
+  // syncs.
+  void set_datagram_delay(absl::Duration delay) { datagram_delay_ = delay; }
   // The round trip to the node with empty queues; zero if it is not known.
   absl::Duration LeastRoundTrip(NodeId node) const;
 
@@ -370,7 +371,7 @@ class Membership {
   uint64_t nodes_lost_ = 0;
   size_t unheard_syncs_ = 0;    // open syncs with peers that did not answer when they began
   RoundTrip usual_round_trip_;  // of the syncs with all peers
-  absl::Duration parcel_delay_;
+  absl::Duration datagram_delay_;
   Lateness lateness_;
   std::vector<Seed> seeds_;
   absl::Time next_seed_;

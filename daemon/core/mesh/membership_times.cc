@@ -14,13 +14,13 @@ constexpr absl::Duration kFarthestTrip = absl::Milliseconds(300);
 constexpr int kBacklogsOfACall = 16;
 constexpr absl::Duration kSwampedSilenceExcused = absl::Minutes(2);
 // A call may lose packets, or have to open a connection.
-constexpr int kParcelDelaysOfACall = 4;
+constexpr int kDatagramDelaysOfACall = 4;
 // In a larger mesh most calls are first ones, so their long timeout would hide every death.
 constexpr size_t kPatientPeersMax = 256;
-// A run with a global model tells its steps in parcels, so its quiet syncs serve only operators.
+// A run with a global model tells its steps in datagrams, so its quiet syncs serve only operators.
 // They are so many times rarer, up to this spacing in intervals.
-constexpr size_t kParcelsSlowdown = 3;
-constexpr size_t kParcelsSpacingMax = 48;
+constexpr size_t kDatagramsSlowdown = 3;
+constexpr size_t kDatagramsSpacingMax = 48;
 constexpr size_t kWatchedSyncsPerInterval = 2;
 
 // Time in which `peers` have their turn, with `each` of them in an interval.
@@ -44,10 +44,11 @@ absl::Duration Membership::RoutineSpacing(absl::Time now) const {
   if (answering_ <= kQuietPeersMin || now < stirred_at_ + kQuietAfterIntervals * interval)
     return SyncSpacing(interval, answering_);
   if (now < watched_until_) return Spread(interval, answering_, kWatchedSyncsPerInterval);
-  const size_t with_parcels = parcel_delay_ > absl::ZeroDuration()
-                                  ? std::min(kParcelsSlowdown * answering_, kParcelsSpacingMax)
-                                  : 0;
-  return interval * std::max(answering_, with_parcels);
+  const size_t with_datagrams =
+      datagram_delay_ > absl::ZeroDuration()
+          ? std::min(kDatagramsSlowdown * answering_, kDatagramsSpacingMax)
+          : 0;
+  return interval * std::max(answering_, with_datagrams);
 }
 
 // In a large mesh it takes minutes to sync with everybody. Until then the others stand in.
@@ -63,7 +64,7 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
   const bool is_first = is_new && !peer->sync_has_failed && peers_not_lost() <= kPatientPeersMax;
   // The node's own round trip may be from a time when all was quick.
   const absl::Duration busy =
-      std::min(std::max(kBacklogsOfACall * Backlog(), kParcelDelaysOfACall * parcel_delay_),
+      std::min(std::max(kBacklogsOfACall * Backlog(), kDatagramDelaysOfACall * datagram_delay_),
                RoundTrip::kTimeoutMax);
   if (is_first) return std::min(kFirstCallTimeout + busy, RoundTrip::kTimeoutMax);
   // Messages of the node still come, but not the answer to the last sync. So a queue has filled.

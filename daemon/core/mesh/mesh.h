@@ -93,7 +93,7 @@ class Mesh {
   absl::Duration Slack() const { return membership_.Slack(); }
   bool CallsAreSlow() const { return membership_.CallsAreSlow(); }
   bool IsStarved() const { return membership_.IsStarved(); }
-  void set_parcel_delay(absl::Duration delay) { membership_.set_parcel_delay(delay); }
+  void set_datagram_delay(absl::Duration delay) { membership_.set_datagram_delay(delay); }
   // The longest CallTimeout among the nodes that answer.
   absl::Duration LongestCallTimeout() const;
   // Whether the data plane is connected to the node's present process.

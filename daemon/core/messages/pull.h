@@ -64,13 +64,13 @@ inline bool IsAboutChunk(const PullRequest& request) {
          request.oldest_round == Round{wire::kChunkAcknowledged};
 }
 
-inline bool IsAboutParcel(const PullRequest& request) {
-  return request.oldest_round == Round{wire::kParcel};
+inline bool IsAboutDatagram(const PullRequest& request) {
+  return request.oldest_round == Round{wire::kDatagram};
 }
 
 // Whether data of `round` is what `request` asked for.
 inline bool Accepts(const PullRequest& request, Round round) {
-  if (IsAboutParcel(request)) return round != kNoRound && round <= request.round;
+  if (IsAboutDatagram(request)) return round != kNoRound && round <= request.round;
   if (IsAboutChunk(request))
     return request.oldest_round == Round{wire::kChunk} && round == request.round;
   if (CopiesFirstWeights(request)) return round == request.round;
@@ -88,7 +88,7 @@ inline bool Fits(const PullAnswer& answer, const PullRequest& request) {
 
 // How many bytes must come with `answer`, if the pull has `room` for them.
 inline uint64_t BytesDue(const PullAnswer& answer, const PullRequest& request, uint64_t room) {
-  return IsAboutParcel(request) && Value(answer.round) < room ? Value(answer.round) : room;
+  return IsAboutDatagram(request) && Value(answer.round) < room ? Value(answer.round) : room;
 }
 
 // Why a frame of another daemon was refused. A correct daemon sends no such frame.

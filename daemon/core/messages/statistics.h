@@ -100,7 +100,7 @@ struct LinkStatistics {
   uint64_t cuts = 0;
   Histogram pull_time_us;
   uint64_t busy_us = 0;  // time with at least one open pull; counted when the last of them ends
-  uint64_t parcel_bytes_sent = 0;
+  uint64_t datagram_bytes_sent = 0;
   RateMeter inbound;
   RateMeter outbound;
 

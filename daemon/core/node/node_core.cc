@@ -198,7 +198,7 @@ void NodeCore::Impl::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   mesh_.FrameCame(request.peer);
   if (IsAboutChunk(request)) return transfers_.On(event);
-  if (IsAboutParcel(request)) {
+  if (IsAboutDatagram(request)) {
     if (!mailboxes_.Pass(event)) Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
     return;
   }

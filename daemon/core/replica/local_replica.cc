@@ -292,7 +292,7 @@ void LocalReplica::SendEnded(SendId send_id, bool sent) {
   FinishLeaveWhenIdle();
 }
 
-void LocalReplica::CountParcel(uint32_t peer, uint64_t bytes, bool is_sent) {
+void LocalReplica::CountDatagram(uint32_t peer, uint64_t bytes, bool is_sent) {
   const auto count_by_site = is_sent ? CountSentBySite : CountReceivedBySite;
   count_by_site(run_->MemberAt(peer).info, bytes, &run_->MemberAt(own_).info);
   (is_sent ? statistics_.bytes_sent : statistics_.bytes_received) += bytes;

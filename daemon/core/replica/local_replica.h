@@ -104,7 +104,7 @@ class LocalReplica {
   void PullEnded(SegmentId segment, uint32_t buffer, PullEnd end);
   void SendEnded(SendId send_id, bool sent);
   // For the statistics. `peer` is a number in the run's roster.
-  void CountParcel(uint32_t peer, uint64_t bytes, bool is_sent);
+  void CountDatagram(uint32_t peer, uint64_t bytes, bool is_sent);
 
   ReplicaSource& source() { return source_; }
   bool started() const { return sink_ != nullptr; }

@@ -17,7 +17,7 @@ constexpr absl::Duration kEmptyPullTime = absl::Seconds(1);
 // The others may wait for their links, which a replica that is left out never does. If it went on
 // meanwhile, they would have to skip its steps. Its own wait holds nobody up.
 constexpr absl::Duration kLeftOutWaitTime = absl::Minutes(5);
-// It may wait behind parcels, and their mailbox finds a link that hangs.
+// It may wait behind datagrams, and their mailbox finds a link that hangs.
 constexpr absl::Duration kEmptyPullStuckTime = absl::Minutes(1);
 
 }  // namespace

@@ -156,12 +156,12 @@ class StreamLinks {
     PipeId pipe{};
     wire::WithRecord<wire::PushFrame> header;
     MemoryRegion data;
-    bool is_parcel = false;
+    bool is_datagram = false;
     uint64_t pushed_bytes = 0;
   };
   struct OpenRequest {
     PipeId pipe{};
-    bool is_for_parcel = false;
+    bool is_for_datagram = false;
   };
 
   // stream_links.cc: links and pipes.

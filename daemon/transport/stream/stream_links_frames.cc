@@ -65,7 +65,7 @@ void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) 
   const auto [pull, is_new] =
       pulls_.emplace(request.request_id, OpenPull{request, landing, end->id});
   WEIGHTMESH_CHECK(is_new, "a request id was used twice");
-  SetExpected(&pull->second, !IsAboutParcel(request));
+  SetExpected(&pull->second, !IsAboutDatagram(request));
   ++end->transfers;
   const auto frame = MakeRequestFrame(link->peer.send_token, request, /*takes_push=*/true);
   Write(end, &frame, frame.bytes());
@@ -96,7 +96,7 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
     return sink_.OnSendEnded(send_id, false);
   }
   const auto request = requests_.find(std::pair(answer.peer, answer.request_id));
-  const bool is_parcel = request != requests_.end() && request->second.is_for_parcel;
+  const bool is_datagram = request != requests_.end() && request->second.is_for_datagram;
   End* end = AnswerEnd(link, answer.request_id, /*is_last=*/true);
   const uint64_t push_id = ++last_push_id_;
   wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0,
@@ -104,7 +104,7 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
   push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   push.answer.verdict = static_cast<uint32_t>(wire::Verdict::kData);
   const OpenSend& send = sends_[push_id] =
-      OpenSend{send_id, end->id, {push, answer.record}, data, is_parcel};
+      OpenSend{send_id, end->id, {push, answer.record}, data, is_datagram};
   ++end->transfers;
   end->sending_bytes += data.bytes;
   // The reader learns at once that the transfer has begun, even if others go first. It measures the
@@ -124,9 +124,9 @@ void StreamLinks::ContinuePushes(End* end) {
   while (!end->pushes.empty()) {
     const uint64_t push_id = end->pushes.front();
     OpenSend& send = sends_.at(push_id);
-    // A parcel has the size that suits the link, so it leaves in one message.
-    const bool ends_parcel = send.is_parcel && send.pushed_bytes > 0;
-    if (!ends_parcel && end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) return;
+    // A datagram has the size that suits the link, so it leaves in one message.
+    const bool ends_datagram = send.is_datagram && send.pushed_bytes > 0;
+    if (!ends_datagram && end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) return;
     const uint64_t bytes = std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes);
     const std::optional<absl::string_view> piece =
         OnHost(PartOf(send.data, send.pushed_bytes, bytes));
@@ -211,7 +211,7 @@ void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const Pipe
   PullRequest request = ToPullRequest(end->peer, frame);
   request.record = RecordIn(frame, whole);
   if (requests_.size() >= options_.requests_max) requests_.clear();
-  requests_[{end->peer, request.request_id}] = {end->id, IsAboutParcel(request)};
+  requests_[{end->peer, request.request_id}] = {end->id, IsAboutDatagram(request)};
   sink_.OnPullRequest(request);
 }
 

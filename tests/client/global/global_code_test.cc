@@ -1,4 +1,4 @@
-// The code, the parcels, the layout and the orthogonalization of a global model.
+// The code, the datagrams, the layout and the orthogonalization of a global model.
 #include <gtest/gtest.h>
 
 #define XXH_INLINE_ALL
@@ -116,27 +116,27 @@ TEST(GlobalCode, AShardIsAMatrixIfTheWholeTensorIsOne) {
   }
 }
 
-TEST(GlobalCode, AParcelThatIsDamagedOrOfAnotherLineageIsDropped) {
+TEST(GlobalCode, ADatagramThatIsDamagedOrOfAnotherLineageIsDropped) {
   const Layout layout(std::vector<TensorShape>{{200}}, 1);
   const Message step = {.kind = Message::Kind::kStep,
                         .version = {7, 8, 9},
                         .tags = {{1, 2}, {3, 400, 0}},
                         .steps = 300,
                         .code = EncodeSegment(layout.segments[0], NormalValues(200), 2)};
-  std::vector<uint8_t> bytes(ParcelBytesMax(layout));
-  bytes.resize(WriteParcel({false, {step}}, 5, bytes));
-  EXPECT_EQ(After(ReadParcel(bytes, 5, layout).value_or(Parcel{}).messages.at(0)), After(step));
-  EXPECT_FALSE(ReadParcel(bytes, 6, layout));
-  EXPECT_FALSE(ReadParcel(bytes, 5, Layout(std::vector<TensorShape>{{900}}, 1)));
+  std::vector<uint8_t> bytes(DatagramBytesMax(layout));
+  bytes.resize(WriteDatagram({false, {step}}, 5, bytes));
+  EXPECT_EQ(After(ReadDatagram(bytes, 5, layout).value_or(Datagram{}).messages.at(0)), After(step));
+  EXPECT_FALSE(ReadDatagram(bytes, 6, layout));
+  EXPECT_FALSE(ReadDatagram(bytes, 5, Layout(std::vector<TensorShape>{{900}}, 1)));
   // Each part gets a right checksum, or that alone would refuse it.
-  for (size_t size = kParcelHeaderBytes + 1; size < bytes.size(); ++size) {
+  for (size_t size = kDatagramHeaderBytes + 1; size < bytes.size(); ++size) {
     const uint64_t checksum = XXH3_64bits_withSeed(&bytes[8], size - 8, 5);
     std::memcpy(bytes.data(), &checksum, sizeof checksum);
-    EXPECT_FALSE(ReadParcel(std::span(bytes).first(size), 5, layout)) << size;
+    EXPECT_FALSE(ReadDatagram(std::span(bytes).first(size), 5, layout)) << size;
   }
 }
 
-TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneParcel) {
+TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneDatagram) {
   const Layout layout(std::vector<TensorShape>{{200}, {7}}, 1);
   const Segment& segment = layout.segments[0];
   Record record = {{UINT64_MAX, 8, UINT64_MAX}, 1, UINT64_MAX, {}, {}, kTagsMax, UINT64_MAX};
@@ -147,11 +147,11 @@ TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneParcel) {
                         .version = record.version,
                         .code = EncodeSegment(segment, NormalValues(segment.size), 32),
                         .record = std::make_shared<Record>(record)};
-  std::vector<uint8_t> bytes(ParcelBytesMax(layout));
-  ASSERT_LE(kParcelHeaderBytes + BytesMax(copy), bytes.size());
-  bytes.resize(WriteParcel({false, {copy}}, 5, bytes));
-  EXPECT_LE(bytes.size(), kParcelHeaderBytes + BytesMax(copy));
-  EXPECT_TRUE(*ReadParcel(bytes, 5, layout).value_or(Parcel{}).messages.at(0).record == record);
+  std::vector<uint8_t> bytes(DatagramBytesMax(layout));
+  ASSERT_LE(kDatagramHeaderBytes + BytesMax(copy), bytes.size());
+  bytes.resize(WriteDatagram({false, {copy}}, 5, bytes));
+  EXPECT_LE(bytes.size(), kDatagramHeaderBytes + BytesMax(copy));
+  EXPECT_TRUE(*ReadDatagram(bytes, 5, layout).value_or(Datagram{}).messages.at(0).record == record);
 }
 
 TEST(GlobalCode, ARecordForgetsSendersThatHaveGoneAndNeverTakesTheirUpdatesAgain) {
@@ -195,7 +195,7 @@ TEST(GlobalCode, SegmentsCoverTheModelOnceAndOwnersGetEqualShares) {
   for (const auto& [owner, share] : shares) EXPECT_LT(share, layout.parameters / 8 * 5 / 4);
 }
 
-TEST(GlobalCode, AnyStretchOfTheFlattenedModelCanBeRead) {
+TEST(GlobalCode, AnyRangeOfTheFlattenedModelCanBeRead) {
   const Layout layout(std::vector<TensorShape>{{3}, {70'100, 701}, {0}, {5}, {9009, 9}}, 8);
   GlobalModel model(&layout);
   for (uint32_t k = 0; k < layout.count(); ++k) {
@@ -212,7 +212,7 @@ TEST(GlobalCode, AnyStretchOfTheFlattenedModelCanBeRead) {
       std::vector<float> read(std::min(size, layout.parameters - first));
       std::vector<float> right = read;
       std::iota(right.begin(), right.end(), static_cast<float>(first));
-      for (const Layout::Place place : layout.PlacesIn(first, read.size()))
+      for (const Layout::PieceRef place : layout.PiecesIn(first, read.size()))
         model.Read(place, first, read);
       ASSERT_EQ(read, right);
     }

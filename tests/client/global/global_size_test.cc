@@ -7,9 +7,9 @@
 #include "client/src/base/spare_cores.h"
 #include "client/src/global/global_model.h"
 #include "client/src/global/outbox.h"
-#include "client/src/global/rota.h"
+#include "client/src/global/round_robin.h"
 #include "client/src/updater/sum_tree.h"
-#include "client/src/updater/turns.h"
+#include "client/src/updater/update_queue.h"
 #include "tests/testing/temporary_folder.h"
 
 namespace weightmesh::client::global::size_test {
@@ -18,11 +18,11 @@ namespace {
 TEST(GlobalSize, TurnsGiveWhatAScanOfAllSegmentsGives) {
   constexpr uint32_t kCount = 40;
   std::mt19937 random(1);
-  Turns turns(kCount);
-  std::vector<std::pair<Turns::Rank, PeerId>> places(kCount);
+  UpdateQueue turns(kCount);
+  std::vector<std::pair<UpdateQueue::Rank, PeerId>> places(kCount);
   const auto place = [&](uint32_t k) {
     places[k] = {{0, random() % 20, k}, random() % 3};
-    turns.Place(k, places[k].second, places[k].first);
+    turns.PieceRef(k, places[k].second, places[k].first);
   };
   for (uint32_t k = 0; k < kCount; ++k) place(k);
   for (int change = 0; change < 1000; ++change) {
@@ -38,11 +38,11 @@ TEST(GlobalSize, TurnsGiveWhatAScanOfAllSegmentsGives) {
     bool is_late = false;
     for (const auto& [rank, owner] : std::map(places.begin(), places.end())) {
       const uint32_t k = std::get<2>(rank);
-      const Turn& turn = turns.Of(k);
-      const double due_at = turn.is_first ? 1 + std::floor(3.0 * k / kCount) : turn.free_at + 3;
-      if (++seen[owner] <= window && !turn.is_open && due_at <= now) due.push_back(k);
-      is_late |= (turn.is_open ? turn.sent_at : due_at) < now;
-      if (turn.sent_at <= now) waiting.insert(owner);
+      const SegmentTiming& timing = turns.Of(k);
+      const double due_at = timing.is_first ? 1 + std::floor(3.0 * k / kCount) : timing.free_at + 3;
+      if (++seen[owner] <= window && !timing.is_open && due_at <= now) due.push_back(k);
+      is_late |= (timing.is_open ? timing.sent_at : due_at) < now;
+      if (timing.sent_at <= now) waiting.insert(owner);
     }
     ASSERT_EQ(turns.Due(now, 3), due);
     ASSERT_EQ(turns.IsAnyLate(now, 3), is_late);
@@ -52,12 +52,13 @@ TEST(GlobalSize, TurnsGiveWhatAScanOfAllSegmentsGives) {
 
 TEST(GlobalSize, ARotaGivesEachSegmentItsLookAndASumForgetsAHugeValue) {
   std::set<uint32_t> segments;
-  SumTree<double> tree(3 * Rota::kLooksMax);
-  for (uint32_t k = 0; k < 3 * Rota::kLooksMax; ++k) segments.insert(k), tree.Set(k, INFINITY);
-  Rota rota;
+  SumTree<double> tree(3 * RoundRobin::kBatchMax);
+  for (uint32_t k = 0; k < 3 * RoundRobin::kBatchMax; ++k)
+    segments.insert(k), tree.Set(k, INFINITY);
+  RoundRobin round_robin;
   for (int tick = 0; tick < 3; ++tick) {
     EXPECT_EQ(tree.sum(), INFINITY);
-    for (const uint32_t k : rota.Next(segments)) tree.Set(k, 1);
+    for (const uint32_t k : round_robin.Next(segments)) tree.Set(k, 1);
   }
   EXPECT_EQ(tree.sum(), segments.size());
 }
@@ -97,7 +98,7 @@ TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
                    .record = std::make_shared<Record>(owner.RecordOf(0))};
   };
   GlobalModel joiner(&layout);
-  joiner.TakeCopy(copy(Message::kMayRound, 8), false);
+  joiner.TakeCopy(copy(Message::kQuantized, 8), false);
   const Message exact = copy(0, 32);
   for (GlobalModel* model : {&owner, &joiner}) model->AddStep(StepOfOnes(*model), false);
   EXPECT_FALSE(std::ranges::equal(joiner.values(), owner.values()));
@@ -106,9 +107,10 @@ TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
   EXPECT_FALSE(joiner.Refine(exact));
 }
 
-TEST(GlobalSize, WhileMoreIsComingOnlyFullParcelsLeave) {
+TEST(GlobalSize, WhileMoreIsComingOnlyFullDatagramsLeave) {
   Outbox outbox(100);
-  Outbox::Limits limits = {8, [](PeerId) { return kParcelHeaderBytes + 10 * BytesMax({}); }, true};
+  Outbox::Limits limits = {8, [](PeerId) { return kDatagramHeaderBytes + 10 * BytesMax({}); },
+                           true};
   const auto take = [&](uint32_t ticket) {
     const auto taken = outbox.Take(ticket, limits);
     return taken.has_value() ? taken->second.messages.size() : 0;

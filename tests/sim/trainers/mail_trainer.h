@@ -1,4 +1,4 @@
-// MailTrainer: the mailbox of a simulated trainer. It sends every other replica all the parcels
+// MailTrainer: the mailbox of a simulated trainer. It sends every other replica all the datagrams
 // that its daemon takes, and checks each one that arrives.
 #pragma once
 
@@ -16,17 +16,17 @@ namespace weightmesh::sim {
 class MailTrainer {
  public:
   // `sim` must outlive this. REQUIRES: `trainer` has started.
-  MailTrainer(Simulator* sim, const SimTrainer& trainer, uint32_t parcel_bytes)
+  MailTrainer(Simulator* sim, const SimTrainer& trainer, uint32_t datagram_bytes)
       : sim_(sim),
         node_(trainer.node()),
         self_(trainer.replica().low),
-        parcel_bytes_(parcel_bytes) {
-    const uint32_t slots = kParcelsOfPeer * sim->nodes();
+        datagram_bytes_(datagram_bytes) {
+    const uint32_t slots = kDatagramsOfPeer * sim->nodes();
     window_->window.resize(size_t{2} * slots);
     for (uint32_t slot = 0; slot < slots; ++slot) free_slots_.push_back(slot);
     attach_ = node_.OpenWindow(window_, [this](const Action& action) { On(action); });
-    node_.Post(kDelay,
-               MailboxRequested{attach_, {trainer.replica().high, self_, slots, 2 * parcel_bytes}});
+    node_.Post(kDelay, MailboxRequested{
+                           attach_, {trainer.replica().high, self_, slots, 2 * datagram_bytes}});
   }
 
   void Post(const mail::Note& note) { node_.Post(kDelay, MailNoted{attach_, {note}}); }
@@ -40,10 +40,10 @@ class MailTrainer {
 
  private:
   static constexpr absl::Duration kDelay = absl::Microseconds(50);
-  static constexpr uint32_t kParcelsOfPeer = 3;
+  static constexpr uint32_t kDatagramsOfPeer = 3;
   using Kind = mail::Note::Kind;
 
-  static SimSegment ParcelOf(uint64_t from, uint64_t to, uint32_t bytes) {
+  static SimSegment DatagramOf(uint64_t from, uint64_t to, uint32_t bytes) {
     const SimBlock half{.seal = Hash64({from, to, bytes})};
     return {half, half};
   }
@@ -52,10 +52,10 @@ class MailTrainer {
     if (hangs_ || std::holds_alternative<EndTransfer>(action)) return;
     if (const auto* shown = std::get_if<ShowRoster>(&action)) roster_ = shown->members;
     if (const auto* passed = std::get_if<PassNote>(&action)) Take(passed->note);
-    for (uint32_t parcels = 1; parcels <= kParcelsOfPeer; ++parcels) {
+    for (uint32_t datagrams = 1; datagrams <= kDatagramsOfPeer; ++datagrams) {
       for (size_t k = 0; k < roster_.size(); ++k) {
         const uint64_t peer = roster_[(k + node_.index()) % roster_.size()].id;
-        if (peer != self_ && unsent_[peer] < parcels && !free_slots_.empty()) Send(peer);
+        if (peer != self_ && unsent_[peer] < datagrams && !free_slots_.empty()) Send(peer);
       }
     }
   }
@@ -64,8 +64,8 @@ class MailTrainer {
     const uint32_t slot = free_slots_.back();
     free_slots_.pop_back();
     ++unsent_[peer];
-    window_->window[slot].blocks = ParcelOf(self_, peer, parcel_bytes_ - slot);
-    Post({peer, Kind::kSend, slot, parcel_bytes_ - slot});
+    window_->window[slot].blocks = DatagramOf(self_, peer, datagram_bytes_ - slot);
+    Post({peer, Kind::kSend, slot, datagram_bytes_ - slot});
   }
 
   void Take(const mail::Note& note) {
@@ -73,7 +73,7 @@ class MailTrainer {
       --unsent_[note.peer];
       return free_slots_.push_back(note.slot);
     }
-    if (window_->window[note.slot].blocks != ParcelOf(note.peer, self_, note.bytes))
+    if (window_->window[note.slot].blocks != DatagramOf(note.peer, self_, note.bytes))
       sim_->ledger().Violate("a parcel has another sender, reader or size than its note");
     bytes_from_[note.peer] += note.bytes;
     Post({note.peer, Kind::kRead, note.slot});
@@ -82,7 +82,7 @@ class MailTrainer {
   Simulator* const sim_;
   SimNode& node_;
   const uint64_t self_;
-  const uint32_t parcel_bytes_;
+  const uint32_t datagram_bytes_;
   const std::shared_ptr<SimArena> window_ = std::make_shared<SimArena>(ReplicaId{}, 0, 0);
   AttachId attach_{};
   bool hangs_ = false;

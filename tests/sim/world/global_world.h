@@ -1,5 +1,5 @@
 // GlobalWorld: replicas of a global model in virtual time, with the library's real protocol and
-// arithmetic. The network loses, repeats and reorders parcels, and each replica hears late of the
+// arithmetic. The network loses, repeats and reorders datagrams, and each replica hears late of the
 // others' coming and going.
 #pragma once
 
@@ -36,13 +36,13 @@ struct GlobalWorld {
     bool is_joining = false;
     int side = 0;  // of a partition
     double hangs_until = 0;
-    double delay = 0;                 // of its parcels
+    double delay = 0;                 // of its datagrams
     double downlink_rate = INFINITY;  // in bytes a second
     double downlink_free_at = 0;
     double uplink_rate = INFINITY;
     double uplink_free_at = 0;
     uint32_t backlog_ms = 0;
-    double roster_at = 0;
+    double membership_at = 0;
     uint32_t tickets = 0;
     std::multimap<double, std::function<void()>> events;
   };
@@ -54,7 +54,7 @@ struct GlobalWorld {
         sites(std::move(places)),
         random(seed) {
     while (replicas.size() < count) Add(/*joins=*/false);
-    for (auto& [id, replica] : replicas) ShowRoster(&replica);
+    for (auto& [id, replica] : replicas) ShowMembership(&replica);
   }
 
   double now() const { return kTick * static_cast<double>(ticks); }
@@ -69,19 +69,19 @@ struct GlobalWorld {
     Replica& added = replicas.try_emplace(last_id, &layout, last_id, &coder).first->second;
     added.is_joining = joins;
     if (joins && joiners_rate != 0)
-      added.downlink_rate = joiners_rate, added.protocol.BeginRoundedJoin();
+      added.downlink_rate = joiners_rate, added.protocol.BeginQuantizedJoin();
     joins ? Announce() : (void)added.updater.Found(added.weights(), 0);
   }
-  // Its parcels that are on their way are lost, so a gather may reach only some.
+  // Its datagrams that are on their way are lost, so a gather may reach only some.
   void Kill(PeerId id) {
     replicas.erase(id);
     Announce();
   }
   void Announce() {
     for (auto& [id, replica] : replicas)
-      replica.roster_at = std::min(replica.roster_at, now() + 2 * Uniform());
+      replica.membership_at = std::min(replica.membership_at, now() + 2 * Uniform());
   }
-  void ShowRoster(Replica* to) {
+  void ShowMembership(Replica* to) {
     std::vector<mail::Member> members;
     for (const auto& [id, other] : replicas) {
       if (other.side == to->side)
@@ -90,8 +90,8 @@ struct GlobalWorld {
                            .round_trip_ms = &other == to ? to->backlog_ms : 0,
                            .is_joining = other.is_joining});
     }
-    to->roster_at = INFINITY;
-    to->protocol.SetRoster(members);
+    to->membership_at = INFINITY;
+    to->protocol.SetMembership(members);
   }
 
   void RunFor(double seconds) {
@@ -123,7 +123,7 @@ struct GlobalWorld {
   Unlocked UnlockedOf(Replica& replica) {
     if (!interleaves) return {};
     return [this, &replica, until = now()](const std::function<void()>& work) mutable {
-      advanced(replica.protocol.context().roster.self());
+      advanced(replica.protocol.context().membership.self());
       Deliver(replica, until += kTick / 2);
       Reduce(replica.protocol);
       work();
@@ -133,29 +133,29 @@ struct GlobalWorld {
   void Run(PeerId id, Replica& replica) {
     Protocol& protocol = replica.protocol;
     protocol.SetTime(now());
-    if (now() >= replica.roster_at) ShowRoster(&replica);
+    if (now() >= replica.membership_at) ShowMembership(&replica);
     Deliver(replica, now());
     if (ticks % kTicksOfStep == 0)
       replica.is_joining ? TryToEnter(replica) : Train(id, replica, UnlockedOf(replica));
     Reduce(protocol);
-    while (const auto parcel =
-               protocol.TakeParcel(++replica.tickets, {3, [this](auto) { return parcel_bytes; }})) {
-      const double arrival = PassLinks(replica, parcel->first, parcel->second) + replica.delay +
+    while (const auto datagram = protocol.TakeDatagram(
+               ++replica.tickets, {3, [this](auto) { return datagram_bytes; }})) {
+      const double arrival = PassLinks(replica, datagram->first, datagram->second) + replica.delay +
                              (Uniform() < faults ? 3 : kTick) * Uniform();
       replica.events.emplace(arrival,
                              [&protocol, ticket = replica.tickets] { protocol.Sent(ticket); });
-      if (Uniform() >= faults) Carry(id, parcel->first, parcel->second, arrival);
-      if (Uniform() < faults) Carry(id, parcel->first, parcel->second, arrival + 2 * Uniform());
+      if (Uniform() >= faults) Carry(id, datagram->first, datagram->second, arrival);
+      if (Uniform() < faults) Carry(id, datagram->first, datagram->second, arrival + 2 * Uniform());
     }
   }
 
-  // Returns when the parcel is through.
-  double PassLinks(Replica& sender, PeerId to, const Parcel& parcel) {
+  // Returns when the datagram is through.
+  double PassLinks(Replica& sender, PeerId to, const Datagram& datagram) {
     if (!replicas.contains(to)) return now();
     Replica& reader = replicas.at(to);
     double& down = reader.downlink_free_at = std::max(reader.downlink_free_at, now());
     double& up = sender.uplink_free_at = std::max(sender.uplink_free_at, now());
-    for (const Message& message : parcel.messages) {
+    for (const Message& message : datagram.messages) {
       if (message.code == nullptr) continue;
       down += static_cast<double>(message.code->size()) / reader.downlink_rate;
       up += static_cast<double>(message.code->size()) / sender.uplink_rate;
@@ -163,26 +163,26 @@ struct GlobalWorld {
     return std::max(down, up);
   }
 
-  void Carry(PeerId from, PeerId to, const Parcel& parcel, double arrival) {
+  void Carry(PeerId from, PeerId to, const Datagram& datagram, double arrival) {
     if (!replicas.contains(to)) return;
     Replica& reader = replicas.at(to);
-    size_t size = kParcelHeaderBytes;
-    for (const Message& message : parcel.messages) {
+    size_t size = kDatagramHeaderBytes;
+    for (const Message& message : datagram.messages) {
       size += BytesMax(message);
       if (message.kind == Message::Kind::kCopy) ++copies[message.code->front()];
       codes_between_sites += SiteOf(from) != SiteOf(to) && message.code != nullptr ? 1 : 0;
     }
     std::vector<uint8_t> bytes(size);
-    bytes.resize(WriteParcel(parcel, 0, bytes));
+    bytes.resize(WriteDatagram(datagram, 0, bytes));
     if (SiteOf(from) != SiteOf(to)) arrival += uplink_delay;
     reader.events.emplace(arrival, [this, from, bytes, &reader] {
       if (replicas.contains(from) && replicas.at(from).side == reader.side)
-        reader.protocol.Receive(from, ReadParcel(bytes, 0, layout).value());
+        reader.protocol.Receive(from, ReadDatagram(bytes, 0, layout).value());
     });
   }
 
   void TryToEnter(Replica& replica) {
-    if (replica.protocol.joining().Awaited() != 0) return;
+    if (replica.protocol.join_progress().Awaited() != 0) return;
     (void)replica.updater.TakeGlobal(replica.weights(), step, UnlockedOf(replica));
     replica.is_joining = false;
     Announce();
@@ -197,12 +197,12 @@ struct GlobalWorld {
     }
     Progress progress;
     (void)replica.updater.Advance(replica.protocol, replica.weights(), &progress, unlocked);
-    if (progress.lapse != Lapse::kNone) lapses.emplace(id, progress.lapse);
+    if (progress.problem != SyncProblem::kNone) problems.emplace(id, progress.problem);
     anomalies += progress.anomaly != Anomaly::kNone ? 1 : 0;
     advanced(id);
   }
 
-  // One fault: a death, a join, a hang, a partition, or a network that loses parcels.
+  // One fault: a death, a join, a hang, a partition, or a network that loses datagrams.
   void Disturb() {
     const PeerId victim = Anyone();
     const auto is_in = [](const auto& each) { return !each.second.is_joining; };
@@ -227,33 +227,34 @@ struct GlobalWorld {
   }
 
   // Returns how many replicas have succeeded.
-  size_t Meet(const std::function<void()>& meanwhile = [] {}) {
+  size_t RunConsensus(const std::function<void()>& meanwhile = [] {}) {
     trains = false;
     for (auto& [id, each] : replicas)
-      each.updater.BeginMeeting(ticks, replicas.size(), false, each.protocol);
+      each.updater.BeginConsensus(ticks, replicas.size(), false, each.protocol);
     meanwhile();
-    const auto count = [this](Meeting::State state) {
+    const auto count = [this](ConsensusExchange::State state) {
       return std::ranges::count_if(
-          replicas, [&](auto& each) { return each.second.protocol.meeting().state() == state; });
+          replicas, [&](auto& each) { return each.second.protocol.consensus().state() == state; });
     };
     // The library gives up when it has seen no progress for some time.
     std::map<PeerId, std::pair<uint64_t, double>> progress;
-    for (bool is_patient = true; is_patient && count(Meeting::State::kOpen) > 0; RunFor(0.5)) {
+    for (bool keeps_waiting = true; keeps_waiting && count(ConsensusExchange::State::kOpen) > 0;
+         RunFor(0.5)) {
       for (auto& [id, each] : replicas) {
         const uint64_t seen = each.protocol.context().counts.awaited_messages;
         auto& last = progress.try_emplace(id, seen, now()).first->second;
         if (last.first != seen) last = {seen, now()};
-        is_patient &= now() < last.second + 50;
+        keeps_waiting &= now() < last.second + 50;
       }
     }
-    const size_t agreed = count(Meeting::State::kAgreed);
-    for (auto& [id, each] : replicas) Train(id, each), each.updater.EndMeeting(each.protocol);
+    const size_t agreed = count(ConsensusExchange::State::kAgreed);
+    for (auto& [id, each] : replicas) Train(id, each), each.updater.EndConsensus(each.protocol);
     return agreed;
   }
 
   const Layout layout;
   const std::vector<uint64_t> sites;  // the replicas take them in turn
-  size_t parcel_bytes = 4096;
+  size_t datagram_bytes = 4096;
   double uplink_delay = 0;
   uint64_t codes_between_sites = 0;
   std::map<uint32_t, uint64_t> copies;  // that were carried, by bits
@@ -267,15 +268,15 @@ struct GlobalWorld {
   PeerId last_id = 0;
   uint64_t ticks = 0;
   uint64_t step = 0;
-  StepTerms terms = {.step_seconds = kTicksOfStep * kTick};
+  StepInputs terms = {.step_seconds = kTicksOfStep * kTick};
   bool trains = true;
-  double faults = 0;  // the chance of each, for a parcel
+  double faults = 0;  // the chance of each, for a datagram
   // By default a weight counts the steps that are in it.
   std::function<void(PeerId, std::vector<float>&)> learn = [](PeerId, std::vector<float>& x) {
     for (float& weight : x) ++weight;
   };
   std::function<void(PeerId)> advanced = [](PeerId) {};
-  std::set<std::pair<PeerId, Lapse>> lapses;
+  std::set<std::pair<PeerId, SyncProblem>> problems;
   uint64_t anomalies = 0;
   struct Step {
     Message message;

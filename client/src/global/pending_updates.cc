@@ -1,5 +1,5 @@
 // How long an exchange waits, and for whom.
-#include "client/src/global/gather.h"
+#include "client/src/global/pending_updates.h"
 
 #include <algorithm>
 #include <set>
@@ -13,7 +13,7 @@ constexpr double kGraceSteps = 2;
 constexpr double kGraceLatencies = 0.6;  // below 1, because the wait adds to the latency
 // Other sites always come after the owner's. If they have one of so many replicas, they are no
 // stragglers, and their uplinks set the pace.
-constexpr size_t kReplicasForOneAbroad = 5;
+constexpr size_t kReplicasPerRemoteStraggler = 5;
 // Weights that were set wait for so many exchanges, until all replicas have come to that step.
 constexpr size_t kSetDelayMax = 16;
 // A reset waits for the others as long as so many exchanges may take. They can be queued behind a
@@ -28,42 +28,42 @@ bool HasPieceWith(uint8_t flags, const Message& update, const Layout& layout) {
 
 }  // namespace
 
-void Gather::Add(PeerId from, Held held) {
+void PendingUpdates::Add(PeerId from, Held held) {
   const Message& update = held.update;
-  const Slot slot = !update.is_sum()      ? Slot::kOwn
-                    : update.meeting == 0 ? Slot::kSum
-                                          : Slot::kMeetingSum;
+  const Slot slot = !update.is_sum()        ? Slot::kOwn
+                    : update.consensus == 0 ? Slot::kSum
+                                            : Slot::kConsensusSum;
   held_[{from, slot}] = std::move(held);
 }
 
-void Gather::Forget(PeerId from) {
+void PendingUpdates::Forget(PeerId from) {
   std::erase_if(held_, [from](const auto& each) { return each.first.first == from; });
 }
 
-void Gather::Prune() {
+void PendingUpdates::Prune() {
   std::erase_if(held_, [this](const auto& each) {
     const Message& update = each.second.update;
     return update.IsSettledBy(context_.model.RecordOf(update.segment));
   });
 }
 
-bool Gather::HasFrom(PeerId from) const {
+bool PendingUpdates::HasFrom(PeerId from) const {
   const auto found = held_.lower_bound({from, Slot::kOwn});
   return found != held_.end() && found->first.first == from;
 }
 
-bool Gather::Has(const Message& like) const {
+bool PendingUpdates::Has(const Message& like) const {
   return std::ranges::any_of(held_, [&](const auto& each) {
     const Message& update = each.second.update;
-    return !update.is_sum() && update.tags == like.tags && update.meeting == like.meeting;
+    return !update.is_sum() && update.tags == like.tags && update.consensus == like.consensus;
   });
 }
 
-Gather::Choice Gather::Usable(uint64_t meeting, bool takes_sums) const {
+PendingUpdates::Choice PendingUpdates::Usable(uint64_t consensus, bool takes_sums) const {
   Choice usable;
   for (const auto& [key, held] : held_) {
     const Message& update = held.update;
-    if (update.meeting == meeting && (takes_sums || !update.is_sum())) usable.push_back(&held);
+    if (update.consensus == consensus && (takes_sums || !update.is_sum())) usable.push_back(&held);
   }
   std::ranges::stable_sort(usable, std::greater(), [](const Held* held) {
     return std::pair(held->update.tags.size(), held->update.is_sum() ? held->since : 0);
@@ -82,9 +82,9 @@ Gather::Choice Gather::Usable(uint64_t meeting, bool takes_sums) const {
 }
 
 // A delegate has waited for its whole site already.
-std::map<PeerId, double> Gather::Arrivals() const {
+std::map<PeerId, double> PendingUpdates::Arrivals() const {
   std::map<PeerId, double> arrivals;
-  const std::map<PeerId, Peer>& peers = context_.roster.peers();
+  const std::map<PeerId, Peer>& peers = context_.membership.peers();
   for (const auto& [key, held] : held_) {
     for (const PeerId id : held.senders) arrivals[id] = held.since;
     if (key.second != Slot::kSum) continue;
@@ -97,44 +97,46 @@ std::map<PeerId, double> Gather::Arrivals() const {
 }
 
 // An overloaded daemon serves its peers one after another, and the last of them are not slow.
-double Gather::Grace() const {
-  const double turns = context_.Backlog() * static_cast<double>(context_.roster.peers().size() - 1);
-  return std::max({kGraceSeconds, kGraceSteps * context_.tempo.step_seconds,
+double PendingUpdates::Grace() const {
+  const double turns =
+      context_.Backlog() * static_cast<double>(context_.membership.peers().size() - 1);
+  return std::max({kGraceSeconds, kGraceSteps * context_.trainer.step_seconds,
                    kGraceLatencies * context_.latency, turns});
 }
 
-bool Gather::HasWaitedEnough(std::optional<uint64_t> site) {
+bool PendingUpdates::HasWaitedEnough(std::optional<uint64_t> site) {
   const std::map<PeerId, double> arrivals = Arrivals();
   std::vector<double> times;
   std::vector<Peer*> missing;
-  size_t abroad = 0;
+  size_t remote = 0;
   double last = 0;
-  for (auto& [id, peer] : context_.roster.peers()) {
+  for (auto& [id, peer] : context_.membership.peers()) {
     const auto arrival = arrivals.find(id);
     if (arrival != arrivals.end()) last = std::max(last, arrival->second);
-    if (!context_.roster.IsAwaited(peer) || peer.member.site != site.value_or(peer.member.site))
+    if (!context_.membership.IsAwaited(peer) || peer.member.site != site.value_or(peer.member.site))
       continue;
     arrival != arrivals.end() ? times.push_back(arrival->second) : missing.push_back(&peer);
-    abroad += arrival == arrivals.end() && context_.roster.IsAbroad(peer) ? 1 : 0;
+    remote += arrival == arrivals.end() && context_.membership.IsInOtherSite(peer) ? 1 : 0;
   }
   if (missing.empty()) return true;
-  const Tempo& tempo = context_.tempo;
+  const TrainerState& trainer = context_.trainer;
   const size_t awaited = times.size() + missing.size();
-  double end = last + context_.Patience() + 2 * tempo.local_steps * tempo.step_seconds;
-  if (times.size() > missing.size() && kReplicasForOneAbroad * abroad < awaited) {
+  double end = last + context_.ReplyTimeout() + 2 * trainer.local_steps * trainer.step_seconds;
+  if (times.size() > missing.size() && kReplicasPerRemoteStraggler * remote < awaited) {
     std::ranges::sort(times);
     end = times[awaited / 2] + Grace();
   }
   if (context_.now < end) return false;
   // They keep their weight for a while, also if the segment has stood still: their updates may
   // come.
-  for (Peer* peer : missing) peer->is_absent = true, peer->step = std::max(peer->step, tempo.step);
+  for (Peer* peer : missing)
+    peer->is_absent = true, peer->step = std::max(peer->step, trainer.step);
   return true;
 }
 
 // A reset counts only if most replicas support it in one exchange. A replica that has not sent an
 // update since the reset's step may still do so.
-bool Gather::DelayResets(std::optional<uint64_t> site, Choice* chosen) const {
+bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) const {
   const GlobalModel& model = context_.model;
   const Held* first = nullptr;
   for (const Held* held : *chosen) {
@@ -153,27 +155,28 @@ bool Gather::DelayResets(std::optional<uint64_t> site, Choice* chosen) const {
     const bool is_older = held->update.step < first->update.step;
     (supports(held) ? supporting : is_older ? older : opposing) += held->update.tags.size();
   }
-  const size_t replicas = std::ranges::count_if(context_.roster.peers(), [&](const auto& each) {
+  const size_t replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
     return peer.trains() && peer.member.site == site.value_or(peer.member.site);
   });
   // An owner drops the older updates. A delegate cannot know yet whether it may.
   const bool has_won = 2 * supporting > replicas && (!site.has_value() || older == 0);
   const bool has_lost = 2 * opposing >= replicas;
-  const Tempo& tempo = context_.tempo;
-  const double wait = kResetWaits * (context_.Patience() + tempo.local_steps * tempo.step_seconds);
+  const TrainerState& trainer = context_.trainer;
+  const double wait =
+      kResetWaits * (context_.ReplyTimeout() + trainer.local_steps * trainer.step_seconds);
   const bool is_overdue =
       context_.now >= first->since + wait ||
       model.StepsSince(first->update.segment, first->update.version.id) >= kSetDelayMax;
-  const bool blocks_meeting =
-      std::ranges::any_of(held_, [](const auto& each) { return each.second.update.meeting != 0; });
-  if (!has_won && !has_lost && !is_overdue && !blocks_meeting) std::erase_if(*chosen, supports);
+  const bool blocks_consensus = std::ranges::any_of(
+      held_, [](const auto& each) { return each.second.update.consensus != 0; });
+  if (!has_won && !has_lost && !is_overdue && !blocks_consensus) std::erase_if(*chosen, supports);
   return true;
 }
 
 // If a script sets weights on all replicas, these updates must meet in one exchange. Otherwise each
 // would look wild, and the first ones would move the replicas that have the new weights already.
-Gather::Choice Gather::ChooseTraining(std::optional<uint64_t> site) {
+PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> site) {
   Choice chosen = Usable(0, /*takes_sums=*/!site.has_value());
   if (chosen.empty() || !HasWaitedEnough(site)) return {};
   if (DelayResets(site, &chosen)) return chosen;
@@ -193,19 +196,19 @@ Gather::Choice Gather::ChooseTraining(std::optional<uint64_t> site) {
 }
 
 // A delegate does not know who of its site is a member. If more come, it sends a larger sum.
-Gather::Choice Gather::ChooseMeeting(std::optional<uint64_t> site) const {
-  std::set<uint64_t, std::greater<>> meetings;
+PendingUpdates::Choice PendingUpdates::ChooseConsensus(std::optional<uint64_t> site) const {
+  std::set<uint64_t, std::greater<>> consensuses;
   size_t tags = 0;
   uint64_t members_min = UINT64_MAX;
   for (const auto& [key, held] : held_) {
-    if (held.update.meeting == 0) continue;
-    meetings.insert(held.update.meeting);
+    if (held.update.consensus == 0) continue;
+    consensuses.insert(held.update.consensus);
     tags += held.update.tags.size();
     members_min = std::min(members_min, held.update.detail);
   }
   if (!site.has_value() && tags < members_min) return {};
-  for (const uint64_t meeting : meetings) {
-    Choice chosen = Usable(meeting, /*takes_sums=*/!site.has_value());
+  for (const uint64_t consensus : consensuses) {
+    Choice chosen = Usable(consensus, /*takes_sums=*/!site.has_value());
     if (chosen.empty()) continue;
     size_t members = 0;
     double last = 0;
@@ -217,7 +220,7 @@ Gather::Choice Gather::ChooseMeeting(std::optional<uint64_t> site) const {
       return each.second.member.site == site && each.second.trains();
     };
     const bool has_all =
-        std::ssize(chosen) >= std::ranges::count_if(context_.roster.peers(), is_there);
+        std::ssize(chosen) >= std::ranges::count_if(context_.membership.peers(), is_there);
     return has_all || context_.now >= last + Grace() ? chosen : Choice();
   }
   return {};

@@ -1,4 +1,4 @@
-// Roster: the replicas of a global model as one of them knows them, and who owns each segment.
+// Membership: the replicas of a global model as one of them knows them, and who owns each segment.
 // Pure.
 //
 // Replicas need not agree on this. While they differ, a segment waits or gets two owners, and the
@@ -18,29 +18,29 @@ namespace weightmesh::client::global {
 
 struct Peer {
   mail::Member member;
-  uint64_t step = 0;           // by which its next update should be here
-  bool is_slow = false;        // as it says itself: see Parcel
-  bool is_rounded = false;     // likewise
-  bool is_silent = false;      // its process does not answer
-  uint32_t sender = 0;         // of its updates' tags
-  bool is_absent = false;      // it has missed an exchange here, and has sent no update since
-  double asked_at = INFINITY;  // of the oldest question since its last parcel
-  double greeted_at = 0;
+  uint64_t step = 0;               // by which its next update should be here
+  bool is_slow = false;            // as it says itself: see Datagram
+  bool is_quantized = false;       // likewise
+  bool is_silent = false;          // its process does not answer
+  uint32_t sender = 0;             // of its updates' tags
+  bool is_absent = false;          // it has missed an exchange here, and has sent no update since
+  double requested_at = INFINITY;  // of the oldest request since its last datagram
+  double contacted_at = 0;
 
   bool trains() const { return member.is_joining == 0 && member.is_ahead == 0 && !is_silent; }
 };
 
-class Roster {
+class Membership {
  public:
   // `layout` must outlive this.
-  Roster(const Layout* layout, PeerId self) : layout_(*layout), self_(self) {}
+  Membership(const Layout* layout, PeerId self) : layout_(*layout), self_(self) {}
 
   // Returns the replicas that are gone, or join anew. New ones count as training at `step`.
   std::vector<PeerId> Set(std::span<const mail::Member> members, uint64_t step);
   // Call it after a change of the members or their flags. Returns false, and is quick, if that
   // changes no role.
   bool Reassign();
-  // Counts the calls that have returned true.
+  // Counters the calls that have returned true.
   uint64_t generation() const { return generation_; }
 
   PeerId self() const { return self_; }
@@ -55,7 +55,7 @@ class Roster {
   // By segment; 0: there is none.
   const std::vector<PeerId>& owners() const { return owners_; }
   bool Owns(uint32_t segment) const { return owners_[segment] == self_; }
-  size_t owner_count() const { return able_.size(); }
+  size_t owner_count() const { return eligible_.size(); }
   uint64_t owned_parameters() const { return owned_parameters_; }
   // By segment: who gets this replica's update. That is its site's delegate, or else the owner.
   const std::vector<PeerId>& targets() const { return targets_; }
@@ -63,7 +63,7 @@ class Roster {
   // From whom `peer` gets the steps.
   PeerId SourceOf(const Peer& peer, uint32_t segment) const;
   // Whether its updates come to this replica through a delegate.
-  bool IsAbroad(const Peer& peer) const {
+  bool IsInOtherSite(const Peer& peer) const {
     return delegates_.contains(peer.member.site) && peer.member.site != own()->member.site;
   }
   // Whether an exchange waits for that replica.
@@ -71,31 +71,31 @@ class Roster {
     return peer.trains() && !peer.is_absent && !IsLeftOut(peer);
   }
   // Only a minority can be slower than the rest.
-  bool IsLeftOut(const Peer& peer) const { return peer.is_slow && are_slow_few_; }
+  bool IsLeftOut(const Peer& peer) const { return peer.is_slow && slow_are_minority_; }
 
  private:
   // What the roles depend on.
   struct Candidate {
     PeerId id;
     uint64_t site;
-    bool is_able;
+    bool is_eligible;
     bool is_silent;
 
     friend bool operator==(const Candidate&, const Candidate&) = default;
   };
 
-  std::vector<PeerId> AbleToOwn() const;
-  void ChooseDelegates(const std::vector<PeerId>& able);
+  std::vector<PeerId> EligibleOwners() const;
+  void ChooseDelegates(const std::vector<PeerId>& eligible);
   PeerId TargetOf(const Peer& peer, uint32_t segment) const;
 
   const Layout& layout_;
   const PeerId self_;
   std::map<PeerId, Peer> peers_;
-  bool are_slow_few_ = true;
+  bool slow_are_minority_ = true;
   std::vector<Candidate> candidates_;
   uint64_t generation_ = 0;
   uint64_t owned_parameters_ = 0;
-  std::vector<PeerId> able_;      // to own
+  std::vector<PeerId> eligible_;  // to own
   std::vector<PeerId> assigned_;  // among those, by segment
   std::vector<PeerId> owners_ = std::vector<PeerId>(layout_.count());
   // By site and segment. In the owner's site it is the owner. A site of one replica has none.

@@ -1,5 +1,5 @@
-// Turns: when each segment had its last update, and which segments are in their owner's window. It
-// keeps them sorted, so that the Schedule looks only at those whose turn has come. Pure.
+// UpdateQueue: when each segment had its last update, and which segments are in their owner's
+// window. It keeps them sorted, so that the Schedule looks only at those whose turn has come. Pure.
 //
 // Times are in steps of the run since the Schedule's restart.
 #pragma once
@@ -16,24 +16,24 @@
 
 namespace weightmesh::client::global {
 
-struct Turn {
+struct SegmentTiming {
   double sent_at = 0;
   double free_at = 0;  // the interval counts from here
   bool is_open = false;
   bool is_first = true;
 };
 
-class Turns {
+class UpdateQueue {
  public:
   // The lowest ranks of each owner are in its window. The last number is the segment.
   using Rank = std::tuple<double, uint64_t, uint32_t>;
 
-  explicit Turns(uint32_t segments);
+  explicit UpdateQueue(uint32_t segments);
 
-  const Turn& Of(uint32_t segment) const { return entries_[segment].turn; }
-  void Set(uint32_t segment, const Turn& turn);
+  const SegmentTiming& Of(uint32_t segment) const { return entries_[segment].timing; }
+  void Set(uint32_t segment, const SegmentTiming& timing);
   // Call Fit after some of these.
-  void Place(uint32_t segment, PeerId owner, const Rank& rank);
+  void PieceRef(uint32_t segment, PeerId owner, const Rank& rank);
   void Fit(size_t window);
 
   // The segments in the windows that are not open, and whose `interval` has passed, by rank.
@@ -44,15 +44,15 @@ class Turns {
   bool HaveMostOwnersWaitedSince(double time) const;
 
  private:
-  using Tally = std::map<double, uint32_t>;  // how many segments have each time
-  struct Line {
+  using TimeCounts = std::map<double, uint32_t>;  // how many segments have each time
+  struct OwnerQueue {
     std::set<Rank> window;
     std::set<Rank> rest;
-    Tally sent_at;
+    TimeCounts sent_at;
   };
   struct Entry {
-    Turn turn;
-    Line* line = nullptr;  // its owner's
+    SegmentTiming timing;
+    OwnerQueue* line = nullptr;  // its owner's
     std::set<Rank>::iterator rank;
     bool is_in_window = false;
   };
@@ -61,14 +61,15 @@ class Turns {
   // These two enter the segment with 1, and take it out with -1.
   void CountTimes(uint32_t segment, int change);
   void CountIfIdle(uint32_t segment, int change);
-  void MoveOver(Line* line, bool into_window);
+  void MoveOver(OwnerQueue* line, bool into_window);
 
   std::vector<Entry> entries_;
-  std::map<PeerId, Line> lines_;
-  // By Turn::is_first: the segments in the windows that are not open, with Turn::free_at.
+  std::map<PeerId, OwnerQueue> lines_;
+  // By SegmentTiming::is_first: the segments in the windows that are not open, with
+  // SegmentTiming::free_at.
   std::array<std::set<std::pair<double, uint32_t>>, 2> idle_;
-  Tally open_since_;
-  Tally free_since_;
+  TimeCounts open_since_;
+  TimeCounts free_since_;
   uint32_t first_unsent_ = 0;
 };
 

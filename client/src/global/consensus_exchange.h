@@ -1,4 +1,4 @@
-// Meeting: this replica's part in the exchange of a consensus. Pure.
+// ConsensusExchange: this replica's part in the exchange of a consensus. Pure.
 //
 // The daemons have chosen the members, and tell their number. Each member sends one update of every
 // segment, and an owner waits for all of them. Their step gives the *result*, which replaces x.
@@ -15,12 +15,12 @@
 
 namespace weightmesh::client::global {
 
-class Meeting {
+class ConsensusExchange {
  public:
   enum class State : uint8_t { kNone, kOpen, kAgreed, kFailed };
 
   // `context` must outlive this.
-  explicit Meeting(Context* context) : context_(*context) {}
+  explicit ConsensusExchange(Context* context) : context_(*context) {}
 
   // `key` is not 0, and the same on all `members`.
   void Begin(uint64_t key, uint32_t members);
@@ -28,7 +28,7 @@ class Meeting {
   void End();
   void Fail() { state_ = State::kFailed; }
   // The segment has another version.
-  void Moved(uint32_t segment);
+  void OnVersionChanged(uint32_t segment);
   void OnVote(PeerId from, const Message& vote);
   void Forget(PeerId peer);
   void Tick();
@@ -60,13 +60,13 @@ class Meeting {
   uint32_t members_ = 0;
   std::set<uint32_t> missing_;
   std::map<uint32_t, SharedCode> results_;
-  std::set<uint32_t> moved_;  // segments that have got a version in this meeting
+  std::set<uint32_t> moved_;  // segments that have got a version in this consensus
   uint64_t sum_ = 0;          // of the results' ids
   uint64_t digest_ = 0;       // once all are there
   Vote earlier_;              // a member may still lack it
   std::map<PeerId, uint64_t> votes_;
   std::map<PeerId, uint64_t> progress_;  // as the last votes have told it
-  std::map<PeerId, Vote> early_;         // for a meeting that has not begun here
+  std::map<PeerId, Vote> early_;         // for a consensus that has not begun here
   double began_at_ = 0;
   double repeated_at_ = 0;
 };

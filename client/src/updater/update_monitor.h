@@ -1,4 +1,4 @@
-// MoveWatch: judges each piece of a replica's updates by the earlier ones. Pure.
+// UpdateMonitor: judges each piece of a replica's updates by the earlier ones. Pure.
 //
 // The outer step must not amplify what a script has done to the weights, and no bad batch may reach
 // the others.
@@ -15,9 +15,9 @@
 
 namespace weightmesh::client::global {
 
-class MoveWatch {
+class UpdateMonitor {
  public:
-  enum class Verdict : uint8_t {
+  enum class Magnitude : uint8_t {
     kUsual,
     kUnusual,  // for this piece
     kLarge,    // beyond what any piece usually does
@@ -34,18 +34,18 @@ class MoveWatch {
     uint32_t size = 0;
     Span span;
     update_code::Measure measure = {};
-    bool is_rounded = false;  // the global model is, so equal extremes show no clamp
+    bool is_quantized = false;  // the global model is, so equal extremes show no clamp
   };
 
-  explicit MoveWatch(uint32_t pieces) : pieces_(pieces), lengths_(pieces) {}
+  explicit UpdateMonitor(uint32_t pieces) : pieces_(pieces), lengths_(pieces) {}
 
-  Verdict Judge(const Move& move) const;
+  Magnitude Judge(const Move& move) const;
   void Learn(const Move& move);
   // Call it after some calls of Learn.
   void Sum();
 
   // Whether it has seen enough to judge.
-  bool knows() const { return widest_.seen >= kSeenMin; }
+  bool is_calibrated() const { return widest_.seen >= kSeenMin; }
   // Message::reach.
   double Reach(const Span& span) const { return widest_.For(span); }
   // The root mean square of the piece's moves, over many exchanges; 0: unknown. Unlike the verdicts
@@ -61,25 +61,25 @@ class MoveWatch {
   static constexpr uint32_t kSeenMin = 2;
 
   // The largest of the recent sizes.
-  struct Usual {
+  struct Envelope {
     double For(const Span& span) const {
-      return std::max({size, size_a_step * span.steps, size_a_rate * span.rates});
+      return std::max({size, size_per_step * span.steps, size_per_rate * span.rates});
     }
-    bool IsPassed(double factor, double by, const Span& span) const {
+    bool IsExceeded(double factor, double by, const Span& span) const {
       return seen >= kSeenMin && by > factor * For(span);
     }
     void Learn(double found, const Span& span);
     // The wider one, in each respect.
-    Usual operator+(const Usual& other) const;
+    Envelope operator+(const Envelope& other) const;
 
     double size = 0;
-    double size_a_step = 0;
-    double size_a_rate = 0;
+    double size_per_step = 0;
+    double size_per_rate = 0;
     uint32_t seen = 0;
   };
   struct History {
-    Usual length;
-    Usual largest;
+    Envelope length;
+    Envelope largest;
     double typical = 0;
     double typical_steps = 1;
     update_code::Measure last = update_code::NoMeasure();
@@ -89,9 +89,9 @@ class MoveWatch {
   std::pair<float, float> FindBounds(const Move& move) const;
 
   std::vector<History> pieces_;
-  SumTree<Usual> lengths_;
-  Usual widest_;
-  Usual widest_ever_;
+  SumTree<Envelope> lengths_;
+  Envelope widest_;
+  Envelope widest_ever_;
 };
 
 }  // namespace weightmesh::client::global

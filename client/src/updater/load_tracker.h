@@ -1,5 +1,5 @@
-// Loads: the pieces that the script has replaced since their last update, and which of those are
-// resets. Used by the handle's thread.
+// LoadTracker: the pieces that the script has replaced since their last update, and which of those
+// are resets. Used by the handle's thread.
 //
 // A *reset* takes weights somewhere else, as a rollback does. They must then get no step of the
 // training that the script has discarded. But scripts also load a moving average in each step, or
@@ -22,13 +22,13 @@
 
 namespace weightmesh::client::global {
 
-class Loads {
+class LoadTracker {
  public:
-  // As MoveWatch::Typical, for the steps since the segment's last update.
+  // As UpdateMonitor::Typical, for the steps since the segment's last update.
   using Typical = std::function<double(uint32_t segment, const Piece& piece)>;
 
   // `layout` must outlive this.
-  explicit Loads(const Layout* layout) : layout_(*layout), pieces_(layout->pieces) {}
+  explicit LoadTracker(const Layout* layout) : layout_(*layout), pieces_(layout->pieces) {}
 
   // The script has replaced the tensors whose byte is not 0; null: all.
   void Note(const uint8_t* tensors);
@@ -46,7 +46,7 @@ class Loads {
   bool Holds(const Piece& piece) const { return pieces_[piece.number].kind >= Kind::kFinal; }
   bool IsReset(const Piece& piece) const { return pieces_[piece.number].kind == Kind::kReset; }
   // The support ends when the piece's `books` show a new reset.
-  bool SupportsReset(const Piece& piece, const Record::Piece& books) const;
+  bool SupportsReset(const Piece& piece, const Record::Piece& recorded) const;
   // Also true for loads that it has yet to judge.
   bool MayHoldReset() const;
 

@@ -1,18 +1,18 @@
 // The results of a consensus, and the votes on them.
-#include "client/src/global/meeting.h"
+#include "client/src/global/consensus_exchange.h"
 
 namespace weightmesh::client::global {
 namespace {
 
 constexpr uint64_t kGivenUp = 2;  // true digests are odd
-// All members begin at about the same time. One that is unheard of for so many patiences is lost.
-constexpr double kRollCallPatiences = 3;
+// All members begin at about the same time. One that is unheard of for so many timeouts is lost.
+constexpr double kFirstVoteTimeouts = 3;
 // The others wait for a slow member only while its votes show progress.
 constexpr double kVotePauseMax = 10;
 
 }  // namespace
 
-void Meeting::Begin(uint64_t key, uint32_t members) {
+void ConsensusExchange::Begin(uint64_t key, uint32_t members) {
   earlier_ = {std::exchange(key_, key), digest_};
   members_ = members;
   state_ = State::kOpen;
@@ -28,32 +28,32 @@ void Meeting::Begin(uint64_t key, uint32_t members) {
   Announce(0);
 }
 
-void Meeting::End() {
+void ConsensusExchange::End() {
   if (state_ != State::kNone && digest_ == 0) Announce(kGivenUp);
   state_ = State::kNone;
 }
 
-void Meeting::Announce(uint64_t digest) {
+void ConsensusExchange::Announce(uint64_t digest) {
   digest_ = digest;
   repeated_at_ = context_.now;
-  for (const PeerId id : context_.roster.Others()) SendVote(id, Message::kIsAnswer);
+  for (const PeerId id : context_.membership.Others()) SendVote(id, Message::kIsAnswer);
   Count();
 }
 
-void Meeting::SendVote(PeerId to, uint8_t flags) {
+void ConsensusExchange::SendVote(PeerId to, uint8_t flags) {
   context_.outbox.Post(to,
                        {.kind = Message::Kind::kVote,
                         .flags = flags,
                         .steps = moved_.size() + context_.model.layout().count() - missing_.size(),
-                        .meeting = key_,
+                        .consensus = key_,
                         .detail = digest_});
 }
 
-void Meeting::Moved(uint32_t segment) {
+void ConsensusExchange::OnVersionChanged(uint32_t segment) {
   GlobalModel& model = context_.model;
-  if (state_ != State::kOpen || HasResult(segment) || model.is_rounded(segment)) return;
+  if (state_ != State::kOpen || HasResult(segment) || model.is_quantized(segment)) return;
   moved_.insert(segment);
-  if (model.RecordOf(segment).meeting != key_) return;
+  if (model.RecordOf(segment).consensus != key_) return;
   missing_.erase(segment);
   results_[segment] = EncodeSegment(model.layout().segments[segment], model.ValuesOf(segment), 32);
   model.changes().erase(segment);
@@ -61,19 +61,19 @@ void Meeting::Moved(uint32_t segment) {
   if (missing_.empty()) Announce(sum_ | 1);
 }
 
-void Meeting::OnVote(PeerId from, const Message& vote) {
-  const bool asks = !vote.Is(Message::kIsAnswer);
-  if (asks && vote.meeting == earlier_.key) {
+void ConsensusExchange::OnVote(PeerId from, const Message& vote) {
+  const bool needs_reply = !vote.Is(Message::kIsAnswer);
+  if (needs_reply && vote.consensus == earlier_.key) {
     context_.outbox.Post(from, {.kind = Message::Kind::kVote,
                                 .flags = Message::kIsAnswer,
-                                .meeting = earlier_.key,
+                                .consensus = earlier_.key,
                                 .detail = earlier_.digest});
   }
-  if (vote.meeting != key_) {
-    early_[from] = {vote.meeting, vote.detail};
+  if (vote.consensus != key_) {
+    early_[from] = {vote.consensus, vote.detail};
     return;
   }
-  if (asks) SendVote(from, Message::kIsAnswer);
+  if (needs_reply) SendVote(from, Message::kIsAnswer);
   if (vote.steps > progress_[from]) {
     progress_[from] = vote.steps;
     ++context_.counts.awaited_messages;
@@ -83,38 +83,39 @@ void Meeting::OnVote(PeerId from, const Message& vote) {
   Count();
 }
 
-void Meeting::Forget(PeerId peer) {
+void ConsensusExchange::Forget(PeerId peer) {
   early_.erase(peer);
   if (const auto found = votes_.find(peer); found != votes_.end() && found->second == 0)
     found->second = kGivenUp;
   Count();
 }
 
-void Meeting::Count() {
+void ConsensusExchange::Count() {
   if (state_ != State::kOpen) return;
   uint32_t equal = digest_ % 2;
-  size_t possible = context_.roster.peers().size();
+  size_t possible = context_.membership.peers().size();
   for (const auto& [id, digest] : votes_) {
-    possible += context_.roster.peers().contains(id) ? 0 : 1;
+    possible += context_.membership.peers().contains(id) ? 0 : 1;
     if (digest == kGivenUp || (digest != 0 && digest_ != 0 && digest != digest_))
       state_ = State::kFailed;
     equal += digest != 0 && digest == digest_ ? 1 : 0;
   }
-  const bool is_overdue = context_.now > began_at_ + kRollCallPatiences * context_.Patience();
+  const bool is_overdue = context_.now > began_at_ + kFirstVoteTimeouts * context_.ReplyTimeout();
   if (possible < members_ || (is_overdue && votes_.size() + 1 < members_)) state_ = State::kFailed;
   if (equal >= members_) state_ = State::kAgreed;
 }
 
-void Meeting::Tick() {
-  const double pause = std::min(context_.Patience() / 2, kVotePauseMax + context_.Slack() / 4);
+void ConsensusExchange::Tick() {
+  const double pause =
+      std::min(context_.ReplyTimeout() / 2, kVotePauseMax + context_.OverloadAllowance() / 4);
   if (state_ != State::kOpen || context_.now < repeated_at_ + pause) return;
   repeated_at_ = context_.now;
-  for (auto& [id, peer] : context_.roster.peers()) {
+  for (auto& [id, peer] : context_.membership.peers()) {
     const auto vote = votes_.find(id);
-    if (id == context_.roster.self()) continue;
+    if (id == context_.membership.self()) continue;
     if (vote == votes_.end() ? votes_.size() + 1 >= members_ : vote->second != 0) continue;
     if (peer.is_silent) Forget(id);
-    if (vote != votes_.end()) peer.asked_at = std::min(peer.asked_at, context_.now);
+    if (vote != votes_.end()) peer.requested_at = std::min(peer.requested_at, context_.now);
     SendVote(id, 0);
   }
   Count();

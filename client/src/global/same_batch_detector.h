@@ -1,4 +1,4 @@
-// BatchWatch: shows a SameDataWatch the updates that meet at an owner. Pure.
+// SameBatchDetector: shows a SameDataWatch the updates that meet at an owner. Pure.
 #pragma once
 
 #include <cstdint>
@@ -9,14 +9,14 @@
 
 namespace weightmesh::client::global {
 
-class BatchWatch {
+class SameBatchDetector {
  public:
   void See(const Reduction& reduction);
   // True, once, if the replicas train on the same batches.
-  bool TakeFinding() { return has_found_ && !std::exchange(is_taken_, true); }
+  bool TakeDetection() { return has_found_ && !std::exchange(is_taken_, true); }
 
  private:
-  SameDataWatch watch_{{}};
+  SameDataWatch monitor_{{}};
   const Segment* watched_ = nullptr;  // one is enough
   uint64_t watched_at_ = 0;           // the step of its last exchange
   bool has_found_ = false;

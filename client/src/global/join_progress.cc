@@ -1,5 +1,5 @@
 // When a join is brief.
-#include "client/src/global/joining.h"
+#include "client/src/global/join_progress.h"
 
 namespace weightmesh::client::global {
 namespace {
@@ -12,39 +12,39 @@ constexpr double kExactJoinSeconds = 5;
 
 }  // namespace
 
-void Joining::Note(const Message& copy) {
+void JoinProgress::Note(const Message& copy) {
   first_copy_at_ = std::min(first_copy_at_, context_.now);
   bytes_ += static_cast<double>(copy.code->size());
   step_seconds_ = std::max(step_seconds_, static_cast<double>(copy.detail) / 1e3);
 }
 
 // A replica that returns may need too few copies for a measurement.
-bool Joining::IsExactStateQuick() const {
+bool JoinProgress::IsExactStateQuick() const {
   const auto parameters = static_cast<double>(context_.model.layout().parameters);
   return 2 * bytes_ > parameters &&
          (context_.now - first_copy_at_) * kExactStateBytes * parameters / bytes_ <=
              std::max(kExactJoinSteps * step_seconds_, kExactJoinSeconds);
 }
 
-void Joining::Advance() {
+void JoinProgress::Advance() {
   if (context_.model.missing() != 0) return;
-  if (stage_ == Stage::kRounded) {
+  if (stage_ == Stage::kQuantized) {
     is_brief_ = !IsExactStateQuick();
     stage_ = is_brief_ ? Stage::kBrief : Stage::kExact;
   }
-  if (context_.model.rounded().empty()) stage_ = Stage::kDone;
+  if (context_.model.quantized().empty()) stage_ = Stage::kDone;
 }
 
-bool Joining::AwaitsExact() const {
+bool JoinProgress::AwaitsExact() const {
   const auto is_exact = [](const auto& each) {
-    return each.second.trains() && !each.second.is_rounded;
+    return each.second.trains() && !each.second.is_quantized;
   };
-  return stage_ == Stage::kBrief && std::ranges::any_of(context_.roster.peers(), is_exact);
+  return stage_ == Stage::kBrief && std::ranges::any_of(context_.membership.peers(), is_exact);
 }
 
-uint32_t Joining::Awaited() const {
+uint32_t JoinProgress::Awaited() const {
   const GlobalModel& model = context_.model;
-  return model.missing() + (stage_ == Stage::kExact ? model.rounded().size() : 0);
+  return model.missing() + (stage_ == Stage::kExact ? model.quantized().size() : 0);
 }
 
 }  // namespace weightmesh::client::global

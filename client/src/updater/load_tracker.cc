@@ -1,5 +1,5 @@
 // Measures on samples how far a load has moved each tensor.
-#include "client/src/updater/loads.h"
+#include "client/src/updater/load_tracker.h"
 
 #include <cmath>
 #include <map>
@@ -17,27 +17,29 @@ constexpr double kResetFactor = 2;
 constexpr uint8_t kRecentUpdates = 4;
 
 // Without a load, x is g before its pending steps, plus the last update if x has not given that up,
-// plus the training since. Each of these terms has a sign, and the codes of its pieces.
-using Terms = std::vector<std::pair<float, std::vector<PieceCode>>>;
+// plus the training since. Each of these summands has a sign, and the codes of its pieces.
+using Summands = std::vector<std::pair<float, std::vector<PieceCode>>>;
 
-Terms KnownTerms(Protocol& protocol, uint32_t segment) {
+Summands KnownSummands(Protocol& protocol, uint32_t segment) {
   GlobalModel& model = protocol.context().model;
   const Segment& shape = model.layout().segments[segment];
-  Terms terms;
+  Summands summands;
   if (const Message* update = protocol.updates().Find(segment))
-    terms.emplace_back(1, PiecesOf(shape, *update->code));
+    summands.emplace_back(1, PiecesOf(shape, *update->code));
   const auto found = model.changes().find(segment);
-  if (found == model.changes().end()) return terms;
-  for (const SharedCode& step : found->second.steps) terms.emplace_back(-1, PiecesOf(shape, *step));
-  if (found->second.own != nullptr) terms.emplace_back(1, PiecesOf(shape, *found->second.own));
-  return terms;
+  if (found == model.changes().end()) return summands;
+  for (const SharedCode& step : found->second.steps)
+    summands.emplace_back(-1, PiecesOf(shape, *step));
+  if (found->second.own != nullptr) summands.emplace_back(1, PiecesOf(shape, *found->second.own));
+  return summands;
 }
 
-// The sum of squares of what `sample` has beyond g and the terms, in piece `k` of the segment.
-double Unexplained(std::vector<float> sample, const float* global, const Terms& terms, size_t k) {
+// The sum of squares of what `sample` has beyond g and the summands, in piece `k` of the segment.
+double Unexplained(std::vector<float> sample, const float* global, const Summands& summands,
+                   size_t k) {
   std::vector<float> values(sample.size());
   for (size_t i = 0; i < sample.size(); ++i) sample[i] -= global[i];
-  for (const auto& [sign, codes] : terms) {
+  for (const auto& [sign, codes] : summands) {
     BestCodeKernels().decode(codes[k].data, values.size(), values.data());
     for (size_t i = 0; i < sample.size(); ++i) sample[i] -= sign * values[i];
   }
@@ -46,7 +48,7 @@ double Unexplained(std::vector<float> sample, const float* global, const Terms& 
 
 }  // namespace
 
-void Loads::Note(const uint8_t* tensors) {
+void LoadTracker::Note(const uint8_t* tensors) {
   for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
     for (const Piece& piece : layout_.segments[segment].pieces) {
       if (tensors != nullptr && tensors[piece.tensor] == 0) continue;
@@ -56,8 +58,8 @@ void Loads::Note(const uint8_t* tensors) {
   }
 }
 
-Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& typical,
-                    Passes* passes) {
+Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typical& typical,
+                          Passes* passes) {
   const std::set<uint32_t> segments = std::exchange(unjudged_, {});
   // Of two resets in a row the second has to show in its update. Otherwise a script that loads in
   // each step might never get a step again.
@@ -77,23 +79,23 @@ Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& t
   std::map<uint32_t, double> excess;  // by tensor, as a sum of squares
   auto sample = samples.begin();
   for (const uint32_t segment : segments) {
-    const Terms terms = KnownTerms(protocol, segment);
+    const Summands summands = KnownSummands(protocol, segment);
     const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
     for (size_t k = 0; k < pieces.size(); ++k) {
       if (!is_measured(pieces[k])) continue;
       const double limit = std::pow(kResetFactor * typical(segment, pieces[k]), 2) *
                            static_cast<double>(sample->size());
       const float* const global = &protocol.context().model.ValuesOf(segment)[pieces[k].first];
-      excess[pieces[k].tensor] += Unexplained(std::move(*sample++), global, terms, k) - limit;
+      excess[pieces[k].tensor] += Unexplained(std::move(*sample++), global, summands, k) - limit;
     }
   }
   std::erase_if(excess, [](const auto& each) { return each.second <= 0; });
 
-  const bool is_meeting = protocol.meeting().state() != Meeting::State::kNone;
+  const bool in_consensus = protocol.consensus().state() != ConsensusExchange::State::kNone;
   for (const uint32_t segment : segments) {
-    const Record::Piece* books = protocol.context().model.RecordOf(segment).pieces.data();
+    const Record::Piece* recorded = protocol.context().model.RecordOf(segment).pieces.data();
     for (const Piece& piece : layout_.segments[segment].pieces) {
-      const uint64_t reset_at = books++->reset_at;
+      const uint64_t reset_at = recorded++->reset_at;
       State& state = pieces_[piece.number];
       if (!std::exchange(state.is_new, false)) continue;
       if (state.kind == Kind::kNone) state.is_habit = state.recent_for != 0;
@@ -103,26 +105,26 @@ Status Loads::Judge(Protocol& protocol, const Weights& weights, const Typical& t
       // Statistics and untrained tensors have no typical move, and go with the trained ones.
       const bool is_reset =
           IsTrained(piece, weights) ? excess.contains(piece.tensor) : !excess.empty();
-      state.kind = std::max(state.kind, is_reset     ? Kind::kReset
-                                        : is_meeting ? Kind::kFinal
-                                                     : Kind::kSmall);
+      state.kind = std::max(state.kind, is_reset       ? Kind::kReset
+                                        : in_consensus ? Kind::kFinal
+                                                       : Kind::kSmall);
     }
   }
   return {};
 }
 
-void Loads::KeepOutSpikes(uint32_t segment, const Change& change, const Record& record) {
-  const Record::Piece* books = record.pieces.data();
+void LoadTracker::KeepOutSpikes(uint32_t segment, const Change& change, const Record& record) {
+  const Record::Piece* recorded = record.pieces.data();
   for (const Piece& piece : layout_.segments[segment].pieces) {
     State& state = pieces_[piece.number];
-    const bool is_open = state.reset_at == books++->reset_at && !state.is_habit;
+    const bool is_open = state.reset_at == recorded++->reset_at && !state.is_habit;
     const auto spike = change.spikes.find(piece.number);
     if (is_open && spike != change.spikes.end() && spike->second <= state.loaded_at)
       state.kind = Kind::kReset;
   }
 }
 
-void Loads::Sent(uint32_t segment) {
+void LoadTracker::Sent(uint32_t segment) {
   for (const Piece& piece : layout_.segments[segment].pieces) {
     State& state = pieces_[piece.number];
     state = {.was_reset = IsReset(piece),
@@ -133,16 +135,16 @@ void Loads::Sent(uint32_t segment) {
   }
 }
 
-bool Loads::SupportsReset(const Piece& piece, const Record::Piece& books) const {
+bool LoadTracker::SupportsReset(const Piece& piece, const Record::Piece& recorded) const {
   const State& state = pieces_[piece.number];
-  return state.recent_for != 0 && !state.is_habit && state.reset_at == books.reset_at;
+  return state.recent_for != 0 && !state.is_habit && state.reset_at == recorded.reset_at;
 }
 
-void Loads::Clear(uint32_t segment) {
+void LoadTracker::Clear(uint32_t segment) {
   for (const Piece& piece : layout_.segments[segment].pieces) pieces_[piece.number] = {};
 }
 
-bool Loads::MayHoldReset() const {
+bool LoadTracker::MayHoldReset() const {
   return std::ranges::any_of(
       pieces_, [](const State& state) { return state.is_new || state.kind >= Kind::kFinal; });
 }

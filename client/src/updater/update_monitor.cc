@@ -1,5 +1,5 @@
 // The limits of a usual move, and the signs of a clamp.
-#include "client/src/updater/move_watch.h"
+#include "client/src/updater/update_monitor.h"
 
 namespace weightmesh::client::global {
 namespace {
@@ -15,29 +15,29 @@ constexpr double kTypicalRate = 0.125;
 // In a piece of fewer values a clamp may show in one block only.
 constexpr uint32_t kFewValues = 4 * update_code::kBlock;
 
-double LengthOf(const MoveWatch::Move& move) {
+double LengthOf(const UpdateMonitor::Move& move) {
   return std::sqrt(double{move.measure.squared} / move.size);
 }
 
 }  // namespace
 
-void MoveWatch::Usual::Learn(double found, const Span& span) {
+void UpdateMonitor::Envelope::Learn(double found, const Span& span) {
   if (!(found > kIdleShare * size) || !std::isfinite(found)) return;
   if (seen >= kSeenMin) found = std::min(found, kLargeFactor * For(span));
   const double kept = std::pow(0.9, std::min(span.steps / kFadingSteps, 1.0));
   size = std::max(kept * size, found);
-  size_a_step = std::max(kept * size_a_step, found / span.steps);
-  size_a_rate = std::max(kept * size_a_rate, span.rates > 0 ? found / span.rates : 0);
+  size_per_step = std::max(kept * size_per_step, found / span.steps);
+  size_per_rate = std::max(kept * size_per_rate, span.rates > 0 ? found / span.rates : 0);
   seen = std::min(seen + 1, kSeenMin);
 }
 
-MoveWatch::Usual MoveWatch::Usual::operator+(const Usual& other) const {
-  return {std::max(size, other.size), std::max(size_a_step, other.size_a_step),
-          std::max(size_a_rate, other.size_a_rate), std::max(seen, other.seen)};
+UpdateMonitor::Envelope UpdateMonitor::Envelope::operator+(const Envelope& other) const {
+  return {std::max(size, other.size), std::max(size_per_step, other.size_per_step),
+          std::max(size_per_rate, other.size_per_rate), std::max(seen, other.seen)};
 }
 
 // No optimizer takes different weights to the very same extreme.
-std::pair<float, float> MoveWatch::FindBounds(const Move& move) const {
+std::pair<float, float> UpdateMonitor::FindBounds(const Move& move) const {
   const update_code::Measure& now = move.measure;
   const update_code::Measure& last = pieces_[move.piece].last;
   const bool is_small = move.size < kFewValues;
@@ -51,22 +51,22 @@ std::pair<float, float> MoveWatch::FindBounds(const Move& move) const {
           bound(now.high, last.high, now.blocks_at_high, INFINITY)};
 }
 
-MoveWatch::Verdict MoveWatch::Judge(const Move& move) const {
+UpdateMonitor::Magnitude UpdateMonitor::Judge(const Move& move) const {
   const History& history = pieces_[move.piece];
   const update_code::Measure& now = move.measure;
   const double length = LengthOf(move);
   const bool is_cut = now.low >= history.last.low && now.high <= history.last.high;
-  if (widest_.IsPassed(kFarFactor, length, move.span) &&
-      widest_ever_.IsPassed(kLargeFactor, length, {move.span.steps}) && !is_cut)
-    return Verdict::kFar;
-  if (widest_.IsPassed(kLargeFactor, length, move.span)) return Verdict::kLarge;
+  if (widest_.IsExceeded(kFarFactor, length, move.span) &&
+      widest_ever_.IsExceeded(kLargeFactor, length, {move.span.steps}) && !is_cut)
+    return Magnitude::kFar;
+  if (widest_.IsExceeded(kLargeFactor, length, move.span)) return Magnitude::kLarge;
   const bool is_unusual =
-      history.length.IsPassed(kUnusualFactor, length, move.span) ||
-      history.largest.IsPassed(kUnusualSingleFactor, Fp32FromBits(now.largest), move.span);
-  return is_unusual ? Verdict::kUnusual : Verdict::kUsual;
+      history.length.IsExceeded(kUnusualFactor, length, move.span) ||
+      history.largest.IsExceeded(kUnusualSingleFactor, Fp32FromBits(now.largest), move.span);
+  return is_unusual ? Magnitude::kUnusual : Magnitude::kUsual;
 }
 
-void MoveWatch::Learn(const Move& move) {
+void UpdateMonitor::Learn(const Move& move) {
   if (move.span.steps == 0) return;
   History& history = pieces_[move.piece];
   const double length = LengthOf(move);
@@ -78,12 +78,12 @@ void MoveWatch::Learn(const Move& move) {
     history.typical = std::pow(history.typical, 1 - rate) * std::pow(length, rate);
     history.typical_steps += rate * (move.span.steps - history.typical_steps);
   }
-  if (move.is_rounded) return;
+  if (move.is_quantized) return;
   history.bounds = FindBounds(move);
   history.last = move.measure;
 }
 
-void MoveWatch::Sum() {
+void UpdateMonitor::Sum() {
   widest_ = lengths_.sum();
   widest_ever_ = widest_ever_ + widest_;
 }

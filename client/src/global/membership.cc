@@ -1,11 +1,11 @@
 // Who may own, who takes the place of a silent owner, and who speaks for a site.
-#include "client/src/global/roster.h"
+#include "client/src/global/membership.h"
 
 #include <utility>
 
 namespace weightmesh::client::global {
 
-std::vector<PeerId> Roster::Set(std::span<const mail::Member> members, uint64_t step) {
+std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint64_t step) {
   std::map<PeerId, Peer> before = std::exchange(peers_, {});
   for (const mail::Member& member : members) {
     Peer& peer = peers_[member.id] = {member, step};
@@ -24,48 +24,48 @@ std::vector<PeerId> Roster::Set(std::span<const mail::Member> members, uint64_t 
   return gone;
 }
 
-// Rounded joiners own only if nobody else can.
-std::vector<PeerId> Roster::AbleToOwn() const {
+// Quantized joiners own only if nobody else can.
+std::vector<PeerId> Membership::EligibleOwners() const {
   std::vector<PeerId> exact;
-  std::vector<PeerId> rounded;
+  std::vector<PeerId> quantized;
   for (const auto& [id, peer] : peers_) {
     if (peer.member.is_joining == 0 && !IsLeftOut(peer))
-      (peer.is_rounded ? rounded : exact).push_back(id);
+      (peer.is_quantized ? quantized : exact).push_back(id);
   }
-  return exact.empty() ? rounded : exact;
+  return exact.empty() ? quantized : exact;
 }
 
 // Only this replica may find an owner silent, so that must not move the segments of other owners.
-bool Roster::Reassign() {
-  int surplus = 0;
+bool Membership::Reassign() {
+  int fast_lead = 0;
   for (const auto& [id, peer] : peers_)
-    surplus += peer.member.is_joining != 0 ? 0 : peer.is_slow ? -1 : 1;
-  are_slow_few_ = surplus > 0;
-  std::vector<PeerId> able = AbleToOwn();
+    fast_lead += peer.member.is_joining != 0 ? 0 : peer.is_slow ? -1 : 1;
+  slow_are_minority_ = fast_lead > 0;
+  std::vector<PeerId> eligible = EligibleOwners();
   std::vector<Candidate> candidates;
   candidates.reserve(peers_.size());
   for (const auto& [id, peer] : peers_)
     candidates.push_back(
-        {id, peer.member.site, std::ranges::binary_search(able, id), peer.is_silent});
+        {id, peer.member.site, std::ranges::binary_search(eligible, id), peer.is_silent});
   if (std::exchange(candidates_, candidates) == candidates) return false;
   ++generation_;
   owned_parameters_ = 0;
   delegates_.clear();
-  if (able.empty() || own() == nullptr) {
+  if (eligible.empty() || own() == nullptr) {
     owners_ = targets_ = std::vector<PeerId>(layout_.count());
     return true;
   }
-  if (std::exchange(able_, able) != able) assigned_ = AssignOwners(layout_, able);
-  std::erase_if(able, [this](PeerId id) { return peers_.at(id).is_silent; });
+  if (std::exchange(eligible_, eligible) != eligible) assigned_ = AssignOwners(layout_, eligible);
+  std::erase_if(eligible, [this](PeerId id) { return peers_.at(id).is_silent; });
   std::vector<PeerId> owners = assigned_;
   for (uint32_t k = 0; k < owners.size(); ++k) {
     if (!peers_.at(owners[k]).is_silent) continue;
-    owners[k] = able.empty()
+    owners[k] = eligible.empty()
                     ? self_
-                    : std::ranges::min(able, {}, [k](PeerId id) { return Affinity(id, k); });
+                    : std::ranges::min(eligible, {}, [k](PeerId id) { return Affinity(id, k); });
   }
   owners_ = std::move(owners);
-  ChooseDelegates(able);
+  ChooseDelegates(eligible);
   for (uint32_t k = 0; k < targets_.size(); ++k) {
     targets_[k] = TargetOf(*own(), k);
     owned_parameters_ += Owns(k) ? layout_.segments[k].size : 0;
@@ -73,11 +73,11 @@ bool Roster::Reassign() {
   return true;
 }
 
-void Roster::ChooseDelegates(const std::vector<PeerId>& able) {
+void Membership::ChooseDelegates(const std::vector<PeerId>& eligible) {
   std::map<uint64_t, size_t> sizes;
   for (const auto& [id, peer] : peers_) ++sizes[peer.member.site];
   std::map<uint64_t, std::vector<PeerId>> sites;
-  for (const PeerId id : able) sites[peers_.at(id).member.site].push_back(id);
+  for (const PeerId id : eligible) sites[peers_.at(id).member.site].push_back(id);
   for (const auto& [site, members] : sites) {
     if (site == 0 || sizes[site] < 2) continue;
     std::vector<PeerId>& delegates = delegates_[site] = owners_;
@@ -88,22 +88,22 @@ void Roster::ChooseDelegates(const std::vector<PeerId>& able) {
   }
 }
 
-PeerId Roster::TargetOf(const Peer& peer, uint32_t segment) const {
+PeerId Membership::TargetOf(const Peer& peer, uint32_t segment) const {
   const auto found = delegates_.find(peer.member.site);
   return (found != delegates_.end() ? found->second : owners_)[segment];
 }
 
-PeerId Roster::SourceOf(const Peer& peer, uint32_t segment) const {
+PeerId Membership::SourceOf(const Peer& peer, uint32_t segment) const {
   const PeerId target = TargetOf(peer, segment);
   return target != peer.member.id ? target : owners_[segment];
 }
 
-Peer* Roster::Find(PeerId id) {
+Peer* Membership::Find(PeerId id) {
   const auto found = peers_.find(id);
   return found == peers_.end() ? nullptr : &found->second;
 }
 
-std::vector<PeerId> Roster::Others() const {
+std::vector<PeerId> Membership::Others() const {
   std::vector<PeerId> others;
   for (const auto& [id, peer] : peers_) {
     if (id != self_) others.push_back(id);

@@ -1,4 +1,4 @@
-// FollowWatch: notices that a replica's weights x have stopped following the run, whatever the
+// SyncMonitor: notices that a replica's weights x have stopped following the run, whatever the
 // cause. Used by the handle's thread.
 //
 // No steps may come, the owners may drop its updates, or the script may undo the steps. For the
@@ -12,28 +12,28 @@
 #include <vector>
 
 #include "client/src/global/context.h"
-#include "client/src/updater/loads.h"
+#include "client/src/updater/load_tracker.h"
 #include "client/src/updater/passes.h"
 
 namespace weightmesh::client::global {
 
-enum class Lapse : uint8_t { kNone, kNoSteps, kDropped, kUndone, kRounded };
+enum class SyncProblem : uint8_t { kNone, kNoSteps, kDropped, kUndone, kQuantized };
 
-class FollowWatch {
+class SyncMonitor {
  public:
   // `layout` must outlive this.
-  explicit FollowWatch(const Layout* layout) : layout_(*layout) {}
+  explicit SyncMonitor(const Layout* layout) : layout_(*layout) {}
 
   // x has been replaced, or will be.
   void Restart();
   // `interval`: the least steps between two updates.
   void BeginStep(const Context& context, double interval);
   // These two surround the passes that give x the model's changes.
-  Status BeforeChanges(GlobalModel& model, const Weights& weights, const Loads& loads,
+  Status BeforeChanges(GlobalModel& model, const Weights& weights, const LoadTracker& loads,
                        Passes* passes);
   Status AfterChanges(Passes* passes);
-  // Each lapse is given once, until it has ended.
-  Lapse TakeLapse() { return std::exchange(news_, Lapse::kNone); }
+  // Each problem is given once, until it has ended.
+  SyncProblem TakeProblem() { return std::exchange(news_, SyncProblem::kNone); }
 
  private:
   // The trainer's steps, and the time that they have taken.
@@ -53,21 +53,21 @@ class FollowWatch {
   void ChooseProbes(const Weights& weights);
   Status Sample(const std::vector<Probe*>& probes, Passes* passes) const;
   void Judge(Probe* probe);
-  void Tell(Lapse lapse, bool holds, bool* is_told);
+  void Report(SyncProblem problem, bool holds, bool* is_reported);
 
   const Layout& layout_;
   Moment now_;
   double stepped_at_ = 0;  // as Context::now
   double interval_ = 0;
   Moment followed_at_;  // when the last update was settled
-  Counts counts_;       // at the last step
+  Counters counts_;     // at the last step
   double drops_ = 0;
   std::vector<Probe> probes_;
   bool has_probes_ = false;
-  bool has_told_of_no_steps_ = false;
-  bool has_told_of_drops_ = false;
-  bool has_told_of_undoing_ = false;
-  Lapse news_ = Lapse::kNone;
+  bool has_reported_no_steps_ = false;
+  bool has_reported_drops_ = false;
+  bool has_reported_undoing_ = false;
+  SyncProblem news_ = SyncProblem::kNone;
 };
 
 }  // namespace weightmesh::client::global

@@ -1,17 +1,17 @@
 // How long steps may fail to come, and when a Change counts as undone.
-#include "client/src/updater/follow_watch.h"
+#include "client/src/updater/sync_monitor.h"
 
 #include <algorithm>
 
 namespace weightmesh::client::global {
 namespace {
 
-// Steps have stopped if none comes in so many intervals, and in so many patiences. By then the
+// Steps have stopped if none comes in so many intervals, and in so many timeouts. By then the
 // protocol has replaced a silent owner.
-constexpr double kLapseIntervals = 4;
-constexpr double kLapseStepsMin = 8;
-constexpr double kLapsePatiences = 4;
-constexpr double kLapseSecondsMin = 20;
+constexpr double kProblemIntervals = 4;
+constexpr double kProblemStepsMin = 8;
+constexpr double kProblemTimeouts = 4;
+constexpr double kProblemSecondsMin = 20;
 
 // A reset costs up to so many updates of each segment. An update that enters makes up for some
 // drops.
@@ -20,7 +20,7 @@ constexpr double kDropsOfEntry = 3;
 
 constexpr uint32_t kProbes = 4;
 constexpr uint32_t kProbeValuesMin = 16;
-constexpr size_t kSamplesOfLook = 4;
+constexpr size_t kSamplesPerCheck = 4;
 // A Change is undone if the first share of it is taken back, and if less than the second share of
 // its squared length is left.
 constexpr double kUndoneShare = 0.8;
@@ -30,13 +30,14 @@ constexpr uint32_t kUndoneTimes = 3;
 constexpr double kRestSteps = 16;
 constexpr double kRestIntervals = 2;
 
-bool IsUndone(const std::vector<std::vector<float>>& look) {
+bool IsUndone(const std::vector<std::vector<float>>& samples) {
   double changed = 0;
   double taken_back = 0;
   double left = 0;
-  for (size_t i = 0; i < look[0].size(); ++i) {
-    const double change = double{look[1][i]} - look[0][i];
-    const double answer = (double{look[2][i]} - look[1][i]) - (double{look[3][i]} - look[2][i]);
+  for (size_t i = 0; i < samples[0].size(); ++i) {
+    const double change = double{samples[1][i]} - samples[0][i];
+    const double answer =
+        (double{samples[2][i]} - samples[1][i]) - (double{samples[3][i]} - samples[2][i]);
     changed += change * change;
     taken_back -= change * answer;
     left += (change + answer) * (change + answer);
@@ -46,41 +47,42 @@ bool IsUndone(const std::vector<std::vector<float>>& look) {
 
 }  // namespace
 
-void FollowWatch::Restart() {
+void SyncMonitor::Restart() {
   followed_at_ = now_;
   for (Probe& probe : probes_) probe.samples.clear();
 }
 
 // A pause of the trainer does not count, because all may have paused.
-void FollowWatch::BeginStep(const Context& context, double interval) {
+void SyncMonitor::BeginStep(const Context& context, double interval) {
   const double gap = context.now - std::exchange(stepped_at_, context.now);
   now_ = {now_.steps + 1,
-          now_.seconds + std::min(std::max(gap, 0.0), 2 * context.tempo.step_seconds)};
+          now_.seconds + std::min(std::max(gap, 0.0), 2 * context.trainer.step_seconds)};
   interval_ = interval;
   if (context.counts.settled_updates < counts_.settled_updates) counts_ = {};  // a new session
   const auto settled =
       static_cast<double>(context.counts.settled_updates - counts_.settled_updates);
   const auto entered = static_cast<double>(context.counts.updates - counts_.updates);
-  if (counts_.adoptions == 0 && context.counts.adoptions != 0) news_ = Lapse::kRounded;
+  if (counts_.adoptions == 0 && context.counts.adoptions != 0) news_ = SyncProblem::kQuantized;
   counts_ = context.counts;
   const auto is_silent = [](const auto& each) { return each.second.is_silent; };
-  const auto& peers = context.roster.peers();
+  const auto& peers = context.membership.peers();
   // A replica that finds most others silent takes steps of its own.
   const bool is_cut_off = 2 * std::ranges::count_if(peers, is_silent) > std::ssize(peers);
   if ((settled > 0 && !is_cut_off) || !context.may_update()) followed_at_ = now_;
-  Tell(Lapse::kNoSteps,
-       now_.steps > followed_at_.steps + kLapseStepsMin + kLapseIntervals * interval &&
-           now_.seconds >
-               followed_at_.seconds + kLapseSecondsMin + kLapsePatiences * context.Patience(),
-       &has_told_of_no_steps_);
+  Report(SyncProblem::kNoSteps,
+         now_.steps > followed_at_.steps + kProblemStepsMin + kProblemIntervals * interval &&
+             now_.seconds > followed_at_.seconds + kProblemSecondsMin +
+                                kProblemTimeouts * context.ReplyTimeout(),
+         &has_reported_no_steps_);
 
   const double drops_max = kDropsOfSegmentMax * layout_.count();
   drops_ = std::clamp(drops_ + settled - entered - kDropsOfEntry * entered, 0.0, 2 * drops_max);
-  if (drops_ == 0 || drops_ > drops_max) Tell(Lapse::kDropped, drops_ > 0, &has_told_of_drops_);
+  if (drops_ == 0 || drops_ > drops_max)
+    Report(SyncProblem::kDropped, drops_ > 0, &has_reported_drops_);
 }
 
 // They are spread evenly over the trained weights.
-void FollowWatch::ChooseProbes(const Weights& weights) {
+void SyncMonitor::ChooseProbes(const Weights& weights) {
   std::vector<Probe> all;
   uint64_t parameters = 0;
   for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
@@ -97,8 +99,8 @@ void FollowWatch::ChooseProbes(const Weights& weights) {
   }
 }
 
-Status FollowWatch::BeforeChanges(GlobalModel& model, const Weights& weights, const Loads& loads,
-                                  Passes* passes) {
+Status SyncMonitor::BeforeChanges(GlobalModel& model, const Weights& weights,
+                                  const LoadTracker& loads, Passes* passes) {
   if (model.changes().empty() && !has_probes_) return {};
   if (!std::exchange(has_probes_, true)) ChooseProbes(weights);
   const auto changes = [&](const Probe& probe) {
@@ -112,13 +114,13 @@ Status FollowWatch::BeforeChanges(GlobalModel& model, const Weights& weights, co
   }
   if (Status status = Sample(due, passes); !status.ok()) return status;
   for (Probe& probe : probes_) {
-    if (probe.samples.size() == kSamplesOfLook) Judge(&probe);
+    if (probe.samples.size() == kSamplesPerCheck) Judge(&probe);
     if (probe.samples.size() > 1 && changes(probe)) probe.samples.clear();  // that spoils the look
   }
   return {};
 }
 
-Status FollowWatch::AfterChanges(Passes* passes) {
+Status SyncMonitor::AfterChanges(Passes* passes) {
   std::vector<Probe*> due;
   for (Probe& probe : probes_) {
     if (probe.samples.size() == 1) due.push_back(&probe);
@@ -126,7 +128,7 @@ Status FollowWatch::AfterChanges(Passes* passes) {
   return Sample(due, passes);
 }
 
-Status FollowWatch::Sample(const std::vector<Probe*>& probes, Passes* passes) const {
+Status SyncMonitor::Sample(const std::vector<Probe*>& probes, Passes* passes) const {
   std::vector<const Piece*> pieces(probes.size());
   std::ranges::transform(probes, pieces.begin(), &Probe::piece);
   std::vector<std::vector<float>> samples;
@@ -139,18 +141,18 @@ Status FollowWatch::Sample(const std::vector<Probe*>& probes, Passes* passes) co
 }
 
 // Half of a model may be a copy of the other half that the script renews in each step.
-void FollowWatch::Judge(Probe* probe) {
+void SyncMonitor::Judge(Probe* probe) {
   probe->undone = IsUndone(std::exchange(probe->samples, {})) ? probe->undone + 1 : 0;
   if (probe->undone == 0 || probe->undone > kUndoneTimes)
     probe->due_at = now_.steps + kRestSteps + kRestIntervals * interval_;
   const size_t count =
       std::ranges::count_if(probes_, [](const Probe& each) { return each.undone >= kUndoneTimes; });
   if (count == 0 || 2 * count > probes_.size())
-    Tell(Lapse::kUndone, count != 0, &has_told_of_undoing_);
+    Report(SyncProblem::kUndone, count != 0, &has_reported_undoing_);
 }
 
-void FollowWatch::Tell(Lapse lapse, bool holds, bool* is_told) {
-  if (!std::exchange(*is_told, holds) && holds) news_ = lapse;
+void SyncMonitor::Report(SyncProblem problem, bool holds, bool* is_reported) {
+  if (!std::exchange(*is_reported, holds) && holds) news_ = problem;
 }
 
 }  // namespace weightmesh::client::global

@@ -1,5 +1,5 @@
-// Rota: which segments of a set get a look in this tick. They take turns, so a tick costs the same
-// with any model. A larger model is looked at more rarely, but its exchanges take longer, too.
+// RoundRobin: which segments of a set get a look in this tick. They take turns, so a tick costs the
+// same with any model. A larger model is looked at more rarely, but its exchanges take longer, too.
 // Pure.
 #pragma once
 
@@ -9,16 +9,16 @@
 
 namespace weightmesh::client::global {
 
-class Rota {
+class RoundRobin {
  public:
-  static constexpr size_t kLooksMax = 128;
+  static constexpr size_t kBatchMax = 128;
 
   // `segments` is a std::set, or a std::map by segment.
   template <typename Sorted>
   std::vector<uint32_t> Next(const Sorted& segments) {
     std::vector<uint32_t> next;
-    auto each = segments.size() > kLooksMax ? segments.upper_bound(last_) : segments.begin();
-    for (; next.size() < kLooksMax && next.size() < segments.size(); ++each) {
+    auto each = segments.size() > kBatchMax ? segments.upper_bound(last_) : segments.begin();
+    for (; next.size() < kBatchMax && next.size() < segments.size(); ++each) {
       if (each == segments.end()) each = segments.begin();
       next.push_back(last_ = SegmentOf(*each));
     }

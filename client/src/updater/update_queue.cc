@@ -1,43 +1,43 @@
 // The sorted sets behind the windows.
-#include "client/src/updater/turns.h"
+#include "client/src/updater/update_queue.h"
 
 #include <cmath>
 
 namespace weightmesh::client::global {
 
-Turns::Turns(uint32_t segments) : entries_(segments) {}
+UpdateQueue::UpdateQueue(uint32_t segments) : entries_(segments) {}
 
-void Turns::CountTimes(uint32_t segment, int change) {
-  const auto count = [change](Tally& tally, double time) {
+void UpdateQueue::CountTimes(uint32_t segment, int change) {
+  const auto count = [change](TimeCounts& tally, double time) {
     if ((tally[time] += change) == 0) tally.erase(time);
   };
   const Entry& entry = entries_[segment];
-  if (entry.line != nullptr) count(entry.line->sent_at, entry.turn.sent_at);
-  if (entry.turn.is_first) return;
-  entry.turn.is_open ? count(open_since_, entry.turn.sent_at)
-                     : count(free_since_, entry.turn.free_at);
+  if (entry.line != nullptr) count(entry.line->sent_at, entry.timing.sent_at);
+  if (entry.timing.is_first) return;
+  entry.timing.is_open ? count(open_since_, entry.timing.sent_at)
+                       : count(free_since_, entry.timing.free_at);
 }
 
-void Turns::CountIfIdle(uint32_t segment, int change) {
+void UpdateQueue::CountIfIdle(uint32_t segment, int change) {
   const Entry& entry = entries_[segment];
-  if (!entry.is_in_window || entry.turn.is_open) return;
-  auto& idle = idle_[entry.turn.is_first ? 1 : 0];
-  const std::pair key(entry.turn.free_at, segment);
+  if (!entry.is_in_window || entry.timing.is_open) return;
+  auto& idle = idle_[entry.timing.is_first ? 1 : 0];
+  const std::pair key(entry.timing.free_at, segment);
   change > 0 ? (void)idle.insert(key) : (void)idle.erase(key);
 }
 
-void Turns::Set(uint32_t segment, const Turn& turn) {
+void UpdateQueue::Set(uint32_t segment, const SegmentTiming& timing) {
   CountTimes(segment, -1);
   CountIfIdle(segment, -1);
-  entries_[segment].turn = turn;
+  entries_[segment].timing = timing;
   CountTimes(segment, 1);
   CountIfIdle(segment, 1);
   while (first_unsent_ < entries_.size() && !Of(first_unsent_).is_first) ++first_unsent_;
 }
 
-void Turns::Place(uint32_t segment, PeerId owner, const Rank& rank) {
+void UpdateQueue::PieceRef(uint32_t segment, PeerId owner, const Rank& rank) {
   Entry& entry = entries_[segment];
-  Line* const line = &lines_[owner];
+  OwnerQueue* const line = &lines_[owner];
   if (entry.line == line && *entry.rank == rank) return;
   CountIfIdle(segment, -1);
   if (entry.line != nullptr)
@@ -50,7 +50,7 @@ void Turns::Place(uint32_t segment, PeerId owner, const Rank& rank) {
   CountTimes(segment, 1);
 }
 
-void Turns::MoveOver(Line* line, bool into_window) {
+void UpdateQueue::MoveOver(OwnerQueue* line, bool into_window) {
   auto& [window, rest, sent_at] = *line;
   const auto rank = into_window ? window.insert(window.end(), rest.extract(rest.begin()))
                                 : rest.insert(rest.begin(), window.extract(--window.end()));
@@ -61,7 +61,7 @@ void Turns::MoveOver(Line* line, bool into_window) {
   CountIfIdle(segment, 1);
 }
 
-void Turns::Fit(size_t window) {
+void UpdateQueue::Fit(size_t window) {
   std::erase_if(lines_, [](const auto& each) { return each.second.sent_at.empty(); });
   for (auto& [owner, line] : lines_) {
     for (;; MoveOver(&line, /*into_window=*/true)) {
@@ -73,13 +73,13 @@ void Turns::Fit(size_t window) {
 }
 
 // At first the segments begin one after another.
-double Turns::DueAt(uint32_t segment, double interval) const {
-  const Turn& turn = Of(segment);
-  return turn.is_first ? 1 + std::floor(interval * segment / static_cast<double>(entries_.size()))
-                       : turn.free_at + interval;
+double UpdateQueue::DueAt(uint32_t segment, double interval) const {
+  const SegmentTiming& timing = Of(segment);
+  return timing.is_first ? 1 + std::floor(interval * segment / static_cast<double>(entries_.size()))
+                         : timing.free_at + interval;
 }
 
-std::vector<uint32_t> Turns::Due(double now, double interval) const {
+std::vector<uint32_t> UpdateQueue::Due(double now, double interval) const {
   std::vector<Rank> ranks;
   for (const auto& idle : idle_) {
     for (const auto& [free_at, segment] : idle) {
@@ -93,13 +93,13 @@ std::vector<uint32_t> Turns::Due(double now, double interval) const {
   return due;
 }
 
-bool Turns::IsAnyLate(double now, double interval) const {
+bool UpdateQueue::IsAnyLate(double now, double interval) const {
   return (!open_since_.empty() && open_since_.begin()->first < now) ||
          (!free_since_.empty() && free_since_.begin()->first + interval < now) ||
          (first_unsent_ < entries_.size() && DueAt(first_unsent_, interval) < now);
 }
 
-bool Turns::HaveMostOwnersWaitedSince(double time) const {
+bool UpdateQueue::HaveMostOwnersWaitedSince(double time) const {
   const auto count = std::ranges::count_if(
       lines_, [time](const auto& each) { return each.second.sent_at.begin()->first <= time; });
   return count > 0 && 2 * count >= std::ssize(lines_);

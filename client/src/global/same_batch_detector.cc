@@ -1,5 +1,5 @@
 // Takes samples of two updates.
-#include "client/src/global/batch_watch.h"
+#include "client/src/global/same_batch_detector.h"
 
 #include <algorithm>
 #include <tuple>
@@ -42,20 +42,21 @@ bool HasEqualUpdates(const Reduction& reduction) {
 
 }  // namespace
 
-void BatchWatch::See(const Reduction& reduction) {
+void SameBatchDetector::See(const Reduction& reduction) {
   if (has_found_) return;
-  has_found_ = reduction.step.meeting == 0 && HasEqualUpdates(reduction);
+  has_found_ = reduction.step.consensus == 0 && HasEqualUpdates(reduction);
   if (has_found_ || reduction.step.is_sum()) return;
   if (watched_ == nullptr || reduction.step.step > watched_at_ + kWatchedStepsMax)
     watched_ = reduction.segment;
-  if (watched_ != reduction.segment || reduction.updates.size() < 2 || reduction.step.meeting != 0)
+  if (watched_ != reduction.segment || reduction.updates.size() < 2 ||
+      reduction.step.consensus != 0)
     return;
   watched_at_ = reduction.step.step;
   const Message& one = reduction.updates.end()[-2];
   const Message& other = reduction.updates.back();  // sums come first
   // Updates of different steps differ with any batches.
   if (std::tie(one.step, one.steps) != std::tie(other.step, other.steps)) return;
-  if (watch_.is_watching()) {
+  if (monitor_.is_watching()) {
     const std::vector<PieceCode> codes = PiecesOf(*watched_, *one.code);
     const std::vector<float> own = DecodeSegment(*watched_, *one.code);
     const std::vector<float> others = DecodeSegment(*watched_, *other.code);
@@ -71,10 +72,10 @@ void BatchWatch::See(const Reduction& reduction) {
         published.push_back(reduction.global[i] + own[i]);
         pulls.push_back((others[i] - own[i]) / 2);
       }
-      watch_.See(piece.number, {before, published, pulls});
+      monitor_.See(piece.number, {before, published, pulls});
     }
   }
-  has_found_ = watch_.EndRound({});
+  has_found_ = monitor_.EndRound({});
 }
 
 }  // namespace weightmesh::client::global

@@ -1,4 +1,5 @@
-// Gather: the updates of one segment that wait at this replica, and which of them go on now. Pure.
+// PendingUpdates: the updates of one segment that wait at this replica, and which of them go on
+// now. Pure.
 //
 // An update that misses an exchange enters the next one. It enters only if the segment's record
 // lacks it, and if no sum beside it has it. So on each branch it counts at most once, whoever the
@@ -14,7 +15,7 @@
 
 namespace weightmesh::client::global {
 
-class Gather {
+class PendingUpdates {
  public:
   struct Held {
     Message update;
@@ -24,7 +25,7 @@ class Gather {
   using Choice = std::vector<const Held*>;
 
   // `context` must outlive this.
-  explicit Gather(Context* context) : context_(*context) {}
+  explicit PendingUpdates(Context* context) : context_(*context) {}
 
   void Add(PeerId from, Held held);
   void Forget(PeerId from);
@@ -33,20 +34,20 @@ class Gather {
 
   bool empty() const { return held_.empty(); }
   bool HasFrom(PeerId from) const;
-  // Whether it has the update with the tag and the meeting of `like`.
+  // Whether it has the update with the tag and the consensus of `like`.
   bool Has(const Message& like) const;
 
   // Both are empty while it must wait. A delegate gives its `site`, and waits only for that.
   // Replicas for which the first has waited in vain become absent.
   Choice ChooseTraining(std::optional<uint64_t> site);
-  Choice ChooseMeeting(std::optional<uint64_t> site) const;
+  Choice ChooseConsensus(std::optional<uint64_t> site) const;
 
  private:
   // A newer message replaces that of its sender and kind.
-  enum class Slot : uint8_t { kOwn, kSum, kMeetingSum };
+  enum class Slot : uint8_t { kOwn, kSum, kConsensusSum };
 
-  // Those of one meeting, or with 0 of the training, that can enter one step together.
-  Choice Usable(uint64_t meeting, bool takes_sums) const;
+  // Those of one consensus, or with 0 of the training, that can enter one step together.
+  Choice Usable(uint64_t consensus, bool takes_sums) const;
   std::map<PeerId, double> Arrivals() const;
   double Grace() const;
   bool HasWaitedEnough(std::optional<uint64_t> site);
