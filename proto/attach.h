@@ -61,14 +61,14 @@ enum class MessageType : uint16_t {
   kTransferReport = 13,
   // mail.h
   kMailRequest = 14,
-  kMailRoster = 15,
+  kMailMembership = 15,
   kMailNotes = 16,
   kMailReport = 17,
   // steering.h
   kTrainerReport = 18,
   // collective.h
-  kSeatRequest = 19,
-  kSeatAnswer = 20,
+  kAgentRequest = 19,
+  kAgentAnswer = 20,
 };
 
 struct MessageHeader {

@@ -84,7 +84,7 @@ struct Command {
   uint32_t slot;      // kPublish; kAgree, kMeet: 1 for the first of an agreement, then 0
   uint64_t reserved;  // no part of the command (run_scalars.h); older trainers write a time here
   // kAgree: a double, the largest consensus distance to stop at; infinity: any. kPublish:
-  // kWithheld, or the most peers of this round << kPeersShift. kMeet: MeetingWord
+  // kWithheld, or the most peers of this round << kPeersShift. kMeet: ConsensusRequestWord
   // (exact_mean.h). 0 otherwise.
   uint64_t distance_bits;
 };
@@ -170,14 +170,14 @@ struct alignas(64) ControlPage {
   // Daemon -> trainer: TreeDeliveryWord (exact_mean.h) of collected_round. Older daemons leave it
   // 0.
   std::atomic<uint64_t> tree_delivery;
-  // Daemon -> trainer, as in daemon/core/consensus/standing.h. Older daemons leave them 0.
+  // Daemon -> trainer, as in daemon/core/consensus/staleness_tracker.h. Older daemons leave them 0.
   std::atomic<uint32_t> is_outdated;
   std::atomic<uint32_t> is_apart;
   // Trainer -> daemon, before kPublish and kMeet. Older trainers leave them 0.
   std::atomic<uint64_t> stop;           // the step at which the trainer's loop ends; 0: unknown
-  std::atomic<uint32_t> meeting_terms;  // MeetingTermsWord (exact_mean.h)
+  std::atomic<uint32_t> meeting_terms;  // ConsensusWaitWord (exact_mean.h)
   // Daemon -> trainer, before `meetings`. Older daemons leave them 0.
-  std::atomic<uint32_t> meeting_result;  // MeetingResultWord
+  std::atomic<uint32_t> meeting_result;  // ConsensusOutcomeWord
   std::atomic<uint64_t> agreed_step;     // of the mean; 0: each replica keeps its own
 
   // Daemon -> trainer.

@@ -19,28 +19,29 @@ enum class ConsensusWay : uint8_t {
 // Command::distance_bits of kMeet. `digest` is that of the weights if the last delivery has asked
 // for it, otherwise 0. The first meeting of a consensus has the step in its place. Only its low 62
 // bits count.
-constexpr uint64_t MeetingWord(ConsensusWay way, uint64_t digest) {
+constexpr uint64_t ConsensusRequestWord(ConsensusWay way, uint64_t digest) {
   return digest << 2 | static_cast<uint64_t>(way);
 }
-constexpr ConsensusWay WayOfMeeting(uint64_t word) { return static_cast<ConsensusWay>(word & 3); }
-constexpr uint64_t DigestOfMeeting(uint64_t word) { return word >> 2; }
+constexpr ConsensusWay WayOfRequest(uint64_t word) { return static_cast<ConsensusWay>(word & 3); }
+constexpr uint64_t DigestOfRequest(uint64_t word) { return word >> 2; }
 
-// ControlPage::meeting_terms: how the trainer's present call waits (daemon/core/run/meeting.h).
-struct MeetingTerms {
+// ControlPage::meeting_terms: how the trainer's present call waits
+// (daemon/core/run/consensus_decision.h).
+struct ConsensusWait {
   uint32_t patience_ms = 0;   // below 2^28. 0: the call needs all replicas, as in older trainers
   bool is_hard = false;       // the user has given that time
   bool is_repeat = false;     // the weights are still the result of the last call
   bool is_untrained = false;  // the step is 0, which the first meeting gives as 1
 };
-constexpr uint32_t MeetingTermsWord(const MeetingTerms& terms) {
+constexpr uint32_t ConsensusWaitWord(const ConsensusWait& terms) {
   return terms.patience_ms << 4 | (terms.is_untrained ? 4U : 0U) | (terms.is_repeat ? 2U : 0U) |
          (terms.is_hard ? 1U : 0U);
 }
-constexpr MeetingTerms MeetingTermsOfWord(uint32_t word) {
+constexpr ConsensusWait ConsensusWaitOfWord(uint32_t word) {
   return {word >> 4, (word & 1) != 0, (word & 2) != 0, (word & 4) != 0};
 }
 
-enum class MeetingState : uint8_t {
+enum class ConsensusState : uint8_t {
   kUnknown = 0,   // the daemon is of an earlier release
   kOfAll = 1,     // the consensus is one of all replicas
   kOfSome = 2,    // the daemon will end the wait, or has ended it without some replicas
@@ -53,16 +54,16 @@ enum class MeetingState : uint8_t {
 
 // ControlPage::meeting_result. The census is valid at the end of a call, and its counts are below
 // 2^14.
-struct MeetingResult {
-  MeetingState state = MeetingState::kUnknown;
+struct ConsensusOutcome {
+  ConsensusState state = ConsensusState::kUnknown;
   Census census = {};
 };
-constexpr uint32_t MeetingResultWord(const MeetingResult& result) {
+constexpr uint32_t ConsensusOutcomeWord(const ConsensusOutcome& result) {
   return result.census.replicas << 18 | result.census.holders << 4 |
          static_cast<uint32_t>(result.state);
 }
-constexpr MeetingResult MeetingResultOfWord(uint32_t word) {
-  return {static_cast<MeetingState>(word & 15), {word >> 4 & 0x3fff, word >> 18}};
+constexpr ConsensusOutcome ConsensusOutcomeOfWord(uint32_t word) {
+  return {static_cast<ConsensusState>(word & 15), {word >> 4 & 0x3fff, word >> 18}};
 }
 
 // What is special about a delivery of the tree. All is 0 for any other delivery.

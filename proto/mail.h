@@ -3,7 +3,7 @@
 //
 //   trainer -> daemon   kMailRequest
 //   daemon  -> trainer  kArena            the window: its size, and one descriptor
-//   daemon  -> trainer  kMailRoster *     the run's replicas, whenever they change
+//   daemon  -> trainer  kMailMembership *     the run's replicas, whenever they change
 //   both ways           kMailNotes *
 //   trainer -> daemon   kMailReport *     for operators
 //
@@ -49,7 +49,7 @@ struct Note {
   uint32_t reserved = 0;
 };
 
-// A roster has the mailbox's own replica, too.
+// A membership has the mailbox's own replica, too.
 struct Member {
   uint64_t id = 0;             // as Note::peer
   uint64_t site = 0;           // a hash of its name, or else of its machine; 0: none

@@ -11,17 +11,17 @@ add_library(weightmesh_core STATIC
   base/hash.cc
   base/ids.cc
   base/rate_meter.cc
-  collective/courier.cc
-  collective/gathers.cc
-  collective/roster.cc
+  collective/reliable_sender.cc
+  collective/all_gathers.cc
+  collective/remote_members.cc
   collective/seat.cc
-  collective/seating.cc
-  collective/seats.cc
+  collective/rank_assignment.cc
+  collective/local_members.cc
   consensus/exact_agreement.cc
   consensus/exact_agreement_meeting.cc
   consensus/head_start.cc
   consensus/overrun.cc
-  consensus/standing.cc
+  consensus/staleness_tracker.cc
   job/job.cc
   job/job_founding.cc
   mail/lanes.cc
@@ -83,7 +83,7 @@ add_library(weightmesh_core STATIC
   run/heal_watch.cc
   run/lead.cc
   run/link_meter.cc
-  run/meeting.cc
+  run/consensus_decision.cc
   run/quorum.cc
   run/run.cc
   run/run_table.cc

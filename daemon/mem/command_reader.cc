@@ -106,11 +106,11 @@ void CommandReader::Take(const Command& command, Sink sink) {
       return sink(AgreementWanted{attach_, round, distance, command.slot == 1});
     }
     case CommandKind::kMeet: {
-      MeetingRequested meeting{attach_, command.slot == 1, WayOfMeeting(command.distance_bits)};
-      (meeting.first ? meeting.step : meeting.digest) = DigestOfMeeting(command.distance_bits);
+      MeetingRequested meeting{attach_, command.slot == 1, WayOfRequest(command.distance_bits)};
+      (meeting.first ? meeting.step : meeting.digest) = DigestOfRequest(command.distance_bits);
       meeting.step = std::min(meeting.step, kStepMax);
       meeting.stop = arena_->page()->stop.load();
-      meeting.terms = MeetingTermsOfWord(arena_->page()->meeting_terms.load());
+      meeting.terms = ConsensusWaitOfWord(arena_->page()->meeting_terms.load());
       return sink(meeting);
     }
     case CommandKind::kPullAgain:

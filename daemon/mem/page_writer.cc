@@ -52,7 +52,7 @@ void PageWriter::Update(const UpdatePage& update) {
   page->agreed_at.store(Value(update.agreed_at), std::memory_order_release);
   page->rejoins.store(update.rejoins ? 1 : 0, std::memory_order_release);
   page->next_round.store(Value(update.next_round), std::memory_order_release);
-  page->meeting_result.store(MeetingResultWord(update.meeting), std::memory_order_release);
+  page->meeting_result.store(ConsensusOutcomeWord(update.meeting), std::memory_order_release);
   page->agreed_step.store(update.agreed_step, std::memory_order_release);
   page->meetings.store(update.meetings, std::memory_order_release);
   page->transfer_us.store(CeilMicroseconds(update.transfer_time), std::memory_order_release);

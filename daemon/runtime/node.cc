@@ -116,7 +116,7 @@ class Node::Impl final : public ActionHandler {
   void Run(const swim::IndirectProbe& action) { calls_->Run(action); }
   void Run(const swim::AnswerIndirectProbe& action) { service_->Answer(action); }
   void Run(const Connect& action) { calls_->Run(action); }
-  void Run(const SendLetter& action) { calls_->Run(action); }
+  void Run(const SendMemberMessage& action) { calls_->Run(action); }
   void Run(const AnswerSteer& action) { service_->Answer(action); }
   // Actions for the daemon itself.
   void Run(const KeepMembers& action) {

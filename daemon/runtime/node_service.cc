@@ -8,7 +8,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/time/clock.h"
 #include "daemon/control/peer/control_traffic.h"
-#include "daemon/core/messages/letter.h"
+#include "daemon/core/messages/member_message.h"
 #include "daemon/runtime/trace_reply.h"
 
 namespace weightmesh {
@@ -264,12 +264,12 @@ void NodeService::Answer(const swim::AnswerIndirectProbe& action) {
   }
 }
 
-void NodeService::OnLetter(std::shared_ptr<const collective::Letter> letter,
-                           Done<v1::LetterReply> done) {
-  Ask<v1::LetterReply>(std::move(done), [this, letter]() -> absl::StatusOr<v1::LetterReply> {
-    if (absl::Status here = CheckCallee(letter->meant_for); !here.ok()) return here;
-    if (!loop_->core().Knows(letter->self.node_id)) return absl::AbortedError("sync first");
-    loop_->Feed(LetterReceived{letter});
+void NodeService::OnMemberMessage(std::shared_ptr<const collective::MemberMessage> message,
+                                  Done<v1::LetterReply> done) {
+  Ask<v1::LetterReply>(std::move(done), [this, message]() -> absl::StatusOr<v1::LetterReply> {
+    if (absl::Status here = CheckCallee(message->meant_for); !here.ok()) return here;
+    if (!loop_->core().Knows(message->self.node_id)) return absl::AbortedError("sync first");
+    loop_->Feed(MemberMessageReceived{message});
     return v1::LetterReply();
   });
 }

@@ -66,8 +66,8 @@ class NodeService final : public MeshSource, public PeerHandler, public PipeHand
   void OnGetSchema(SchemaQuery query, Done<SchemaPart> done) override;
   void OnGetBlob(std::string run_id, Done<std::string> done) override;
   void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) override;
-  void OnLetter(std::shared_ptr<const collective::Letter> letter,
-                Done<v1::LetterReply> done) override;
+  void OnMemberMessage(std::shared_ptr<const collective::MemberMessage> message,
+                       Done<v1::LetterReply> done) override;
 
   // PipeHandler.
   void OnPipe(PipeRequest request, std::shared_ptr<Pipe> pipe, Greet greet) override;

@@ -115,17 +115,17 @@ void PeerCalls::Run(const Connect& action) {
          });
 }
 
-// An older daemon has no seats, so another try would not help.
-void PeerCalls::Run(const SendLetter& action) {
+// An older daemon lacks this method, so another try would not help.
+void PeerCalls::Run(const SendMemberMessage& action) {
   options_.router->Call<v1::LetterReply>(
-      {action.letter->meant_for, action.address}, action.timeout,
-      [this, letter = action.letter](const std::string& address, absl::Duration timeout,
-                                     Done<v1::LetterReply> done) {
-        options_.peers->PassLetter(address, ToProto(*letter), timeout, std::move(done));
+      {action.message->meant_for, action.address}, action.timeout,
+      [this, message = action.message](const std::string& address, absl::Duration timeout,
+                                       Done<v1::LetterReply> done) {
+        options_.peers->PassLetter(address, ToProto(*message), timeout, std::move(done));
       },
       [this, attach = action.attach,
        call = action.call](const absl::StatusOr<v1::LetterReply>& reply) {
-        Feed(LetterEnded{attach, call, reply.ok() || absl::IsUnimplemented(reply.status())});
+        Feed(MemberMessageEnded{attach, call, reply.ok() || absl::IsUnimplemented(reply.status())});
       });
 }
 

@@ -36,7 +36,7 @@ class PeerCalls {
   void Run(const Gossip& action);
   void Run(const swim::IndirectProbe& action);
   void Run(const Connect& action);
-  void Run(const SendLetter& action);
+  void Run(const SendMemberMessage& action);
 
   // Exchanges tokens with a daemon, opens the data link, and waits a moment for its best path.
   void LinkTo(const Callee& callee, absl::Duration timeout, Done<SessionId> done);

@@ -1,4 +1,4 @@
-// Letters between seats, as protocol buffers.
+// Messages between members, as protocol buffers.
 #include "daemon/control/peer/convert_letter.h"
 
 #include <google/protobuf/text_format.h>
@@ -7,8 +7,8 @@
 namespace weightmesh::collective {
 namespace {
 
-v1::Letter SampleLetter(const char* more = "") {
-  v1::Letter proto = ToProto(Letter{{{1, 2}, 3, "host:1", "v"}, {4, 5}, 6, {}});
+v1::Letter SampleMessage(const char* more = "") {
+  v1::Letter proto = ToProto(MemberMessage{{{1, 2}, 3, "host:1", "v"}, {4, 5}, 6, {}});
   for (const char* text : {R"pb(
                              status {
                                world: 1
@@ -63,19 +63,20 @@ v1::Letter SampleLetter(const char* more = "") {
   return proto;
 }
 
-TEST(ConvertLetter, EveryFieldSurvivesAndAnUnknownNoteIsLeftOut) {
-  const auto letter = LetterFromProto(SampleLetter("notes {}"));
-  ASSERT_TRUE(letter.ok()) << letter.status();
-  EXPECT_EQ(ToProto(**letter).DebugString(), SampleLetter().DebugString());
+TEST(ConvertMessage, EveryFieldSurvivesAndAnUnknownNoteIsLeftOut) {
+  const auto message = MemberMessageFromProto(SampleMessage("notes {}"));
+  ASSERT_TRUE(message.ok()) << message.status();
+  EXPECT_EQ(ToProto(**message).DebugString(), SampleMessage().DebugString());
 }
 
-TEST(ConvertLetter, WhatNoDaemonSendsIsRefused) {
+TEST(ConvertMessage, WhatNoDaemonSendsIsRefused) {
   for (const char* fault :
        {"status { id: 0 }", "status { seat: 10 }", "status { seat: 0 }",
         "status { machines: 1025 }", "status { waits { key { purpose: 3 } } }",
         "status { waits { lacks: [2, 2] } }", "notes { seats: 1024 verdict: true }",
         "notes { piece { value_bytes: 1 } }", "notes { piece { value_bytes: 8192 index: 1 } }"}) {
-    EXPECT_TRUE(absl::IsInvalidArgument(LetterFromProto(SampleLetter(fault)).status())) << fault;
+    EXPECT_TRUE(absl::IsInvalidArgument(MemberMessageFromProto(SampleMessage(fault)).status()))
+        << fault;
   }
 }
 

@@ -65,8 +65,8 @@ class FakePeerHandler : public PeerHandler {
   void OnGetBlob(std::string run_id, Done<std::string> done) override;
   // Reaches the control address, and no data address.
   void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) override;
-  void OnLetter(std::shared_ptr<const collective::Letter> /*letter*/,
-                Done<v1::LetterReply> done) override {
+  void OnMemberMessage(std::shared_ptr<const collective::MemberMessage> /*message*/,
+                       Done<v1::LetterReply> done) override {
     done(v1::LetterReply());
   }
 };

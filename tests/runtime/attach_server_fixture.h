@@ -40,7 +40,7 @@ class RecordingHandler : public AttachHandler {
   void OnTransfer(AttachId id, transfer::Request) override { Note("transfer", id); }
   void OnReport(AttachId id, transfer::Report) override { Note("report", id); }
   void OnMailbox(AttachId id, const mail::Request&) override { Note("mailbox", id); }
-  void OnSeatRequest(AttachId /*id*/, collective::Request /*request*/) override {}
+  void OnAgentRequest(AttachId /*id*/, collective::Request /*request*/) override {}
   void OnMailReport(AttachId /*id*/, const mail::Report& /*report*/) override {}
   void OnNotes(AttachId id, std::vector<mail::Note>) override { Note("notes", id); }
   void OnClosed(AttachId id, absl::string_view reason) override {

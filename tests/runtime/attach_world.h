@@ -131,7 +131,7 @@ class AttachWorld final : public ActionHandler {
   void Run(const EndDaemon&) {}
   void Run(const NotifyLauncher&) {}
   void Run(const AnswerSteer&) {}
-  void Run(const SendLetter&) {}
+  void Run(const SendMemberMessage&) {}
   void Run(const Log&) {}
 
   const Options options_;

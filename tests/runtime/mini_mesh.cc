@@ -107,7 +107,7 @@ class MiniNode final : public ActionHandler {
   void Take(const ReleaseName&) {}
   void Take(const NotifyLauncher&) {}
   void Take(const AnswerSteer&) {}
-  void Take(const SendLetter&) {}
+  void Take(const SendMemberMessage&) {}
   void Take(const Log&) {}
   void Take(const Sync& action) {
     CallAt(action.address,

@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "absl/strings/str_cat.h"
-#include "daemon/core/run/meeting.h"
+#include "daemon/core/run/consensus_decision.h"
 #include "tests/sim/trainers/calling_trainer.h"
 #include "tests/sim/world/simulator.h"
 
@@ -124,7 +124,7 @@ void ExpectOneModelForEachStep(const CallingJob& job) {
   std::map<uint64_t, double> models;
   for (size_t k = 0; k < job.size(); ++k) {
     for (const CallReport& call : job.trainer(k).calls()) {
-      EXPECT_LE(call.longest_wait, absl::Milliseconds(client::kConsensusPatienceMs) + kMeanTime);
+      EXPECT_LE(call.longest_wait, absl::Milliseconds(client::kConsensusIdleTimeoutMs) + kMeanTime);
       if (!call.has_agreed) continue;
       EXPECT_EQ(models.emplace(call.model.step, call.model.origin).first->second, call.model.origin)
           << "machine " << k << ", step " << call.model.step;

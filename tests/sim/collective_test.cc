@@ -1,4 +1,4 @@
-// The seats and collectives of `weightmesh run --ddp` in a simulated mesh.
+// The members and collectives of `weightmesh run --ddp` in a simulated mesh.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -9,7 +9,7 @@
 #include <span>
 
 #include "daemon/core/base/hash.h"
-#include "daemon/core/collective/seat.h"
+#include "daemon/core/collective/local_member.h"
 #include "tests/sim/world/scripted_agent.h"
 #include "tests/testing/environment.h"
 
@@ -35,7 +35,7 @@ sim::SimOptions MeshOf(uint64_t nodes, uint64_t seed) {
   return options;
 }
 
-// Agent k wishes for seat k. The last node is a spare one.
+// Agent k wishes for member k. The last node is a spare one.
 struct Job {
   explicit Job(const Script& given, uint64_t seed = 1, uint32_t agents_of_node = 1)
       : script(given), sim(MeshOf(given.machines + 1, seed)) {
@@ -43,8 +43,8 @@ struct Job {
     sim.RunFor(absl::Seconds(3));
     for (uint32_t k = 0; k < script.machines; ++k) Add(k / agents_of_node, k);
   }
-  ScriptedAgent& Add(uint32_t node, uint64_t wish = kNone) {
-    return agents.emplace_back(&sim, node, Mix64(agents.size() + 1), wish, script);
+  ScriptedAgent& Add(uint32_t node, uint64_t requested_rank = kNone) {
+    return agents.emplace_back(&sim, node, Mix64(agents.size() + 1), requested_rank, script);
   }
   void RunTo(uint64_t step, size_t k = 0) {
     ASSERT_TRUE(sim.RunUntil([&] { return agents[k].step >= step; }, absl::Minutes(5)));
@@ -58,7 +58,8 @@ struct Job {
                              absl::Minutes(9)));
     for (const ScriptedAgent& agent : agents) {
       for (const auto& [key, values] : agent.results) {
-        for (const auto& [seat, value] : values) ASSERT_TRUE(value == agent.ValueOf(seat, key));
+        for (const auto& [node_rank, value] : values)
+          ASSERT_TRUE(value == agent.ValueOf(node_rank, key));
       }
     }
   }
@@ -75,7 +76,7 @@ struct Job {
   void ExpectExact() const {
     for (const ScriptedAgent& agent : agents) {
       EXPECT_TRUE(agent.has_finished) << agent.last.text;
-      EXPECT_EQ(agent.meetings, agents[0].meetings);
+      EXPECT_EQ(agent.averages, agents[0].averages);
       for (const auto& [key, values] : agent.results) ASSERT_EQ(values.size(), script.machines);
     }
   }
@@ -87,7 +88,7 @@ struct Job {
     for (const uint32_t k : holders) {
       agents[k].Kill();
       sim.RunFor(absl::Milliseconds(random.Below(2) * random.Below(3000)));
-      Add(k, agents[k].place.seat);
+      Add(k, agents[k].position.node_rank);
       sim.RunFor(absl::Milliseconds(random.Below(2) * random.Below(3000)));
     }
   }
@@ -96,17 +97,17 @@ struct Job {
     EXPECT_EQ(std::ranges::count(agents, false, &ScriptedAgent::is_over), script.machines);
     for (ScriptedAgent& agent : agents) {
       if (agent.is_over) continue;
-      EXPECT_NE(agent.place.generation, agents[0].place.generation);
-      EXPECT_EQ(agent.place.ranks, script.ranks);
+      EXPECT_NE(agent.position.generation, agents[0].position.generation);
+      EXPECT_EQ(agent.position.ranks, script.ranks);
       EXPECT_EQ(agent.results[{1}].size(), script.machines);
     }
   }
   // A machine whose line has no --nproc-per-node.
-  ScriptedAgent& Return(uint32_t node, uint64_t saved_step, uint64_t wish = kNone) {
+  ScriptedAgent& Return(uint32_t node, uint64_t saved_step, uint64_t requested_rank = kNone) {
     Script own = script;
     own.ranks = 0;
     own.saved_step = saved_step;
-    return agents.emplace_back(&sim, node, Mix64(agents.size() + 1), wish, own);
+    return agents.emplace_back(&sim, node, Mix64(agents.size() + 1), requested_rank, own);
   }
   bool MayRestartSoon(size_t k) {
     sim.RunFor(absl::Seconds(15));
@@ -139,7 +140,7 @@ TEST(SimCollective, AllAreExactAndMeetInOneOrderThroughLossAndDisorder) {
             seed, 1 + random.Below(2));
     for (ScriptedAgent& agent : job.agents) {
       agent.script.step_time = absl::Milliseconds(1 + random.Below(200));
-      agent.script.meets_every = std::array{0, 0, 7, 9, 13}[random.Below(5)];
+      agent.script.averages_every = std::array{0, 0, 7, 9, 13}[random.Below(5)];
     }
     job.sim.Lose(0, 0.01);
     job.sim.Disorder(absl::Milliseconds(150), 0.1);
@@ -152,11 +153,11 @@ TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
   for (const uint64_t seed : Seeds(60)) {
     SCOPED_TRACE(seed);
     CounterRng random(seed);
-    Job job({.machines = 6, .steps = 30, .meets_every = 7, .padding_bytes = seed % 2 * 20'000},
+    Job job({.machines = 6, .steps = 30, .averages_every = 7, .padding_bytes = seed % 2 * 20'000},
             seed);
     job.sim.Disorder(absl::Milliseconds(100), 0.1);
     job.RunTo(3);
-    // Each victim reaches only some machines in its last moments. Low seats are the arbiters.
+    // Each victim reaches only some machines in its last moments. Low members are the arbiters.
     for (const uint64_t victim : {3 + random.Below(3), uint64_t{0}, uint64_t{1}}) {
       job.sim.control().Block([victim, deaf = random.Next()](uint32_t from, uint32_t to) {
         return from == victim && (deaf >> to & 1) != 0;
@@ -171,7 +172,7 @@ TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
     for (const ScriptedAgent& agent : job.agents) {
       if (!agent.has_finished) continue;
       for (const auto& [key, values] : agent.results)
-        ASSERT_TRUE(values.contains(agent.place.seat));
+        ASSERT_TRUE(values.contains(agent.position.node_rank));
     }
     EXPECT_GE(std::ranges::count_if(job.agents, &ScriptedAgent::has_finished), 3);
   }
@@ -194,7 +195,7 @@ TEST(SimCollective, AValueThatOnlyOneMachineHasGotCountsForAll) {
 TEST(SimCollective, ARestartedDaemonChangesNoResult) {
   for (const uint64_t seed : Seeds(20)) {
     SCOPED_TRACE(seed);
-    Job job({.meets_every = 3}, seed);
+    Job job({.averages_every = 3}, seed);
     job.RunTo(5);
     job.sim.RunFor(absl::Milliseconds(seed * 37 % 500));
     job.sim.node(seed % 4).Kill();
@@ -209,7 +210,7 @@ TEST(SimCollective, ARestartedDaemonChangesNoResult) {
 TEST(SimCollective, BothSidesOfAPartitionTrainOnAndAreExactAfterwards) {
   for (const uint64_t seed : Seeds(8)) {
     SCOPED_TRACE(seed);
-    Job job({.steps = 900, .meets_every = 50}, seed);
+    Job job({.steps = 900, .averages_every = 50}, seed);
     job.RunTo(5);
     job.sim.Part([edge = seed % 3](uint32_t a, uint32_t b) { return (a <= edge) != (b <= edge); });
     job.sim.RunFor(absl::Seconds(20 + seed % 8 * 5));
@@ -222,18 +223,18 @@ TEST(SimCollective, BothSidesOfAPartitionTrainOnAndAreExactAfterwards) {
 
 // A machine that has missed the first piece of another's value cannot know that more follow.
 TEST(SimCollective, NobodyWaitsForAPieceThatAMachineHasPassedOver) {
-  Job job({.machines = 3, .meets_every = 7, .block = 8, .pieces = 3});
+  Job job({.machines = 3, .averages_every = 7, .block = 8, .pieces = 3});
   job.agents[2].script.pieces = 1;
   job.Finish();
   job.ExpectAgreement();
-  EXPECT_EQ(job.agents[0].meetings.size(), 6);
+  EXPECT_EQ(job.agents[0].averages.size(), 6);
   for (const auto& [key, values] : job.agents[0].results)
     EXPECT_EQ(values.size(), key.count % 8 == 0 ? 3 : 2) << key.count;
 }
 
-TEST(SimCollective, NobodyWaitsAtAGateThatAMachineHasLeftOut) {
-  Job job({.machines = 3, .gathers_every = 0, .meets_every = 1});
-  job.agents[1].script.gates_every = 2;
+TEST(SimCollective, NobodyWaitsAtABarrierThatAMachineHasLeftOut) {
+  Job job({.machines = 3, .gathers_every = 0, .averages_every = 1});
+  job.agents[1].script.barriers_every = 2;
   job.Finish();
   job.ExpectExact();
 }
@@ -259,7 +260,7 @@ TEST(SimCollective, NobodyRunsAwayFromASlowMachineAndItIsNamed) {
   EXPECT_THAT(job.agents[1].notices, IsEmpty());
 }
 
-TEST(SimCollective, EqualMachinesNeverWaitAtAGate) {
+TEST(SimCollective, EqualMachinesNeverWaitAtABarrier) {
   Job job({.steps = 300, .step_time = absl::Milliseconds(20), .gathers_every = 0});
   job.RunTo(100);
   const absl::Duration begun = job.sim.elapsed();
@@ -269,7 +270,7 @@ TEST(SimCollective, EqualMachinesNeverWaitAtAGate) {
 
 TEST(SimCollective, TheOthersWaitWhileOneEvaluates) {
   Job job({.gathers_every = 0});
-  job.agents[0].script.meets_every = 30;
+  job.agents[0].script.averages_every = 30;
   job.agents[0].script.evaluation_time = absl::Minutes(3);
   job.sim.RunFor(absl::Minutes(3));
   for (const ScriptedAgent& agent : job.agents) EXPECT_LE(agent.step, 31);
@@ -279,7 +280,7 @@ TEST(SimCollective, TheOthersWaitWhileOneEvaluates) {
 }
 
 TEST(SimCollective, AScriptThatHangsIsLeftBehindAfterItsTimeout) {
-  Job job({.patience_ms = 200'000});
+  Job job({.timeout_ms = 200'000});
   job.RunTo(5);
   job.agents[1].script.step_time = absl::Hours(1);
   job.sim.RunFor(absl::Seconds(199));
@@ -296,8 +297,8 @@ TEST(SimCollective, LateMachinesTakeTheFreeSeatsOfAMovableLoop) {
     Job job({.steps = 600,
              .step_time = absl::Milliseconds(20 + random.Below(100)),
              .gathers_every = std::array<uint64_t, 3>{1, 5, 50}[seed % 3],
-             .meets_every = 6,
-             .is_movable = true},
+             .averages_every = 6,
+             .is_joinable = true},
             seed);
     job.sim.Disorder(absl::Milliseconds(150), 0.1);
     job.RunTo(5);
@@ -316,15 +317,15 @@ TEST(SimCollective, LateMachinesTakeTheFreeSeatsOfAMovableLoop) {
 }
 
 TEST(SimCollective, ALateMachineIsRefusedWithTheCauseAndDisturbsNobody) {
-  for (const bool is_movable : {false, true}) {
-    Job job({.steps = 400, .is_movable = is_movable});
+  for (const bool is_joinable : {false, true}) {
+    Job job({.steps = 400, .is_joinable = is_joinable});
     job.RunTo(5);
     const ScriptedAgent& spare = job.Add(4);
     job.script.ranks = 2;
     const ScriptedAgent& unfit = job.Add(4);
     job.Finish();
-    EXPECT_EQ(spare.last.reply, Reply::kNoPlace);
-    EXPECT_THAT(spare.last.text, HasSubstr(is_movable ? "no rank is free" : "cannot be moved"));
+    EXPECT_EQ(spare.last.type, AnswerType::kExcluded);
+    EXPECT_THAT(spare.last.text, HasSubstr(is_joinable ? "no rank is free" : "cannot be moved"));
     EXPECT_THAT(unfit.last.text, HasSubstr("--nproc-per-node 1: give all machines the same"));
     EXPECT_LE(std::ranges::max(std::span(job.agents[0].waits).subspan(5)), absl::Milliseconds(100));
   }
@@ -339,7 +340,7 @@ TEST(SimCollective, TheStartWaitsForAMachineThatIsBeingFixed) {
     job.sim.RunFor(absl::Minutes(1));
     const ScriptedAgent& fixed = job.Add(k, k == 0 ? 0 : kNone);
     job.Finish();
-    EXPECT_EQ(fixed.place.seat, k);
+    EXPECT_EQ(fixed.position.node_rank, k);
     for (const auto& [key, values] : job.agents[1].results) EXPECT_EQ(values.size(), 4);
   }
 }
@@ -372,7 +373,7 @@ TEST(SimCollective, MachinesThatReturnWaitWithoutALimitUntilAllRestart) {
     const ScriptedAgent& second = job.Return(3, 0, seed % 2 == 0 ? 3 : kNone);
     job.sim.RunFor(absl::Minutes(seed % 4 == 0 ? 11 : 1));
     EXPECT_TRUE(job.agents[0].last.may_restart && job.agents[1].last.may_restart);
-    EXPECT_FALSE(first.place.is_seated() || second.place.is_seated());
+    EXPECT_FALSE(first.position.has_rank() || second.position.has_rank());
     job.Restart({0, 1}, seed);
     job.ExpectNewWorld();
     EXPECT_THAT(first.notices, ElementsAre(HasSubstr("1 more of the job's 4 machines")));
@@ -393,32 +394,32 @@ TEST(SimCollective, TheCandidateWithTheNewestCheckpointTakesSeat0UnlessAnotherAs
     EXPECT_TRUE(job.MayRestartSoon(1));
     job.Restart({1, 2}, seed);
     job.ExpectNewWorld();
-    EXPECT_EQ((asks ? older : newer).place.seat, 0);
+    EXPECT_EQ((asks ? older : newer).position.node_rank, 0);
   }
 }
 
 TEST(SimCollective, NobodyRestartsWithANodeRank0ThatLacksTheCheckpoint) {
-  for (const uint64_t wish : {uint64_t{0}, kNone}) {
+  for (const uint64_t requested_rank : {uint64_t{0}, kNone}) {
     Job job(kRestartable);
     job.RunTo(3);
     job.agents[0].Kill();
     job.agents[2].script.saved_step = 0;
-    ScriptedAgent& empty = job.Return(4, 0, wish);
+    ScriptedAgent& empty = job.Return(4, 0, requested_rank);
     EXPECT_FALSE(job.MayRestartSoon(1));
     EXPECT_TRUE(job.agents[2].last.may_restart) << "it knows of no checkpoint";
     EXPECT_THAT(empty.notices, ElementsAre(HasSubstr("lacks the script's checkpoint of step 2")));
-    if (wish == 0) empty.Kill();
-    const ScriptedAgent& cured = job.Return(0, 2, wish);
+    if (requested_rank == 0) empty.Kill();
+    const ScriptedAgent& cured = job.Return(0, 2, requested_rank);
     EXPECT_TRUE(job.MayRestartSoon(1));
-    if (wish != 0) empty.Kill();
+    if (requested_rank != 0) empty.Kill();
     job.Restart({1, 2, 3}, 1);
     job.ExpectNewWorld();
-    EXPECT_EQ(cured.place.seat, 0);
+    EXPECT_EQ(cured.position.node_rank, 0);
   }
 }
 
 TEST(SimCollective, AMachineThatHangsPreventsARestart) {
-  Job job({.steps = 10'000, .patience_ms = 5000, .restarts = true});
+  Job job({.steps = 10'000, .timeout_ms = 5000, .restarts = true});
   EXPECT_TRUE(job.MayRestartSoon(0));
   job.agents[1].script.step_time = absl::Hours(1);
   EXPECT_FALSE(job.MayRestartSoon(0));
@@ -458,7 +459,7 @@ TEST(SimCollective, AMachineThatFailsBeforeTheFirstStepWaitsForTheNextWorld) {
     job.sim.RunFor(absl::Minutes(11));
     job.Restart({1, 2 - k, 3}, k);
     job.ExpectNewWorld();
-    EXPECT_EQ(fixed.place.seat, k);
+    EXPECT_EQ(fixed.position.node_rank, k);
   }
 }
 

@@ -84,9 +84,9 @@ TEST(SimMail, ASiteSharesItsUplinkAndStaysFastWithin) {
     EXPECT_GT(post.Rate(k, 8, 10), 0.7 / 2 / 8);
     EXPECT_GT(post.Rate(k, 0, 7), 0.7);
     for (size_t other = 0; other < post.boxes.size(); ++other) {
-      const auto& roster = post.boxes[k].roster();
-      const auto member = std::ranges::find(roster, post.boxes[other].id(), &mail::Member::id);
-      ASSERT_NE(member, roster.end());
+      const auto& membership = post.boxes[k].membership();
+      const auto member = std::ranges::find(membership, post.boxes[other].id(), &mail::Member::id);
+      ASSERT_NE(member, membership.end());
       EXPECT_EQ(member->site, Hash64(post.sim.options().sites[other]));
     }
   }
@@ -229,7 +229,7 @@ TEST(SimMail, ADrainAndAFalseNoteFreeTheWindow) {
   EXPECT_TRUE(post.sim.node(3).drained());
   EXPECT_TRUE(post.boxes[3].is_freed());
   EXPECT_TRUE(post.boxes[2].is_freed());
-  EXPECT_EQ(post.boxes[0].roster().size(), 3U);
+  EXPECT_EQ(post.boxes[0].membership().size(), 3U);
   post.Measure();
   EXPECT_GT(post.Rate(0, 1, 1), 0.8);
 }

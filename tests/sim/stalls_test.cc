@@ -57,7 +57,7 @@ TEST(SimStalls, EveryDaemonNamesTheMachineThatHangs) {
 }
 
 TEST(SimStalls, NobodyIsNamedWhileAllEvaluate) {
-  WatchedJob job({.meets_every = 50, .evaluation_time = absl::Seconds(60)});
+  WatchedJob job({.averages_every = 50, .evaluation_time = absl::Seconds(60)});
   job.agents[1].script.evaluation_time = absl::Seconds(65);
   for (int second = 0; second < 300; ++second) {
     job.sim.RunFor(absl::Seconds(1));

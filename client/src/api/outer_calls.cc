@@ -39,9 +39,9 @@ Status ChooseOuterStep(weightmesh_outer* outer, const weightmesh_streaming* give
   }
   weightmesh_streaming settings;
   weightmesh_outer_sight sight;
-  OuterTerms terms;
+  OuterOptions terms;
   Status status = ReadStruct("streaming", given_settings, &settings);
-  if (status.ok()) status = ReadOuterTerms(settings, &terms);
+  if (status.ok()) status = ReadOuterOptions(settings, &terms);
   if (status.ok()) status = ReadStruct("sight", given_sight, &sight);
   if (status.ok()) status = CheckSight(*outer, sight);
   if (!status.ok()) return status;

@@ -16,9 +16,9 @@ namespace {
 static_assert(WEIGHTMESH_PARTS_MAX == transfer::kPartsMax);
 
 // The others may have to prepare as many bytes before they come.
-uint64_t DefaultPatienceMs(const Parts& parts) {
+uint64_t DefaultWaitMs(const Parts& parts) {
   const uint64_t megabytes = std::reduce(parts.sizes.begin(), parts.sizes.end()) / 1'000'000;
-  return std::min(kMeetingPatience.count() * (1000 + megabytes) / 1000, kStartTimeoutMaxMs);
+  return std::min(kRendezvousTimeout.count() * (1000 + megabytes) / 1000, kStartTimeoutMaxMs);
 }
 
 Status TransferState(const weightmesh_options* given_options, const weightmesh_transfer* given) {
@@ -53,7 +53,7 @@ Status TransferState(const weightmesh_options* given_options, const weightmesh_t
       .replicas = static_cast<uint32_t>(own.replicas),
       .parts = static_cast<uint32_t>(own.parts),
       .rank = own.rank,
-      .patience_ms = own.patience_ms != 0 ? own.patience_ms : DefaultPatienceMs(parts),
+      .patience_ms = own.patience_ms != 0 ? own.patience_ms : DefaultWaitMs(parts),
       .invitee = own.guest};
   return Transfer(plan, request, ends_wait).Run(parts);
 }

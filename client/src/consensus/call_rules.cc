@@ -13,25 +13,26 @@ std::string DescribeHolders(uint64_t members, Census census) {
 
 // Without steps a timeout is the only way to ask whether all replicas have called. And a trainer
 // that has taken no step may change its weights in any way between two calls.
-MeetingTerms TermsOf(const Caller& caller) {
+ConsensusWait TermsOf(const Caller& caller) {
   const bool is_hard = caller.timeout_ms != 0;
   if (is_hard && !caller.counts_steps) return {};
-  return {.patience_ms = static_cast<uint32_t>(is_hard ? caller.timeout_ms : kConsensusPatienceMs),
-          .is_hard = is_hard,
-          .is_repeat = caller.is_unchanged && caller.step != 0,
-          .is_untrained = caller.step == 0};
+  return {
+      .patience_ms = static_cast<uint32_t>(is_hard ? caller.timeout_ms : kConsensusIdleTimeoutMs),
+      .is_hard = is_hard,
+      .is_repeat = caller.is_unchanged && caller.step != 0,
+      .is_untrained = caller.step == 0};
 }
 
-Conclusion Conclude(const Caller& caller, const MeetingResult& result, uint64_t members,
+Conclusion Conclude(const Caller& caller, const ConsensusOutcome& result, uint64_t members,
                     uint64_t agreed_step) {
   const ModelOf verdict = JudgeModel(result.census);
   Conclusion conclusion = {.status = {}, .step = caller.step};
-  if (result.state == MeetingState::kMissed) {
+  if (result.state == ConsensusState::kMissed) {
     conclusion.status = {WEIGHTMESH_NO_CONSENSUS, "the other replicas have had that of step " +
                                                       std::to_string(caller.step) + " already"};
     return conclusion;
   }
-  if (result.state == MeetingState::kNobodyCame && verdict != ModelOf::kMajority) {
+  if (result.state == ConsensusState::kNobodyCame && verdict != ModelOf::kMajority) {
     conclusion.status = {
         WEIGHTMESH_NO_CONSENSUS,
         "this replica keeps its own weights, because no other has called "

@@ -11,7 +11,7 @@
 namespace weightmesh::client {
 
 // Without a timeout a consensus ends this long after its last progress.
-inline constexpr uint64_t kConsensusPatienceMs = 60'000;
+inline constexpr uint64_t kConsensusIdleTimeoutMs = 60'000;
 
 struct Caller {
   bool counts_steps = false;
@@ -22,10 +22,12 @@ struct Caller {
   bool is_unchanged = false;
 };
 
-MeetingTerms TermsOf(const Caller& caller);
+ConsensusWait TermsOf(const Caller& caller);
 
 // Whether the call is over, although the daemon has named no last round.
-constexpr bool EndsWithoutMean(MeetingState state) { return state >= MeetingState::kNobodyCame; }
+constexpr bool EndsWithoutMean(ConsensusState state) {
+  return state >= ConsensusState::kNobodyCame;
+}
 
 struct Conclusion {
   Status status;  // OK or NO_CONSENSUS
@@ -39,7 +41,7 @@ struct Conclusion {
 
 // The call has ended with `result`, which is not kUnchanged. `members` have the same weights now,
 // those of `agreed_step`; 0: each keeps its step.
-Conclusion Conclude(const Caller& caller, const MeetingResult& result, uint64_t members,
+Conclusion Conclude(const Caller& caller, const ConsensusOutcome& result, uint64_t members,
                     uint64_t agreed_step);
 
 }  // namespace weightmesh::client

@@ -96,7 +96,7 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
   const ConsensusReport report(&replica_.operators());
   const EffortMeter::Call call(&replica_.operators().meter(), nullptr);
   WaitLimit limit(Clock::now(),
-                  std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kConsensusPatienceMs),
+                  std::chrono::milliseconds(timeout_ms != 0 ? timeout_ms : kConsensusIdleTimeoutMs),
                   /*is_hard=*/timeout_ms != 0);
   caller_.timeout_ms = timeout_ms;
   result->step = result->is_early = 0;
@@ -105,7 +105,7 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
   if (status.ok()) status = DescribeCaller(weights);
   const auto last = std::exchange(replica_.agreed_, std::nullopt);
   if (status.ok()) status = Average(weights, epsilon, &limit, result);
-  if (status.ok() && state_ == MeetingState::kUnchanged && last.has_value()) {
+  if (status.ok() && state_ == ConsensusState::kUnchanged && last.has_value()) {
     replica_.agreed_ = last;
     *result = last->result;
     result->is_unchanged = 1;
@@ -174,7 +174,7 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
   for (int tries = 1;; ++tries) {
     Status status = Agree(weights, epsilon, limit, result);
     if (!status.ok() || !rounds()->agrees_after_barrier()) return status;
-    if (state_ == MeetingState::kAllEqual || EndsWithoutMean(state_)) return status;
+    if (state_ == ConsensusState::kAllEqual || EndsWithoutMean(state_)) return status;
     // They may have met just before the timeout, for example at that of an earlier caller.
     WaitLimit extended = *limit;
     extended.Extend(TimeToEnd());
@@ -201,9 +201,9 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
 }
 
 Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
-  MeetingResult answer = meeting();
+  ConsensusOutcome answer = meeting();
   const bool is_apart = replica_.IsApart();
-  if (answer.state == MeetingState::kUnknown) answer.census = {is_apart ? 0U : 1U, 1};
+  if (answer.state == ConsensusState::kUnknown) answer.census = {is_apart ? 0U : 1U, 1};
   answer.census = Worse(answer.census, model_.steps.census());
   const uint64_t agreed_step = std::min(session_.page().agreed_step.load(), kStepMax);
   Conclusion conclusion = Conclude(caller_, answer, result->replicas, agreed_step);
@@ -245,7 +245,7 @@ bool Consensus::MeanOutlastsTimeout() const {
 }
 
 Clock::time_point Consensus::EndOf(WaitLimit* limit) {
-  const bool averages = meeting().state == MeetingState::kOfSome ||
+  const bool averages = meeting().state == ConsensusState::kOfSome ||
                         (MeanOutlastsTimeout() && session_.all_have_met());
   if (limit->IsOver() && averages && !std::exchange(has_extended_, true)) {
     limit->Extend(TimeToEnd());
@@ -260,11 +260,11 @@ void Consensus::Call(WaitLimit* limit) {
   Caller caller = caller_;
   if (caller.timeout_ms != 0) caller.timeout_ms = limit->Left().count() + 1;
   session_.page().meeting_terms.store(
-      plan_.request.is_transfer != 0 ? 0 : MeetingTermsWord(TermsOf(caller)));
+      plan_.request.is_transfer != 0 ? 0 : ConsensusWaitWord(TermsOf(caller)));
   session_.FollowProgressUntil(limit->hard_end());
   const bool is_answered = rounds()->Meet([&] { return EndOf(limit); });
   if (is_answered) limit->NoteProgress();
-  state_ = is_answered ? meeting().state : MeetingState::kUnknown;
+  state_ = is_answered ? meeting().state : ConsensusState::kUnknown;
 }
 
 Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit,
@@ -354,7 +354,7 @@ Status Consensus::OpenMeanRun(const weightmesh_weights& window, uint64_t size,
   options.replicas_min = session_.page().agreed_replicas.load();
   options.segments = WEIGHTMESH_SEGMENTS_AUTO;
   options.slots = kSlotsMin;
-  options.start_patience_ms = std::min(kMeetingPatience, limit.Left()).count();
+  options.start_patience_ms = std::min(kRendezvousTimeout, limit.Left()).count();
   options.rejoin_timeout_ms = WEIGHTMESH_NEVER_REJOIN;
   options.counts_steps = options.is_transfer = options.allow_different_init = 1;
   options.progress = [](const char*, void* self) {
@@ -403,7 +403,7 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
   for (uint32_t k = 0; status.ok() && k < windows; ++k) {
     session_.progress().SetText("waits until all replicas agree, part " + std::to_string(k + 1) +
                                 " of " + std::to_string(windows));
-    const Stretch part = flat.Part(k, windows);
+    const ParameterRange part = flat.Part(k, windows);
     const std::span<float> values = std::span(window).first(part.count);
     window.back() = 0;  // a window may be one parameter short
     status = EndsMeanRun() ? Interrupted() : flat.Read(weights, part.first, values);

@@ -40,8 +40,8 @@ class Consensus {
   Clock::duration TimeToEnd() const;
   // Whether the caller's timeout ends only the wait for the others, and TimeToEnd() follows it.
   bool MeanOutlastsTimeout() const;
-  MeetingResult meeting() const {
-    return MeetingResultOfWord(session_.page().meeting_result.load());
+  ConsensusOutcome meeting() const {
+    return ConsensusOutcomeOfWord(session_.page().meeting_result.load());
   }
   // The first meeting.
   void Call(WaitLimit* limit);
@@ -66,7 +66,7 @@ class Consensus {
   Session& session_ = replica_.session_;
   Participation& participation_ = replica_.participation_;
   Caller caller_;
-  MeetingState state_ = MeetingState::kUnknown;  // after the last Agree
+  ConsensusState state_ = ConsensusState::kUnknown;  // after the last Agree
   bool has_extended_ = false;
   bool only_receives_ = false;
   // During the mean after a barrier.

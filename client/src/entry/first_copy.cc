@@ -112,7 +112,7 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
   const transfer::Request request = {.transfer_id = ~lineage,
                                      .replicas = std::max(founders, 2U),
                                      .rank = lacks ? 0U : 1U,
-                                     .patience_ms = kMeetingPatience.count()};
+                                     .patience_ms = kRendezvousTimeout.count()};
   const auto ends_wait = [&](const std::string& done) {
     session.progress().SetText(kForFirstWeights + done);
     return session.progress().EndsWait() || session.link().IsGone() || Clock::now() >= end;

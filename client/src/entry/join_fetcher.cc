@@ -35,19 +35,18 @@ Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
 }
 
 Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
-  const uint32_t stretches = JoinStretches(stage.size());
+  const uint32_t ranges = JoinStretches(stage.size());
   Status status;
-  for (uint32_t k = 0; status.ok() && k < stretches; ++k) {
-    const Stretch stretch = model_.flat->Part(k, stretches);
+  for (uint32_t k = 0; status.ok() && k < ranges; ++k) {
+    const ParameterRange range = model_.flat->Part(k, ranges);
     const auto run = [&](Transfer* transfer) {
       bool has_come = false;
-      Status ended =
-          transfer->Run(PartInto(stage.subspan(stretch.first, stretch.count), &has_come));
+      Status ended = transfer->Run(PartInto(stage.subspan(range.first, range.count), &has_come));
       return ended.ok() && !has_come ? Alone("the donor has other weights") : ended;
     };
     status = Fetch({.transfer_id = k, .is_for_weights = 1},
                    "waits for the weights of the other replicas, to join them, part " +
-                       std::to_string(k + 1) + " of " + std::to_string(stretches),
+                       std::to_string(k + 1) + " of " + std::to_string(ranges),
                    run, limit);
   }
   return status;

@@ -29,8 +29,8 @@ constexpr uint64_t kShardJoinsMax = 5;
 // A trainer of the Python package stores its first blob right after its entry.
 constexpr seconds kBlobTime{10};
 // A donor answers in its next step, which may be long. So each try waits twice as long.
-constexpr seconds kDonorPatienceMin{5};
-constexpr seconds kDonorPatienceMax{120};
+constexpr seconds kDonorTimeoutMin{5};
+constexpr seconds kDonorTimeoutMax{120};
 constexpr uint64_t kTriesForExactMax = 2;
 
 milliseconds AlonePause(std::chrono::nanoseconds last_try) {
@@ -39,9 +39,9 @@ milliseconds AlonePause(std::chrono::nanoseconds last_try) {
                                   kAlonePauseMin, kAlonePauseMax);
 }
 
-milliseconds DonorPatience(uint64_t failures) {
+milliseconds DonorTimeout(uint64_t failures) {
   constexpr uint64_t kDoublingsMax = 16;
-  return std::min(kDonorPatienceMin * (1 << std::min(failures, kDoublingsMax)), kDonorPatienceMax);
+  return std::min(kDonorTimeoutMin * (1 << std::min(failures, kDoublingsMax)), kDonorTimeoutMax);
 }
 
 }  // namespace
@@ -63,9 +63,9 @@ NextTry DecideNextTry(weightmesh_setback reason, const FailedTries& tries) {
     case WEIGHTMESH_NO_BLOB:
       return {tries.elapsed < kBlobTime, kShortPause};
     case WEIGHTMESH_NO_DONOR:
-      return {true, kShortPause, DonorPatience(tries.count)};
+      return {true, kShortPause, DonorTimeout(tries.count)};
     case WEIGHTMESH_NO_EXACT_WEIGHTS:
-      return {tries.count < kTriesForExactMax, kShortPause, DonorPatience(tries.count)};
+      return {tries.count < kTriesForExactMax, kShortPause, DonorTimeout(tries.count)};
   }
   return {};
 }

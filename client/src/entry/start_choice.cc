@@ -28,26 +28,26 @@ bool HasEnteredDiscounted(const Holder& one) {
 }
 
 template <typename Predicate>
-Holders Those(Holders holders, Predicate holds) {
+Holders Filter(Holders holders, Predicate holds) {
   std::erase_if(holders, [&](const Holder* one) { return !holds(*one); });
   return holders;
 }
 
 Holders Holding(const Holders& holders, weightmesh_holding what) {
-  return Those(holders, [what](const Holder& one) {
+  return Filter(holders, [what](const Holder& one) {
     return one.holds == what && (one.step > 0 || what == WEIGHTMESH_HOLDS_UNUSABLE);
   });
 }
 
 Holders OfJob(const Holders& holders, uint64_t job) {
-  return Those(holders, [job](const Holder& one) { return one.job == job; });
+  return Filter(holders, [job](const Holder& one) { return one.job == job; });
 }
 
 bool HasFirst(const Holders& holders) {
   return std::ranges::any_of(holders, [](const Holder* one) { return one->is_first != 0; });
 }
 
-std::pair<uint64_t, uint64_t> Worth(const Holder* one) {
+std::pair<uint64_t, uint64_t> TrainingScore(const Holder* one) {
   const uint64_t shared = std::min(one->shared_step, one->step);
   return {Discounted(*one, kLoneStepsPerSharedStep * shared + (one->step - shared)), shared};
 }
@@ -79,7 +79,7 @@ Holders Undisputed(const Holders& files, const Holders& unusable) {
 // As Undisputed, but the run's own name settles a dispute.
 Holders FilesOfJob(const Holders& files, const Holders& unusable) {
   Holders undisputed = Undisputed(files, unusable);
-  const Holders of_run = Those(files, [](const Holder& one) { return one.is_of_run != 0; });
+  const Holders of_run = Filter(files, [](const Holder& one) { return one.is_of_run != 0; });
   if (of_run.empty()) return undisputed;
   if (undisputed.empty()) return Undisputed(of_run, {});
   return OfJob(of_run, undisputed.front()->job).empty() ? Holders{} : undisputed;
@@ -92,13 +92,13 @@ class Chooser {
   }
 
   StartChoice Choose() const {
-    const Holders asking = Those(all_, [](const Holder& one) { return one.starts_over != 0; });
+    const Holders asking = Filter(all_, [](const Holder& one) { return one.starts_over != 0; });
     if (!asking.empty()) return FollowRequest(asking);
     const Holders loaded = ChosenByDaemons(Holding(all_, WEIGHTMESH_HOLDS_WEIGHTS));
     const Holders checkpoints = Holding(all_, WEIGHTMESH_HOLDS_CHECKPOINT);
     const auto is_later = [this](const Holder* one) { return one->step > run_step_; };
     if (!loaded.empty() && std::ranges::none_of(checkpoints, is_later)) {
-      const Holders discounted = Those(loaded, HasEnteredDiscounted);
+      const Holders discounted = Filter(loaded, HasEnteredDiscounted);
       return discounted.empty() ? FollowDaemons(loaded.front()) : Resume(discounted);
     }
     const Holders unusable = Holding(all_, WEIGHTMESH_HOLDS_UNUSABLE);
@@ -129,19 +129,19 @@ class Chooser {
     if (std::ranges::any_of(asking, [&](const auto* one) { return one->starts_over != request; })) {
       return Refuse(WEIGHTMESH_WHICH_REQUEST, asking);
     }
-    const Holders begun = Those(all_, [&](const Holder& one) {
+    const Holders begun = Filter(all_, [&](const Holder& one) {
       return one.started_over == request && one.holds != WEIGHTMESH_HOLDS_NOTHING &&
              one.holds != WEIGHTMESH_HOLDS_NAMED_FILE;
     });
     if (begun.empty()) return Begin(WEIGHTMESH_START_OVER, asking);
-    const Holders usable = Those(OfJob(all_, begun.front()->job), [](const Holder& one) {
+    const Holders usable = Filter(OfJob(all_, begun.front()->job), [](const Holder& one) {
       return one.holds == WEIGHTMESH_HOLDS_CHECKPOINT || one.holds == WEIGHTMESH_HOLDS_WEIGHTS;
     });
     return usable.empty() ? Refuse(WEIGHTMESH_NONE_USABLE, begun) : Resume(usable);
   }
 
   Holders ChosenByDaemons(const Holders& holders) const {
-    return Those(holders, [this](const Holder& one) { return one.entered_step == run_step_; });
+    return Filter(holders, [this](const Holder& one) { return one.entered_step == run_step_; });
   }
 
   StartChoice FollowDaemons(const Holder* best) const {
@@ -152,9 +152,9 @@ class Chooser {
   }
 
   StartChoice Resume(const Holders& files) const {
-    const Holder* best = *std::ranges::max_element(files, {}, Worth);
+    const Holder* best = *std::ranges::max_element(files, {}, TrainingScore);
     const auto yields = [&](const Holder* one) {
-      const bool is_outdone = one->step >= best->step && Worth(one) < Worth(best);
+      const bool is_outdone = one->step >= best->step && TrainingScore(one) < TrainingScore(best);
       return is_outdone || std::ranges::find(files, one) == files.end();
     };
     StartChoice choice = Make(WEIGHTMESH_RESUME, best, yields);

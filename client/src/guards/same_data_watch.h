@@ -25,7 +25,7 @@
 
 namespace weightmesh::client {
 
-struct SameDataTerms {
+struct SameDataOptions {
   WireFormat wire = WireFormat::kFp32;
   double alpha = 0.5;
   uint32_t fragments = 1;  // the rounds in which each weight has one turn
@@ -41,7 +41,7 @@ struct WatchedRound {
 
 class SameDataWatch {
  public:
-  explicit SameDataWatch(const SameDataTerms& terms) : terms_(terms) {}
+  explicit SameDataWatch(const SameDataOptions& terms) : terms_(terms) {}
 
   // False after a finding, and between sessions. Call See only while it is true.
   bool is_watching() const { return !has_found_ && rounds_ >= session_.first_round; }
@@ -87,7 +87,7 @@ class SameDataWatch {
   bool JudgeNoise(const WatchedRound& round);
   void PauseIfDue();
 
-  const SameDataTerms terms_;
+  const SameDataOptions terms_;
   Session session_;
   uint64_t rounds_ = 0;
   uint64_t judged_step_ = 0;   // of the last JudgeNoise

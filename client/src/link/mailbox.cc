@@ -52,7 +52,7 @@ Status Mailbox::ReceiveOne(News* news) {
                              " gives the global model no mailbox: " + end.message;
     return end.code == attach::ReplyCode::kUnavailable ? Alone(text) : Refused(text);
   }
-  if (type == attach::MessageType::kMailRoster)
+  if (type == attach::MessageType::kMailMembership)
     news->membership = mail::Decode<mail::Member>(payload);
   if (type != attach::MessageType::kMailNotes) return {};
   for (const mail::Note& note : mail::Decode<mail::Note>(payload)) {

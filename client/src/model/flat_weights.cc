@@ -1,4 +1,4 @@
-// Finds the tensors of a stretch.
+// Finds the tensors of a range.
 #include "client/src/model/flat_weights.h"
 
 #include <algorithm>
@@ -11,7 +11,7 @@ FlatWeights::FlatWeights(const AttachPlan* plan, Processor* processor)
   std::partial_sum(ends_.begin(), ends_.end(), ends_.begin());
 }
 
-Stretch FlatWeights::Part(uint32_t index, uint32_t parts) const {
+ParameterRange FlatWeights::Part(uint32_t index, uint32_t parts) const {
   const uint64_t first = FragmentBegin(size(), parts, index);
   return {first, FragmentBegin(size(), parts, index + 1) - first};
 }
@@ -20,15 +20,15 @@ size_t FlatWeights::TensorOf(uint64_t parameter) const {
   return std::upper_bound(ends_.begin(), ends_.end(), parameter) - ends_.begin();
 }
 
-Stretch FlatWeights::RestOfWeight(uint64_t parameter) const {
+ParameterRange FlatWeights::RestOfWeight(uint64_t parameter) const {
   const size_t tensor = TensorOf(parameter);
   const bool is_weight = plan_->request.tensors[tensor].kind == attach::TensorKind::kWeight;
   return {parameter, is_weight ? ends_[tensor] - parameter : 0};
 }
 
-void FlatWeights::Touch(Stretch stretch, bool writes) const {
+void FlatWeights::Touch(ParameterRange range, bool writes) const {
   if (plan_->touch == nullptr) return;
-  plan_->touch(stretch.first, stretch.count, writes ? 1 : 0, plan_->progress_context);
+  plan_->touch(range.first, range.count, writes ? 1 : 0, plan_->progress_context);
 }
 
 void FlatWeights::TouchUnfragmented(bool writes) const {
@@ -36,12 +36,13 @@ void FlatWeights::TouchUnfragmented(bool writes) const {
 }
 
 template <typename Copy>
-Status FlatWeights::ForEachTensor(const Weights& weights, Stretch stretch, const Copy& copy) const {
-  for (uint64_t done = 0; done < stretch.count;) {
-    const uint64_t parameter = stretch.first + done;
+Status FlatWeights::ForEachTensor(const Weights& weights, ParameterRange range,
+                                  const Copy& copy) const {
+  for (uint64_t done = 0; done < range.count;) {
+    const uint64_t parameter = range.first + done;
     const size_t tensor = TensorOf(parameter);
     const uint64_t left = ends_[tensor] - parameter;
-    const uint64_t count = std::min(left, stretch.count - done);
+    const uint64_t count = std::min(left, range.count - done);
     float* const values = weights.data[tensor] + (plan_->tensor_parameters[tensor] - left);
     if (Status status = copy(values, done, count); !status.ok()) return status;
     done += count;
@@ -66,12 +67,12 @@ Status FlatWeights::Write(const Weights& weights, uint64_t first,
                        });
 }
 
-void FlatWeights::Sample(const Weights& weights, std::span<const Stretch> stretches,
+void FlatWeights::Sample(const Weights& weights, std::span<const ParameterRange> ranges,
                          std::vector<float>* values) const {
   values->clear();
-  for (const Stretch& stretch : stretches) {
-    values->resize(values->size() + stretch.count);
-    (void)Read(weights, stretch.first, std::span(*values).last(stretch.count));
+  for (const ParameterRange& range : ranges) {
+    values->resize(values->size() + range.count);
+    (void)Read(weights, range.first, std::span(*values).last(range.count));
   }
 }
 

@@ -12,8 +12,8 @@
 
 namespace weightmesh::client {
 
-// A stretch of the flattened model.
-struct Stretch {
+// A range of the flattened model.
+struct ParameterRange {
   uint64_t first = 0;
   uint64_t count = 0;
 };
@@ -24,30 +24,30 @@ class FlatWeights {
   FlatWeights(const AttachPlan* plan, Processor* processor);
 
   uint64_t size() const { return ends_.back(); }
-  Stretch all() const { return {0, size()}; }
-  // The `index`th of `parts` stretches of about equal size.
-  Stretch Part(uint32_t index, uint32_t parts) const;
+  ParameterRange all() const { return {0, size()}; }
+  // The `index`th of `parts` ranges of about equal size.
+  ParameterRange Part(uint32_t index, uint32_t parts) const;
   // From `parameter` to the end of its tensor; empty in a running statistic.
-  Stretch RestOfWeight(uint64_t parameter) const;
+  ParameterRange RestOfWeight(uint64_t parameter) const;
 
   // Calls options.touch. Call it before any access to the weights other than by this class.
-  void Touch(Stretch stretch, bool writes) const;
+  void Touch(ParameterRange range, bool writes) const;
   // The same for the whole model, unless the run has fragments: those touch their own parts.
   void TouchUnfragmented(bool writes) const;
 
   // Copy between host memory and the parameters from `first` on.
   Status Read(const Weights& weights, uint64_t first, std::span<float> to) const;
   Status Write(const Weights& weights, uint64_t first, std::span<const float> from) const;
-  // Replaces `values` by those of the stretches. Ignores a failure of the GPU: the round reports
+  // Replaces `values` by those of the ranges. Ignores a failure of the GPU: the round reports
   // it.
-  void Sample(const Weights& weights, std::span<const Stretch> stretches,
+  void Sample(const Weights& weights, std::span<const ParameterRange> ranges,
               std::vector<float>* values) const;
 
  private:
   size_t TensorOf(uint64_t parameter) const;
-  // Calls copy(values, done, count) for the part of `stretch` in each tensor.
+  // Calls copy(values, done, count) for the part of `range` in each tensor.
   template <typename Copy>
-  Status ForEachTensor(const Weights& weights, Stretch stretch, const Copy& copy) const;
+  Status ForEachTensor(const Weights& weights, ParameterRange range, const Copy& copy) const;
 
   const AttachPlan* const plan_;
   Processor* const processor_;

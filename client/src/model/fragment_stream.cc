@@ -43,8 +43,8 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
 }
 
 Status FragmentStream::Set(const weightmesh_streaming& settings) {
-  OuterTerms terms;
-  if (Status status = ReadOuterTerms(settings, &terms); !status.ok()) return status;
+  OuterOptions terms;
+  if (Status status = ReadOuterOptions(settings, &terms); !status.ok()) return status;
   if (settings.peers > peers_) {
     return Invalid("streaming.peers is " + std::to_string(settings.peers) + " and options.peers " +
                    std::to_string(peers_) + ": give at most that, or 0");
@@ -155,7 +155,7 @@ Status FragmentStream::Sample(const Weights& weights, const History& history,
 
 void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
-  OuterTerms terms = terms_;
+  OuterOptions terms = terms_;
   terms.has_begun &= has_outer_step;
   // A round takes the same share of the local steps as of the model, but at least one step.
   const bool is_round_short =

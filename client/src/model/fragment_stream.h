@@ -82,7 +82,7 @@ class FragmentStream {
   const uint32_t peers_;
   FragmentedModel model_;
   std::unique_ptr<Streamer> streamer_;
-  OuterTerms terms_;
+  OuterOptions terms_;
   OuterRule rule_;
   uint64_t peers_max_ = 0;
   std::vector<History> histories_;

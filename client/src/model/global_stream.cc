@@ -51,8 +51,8 @@ Status GlobalStream::Prepare(Processor* processor) {
 
 Status GlobalStream::Set(weightmesh_streaming settings) {
   settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
-  OuterTerms terms;
-  if (Status status = ReadOuterTerms(settings, &terms); !status.ok()) return status;
+  OuterOptions terms;
+  if (Status status = ReadOuterOptions(settings, &terms); !status.ok()) return status;
   given_.reset();
   if (terms.rate.has_value() || terms.momentum.has_value()) {
     const OuterStep step = OuterStepFor(terms, 1);

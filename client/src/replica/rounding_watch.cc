@@ -11,7 +11,7 @@
 namespace weightmesh::client {
 namespace {
 
-constexpr uint32_t kStretches = 8;
+constexpr uint32_t kRanges = 8;
 // In a warm-up the moves double from one look to the next, and will soon be large enough.
 constexpr double kGrowthMax = 1.5;
 
@@ -26,31 +26,31 @@ double SquaredRounding(std::span<const float> values) {
 
 RoundingWatch::RoundingWatch(const FlatWeights* flat, uint32_t fragments)
     : flat_(flat), fragments_(fragments), next_round_(2) {
-  for (uint32_t k = 0; k < kStretches; ++k) {
-    const Stretch part = flat->Part(k, kStretches);
+  for (uint32_t k = 0; k < kRanges; ++k) {
+    const ParameterRange part = flat->Part(k, kRanges);
     if (part.count == 0) continue;
-    Stretch stretch = flat->RestOfWeight(part.first);
-    stretch.count = std::min<uint64_t>({stretch.count, part.count, kInt8RangeParameters});
-    if (stretch.count > 0) stretches_.push_back(stretch);
+    ParameterRange range = flat->RestOfWeight(part.first);
+    range.count = std::min<uint64_t>({range.count, part.count, kInt8RangeParameters});
+    if (range.count > 0) ranges_.push_back(range);
   }
 }
 
 void RoundingWatch::After(const Weights& weights, uint64_t rounds_mixed) {
   if (rounds_mixed > next_round_) next_round_ *= 2;
   sample_.clear();
-  if (rounds_mixed == next_round_) flat_->Sample(weights, stretches_, &sample_);
+  if (rounds_mixed == next_round_) flat_->Sample(weights, ranges_, &sample_);
 }
 
 std::string RoundingWatch::Before(const Weights& weights) {
   if (sample_.empty()) return "";
   std::vector<float> now;
-  flat_->Sample(weights, stretches_, &now);
+  flat_->Sample(weights, ranges_, &now);
   double moved = 0;
   double rounded = 0;
   size_t first = 0;
-  for (const Stretch& stretch : stretches_) {
-    rounded += SquaredRounding(std::span(now).subspan(first, stretch.count));
-    first += stretch.count;
+  for (const ParameterRange& range : ranges_) {
+    rounded += SquaredRounding(std::span(now).subspan(first, range.count));
+    first += range.count;
   }
   for (size_t i = 0; i < now.size(); ++i) moved += std::pow(double{now[i]} - sample_[i], 2);
   if (!(moved > 0)) return "";

@@ -23,7 +23,7 @@ class RoundingWatch {
  private:
   const FlatWeights* const flat_;
   const uint32_t fragments_;
-  std::vector<Stretch> stretches_;
+  std::vector<ParameterRange> ranges_;
   std::vector<float> sample_;  // empty: this round is not looked at
   uint64_t next_round_;
   double last_move_ = 0;

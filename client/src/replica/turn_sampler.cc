@@ -1,4 +1,4 @@
-// A sample is a stretch in the middle of a tensor, so a GPU gives it in one copy.
+// A sample is a range in the middle of a tensor, so a GPU gives it in one copy.
 #include "client/src/replica/turn_sampler.h"
 
 #include <algorithm>
@@ -13,7 +13,7 @@ constexpr uint64_t kPlaceParametersMax = 512;
 }  // namespace
 
 TurnSampler::TurnSampler(const AttachPlan& plan, const FlatWeights* flat) : flat_(flat) {
-  std::vector<std::pair<size_t, Stretch>> all;
+  std::vector<std::pair<size_t, ParameterRange>> all;
   uint64_t first = 0;
   for (size_t k = 0; k < plan.tensor_parameters.size(); first += plan.tensor_parameters[k++]) {
     const uint64_t parameters = plan.tensor_parameters[k];
@@ -25,27 +25,27 @@ TurnSampler::TurnSampler(const AttachPlan& plan, const FlatWeights* flat) : flat
   const size_t places = std::min(all.size(), kPlacesMax);
   for (size_t k = 0; k < places; ++k) {
     const size_t begin = all.size() * k / places;
-    const auto& [tensor, stretch] = all[begin + k % (all.size() * (k + 1) / places - begin)];
+    const auto& [tensor, range] = all[begin + k % (all.size() * (k + 1) / places - begin)];
     tensors_.push_back(tensor);
-    stretches_.push_back(stretch);
+    ranges_.push_back(range);
   }
 }
 
 void TurnSampler::Reset(const Weights& weights) {
-  flat_->Sample(weights, stretches_, &unmoved_);
+  flat_->Sample(weights, ranges_, &unmoved_);
   before_.clear();
 }
 
 void TurnSampler::BeforePublish(const Weights& weights) {
-  flat_->Sample(weights, stretches_, &published_);
+  flat_->Sample(weights, ranges_, &published_);
   before_ = unmoved_;
   unmoved_ = published_;
 }
 
-void TurnSampler::BeforeMix(const Weights& weights) { flat_->Sample(weights, stretches_, &pulls_); }
+void TurnSampler::BeforeMix(const Weights& weights) { flat_->Sample(weights, ranges_, &pulls_); }
 
 void TurnSampler::AfterMix(const Weights& weights) {
-  flat_->Sample(weights, stretches_, &mixed_);
+  flat_->Sample(weights, ranges_, &mixed_);
   for (size_t i = 0; i < unmoved_.size(); ++i) {
     pulls_[i] = mixed_[i] - pulls_[i];
     unmoved_[i] += pulls_[i];
@@ -55,9 +55,9 @@ void TurnSampler::AfterMix(const Weights& weights) {
 void TurnSampler::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (before_.empty()) return;
   size_t first = 0;
-  for (size_t k = 0; k < stretches_.size(); first += stretches_[k++].count) {
+  for (size_t k = 0; k < ranges_.size(); first += ranges_[k++].count) {
     const auto own = [&](std::span<const float> values) {
-      return values.subspan(first, stretches_[k].count);
+      return values.subspan(first, ranges_[k].count);
     };
     if (weights.untrained == nullptr || weights.untrained[tensors_[k]] == 0) {
       watch->See(tensors_[k], {own(before_), own(published_), own(pulls_)});

@@ -26,9 +26,9 @@ class TurnSampler {
 
  private:
   const FlatWeights* const flat_;
-  std::vector<Stretch> stretches_;
-  std::vector<size_t> tensors_;  // of each stretch
-  // Each has the values of all stretches. They are members so that a round allocates nothing.
+  std::vector<ParameterRange> ranges_;
+  std::vector<size_t> tensors_;  // of each range
+  // Each has the values of all ranges. They are members so that a round allocates nothing.
   std::vector<float> unmoved_;  // what the weights would be without the steps since the publish
   std::vector<float> before_;
   std::vector<float> published_;

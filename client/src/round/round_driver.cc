@@ -153,7 +153,7 @@ bool RoundDriver::Meet(const std::function<Clock::time_point()>& deadline, uint6
   if (guard_.has_jumped()) way = ConsensusWay::kGossip;
   session_.page().stop.store(model_.steps.stop(), std::memory_order_relaxed);
   session_.commands().PostMeet(newest_round_ + 1, !agreement_.has_value(),
-                               MeetingWord(way, digest));
+                               ConsensusRequestWord(way, digest));
   session_.link().Ring();
   ++meetings_;
   const Wake wake = session_.Await(

@@ -58,11 +58,11 @@ Donor::~Donor() {
 Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights) {
   if (!IsInvited(transfer_id)) return {};
   return Send(model.plan, transfer_id, 1, [&](Parts* parts) {
-    const uint32_t stretches = JoinStretches(model.flat->size());
-    const Stretch stretch =
-        model.flat->Part(static_cast<uint8_t>(transfer_id) % stretches, stretches);
-    std::vector<float> copy(stretch.count);
-    Status status = model.flat->Read(weights, stretch.first, copy);
+    const uint32_t ranges = JoinStretches(model.flat->size());
+    const ParameterRange range =
+        model.flat->Part(static_cast<uint8_t>(transfer_id) % ranges, ranges);
+    std::vector<float> copy(range.count);
+    Status status = model.flat->Read(weights, range.first, copy);
     if (!std::ranges::all_of(copy, [](float x) { return std::isfinite(x); })) return status;
     parts->sizes = {copy.size() * sizeof(float)};
     parts->read = [copy = std::move(copy)](uint64_t, uint64_t offset, std::span<std::byte> to) {

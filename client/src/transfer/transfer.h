@@ -17,7 +17,7 @@
 namespace weightmesh::client {
 
 // Replicas that have just met in their run wait this long for each other.
-constexpr std::chrono::milliseconds kMeetingPatience{15'000};
+constexpr std::chrono::milliseconds kRendezvousTimeout{15'000};
 
 // The bytes of one member. The functions are those of weightmesh_transfer.
 struct Parts {

@@ -31,7 +31,7 @@ constexpr double kOvershootingShareMin = 1.0 / 3;
 constexpr double kOvershootingStrength = 0.25;
 constexpr uint32_t kOvershootingWindows = 5;
 
-bool IsGiven(const OuterTerms& terms) { return terms.rate || terms.momentum; }
+bool IsGiven(const OuterOptions& terms) { return terms.rate || terms.momentum; }
 
 OuterStep MakeStep(double rate, double lead, bool replaces) {
   return {static_cast<float>(rate), static_cast<float>(lead), replaces ? 1u : 0u};
@@ -47,7 +47,7 @@ void LimitByClamps(const ChangeFindings& findings, OuterStep* step) {
 
 }  // namespace
 
-Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms) {
+Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* terms) {
   constexpr uint64_t kChoices = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
   if (settings.chosen > kChoices || (settings.chosen != 0 && settings.local_steps == 0)) {
     return Invalid("streaming.chosen is " + std::to_string(settings.chosen) + " and local_steps " +
@@ -71,7 +71,7 @@ Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms) {
                  ": give a rate above 0 and at most 2, and a momentum from 0 to less than 1");
 }
 
-OuterStep OuterStepFor(const OuterTerms& terms, double strength) {
+OuterStep OuterStepFor(const OuterOptions& terms, double strength) {
   if (!terms.has_begun) return {};
   if (IsGiven(terms)) {
     const double usual = terms.local_steps <= kFewSteps ? kMomentumOfFewSteps : kUsualMomentum;
@@ -88,7 +88,7 @@ OuterStep OuterStepFor(const OuterTerms& terms, double strength) {
   return MakeStep(rate, rate - rate / gain, gain >= kReplacingGainMin);
 }
 
-uint32_t DistantHalvings(const OuterTerms& terms) {
+uint32_t DistantHalvings(const OuterOptions& terms) {
   const uint64_t steps = terms.local_steps != 0 ? terms.local_steps : kUsualSteps;
   return std::max<uint32_t>(kDistantHalvingsMin, std::bit_width(kNearStepsMax / steps));
 }
@@ -99,7 +99,7 @@ void OuterRule::Add(std::string name, uint64_t parameters) {
   parameters_ += parameters;
 }
 
-OuterStep OuterRule::Choose(size_t number, const OuterTerms& terms, const TensorSight& sight) {
+OuterStep OuterRule::Choose(size_t number, const OuterOptions& terms, const TensorSight& sight) {
   Tensor& tensor = tensors_[number];
   const ChangeFindings findings = tensor.change.Look(sight, /*heeds_small_jumps=*/!IsGiven(terms));
   const bool has_window = tensor.overshoot.Look(sight.left, sight.published, terms.local_steps);
@@ -144,7 +144,7 @@ void OuterRule::WarnOfJump(const Tensor& tensor) {
       "load_state_dict afterwards, in C weightmesh_reset_outer");
 }
 
-void OuterRule::NoteShare(uint32_t halvings, const OuterTerms& terms) {
+void OuterRule::NoteShare(uint32_t halvings, const OuterOptions& terms) {
   if (halvings < DistantHalvings(terms) || OuterStepFor(terms, 1).lead <= 0) return;
   if (std::exchange(has_warned_of_share_, true)) return;
   warnings_.push_back(

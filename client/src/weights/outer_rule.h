@@ -17,7 +17,7 @@
 
 namespace weightmesh::client {
 
-struct OuterTerms {
+struct OuterOptions {
   bool has_begun = false;    // the warm-up phase is over
   uint64_t local_steps = 1;  // from one exchange of a weight to its next, at present; 0: unknown
   // The user's, if any. With one of them the step is fixed, and the other has its usual value.
@@ -26,13 +26,13 @@ struct OuterTerms {
 };
 
 // Reads a caller's settings. INVALID names a value that is out of range.
-Status ReadOuterTerms(const weightmesh_streaming& settings, OuterTerms* terms);
+Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* terms);
 
 // The step that `terms` give to a tensor of this strength, from 0 to 1. It has no limits.
-OuterStep OuterStepFor(const OuterTerms& terms, double strength);
+OuterStep OuterStepFor(const OuterOptions& terms, double strength);
 
 // The fewest halvings with which a replica is distant (streamer.h).
-uint32_t DistantHalvings(const OuterTerms& terms);
+uint32_t DistantHalvings(const OuterOptions& terms);
 
 class OuterRule {
  public:
@@ -43,10 +43,10 @@ class OuterRule {
   // Call it in each turn of the tensor, also during the warm-up phase. `replaces` of the result
   // says that the step is strong enough to replace the weights; the caller knows whether the round
   // is short.
-  OuterStep Choose(size_t number, const OuterTerms& terms, const TensorSight& sight);
+  OuterStep Choose(size_t number, const OuterOptions& terms, const TensorSight& sight);
 
   // Call it in each round, with the halvings of this replica and of each source.
-  void NoteShare(uint32_t halvings, const OuterTerms& terms);
+  void NoteShare(uint32_t halvings, const OuterOptions& terms);
 
   // A text for the user, or null. Each kind comes once. It is valid until the next call.
   const char* TakeWarning();

@@ -18,25 +18,25 @@ void Write(const Key& key, v1::GatherKey* proto) {
   proto->set_step(key.step);
 }
 
-void Write(const SeatStatus& status, v1::SeatStatus* proto) {
-  const Place& place = status.place;
-  proto->set_world(place.world);
-  proto->set_id(place.id);
-  proto->set_connections(place.connections);
-  proto->set_machines(place.machines);
-  proto->set_ranks(place.ranks);
-  proto->set_seat(place.seat + 1);
-  proto->set_generation(place.generation);
-  proto->set_tenure(place.tenure);
-  proto->set_first_gate(place.first_gate + 1);
-  proto->set_count(place.count);
-  proto->set_step(place.step);
-  proto->set_reached_gate(place.reached_gate);
+void Write(const MemberStatus& status, v1::SeatStatus* proto) {
+  const MemberPosition& position = status.position;
+  proto->set_world(position.world);
+  proto->set_id(position.id);
+  proto->set_connections(position.connections);
+  proto->set_machines(position.machines);
+  proto->set_ranks(position.ranks);
+  proto->set_seat(position.node_rank + 1);
+  proto->set_generation(position.generation);
+  proto->set_tenure(position.tenure);
+  proto->set_first_gate(position.first_barrier + 1);
+  proto->set_count(position.count);
+  proto->set_step(position.step);
+  proto->set_reached_gate(position.reached_barrier);
   proto->set_version(status.version);
   proto->set_name(status.name);
   proto->set_loop(static_cast<uint32_t>(status.loop));
   proto->set_step_us(status.step_us);
-  proto->set_awaited_gate(status.awaited_gate);
+  proto->set_awaited_gate(status.awaited_barrier);
   proto->set_hangs(status.hangs);
   proto->set_has_finished(status.has_finished);
   proto->set_has_left(status.has_left);
@@ -45,7 +45,7 @@ void Write(const SeatStatus& status, v1::SeatStatus* proto) {
   for (const Wait& wait : status.waits) {
     v1::SeatStatus::Wait& row = *proto->add_waits();
     Write(wait.key, row.mutable_key());
-    row.set_passed_gate(wait.passed_gate);
+    row.set_passed_gate(wait.passed_barrier);
     row.set_arbiter(wait.arbiter + 1);
     row.mutable_lacks()->Add(wait.lacks.begin(), wait.lacks.end());
   }
@@ -53,7 +53,7 @@ void Write(const SeatStatus& status, v1::SeatStatus* proto) {
 
 void Write(const Piece& piece, v1::SeatNote* proto) {
   Write(piece.key, proto->mutable_key());
-  proto->mutable_piece()->set_seat(piece.seat);
+  proto->mutable_piece()->set_seat(piece.node_rank);
   proto->mutable_piece()->set_value_bytes(piece.value_bytes);
   proto->mutable_piece()->set_index(piece.index);
   proto->mutable_piece()->set_data(*piece.bytes);
@@ -64,18 +64,18 @@ void Write(const Skip& skip, v1::SeatNote* proto) {
   proto->set_skip(true);
 }
 
-void Write(const Verdict& verdict, v1::SeatNote* proto) {
-  Write(verdict.key, proto->mutable_key());
-  proto->mutable_seats()->Add(verdict.seats.begin(), verdict.seats.end());
+void Write(const Decision& decision, v1::SeatNote* proto) {
+  Write(decision.key, proto->mutable_key());
+  proto->mutable_seats()->Add(decision.node_ranks.begin(), decision.node_ranks.end());
   proto->set_verdict(true);
 }
 
 void Write(const Grant& grant, v1::SeatNote* proto) {
   proto->mutable_seats()->Add(grant.present.begin(), grant.present.end());
-  proto->mutable_grant()->set_seat(grant.seat);
+  proto->mutable_grant()->set_seat(grant.node_rank);
   proto->mutable_grant()->set_tenure(grant.tenure);
   proto->mutable_grant()->set_is_late(grant.is_late);
-  proto->mutable_grant()->set_memo(grant.memo);
+  proto->mutable_grant()->set_memo(grant.join_info);
 }
 
 // Each returns whether the value is possible.
@@ -85,30 +85,31 @@ bool Read(const v1::GatherKey& proto, Key* key) {
   return key->IsValid();
 }
 
-bool Read(const google::protobuf::RepeatedField<uint32_t>& proto, std::vector<uint32_t>* seats) {
-  seats->assign(proto.begin(), proto.end());
-  return std::ranges::adjacent_find(*seats, std::greater_equal()) == seats->end() &&
-         (seats->empty() || seats->back() < kMachinesMax);
+bool Read(const google::protobuf::RepeatedField<uint32_t>& proto,
+          std::vector<uint32_t>* node_ranks) {
+  node_ranks->assign(proto.begin(), proto.end());
+  return std::ranges::adjacent_find(*node_ranks, std::greater_equal()) == node_ranks->end() &&
+         (node_ranks->empty() || node_ranks->back() < kMachinesMax);
 }
 
-bool Read(const v1::SeatStatus& proto, SeatStatus* status) {
-  *status = {.place = {.world = proto.world(),
-                       .id = proto.id(),
-                       .connections = proto.connections(),
-                       .machines = proto.machines(),
-                       .ranks = proto.ranks(),
-                       .seat = proto.seat() - 1,
-                       .generation = proto.generation(),
-                       .tenure = proto.tenure(),
-                       .first_gate = proto.first_gate() - 1,
-                       .count = proto.count(),
-                       .step = proto.step(),
-                       .reached_gate = proto.reached_gate()},
+bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
+  *status = {.position = {.world = proto.world(),
+                          .id = proto.id(),
+                          .connections = proto.connections(),
+                          .machines = proto.machines(),
+                          .ranks = proto.ranks(),
+                          .node_rank = proto.seat() - 1,
+                          .generation = proto.generation(),
+                          .tenure = proto.tenure(),
+                          .first_barrier = proto.first_gate() - 1,
+                          .count = proto.count(),
+                          .step = proto.step(),
+                          .reached_barrier = proto.reached_gate()},
              .version = proto.version(),
              .name = CleanText(proto.name(), kNameBytesMax),
              .loop = Loop{proto.loop()},
              .step_us = std::min(proto.step_us(), kCountMax),
-             .awaited_gate = proto.awaited_gate(),
+             .awaited_barrier = proto.awaited_gate(),
              .hangs = proto.hangs(),
              .has_finished = proto.has_finished(),
              .has_left = proto.has_left(),
@@ -119,18 +120,19 @@ bool Read(const v1::SeatStatus& proto, SeatStatus* status) {
     Wait& wait = status->waits.emplace_back(Wait{{}, row.passed_gate(), row.arbiter() - 1});
     if (!Read(row.key(), &wait.key) || !Read(row.lacks(), &wait.lacks)) return false;
   }
-  return status->place.IsValid();
+  return status->position.IsValid();
 }
 
 bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
   Key key;
-  std::vector<uint32_t> seats;
-  if (!Read(proto.key(), &key) || !Read(proto.seats(), &seats)) return false;
+  std::vector<uint32_t> node_ranks;
+  if (!Read(proto.key(), &key) || !Read(proto.seats(), &node_ranks)) return false;
   if (proto.has_skip()) notes->emplace_back(Skip{key});
-  if (proto.has_verdict()) notes->emplace_back(Verdict{key, seats});
+  if (proto.has_verdict()) notes->emplace_back(Decision{key, node_ranks});
   if (const auto& grant = proto.grant(); proto.has_grant()) {
-    notes->emplace_back(Grant{grant.seat(), grant.tenure(), grant.is_late(), seats, grant.memo()});
-    return grant.memo().size() <= kMemoBytesMax;
+    notes->emplace_back(
+        Grant{grant.seat(), grant.tenure(), grant.is_late(), node_ranks, grant.memo()});
+    return grant.memo().size() <= kJoinInfoBytesMax;
   }
   if (!proto.has_piece()) return true;
   const auto& piece = proto.piece();
@@ -146,32 +148,34 @@ bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
 
 namespace weightmesh {
 
-v1::Letter ToProto(const collective::Letter& letter) {
+v1::Letter ToProto(const collective::MemberMessage& message) {
   v1::Letter proto;
   StampProtocolVersion(&proto);
-  *proto.mutable_self() = ToProto(letter.self);
-  *proto.mutable_meant_for() = ToProto(letter.meant_for);
-  proto.set_to(letter.to);
-  collective::Write(letter.status, proto.mutable_status());
-  for (const collective::Note& note : letter.notes) {
+  *proto.mutable_self() = ToProto(message.self);
+  *proto.mutable_meant_for() = ToProto(message.meant_for);
+  proto.set_to(message.to);
+  collective::Write(message.status, proto.mutable_status());
+  for (const collective::Note& note : message.notes) {
     std::visit([&](const auto& each) { collective::Write(each, proto.add_notes()); }, note);
   }
   return proto;
 }
 
-absl::StatusOr<std::shared_ptr<const collective::Letter>> LetterFromProto(const v1::Letter& proto) {
+absl::StatusOr<std::shared_ptr<const collective::MemberMessage>> MemberMessageFromProto(
+    const v1::Letter& proto) {
   absl::StatusOr<NodeInfo> self = FromProto(proto.self());
   if (!self.ok()) return Within(self.status(), "Letter.self");
-  collective::Letter letter{*std::move(self), CalleeFromProto(proto.meant_for()), proto.to(), {}};
-  if (!collective::Read(proto.status(), &letter.status)) {
+  collective::MemberMessage message{
+      *std::move(self), CalleeFromProto(proto.meant_for()), proto.to(), {}};
+  if (!collective::Read(proto.status(), &message.status)) {
     return Wrong("Letter.status has a seat, a count or a wait beyond the limits");
   }
   for (const v1::SeatNote& note : proto.notes()) {
-    if (!collective::Read(note, &letter.notes)) {
+    if (!collective::Read(note, &message.notes)) {
       return Wrong("Letter.notes has a key, a seat or a size beyond the limits");
     }
   }
-  return std::make_shared<const collective::Letter>(std::move(letter));
+  return std::make_shared<const collective::MemberMessage>(std::move(message));
 }
 
 }  // namespace weightmesh

@@ -1,16 +1,17 @@
-// Converts the letters between seats. Pure, any thread.
+// Converts the messages between members. Pure, any thread.
 #pragma once
 
 #include <memory>
 
 #include "absl/status/statusor.h"
-#include "daemon/core/messages/letter.h"
+#include "daemon/core/messages/member_message.h"
 #include "proto/weightmesh/v1/peer.pb.h"
 
 namespace weightmesh {
 
-v1::Letter ToProto(const collective::Letter& letter);
+v1::Letter ToProto(const collective::MemberMessage& message);
 // InvalidArgument names the part that no daemon would send.
-absl::StatusOr<std::shared_ptr<const collective::Letter>> LetterFromProto(const v1::Letter& proto);
+absl::StatusOr<std::shared_ptr<const collective::MemberMessage>> MemberMessageFromProto(
+    const v1::Letter& proto);
 
 }  // namespace weightmesh

@@ -14,7 +14,7 @@
 
 namespace weightmesh {
 namespace collective {
-struct Letter;
+struct MemberMessage;
 }  // namespace collective
 
 // Several gRPC threads call the methods at the same time, with messages that FromProto has checked.
@@ -47,9 +47,9 @@ class PeerHandler {
   virtual void OnGetBlob(std::string run_id, Done<std::string> done) = 0;
   // Answers when the caller's ports have been tried.
   virtual void OnTryBack(v1::TryBackRequest request, Done<v1::TryBackReply> done) = 0;
-  // Answers when the core has the letter. Aborted: it does not know the sender.
-  virtual void OnLetter(std::shared_ptr<const collective::Letter> letter,
-                        Done<v1::LetterReply> done) = 0;
+  // Answers when the core has the message. Aborted: it does not know the sender.
+  virtual void OnMemberMessage(std::shared_ptr<const collective::MemberMessage> message,
+                               Done<v1::LetterReply> done) = 0;
 };
 
 }  // namespace weightmesh

@@ -154,8 +154,8 @@ class PeerServiceImpl final : public Rpc::WithRawCallbackMethod_OpenPipe<UnaryMe
   grpc::ServerUnaryReactor* PassLetter(grpc::CallbackServerContext* context,
                                        const v1::Letter* request,
                                        v1::LetterReply* response) override {
-    return Serve(*context, *request, response, LetterFromProto, &PeerHandler::OnLetter,
-                 std::identity());
+    return Serve(*context, *request, response, MemberMessageFromProto,
+                 &PeerHandler::OnMemberMessage, std::identity());
   }
 
   grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* OpenPipe(

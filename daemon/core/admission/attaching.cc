@@ -143,7 +143,7 @@ void Attaching::ForgetStaleRun(const AttachRequested& event) {
   const bool yields =
       run->digest() != FoundingDigest(event.founding) && !run->started() &&
       !replicas_->HasReplicaOf(*run) &&
-      (!context_->HasReachableMember(*run) || job_->SetsTerms(context_->self().node_id));
+      (!context_->HasReachableMember(*run) || job_->DecidesSettings(context_->self().node_id));
   if (has_ended || yields) ended_runs_->Forget(event.run_id);
 }
 
@@ -155,7 +155,8 @@ void Attaching::AttachFounder(const AttachRequested& event, bool arena_is_ready)
     // The trainer may come back with newer weights than the founders had. It can join with these.
     if (run->started()) {
       refusal.code = attach::ReplyCode::kTooLate;
-    } else if (job_->MayGetTerms() && !job_->HasTerms(*run) && !replicas_->HasReplicaOf(*run)) {
+    } else if (job_->MayGetSettings() && !job_->HasSettings(*run) &&
+               !replicas_->HasReplicaOf(*run)) {
       AwaitTerms(&refusal);
     }
     return context_->Emit(std::move(refusal));

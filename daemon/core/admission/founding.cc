@@ -36,8 +36,8 @@ bool Founding::HasEnough(const Run& run) const {
 
 bool Founding::WinsOver(const Run& run, NodeId from, const RunState& theirs) const {
   if (run.started() || theirs.started) return run.started();
-  if (job_->SetsTerms(from)) return false;
-  return job_->HasTerms(run) ||
+  if (job_->DecidesSettings(from)) return false;
+  return job_->HasSettings(run) ||
          (context_->HasReachableMember(run) && run.digest() < FoundingDigest(theirs.founding));
 }
 
@@ -144,7 +144,7 @@ void Founding::RefuseLosers(const Run& run, const NodeInfo& from, const RunState
   RefuseAttach refusal = RefuseLosingRecord(run, from, winner.founding);
   if (winner.started) {
     refusal.code = attach::ReplyCode::kTooLate;  // the trainers can join it
-  } else if (job_->MayGetTerms() && !job_->SetsTerms(from.node_id)) {
+  } else if (job_->MayGetSettings() && !job_->DecidesSettings(from.node_id)) {
     AwaitTerms(&refusal);
   }
   RefuseAll(run, std::move(refusal));

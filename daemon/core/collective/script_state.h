@@ -1,4 +1,4 @@
-// What a seat knows of its script's waits, for the run's status; plain data.
+// What a member knows of its script's waits, for the run's status; plain data.
 #pragma once
 
 #include <cstdint>
@@ -20,9 +20,10 @@ struct ScriptState {
   DdpRanks ranks = {};
   bool is_waiting = false;  // for other machines
   absl::Time since = {};    // when the present wait began, or the last one ended
-  // The sum of its waits for other machines in collectives and at gates, until its last step began.
+  // The sum of its waits for other machines in collectives and at barriers, until its last step
+  // began.
   absl::Duration waited = {};
-  std::map<NodeId, Sends> letters = {};
+  std::map<NodeId, Sends> messages = {};
 };
 
 }  // namespace weightmesh::collective

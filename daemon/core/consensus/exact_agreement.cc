@@ -144,11 +144,11 @@ absl::Time ExactAgreement::next_deadline(bool is_meeting) const {
   return is_meeting && waits() && !needs_all_ ? looks_at_ : absl::InfiniteFuture();
 }
 
-MeetingState ExactAgreement::state() const {
+ConsensusState ExactAgreement::state() const {
   if (ended_as_.has_value()) return *ended_as_;
-  if (meeting_.has_value() && meeting_->are_equal) return MeetingState::kAllEqual;
+  if (meeting_.has_value() && meeting_->are_equal) return ConsensusState::kAllEqual;
   const bool is_of_some = meeting_.has_value() ? !absent_.empty() : is_ready() && !needs_all_;
-  return is_of_some ? MeetingState::kOfSome : MeetingState::kOfAll;
+  return is_of_some ? ConsensusState::kOfSome : ConsensusState::kOfAll;
 }
 
 // A founder counts even if its record still says that it waits for the start.

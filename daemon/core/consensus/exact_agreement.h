@@ -1,11 +1,12 @@
 // ExactAgreement: the short way of weightmesh_consensus, which costs as much as an all-reduce. Core
 // thread.
 //
-//   1. Each caller says that it is ready, and waits as core/run/meeting.h decides. Meanwhile it is
+//   1. Each caller says that it is ready, and waits as core/run/consensus_decision.h decides.
+//   Meanwhile it is
 //      idle in the rounds of those that still train: it pulls nothing, and they pass over it.
 //   2. The members follow the tree of core/run/exact_tree.h, from the latest round at which one has
 //      become ready. A barrier has one round without pulls instead. Outdated weights
-//      (core/consensus/standing.h) are left out of the mean.
+//      (core/consensus/staleness_tracker.h) are left out of the mean.
 //   3. Each member tells a hash of its weights, and waits until all others have told the same.
 //
 // Two daemons may decide step 1 differently. Their plans then have different keys, and the callers
@@ -28,8 +29,8 @@
 #include "daemon/core/round/round_plan.h"
 #include "daemon/core/round/step_context.h"
 #include "daemon/core/run/agreement.h"
+#include "daemon/core/run/consensus_decision.h"
 #include "daemon/core/run/exact_tree.h"
-#include "daemon/core/run/meeting.h"
 #include "daemon/core/run/run.h"
 
 namespace weightmesh {
@@ -71,8 +72,8 @@ class ExactAgreement {
   // Where all stop, once that is known.
   std::optional<Agreement::End> end() const;
   // Of the newest call. It has no meeting before step 2, and if it needs all replicas.
-  const std::optional<Meeting>& meeting() const { return meeting_; }
-  MeetingState state() const;
+  const std::optional<ConsensusDecision>& meeting() const { return meeting_; }
+  ConsensusState state() const;
   // The live replicas that are no members of that meeting, as numbers in the run's roster.
   const std::vector<uint32_t>& absent() const { return absent_; }
 
@@ -103,8 +104,8 @@ class ExactAgreement {
   Round FirstRoundOf(absl::Span<const uint32_t> members);
   void PlanTreeOfAll(const std::vector<uint32_t>& numbers);
   void FollowMeeting(absl::Span<const Attendee> attendees, absl::Span<const uint32_t> numbers);
-  void EndWithoutMean(MeetingState state);
-  void PlanTree(Meeting meeting, absl::Span<const uint32_t> numbers);
+  void EndWithoutMean(ConsensusState state);
+  void PlanTree(ConsensusDecision meeting, absl::Span<const uint32_t> numbers);
 
   const ReplicaId replica_;
   Run* const run_;
@@ -120,14 +121,14 @@ class ExactAgreement {
   Round called_from_{};
   absl::Duration patience_;
   absl::Time ready_since_;
-  absl::Time half_since_;  // Meeting::has_half; InfiniteFuture while that is false
+  absl::Time half_since_;  // ConsensusDecision::has_half; InfiniteFuture while that is false
   absl::Time looks_at_;
   bool needs_all_ = true;
   uint32_t tries_ = 0;  // trees that have failed
-  std::optional<MeetingState> ended_as_;
+  std::optional<ConsensusState> ended_as_;
 
   // From step 2 on.
-  std::optional<Meeting> meeting_;
+  std::optional<ConsensusDecision> meeting_;
   std::vector<uint32_t> absent_;
   std::vector<uint32_t> members_;
   std::vector<TreeRound> rounds_;  // sources are indexes into members_; empty in a barrier

@@ -10,7 +10,7 @@ namespace weightmesh {
 namespace {
 
 // A caller that waits looks at the time this often.
-constexpr absl::Duration kMeetingLook = absl::Milliseconds(100);
+constexpr absl::Duration kConsensusPollInterval = absl::Milliseconds(100);
 // How far beyond the newest round a tree of all replicas may begin. One that has just joined is
 // ahead.
 constexpr uint64_t kFirstRoundAheadMax = 8;
@@ -42,7 +42,7 @@ void ExactAgreement::AnnounceRound() {
 // A replica follows only rounds that another one has published before it was ready. So no replica
 // publishes the first round of the tree too early.
 void ExactAgreement::AwaitOthers() {
-  looks_at_ = context_->now() + kMeetingLook;
+  looks_at_ = context_->now() + kConsensusPollInterval;
   Round first = Unpublished();
   for (const auto& [replica, member] : run_->members()) {
     if (IsPresent(member) && IsReady(member.info)) first = std::max(first, member.info.ready_from);
@@ -109,39 +109,39 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
   const absl::Time now = context_->now();
   const auto place =
       static_cast<uint32_t>(std::ranges::find(numbers, own().number) - numbers.begin());
-  const MeetingTimes times = {patience_, now - ready_since_, now - std::min(now, half_since_)};
-  Meeting meeting = DecideMeeting(attendees, place, times);
+  const ConsensusTimes times = {patience_, now - ready_since_, now - std::min(now, half_since_)};
+  ConsensusDecision meeting = DecideConsensus(attendees, place, times);
   half_since_ = meeting.has_half ? std::min(now, half_since_) : absl::InfiniteFuture();
   if (*meeting.reason != '\0') Inform(absl::StrCat("waits no longer: ", meeting.reason));
-  if (meeting.next == Meeting::Next::kClose) {
+  if (meeting.next == ConsensusDecision::Next::kClose) {
     call().state = ConsensusCall::State::kClosed;
     AnnounceRound();
-    meeting = DecideMeeting(attendees, place, times);
+    meeting = DecideConsensus(attendees, place, times);
   }
   switch (meeting.next) {
-    case Meeting::Next::kWait:
-    case Meeting::Next::kClose:
+    case ConsensusDecision::Next::kWait:
+    case ConsensusDecision::Next::kClose:
       if (!call().is_repeat || !HasRunGoneOn(attendees, own().info)) return;
       call().is_repeat = false;
       return context_->TellHosts();
-    case Meeting::Next::kMissed:
-      return EndWithoutMean(MeetingState::kMissed);
-    case Meeting::Next::kUnchanged:
-      return EndWithoutMean(MeetingState::kUnchanged);
-    case Meeting::Next::kAverage:
+    case ConsensusDecision::Next::kMissed:
+      return EndWithoutMean(ConsensusState::kMissed);
+    case ConsensusDecision::Next::kUnchanged:
+      return EndWithoutMean(ConsensusState::kUnchanged);
+    case ConsensusDecision::Next::kAverage:
       return PlanTree(std::move(meeting), numbers);
   }
 }
 
-void ExactAgreement::EndWithoutMean(MeetingState state) {
+void ExactAgreement::EndWithoutMean(ConsensusState state) {
   Withdraw("");
   ended_as_ = state;
 }
 
-void ExactAgreement::PlanTree(Meeting meeting, absl::Span<const uint32_t> numbers) {
+void ExactAgreement::PlanTree(ConsensusDecision meeting, absl::Span<const uint32_t> numbers) {
   if (numbers.size() == 1) return Withdraw("");
   if (meeting.members.size() == 1) {
-    EndWithoutMean(MeetingState::kNobodyCame);
+    EndWithoutMean(ConsensusState::kNobodyCame);
     meeting_ = std::move(meeting);
     return;
   }

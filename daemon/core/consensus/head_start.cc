@@ -5,7 +5,7 @@
 #include <utility>
 #include <vector>
 
-#include "daemon/core/run/meeting.h"
+#include "daemon/core/run/consensus_decision.h"
 
 namespace weightmesh {
 namespace {

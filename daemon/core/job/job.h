@@ -71,11 +71,11 @@ class Job {
   size_t FoundersNeeded(const Run& run, const std::vector<ReplicaId>& waiting) const;
   // Whether the trainers of `node` decide the model and settings of the job. Those of the first
   // machine do so until the job has begun, so that another machine's mistake ends only that one.
-  bool SetsTerms(NodeId node) const;
+  bool DecidesSettings(NodeId node) const;
   // Whether such a trainer waits for `run`.
-  bool HasTerms(const Run& run) const;
+  bool HasSettings(const Run& run) const;
   // Whether such a trainer may still come from another machine.
-  bool MayGetTerms() const { return !launch_.opens && has_open_terms(); }
+  bool MayGetSettings() const { return !launch_.opens && has_open_settings(); }
 
  private:
   // The launch of another daemon, as of its last sync.
@@ -90,7 +90,7 @@ class Job {
 
   bool is_launched() const { return launch_.machine != 0; }
   bool has_begun() const { return !record_.runs.empty(); }
-  bool has_open_terms() const { return is_launched() && !launch_.is_fixed && !has_begun(); }
+  bool has_open_settings() const { return is_launched() && !launch_.is_fixed && !has_begun(); }
   // The launches whose daemons answer. Null: its record has not come yet.
   std::map<NodeId, const Other*> Present() const;
 

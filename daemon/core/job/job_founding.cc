@@ -94,16 +94,16 @@ size_t Job::FoundersNeeded(const Run& run, const std::vector<ReplicaId>& waiting
   return Resumes(run, waiting) ? std::clamp<size_t>(TrainersPresent(), 1, wanted) : wanted;
 }
 
-bool Job::SetsTerms(NodeId node) const {
-  if (!has_open_terms()) return false;
+bool Job::DecidesSettings(NodeId node) const {
+  if (!has_open_settings()) return false;
   if (node == context_->self().node_id) return launch_.opens;
   const auto other = others_.find(node);
   return !launch_.opens && other != others_.end() && other->second.opens;
 }
 
-bool Job::HasTerms(const Run& run) const {
+bool Job::HasSettings(const Run& run) const {
   return std::ranges::any_of(run.members(), [this](const auto& entry) {
-    return SetsTerms(entry.second.node) && context_->IsReachable(entry.second);
+    return DecidesSettings(entry.second.node) && context_->IsReachable(entry.second);
   });
 }
 

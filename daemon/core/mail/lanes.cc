@@ -20,11 +20,11 @@ constexpr absl::Duration kLongestDelayMax = absl::Seconds(2);
 
 // The replicas of a machine share its link, and those of a site its uplink. All replicas share the
 // link of a slow reader.
-void Lanes::SetReplicas(const std::array<uint32_t, kPlaces>& replicas) {
+void Lanes::SetReplicas(const std::array<uint32_t, kLocalities>& replicas) {
   uint32_t nearer = 0;
-  for (size_t place = 0; place < kPlaces; ++place) {
-    lanes_[place][0].window.set_senders(nearer);
-    nearer += replicas[place];
+  for (size_t locality = 0; locality < kLocalities; ++locality) {
+    lanes_[locality][0].window.set_senders(nearer);
+    nearer += replicas[locality];
   }
   for (auto& [usual, slow] : lanes_) slow.window.set_senders(nearer - 1);
 }
@@ -70,12 +70,12 @@ void Lanes::Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::
   lane.window.Confirmed(bytes, now - sent_at, reader->round_trip, lane.full_at >= sent_at);
   longest_delay_ -= longest_delay_ / kLongestDelayDatagrams;
   longest_delay_ = std::clamp(now - sent_at, longest_delay_, kLongestDelayMax);
-  JudgeSpeed(reader, std::max(now - sent_at - reader->round_trip, absl::ZeroDuration()));
+  ClassifySpeed(reader, std::max(now - sent_at - reader->round_trip, absl::ZeroDuration()));
 }
 
 // The usual wait is below the median, because half of the readers may be in a site without a name.
-void Lanes::JudgeSpeed(Reader* reader, absl::Duration wait) {
-  std::deque<absl::Duration>& waits = waits_[reader->place];
+void Lanes::ClassifySpeed(Reader* reader, absl::Duration wait) {
+  std::deque<absl::Duration>& waits = waits_[reader->locality];
   if (waits.size() == kLaneWaitsMax) waits.pop_front();
   waits.push_back(wait);
   std::array<absl::Duration, kLaneWaitsMax> sorted;

@@ -16,10 +16,10 @@ namespace weightmesh {
 
 class Lanes {
  public:
-  enum Place : uint8_t { kThisMachine, kThisSite, kOtherSite, kPlaces };
+  enum Locality : uint8_t { kThisMachine, kThisSite, kOtherSite, kLocalities };
   // The caller keeps one for each reader, and sets the first two fields.
   struct Reader {
-    Place place = kThisSite;
+    Locality locality = kThisSite;
     absl::Duration round_trip;
     int slowness = 0;
     bool is_slow = false;
@@ -27,7 +27,7 @@ class Lanes {
   };
 
   // How many replicas of the run each place has, with the own one.
-  void SetReplicas(const std::array<uint32_t, kPlaces>& replicas);
+  void SetReplicas(const std::array<uint32_t, kLocalities>& replicas);
   // As in SendWindow.
   void SetShared(bool is_shared);
 
@@ -50,11 +50,12 @@ class Lanes {
     uint64_t bytes = 0;
   };
 
-  Lane& LaneOf(const Reader& reader) { return lanes_[reader.place][reader.is_slow ? 1 : 0]; }
-  void JudgeSpeed(Reader* reader, absl::Duration wait);
+  Lane& LaneOf(const Reader& reader) { return lanes_[reader.locality][reader.is_slow ? 1 : 0]; }
+  void ClassifySpeed(Reader* reader, absl::Duration wait);
 
-  std::array<std::array<Lane, 2>, kPlaces> lanes_;
-  std::array<std::deque<absl::Duration>, kPlaces> waits_;  // the last delays beyond the round trip
+  std::array<std::array<Lane, 2>, kLocalities> lanes_;
+  std::array<std::deque<absl::Duration>, kLocalities>
+      waits_;  // the last delays beyond the round trip
   absl::Duration longest_delay_ = SendWindow::kFirstDelay;
   uint64_t turn_ = 0;
   absl::Time now_;

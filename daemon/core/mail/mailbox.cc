@@ -25,15 +25,15 @@ constexpr double kDatagramRateMin = 4000;
 // The first pulls are spread over at most this time, for which the trainers' patience suffices.
 constexpr absl::Duration kFirstPullsSpread = absl::Seconds(64);
 
-uint32_t BacklogToTell(absl::Duration backlog) {
+uint32_t BacklogToReport(absl::Duration backlog) {
   constexpr uint32_t kUnitMs = 125;
   return kUnitMs * std::bit_floor(static_cast<uint32_t>(backlog / absl::Milliseconds(kUnitMs)));
 }
 
-// Each change sends the trainer the whole roster, so small ones are left out.
-uint32_t RoundTripToTell(absl::Duration round_trip, int64_t told_ms) {
+// Each change sends the trainer the whole membership, so small ones are left out.
+uint32_t RoundTripToReport(absl::Duration round_trip, int64_t reported_ms) {
   const int64_t ms = absl::ToInt64Milliseconds(round_trip);
-  return static_cast<uint32_t>(std::abs(ms - told_ms) > 2 + told_ms / 8 ? ms : told_ms);
+  return static_cast<uint32_t>(std::abs(ms - reported_ms) > 2 + reported_ms / 8 ? ms : reported_ms);
 }
 
 }  // namespace
@@ -50,50 +50,51 @@ Mailbox::Mailbox(const MailboxRequested& event, LocalReplica* replica, NodeConte
   }
 }
 
-Mailbox::Correspondent* Mailbox::Find(uint64_t peer) {
+Mailbox::MailPeer* Mailbox::Find(uint64_t peer) {
   const auto found = peers_.find(peer);
   return found == peers_.end() ? nullptr : &found->second;
 }
 
 void Mailbox::Follow() {
   if (replica_ != nullptr) FollowMembers();
-  EndHungMoves();
+  EndHungTransfers();
   Advance();
 }
 
-// A node that is only silent stays in the roster. Otherwise each doubt would move segments.
+// A node that is only silent stays in the membership. Otherwise each doubt would move segments.
 void Mailbox::FollowMembers() {
-  std::vector<mail::Member> roster;
-  std::array<uint32_t, Lanes::kPlaces> replicas = {};
+  std::vector<mail::Member> membership;
+  std::array<uint32_t, Lanes::kLocalities> replicas = {};
   const std::string& site = replica_->run().Find(replica_->replica())->info.site;
   for (const auto& [id, member] : replica_->run().members()) {
     const ReplicaInfo& info = member.info;
     const bool is_there = IsLive(info.state) && !member.host_gone;
-    const Correspondent* known = Find(id.low);
+    const MailPeer* known = Find(id.low);
     if (known != nullptr &&
         (!is_there || known->node != member.node || known->session != member.session)) {
       Drop(id.low);
     }
     if (!is_there) continue;
-    const Lanes::Place place = member.node == context_->self().node_id ? Lanes::kThisMachine
-                               : info.site == site                     ? Lanes::kThisSite
-                                                                       : Lanes::kOtherSite;
-    ++replicas[place];
-    roster.push_back({id.low, info.site.empty() ? member.node.low : Hash64(info.site), 0,
-                      info.state == ReplicaState::kJoining, info.attendance.is_ahead});
+    const Lanes::Locality locality = member.node == context_->self().node_id ? Lanes::kThisMachine
+                                     : info.site == site                     ? Lanes::kThisSite
+                                                                             : Lanes::kOtherSite;
+    ++replicas[locality];
+    membership.push_back({id.low, info.site.empty() ? member.node.low : Hash64(info.site), 0,
+                          info.state == ReplicaState::kJoining, info.attendance.is_ahead});
     if (id == replica_->replica()) {
-      roster.back().round_trip_ms = BacklogToTell(context_->mesh().Backlog());
+      membership.back().round_trip_ms = BacklogToReport(context_->mesh().Backlog());
       continue;
     }
     if (!peers_.contains(id.low)) peers_[id.low] = {member.number, member.node, member.session};
-    Correspondent& peer = *Find(id.low);
-    peer.way.place = place;
-    peer.way.round_trip = context_->LeastRoundTrip(member.node);
-    roster.back().round_trip_ms = peer.told_round_trip_ms =
-        RoundTripToTell(peer.way.round_trip, peer.told_round_trip_ms);
+    MailPeer& peer = *Find(id.low);
+    peer.lane_state.locality = locality;
+    peer.lane_state.round_trip = context_->LeastRoundTrip(member.node);
+    membership.back().round_trip_ms = peer.reported_round_trip_ms =
+        RoundTripToReport(peer.lane_state.round_trip, peer.reported_round_trip_ms);
   }
   lanes_.SetReplicas(replicas);
-  if (std::exchange(roster_, roster) != roster) context_->Emit(ShowRoster{attach_, roster_});
+  if (std::exchange(membership_, membership) != membership)
+    context_->Emit(ShowMembership{attach_, membership_});
 }
 
 // Its open moves no longer count for a later replica of that name.
@@ -113,20 +114,20 @@ void Mailbox::Drop(uint64_t peer) {
   }
 }
 
-void Mailbox::EndHungMoves() {
+void Mailbox::EndHungTransfers() {
   const absl::Time now = context_->now();
   std::set<NodeId> hung;
-  const auto look_at = [&](Move& move) {
-    const absl::Duration way =
+  const auto check = [&](OpenTransfer& move) {
+    const absl::Duration lane_state =
         absl::Seconds(move.datagram.bytes / kDatagramRateMin) + context_->LinkPatience(move.node);
-    if (now < move.since + kDatagramHangTime + way) return;
+    if (now < move.since + kDatagramHangTime + lane_state) return;
     move.since = now;
     if (move.node != context_->self().node_id) hung.insert(move.node);
   };
-  for (auto& [id, send] : sends_) look_at(send);
+  for (auto& [id, send] : sends_) check(send);
   for (auto& [id, pull] : pulls_) {
     if (pull.datagram.bytes != 0) {
-      look_at(pull);
+      check(pull);
     } else if (now >= pull.since + kMailPullTime) {
       pull.since = now;
       context_->Emit(CancelPull{id});
@@ -155,23 +156,23 @@ void Mailbox::Advance() {
   if (replica_ == nullptr) return;
   // Each replica begins with another source, so that none gets all first pulls at once.
   const auto first = peers_.upper_bound(replica_->replica().low);
-  for (auto at = first; at != peers_.end(); ++at) Ask(at->first, &at->second);
-  for (auto at = peers_.begin(); at != first; ++at) Ask(at->first, &at->second);
+  for (auto at = first; at != peers_.end(); ++at) OpenPulls(at->first, &at->second);
+  for (auto at = peers_.begin(); at != first; ++at) OpenPulls(at->first, &at->second);
   SendQueued();
 }
 
 // A third of the slots stays free, so that the next request leaves with a datagram's confirmation.
-void Mailbox::Ask(uint64_t peer, Correspondent* source) {
+void Mailbox::OpenPulls(uint64_t peer, MailPeer* source) {
   const size_t depth = std::clamp<size_t>(request_.slots * 2 / 3 / peers_.size(), 1, kMailPullsMax);
   if (source->pulls >= depth || context_->now() < source->paused_until) return;
   Mesh& mesh = context_->mesh();
   if (!mesh.Answers(source->node, source->session)) return;
   if (source->node != context_->self().node_id && !mesh.IsLinked(source->node)) return;
   // The first pull opens a connection. On a busy machine calls would wait behind all handshakes.
-  if (!source->was_asked) {
+  if (!source->was_pulled) {
     if (context_->now() < next_first_pull_) return;
-    source->was_asked = true;
-    const absl::Duration backlog = absl::Milliseconds(BacklogToTell(mesh.Backlog()));
+    source->was_pulled = true;
+    const absl::Duration backlog = absl::Milliseconds(BacklogToReport(mesh.Backlog()));
     next_first_pull_ =
         context_->now() + std::min({backlog, absl::Seconds(1), kFirstPullsSpread / peers_.size()});
   }
@@ -189,7 +190,7 @@ void Mailbox::Ask(uint64_t peer, Correspondent* source) {
     request.round_trip_us = absl::ToInt64Microseconds(context_->LeastRoundTrip(source->node));
     const mail::Note datagram = {peer, mail::Note::Kind::kArrived, free_slots_.back()};
     free_slots_.pop_back();
-    pulls_.emplace(request.request_id, Move{datagram, source->node, context_->now()});
+    pulls_.emplace(request.request_id, OpenTransfer{datagram, source->node, context_->now()});
     context_->Emit(StartPull{request, attach_, datagram.slot, request_.slot_bytes});
   }
 }
@@ -199,16 +200,16 @@ void Mailbox::SendQueued() {
   const absl::Time now = context_->now();
   lanes_.BeginTurn(now);
   for (const auto& [id, send] : sends_) {
-    if (Correspondent* reader = Find(send.datagram.peer))
-      lanes_.Count(&reader->way, send.datagram.bytes, send.since);
+    if (MailPeer* reader = Find(send.datagram.peer))
+      lanes_.Count(&reader->lane_state, send.datagram.bytes, send.since);
   }
   for (const mail::Note& datagram : std::exchange(queued_, {})) {
-    Correspondent* const reader = Find(datagram.peer);
+    MailPeer* const reader = Find(datagram.peer);
     if (reader == nullptr) {
       Return(datagram);
       continue;
     }
-    if (reader->held.empty() || !lanes_.Admit(&reader->way, datagram.bytes)) {
+    if (reader->held.empty() || !lanes_.Admit(&reader->lane_state, datagram.bytes)) {
       queued_.push_back(datagram);
       continue;
     }
@@ -216,7 +217,7 @@ void Mailbox::SendQueued() {
     answer.round = Round{datagram.bytes};
     reader->held.pop_front();
     const SendId id = context_->NewSendId();
-    sends_.emplace(id, Move{datagram, answer.peer, now});
+    sends_.emplace(id, OpenTransfer{datagram, answer.peer, now});
     context_->link(answer.peer).outbound.Begin(now, datagram.bytes);
     context_->link(answer.peer).PullOpened(now);  // only the sender can time a datagram
     context_->Emit(StartSend{answer, attach_, SlotId{datagram.slot}, id, datagram.bytes});
@@ -225,8 +226,9 @@ void Mailbox::SendQueued() {
 
 void Mailbox::Return(mail::Note datagram) {
   datagram.kind = mail::Note::Kind::kSent;
-  const Correspondent* const reader = Find(datagram.peer);
-  datagram.bytes = reader == nullptr ? 0 : static_cast<uint32_t>(lanes_.DatagramBytes(reader->way));
+  const MailPeer* const reader = Find(datagram.peer);
+  datagram.bytes =
+      reader == nullptr ? 0 : static_cast<uint32_t>(lanes_.DatagramBytes(reader->lane_state));
   is_with_trainer_[datagram.slot] = true;
   context_->Emit(PassNote{attach_, datagram});
 }
@@ -234,7 +236,7 @@ void Mailbox::Return(mail::Note datagram) {
 bool Mailbox::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   if (replica_ == nullptr || request.source != replica_->replica()) return false;
-  Correspondent* const reader = Find(request.reader.low);
+  MailPeer* const reader = Find(request.reader.low);
   if (reader == nullptr || reader->node != request.peer ||
       Value(request.round) < request_.slot_bytes) {
     return false;
@@ -244,7 +246,7 @@ bool Mailbox::On(const PullRequested& event) {
     reader->held.pop_front();
   }
   reader->held.push_back(request);
-  reader->asked_at = context_->now();
+  reader->requested_at = context_->now();
   reader->paused_until = absl::InfinitePast();
   return true;
 }
@@ -260,7 +262,7 @@ bool Mailbox::On(const PullCancelled& event) {
 bool Mailbox::On(const PullAnswered& event) {
   const auto found = pulls_.find(event.answer.request_id);
   if (found == pulls_.end()) return false;
-  Move& pull = found->second;
+  OpenTransfer& pull = found->second;
   if (event.answer.verdict != wire::Verdict::kData || pull.datagram.bytes != 0) return true;
   pull.datagram.bytes = static_cast<uint32_t>(Value(event.answer.round));
   pull.since = context_->now();
@@ -276,13 +278,13 @@ bool Mailbox::On(const PullEnded& event) {
   if (datagram.bytes != 0) {
     context_->link(node).inbound.End(context_->now(), datagram.bytes, has_landed);
   }
-  Correspondent* const source = Find(datagram.peer);
+  MailPeer* const source = Find(datagram.peer);
   if (source != nullptr) --source->pulls;
   if (source == nullptr || !has_landed) {
     free_slots_.push_back(datagram.slot);
     // A request of the source shows that its mailbox has opened since the refusal.
     const bool may_repeat = source == nullptr || event.end == PullEnd::kCancelled ||
-                            (event.end == PullEnd::kNoData && source->asked_at > since);
+                            (event.end == PullEnd::kNoData && source->requested_at > since);
     if (!may_repeat) source->paused_until = context_->now() + kMailPause;
     return true;
   }
@@ -301,7 +303,7 @@ bool Mailbox::On(const SendEnded& event) {
   LinkStatistics& link = context_->link(node);
   link.outbound.End(context_->now(), datagram.bytes, event.sent);
   link.PullClosed(context_->now());
-  Correspondent* const reader = Find(datagram.peer);
+  MailPeer* const reader = Find(datagram.peer);
   if (reader == nullptr || !event.sent) {
     queued_.push_front(datagram);
     return true;
@@ -311,7 +313,7 @@ bool Mailbox::On(const SendEnded& event) {
   link.pull_time_us.Add(absl::ToInt64Microseconds(context_->now() - since));
   ++link.sends_ended;
   replica_->CountDatagram(reader->number, datagram.bytes, /*is_sent=*/true);
-  lanes_.Confirmed(&reader->way, datagram.bytes, since, context_->now());
+  lanes_.Confirmed(&reader->lane_state, datagram.bytes, since, context_->now());
   Return(datagram);
   return true;
 }

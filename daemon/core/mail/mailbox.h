@@ -47,30 +47,30 @@ class Mailbox {
   bool is_idle() const { return pulls_.empty() && sends_.empty(); }
 
  private:
-  struct Correspondent {
-    uint32_t number = 0;  // in the run's roster
+  struct MailPeer {
+    uint32_t number = 0;  // in the run's membership
     NodeId node;
     SessionId session = 0;
     uint32_t pulls = 0;  // that are open
     absl::Time paused_until = absl::InfinitePast();
-    absl::Time asked_at = absl::InfinitePast();  // when its last request came
+    absl::Time requested_at = absl::InfinitePast();  // when its last request came
     std::deque<PullRequest> held = {};
-    Lanes::Reader way = {};
-    uint32_t told_round_trip_ms = 0;
-    bool was_asked = false;
+    Lanes::Reader lane_state = {};
+    uint32_t reported_round_trip_ms = 0;
+    bool was_pulled = false;
   };
   // An open pull or send.
-  struct Move {
+  struct OpenTransfer {
     mail::Note datagram;  // of a pull: no bytes until its data begins
     NodeId node;
     absl::Time since;
   };
 
-  Correspondent* Find(uint64_t peer);
+  MailPeer* Find(uint64_t peer);
   void FollowMembers();
   void Drop(uint64_t peer);
-  void EndHungMoves();
-  void Ask(uint64_t peer, Correspondent* source);
+  void EndHungTransfers();
+  void OpenPulls(uint64_t peer, MailPeer* source);
   void SendQueued();
   void Return(mail::Note datagram);
 
@@ -79,13 +79,13 @@ class Mailbox {
   LocalReplica* replica_;
   NodeContext* const context_;
 
-  std::vector<mail::Member> roster_;  // as the trainer knows it
-  std::map<uint64_t, Correspondent> peers_;
+  std::vector<mail::Member> membership_;  // as the trainer knows it
+  std::map<uint64_t, MailPeer> peers_;
   std::vector<bool> is_with_trainer_;  // by slot
   std::vector<uint32_t> free_slots_;   // for pulls
   std::deque<mail::Note> queued_;
-  std::map<RequestId, Move> pulls_;
-  std::map<SendId, Move> sends_;
+  std::map<RequestId, OpenTransfer> pulls_;
+  std::map<SendId, OpenTransfer> sends_;
   Lanes lanes_;
   absl::Time next_first_pull_ = absl::InfinitePast();
 };

@@ -32,7 +32,7 @@
 namespace weightmesh {
 namespace collective {
 struct Answer;
-struct Letter;
+struct MemberMessage;
 }  // namespace collective
 
 // --- trainers ---
@@ -96,11 +96,11 @@ struct UpdatePage {
   uint32_t agreed_replicas = 0;
   bool all_have_met = false;
   absl::Duration busy_time = {};
-  // core/consensus/standing.h
+  // core/consensus/staleness_tracker.h
   bool is_outdated = false;
   bool is_apart = false;
   PackedName waiter = {};
-  MeetingResult meeting = {};
+  ConsensusOutcome meeting = {};
   uint64_t agreed_step = 0;
   steering::Request request = {};  // of an operator
 
@@ -155,7 +155,7 @@ struct EndTransfer {
 };
 
 // For the trainer of a mailbox.
-struct ShowRoster {
+struct ShowMembership {
   AttachId attach{};
   std::vector<mail::Member> members;
 };
@@ -165,7 +165,7 @@ struct PassNote {
   mail::Note note;
 };
 
-struct AnswerSeat {
+struct AnswerAgent {
   AttachId attach{};
   std::shared_ptr<const collective::Answer> answer;
 };
@@ -245,11 +245,11 @@ struct Connect {
   std::string address;
   absl::Duration timeout;
 };
-// Answered by LetterEnded.
-struct SendLetter {
+// Answered by MemberMessageEnded.
+struct SendMemberMessage {
   AttachId attach{};
   uint64_t call = 0;
-  std::shared_ptr<const collective::Letter> letter;
+  std::shared_ptr<const collective::MemberMessage> message;
   std::string address = {};
   absl::Duration timeout = {};
 };
@@ -294,13 +294,13 @@ struct Log {
   std::string text;
 };
 
-using Action =
-    std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage, Deliver,
-                 FinishLeave, CutOff, FreeArena, StartPull, CancelPull, AnswerPull, StartSend,
-                 CutLink, ForgetNode, ReleaseName, Sync, Probe, Gossip, AnswerGossip,
-                 swim::IndirectProbe, swim::AnswerIndirectProbe, Connect, KeepMembers,
-                 KeepGeneration, Drained, EndDaemon, Log, NotifyLauncher, AssignTask, EndTransfer,
-                 ShowScalars, ShowRoster, PassNote, AnswerSteer, AnswerSeat, SendLetter>;
+using Action = std::variant<AdmitReplica, RefuseAttach, ReportProgress, StartReplica, UpdatePage,
+                            Deliver, FinishLeave, CutOff, FreeArena, StartPull, CancelPull,
+                            AnswerPull, StartSend, CutLink, ForgetNode, ReleaseName, Sync, Probe,
+                            Gossip, AnswerGossip, swim::IndirectProbe, swim::AnswerIndirectProbe,
+                            Connect, KeepMembers, KeepGeneration, Drained, EndDaemon, Log,
+                            NotifyLauncher, AssignTask, EndTransfer, ShowScalars, ShowMembership,
+                            PassNote, AnswerSteer, AnswerAgent, SendMemberMessage>;
 using Actions = std::vector<Action>;
 
 }  // namespace weightmesh

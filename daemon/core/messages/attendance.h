@@ -1,5 +1,5 @@
-// Attendance: what the others must know of a replica to plan a consensus (core/run/meeting.h), as
-// in peer.proto. Plain data.
+// Attendance: what the others must know of a replica to plan a consensus
+// (core/run/consensus_decision.h), as in peer.proto. Plain data.
 #pragma once
 
 #include <cstdint>

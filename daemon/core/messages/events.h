@@ -22,7 +22,7 @@
 
 namespace weightmesh {
 namespace collective {
-struct Letter;
+struct MemberMessage;
 struct Request;
 }  // namespace collective
 
@@ -112,7 +112,7 @@ struct MeetingRequested {
   uint64_t digest = 0;  // of the weights, after TreeDelivery::wants_digest
   uint64_t step = 0;    // with `first`: of the weights; 0: not told
   uint64_t stop = 0;    // as in Published
-  MeetingTerms terms = {};
+  ConsensusWait terms = {};
 };
 // How the trainer's mix of one delivered segment ended.
 struct MixedSegmentResult {
@@ -176,8 +176,8 @@ struct MailReported {
   mail::Report report;
 };
 
-// Of the agent of a torchrun script (proto/collective.h). Answered by AnswerSeat.
-struct SeatRequested {
+// Of the agent of a torchrun script (proto/collective.h). Answered by AnswerAgent.
+struct AgentRequested {
   AttachId attach{};
   std::shared_ptr<const collective::Request> request;
 };
@@ -300,11 +300,11 @@ struct LinkFailed {
 };
 
 // From a node that the core knows.
-struct LetterReceived {
-  std::shared_ptr<const collective::Letter> letter;
+struct MemberMessageReceived {
+  std::shared_ptr<const collective::MemberMessage> message;
 };
-// Each SendLetter gets exactly one.
-struct LetterEnded {
+// Each SendMemberMessage gets exactly one.
+struct MemberMessageEnded {
   AttachId attach{};
   uint64_t call = 0;
   bool has_arrived = false;
@@ -343,16 +343,15 @@ struct ProgressWatched {};
 // NodeCore::next_deadline() has come.
 struct TimerFired {};
 
-using Event =
-    std::variant<AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped,
-                 CollectRequested, CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled,
-                 PullAnswered, PullEnded, SendEnded, LinkDown, FramesRefused, SyncReceived,
-                 SyncAnswered, SyncFailed, SyncRefused, ProbeAnswered, ProbeFailed, GossipReceived,
-                 IndirectProbeReceived, GossipAnswered, GossipFailed, IndirectProbeAnswered,
-                 IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed, SeedsFound,
-                 DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
-                 LaunchChanged, PullAgainRequested, TransferRequested, TransferReported,
-                 ScalarsRead, MailboxRequested, MailNoted, MailReported, TrainerReported,
-                 SteerRequested, SeatRequested, LetterReceived, LetterEnded, ProgressWatched>;
+using Event = std::variant<
+    AttachRequested, TrainerGone, LeaveRequested, Published, PublishSkipped, CollectRequested,
+    CaughtUp, AgreementWanted, Mixed, PullRequested, PullCancelled, PullAnswered, PullEnded,
+    SendEnded, LinkDown, FramesRefused, SyncReceived, SyncAnswered, SyncFailed, SyncRefused,
+    ProbeAnswered, ProbeFailed, GossipReceived, IndirectProbeReceived, GossipAnswered, GossipFailed,
+    IndirectProbeAnswered, IndirectProbeFailed, LinkOffered, LinkDoubted, LinkReady, LinkFailed,
+    SeedsFound, DrainRequested, TimerFired, ArenaReady, MeetingRequested, CopyTaskDone,
+    LaunchChanged, PullAgainRequested, TransferRequested, TransferReported, ScalarsRead,
+    MailboxRequested, MailNoted, MailReported, TrainerReported, SteerRequested, AgentRequested,
+    MemberMessageReceived, MemberMessageEnded, ProgressWatched>;
 
 }  // namespace weightmesh

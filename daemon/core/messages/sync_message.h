@@ -99,7 +99,7 @@ struct ReplicaInfo {
   // In an agreement: the round from which the replica is ready to ignore the sites.
   Round uniform_from{};
   SiteTraffic site_traffic = {};
-  bool is_outdated = false;                  // see core/consensus/standing.h
+  bool is_outdated = false;                  // see core/consensus/staleness_tracker.h
   bool is_foreign = false;                   // all steps of first_step were taken in another run
   std::vector<ReportedScalar> scalars = {};  // as AddScalar admits them
   // False: its daemon or its trainer is of a release without shares, or they are turned off.

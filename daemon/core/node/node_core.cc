@@ -71,7 +71,8 @@ void NodeCore::Impl::Step(absl::Time now, const Event& event, Actions* actions) 
   if (now_ > wakes_at_) StoodStill(now_ - wakes_at_);
   actions_ = actions;
   std::visit([this](const auto& e) { On(e); }, event);
-  draining_.Continue(/*is_needed=*/steer_calls_.AwaitsStop() || seats_.HasLastWords());
+  draining_.Continue(/*is_needed=*/steer_calls_.AwaitsStop() ||
+                     ddp_members_.IsAnnouncingDeparture());
   actions_ = nullptr;
 }
 
@@ -117,7 +118,7 @@ void NodeCore::Impl::On(const LeaveRequested& event) {
 }
 
 void NodeCore::Impl::On(const TrainerGone& event) {
-  if (seats_.On(event)) return;
+  if (ddp_members_.On(event)) return;
   if (mailboxes_.On(event) || transfers_.On(event) || attaching_.Forget(event.attach)) return;
   LocalReplica* replica = replicas_.Find(event.attach);
   if (replica == nullptr || replica->gone()) return;
@@ -298,8 +299,8 @@ void NodeCore::Impl::TickRuns() {
   }
   for (auto& [attach, replica] : replicas_) replica->FollowLead();
   transfers_.Tick();
-  seats_.Tick();
-  mailboxes_.SetShared(seats_.GatherOften());
+  ddp_members_.Tick();
+  mailboxes_.SetShared(ddp_members_.HasRecentCollective());
   mailboxes_.Follow();
   joining_.TellInvitations();
   steering_.Tick();

@@ -12,7 +12,7 @@
 #include "daemon/core/admission/founding.h"
 #include "daemon/core/admission/joining.h"
 #include "daemon/core/admission/start_gate.h"
-#include "daemon/core/collective/seats.h"
+#include "daemon/core/collective/local_members.h"
 #include "daemon/core/job/job.h"
 #include "daemon/core/mail/mailboxes.h"
 #include "daemon/core/mesh/mesh.h"
@@ -125,9 +125,9 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   void On(const MailReported& event) { mailboxes_.On(event); }
   void On(const ScalarsRead& event) { TakeScalars(event, replicas_, this); }
   void On(const TrainerReported& event);
-  void On(const SeatRequested& event) { seats_.On(event); }
-  void On(const LetterReceived& event) { seats_.On(event); }
-  void On(const LetterEnded& event) { seats_.On(event); }
+  void On(const AgentRequested& event) { ddp_members_.On(event); }
+  void On(const MemberMessageReceived& event) { ddp_members_.On(event); }
+  void On(const MemberMessageEnded& event) { ddp_members_.On(event); }
   // Events of the data plane.
   void On(const PullRequested& event);
   void On(const PullCancelled& event);
@@ -166,7 +166,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
   LocalReplicas replicas_;
   TransferTable transfers_{options_.site, this, &runs_};
   Mailboxes mailboxes_{this, &replicas_};
-  collective::Seats seats_{this};
+  collective::LocalMembers ddp_members_{this};
 
   // What happens to them.
   Job job_{options_.launch, this, &runs_};
@@ -188,7 +188,7 @@ class NodeCore::Impl final : public NodeContext, private MeshHost {
 
   // What this node tells others, and operators.
   RunReporting run_reporting_{this, &runs_, &replicas_, &ended_runs_};
-  ProgressWatch progress_{this, &runs_, &replicas_, &steering_, &seats_};
+  ProgressWatch progress_{this, &runs_, &replicas_, &steering_, &ddp_members_};
   OperatorView operator_view_{this, &runs_, &replicas_, &steering_, &progress_};
 };
 

@@ -26,7 +26,7 @@ TopologySnapshot OperatorView::Topology(absl::Time now, absl::string_view run_id
         peer.heard_at == absl::InfinitePast() ? absl::ZeroDuration() : now - peer.heard_at});
   }
   for (NodeSnapshot& node : topology.nodes) {
-    NodeStanding standing = steering_.StandingOf(node.info.node_id);
+    NodeSteeringState standing = steering_.SteeringStateOf(node.info.node_id);
     node.host_name = std::move(standing.host_name);
     node.readiness = standing.readiness;
     node.is_evicted = steering_.IsEvicted(node.info.node_id);

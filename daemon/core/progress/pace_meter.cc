@@ -82,7 +82,7 @@ Pace PaceMeter::ReadSteps(absl::Time now, const RoundView& view) const {
   pace.encoding_share = share(&Effort::encoding_seconds);
   pace.collective_share = share(&Effort::collective_seconds);
   // The rank that reports also waits for a slow rank of its own machine. That time belongs to the
-  // machine's step. The seat sees only the waits for other machines.
+  // machine's step. The --ddp member sees only the waits for other machines.
   if (script_.ranks.count > 1 && last.effort.reports_consensus != 0) {
     const double waited = absl::ToDoubleSeconds(last.script_waited - first.script_waited);
     pace.collective_share =

@@ -21,7 +21,7 @@ void ProgressWatch::On(const TrainerReported& event) {
   if (own == nullptr) return;
   if (effort.steps == 0 && effort.has_failed == 0 && !meters_.contains(event.attach)) return;
   Meters& meters = meters_[event.attach];
-  if (const auto script = seats_.FindScript(own->info.name)) meters.pace.Follow(*script);
+  if (const auto script = ddp_members_.FindScript(own->info.name)) meters.pace.Follow(*script);
   meters.pace.Add(context_.now(), effort, replica->statistics());
   Measure(*replica, meters);
 }
@@ -52,14 +52,15 @@ void ProgressWatch::SampleWaits(AttachId attach, const LocalReplica& replica) {
   if (own == nullptr || replica.run().config().is_transfer) return;
   // A script under --ddp is measured before its first report, because it may hang in its first
   // step.
-  std::optional<collective::ScriptState> script = seats_.FindScript(own->info.name);
+  std::optional<collective::ScriptState> script = ddp_members_.FindScript(own->info.name);
   if (!script.has_value() && !meters_.contains(attach)) return;
   Meters& meters = meters_[attach];
   if (script.has_value()) meters.pace.Follow(*script);
   std::map<NodeId, collective::Sends> sends;
   for (const auto& [id, member] : replica.run().members()) {
     if (member.node == own->node || !TakesPart(member.info.state) || member.host_gone) continue;
-    collective::Sends sum = script.has_value() ? script->letters[member.node] : collective::Sends{};
+    collective::Sends sum =
+        script.has_value() ? script->messages[member.node] : collective::Sends{};
     if (const LinkStatistics* link = context_.mesh().FindLink(member.node)) {
       sum.confirmed_bytes += link->bytes_sent;
       sum.is_busy |= link->outbound.is_busy();

@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-#include "daemon/core/collective/seats.h"
+#include "daemon/core/collective/local_members.h"
 #include "daemon/core/messages/progress.h"
 #include "daemon/core/messages/snapshot.h"
 #include "daemon/core/node/node_context.h"
@@ -25,12 +25,12 @@ class ProgressWatch {
  public:
   // All must outlive this.
   ProgressWatch(NodeContext* context, const RunTable* runs, const LocalReplicas* replicas,
-                const Steering* steering, const collective::Seats* seats)
+                const Steering* steering, const collective::LocalMembers* ddp_members)
       : context_(*context),
         runs_(*runs),
         replicas_(*replicas),
         steering_(*steering),
-        seats_(*seats) {}
+        ddp_members_(*ddp_members) {}
 
   void On(const TrainerReported& event);
   // To be called several times a second.
@@ -78,7 +78,7 @@ class ProgressWatch {
   const RunTable& runs_;
   const LocalReplicas& replicas_;
   const Steering& steering_;
-  const collective::Seats& seats_;
+  const collective::LocalMembers& ddp_members_;
   std::map<AttachId, Meters> meters_;
   std::map<std::string, History> histories_;  // by run_id
   absl::Time next_look_ = absl::InfinitePast();

@@ -113,7 +113,7 @@ std::map<NodeId, std::string> ProgressWatch::MachineNames(const Run& run) const 
   std::map<std::string, std::set<std::string>> addresses;  // by host name
   for (const auto& [replica, member] : run.members()) {
     if (member.node.IsZero() || names.contains(member.node)) continue;
-    names[member.node] = steering_.StandingOf(member.node).host_name;
+    names[member.node] = steering_.SteeringStateOf(member.node).host_name;
     addresses[names[member.node]].insert(address_of(member.node));
   }
   std::map<std::string, size_t> uses;

@@ -51,15 +51,15 @@ void FirstCopy::Continue() {
   sink_->Tick();
   if (closed_ || awaits_trainer_) return;
   const FirstWeights weights = ChooseFirstWeights(*run_, *run_->Find(replica_));
-  switch (weights.verdict) {
-    case FirstWeights::Verdict::kCopy:
+  switch (weights.action) {
+    case FirstWeights::Action::kCopy:
       return Copy(weights);
-    case FirstWeights::Verdict::kEqual:
+    case FirstWeights::Action::kEqual:
       return Finish();
-    case FirstWeights::Verdict::kJoin:
+    case FirstWeights::Action::kJoin:
       must_join_ = true;
       return Close();
-    case FirstWeights::Verdict::kWait:
+    case FirstWeights::Action::kWait:
       // The takers are out of reach, so this time does not count against them.
       began_at_ += context_->now() - std::exchange(progress_at_, context_->now());
       return;
@@ -84,7 +84,7 @@ void FirstCopy::Copy(const FirstWeights& weights) {
     if (now >= next_pass_at_) BeginPass(weights);
   } else if (!is_whole) {
     Assign(CopyTask::kOffer);
-  } else if (IsIdle() && now - progress_at_ >= kPatienceMin + 2 * (progress_at_ - began_at_)) {
+  } else if (IsIdle() && now - progress_at_ >= kTimeoutMin + 2 * (progress_at_ - began_at_)) {
     context_->Emit(
         Log{LogLevel::kWarning,
             absl::StrCat(

@@ -36,7 +36,7 @@ namespace weightmesh {
 class FirstCopy {
  public:
   // A founder that has the weights waits at least this long for others that make no progress.
-  static constexpr absl::Duration kPatienceMin = absl::Seconds(30);
+  static constexpr absl::Duration kTimeoutMin = absl::Seconds(30);
 
   // `run` and `context` must outlive this. It exists from the attach on, because other daemons may
   // start the run sooner.

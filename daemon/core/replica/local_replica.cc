@@ -32,7 +32,7 @@ LocalReplica::LocalReplica(const AttachRequested& request, ReplicaId replica, Ru
       agreement_(replica, run),
       exact_(replica, run, context, segment_bytes_),
       standstill_(run->config()),
-      standing_(replica, run, context, &standstill_),
+      staleness_(replica, run, context, &standstill_),
       times_(DeriveTimes(run->config(), absl::ZeroDuration())) {
   page_.attach = attach_;
   if (request.weights_tag == 0) return;
@@ -158,7 +158,7 @@ bool LocalReplica::CutOffIfStoodStill(bool publishes) {
 
 void LocalReplica::CutOff(std::string reason) {
   if (is_cut_off() || gone_) return;
-  if (started() && standing_.head_start().is_ahead()) run_->yielders.insert(replica_);
+  if (started() && staleness_.head_start().is_ahead()) run_->yielders.insert(replica_);
   page_.rejoins = true;
   context_->Emit(page_);
   context_->Emit(Log{LogLevel::kWarning, reason});

@@ -12,7 +12,7 @@
 
 #include "absl/time/time.h"
 #include "daemon/core/consensus/exact_agreement.h"
-#include "daemon/core/consensus/standing.h"
+#include "daemon/core/consensus/staleness_tracker.h"
 #include "daemon/core/messages/events.h"
 #include "daemon/core/replica/first_copy.h"
 #include "daemon/core/round/catch_up_planner.h"
@@ -54,7 +54,7 @@ class LocalReplica {
   void TakeWeightsOf(uint64_t lineage, const Newcomer& own);
   void KeepWeights(uint64_t lineage, uint64_t step);
   // The replica founds its run again, and others had reached `step` without it; 0: none.
-  void NoteMissedStep(uint64_t step) { standing_.NoteMissedStep(step); }
+  void NoteMissedStep(uint64_t step) { staleness_.NoteMissedStep(step); }
   // Cuts the replica off if the lead has another lineage, or if nobody is left to give it weights.
   void FollowLead();
   // UpdatePage::invitation and weights_invitation.
@@ -173,7 +173,7 @@ class LocalReplica {
   // local_replica_page.cc
   void UpdateTrainer();
   uint64_t ChooseDonor() const;
-  void UpdateStanding();
+  void UpdateStaleness();
   void SetAgreement(UpdatePage* page) const;
   void ReportShortfall();
   void Pulse();
@@ -205,7 +205,7 @@ class LocalReplica {
   uint64_t meetings_ = 0;  // that the trainer has asked for
   Round caught_up_{};      // of a joining replica: names its last collect
   StandstillWatch standstill_;
-  Standing standing_;
+  StalenessTracker staleness_;
   Round agrees_from_{};  // the first round of the newest consensus
   DerivedTimes times_;   // by the rounds so far
   bool warned_far_ahead_ = false;

@@ -20,13 +20,13 @@ void LocalReplica::Meet(const MeetingRequested& meeting) {
   if (!meeting.first || !Accepts(page_.next_round)) return;
   agreement_.Close();
   agrees_from_ = page_.next_round;
-  standing_.BeginConsensus(meeting.step, meeting.way == ConsensusWay::kReceive);
-  const MeetingTerms& terms = meeting.terms;
+  staleness_.BeginConsensus(meeting.step, meeting.way == ConsensusWay::kReceive);
+  const ConsensusWait& terms = meeting.terms;
   ConsensusCall call;
   if (terms.patience_ms != 0) {
     call = {.state = ConsensusCall::State::kOpen,
             .step = terms.is_untrained ? 0 : meeting.step,
-            .outdated_at = standing_.OutdatedAt(/*is_within_loop=*/meeting.stop > meeting.step),
+            .outdated_at = staleness_.OutdatedAt(/*is_within_loop=*/meeting.stop > meeting.step),
             .is_at_stop = meeting.stop != 0 && meeting.stop <= meeting.step,
             .is_repeat = terms.is_repeat};
   }
@@ -75,23 +75,23 @@ void LocalReplica::EndMeetingIfDecided() {
 
 // The trainer goes on from a meeting, which may be the last of its call.
 void LocalReplica::FollowMeeting() {
-  const std::optional<Meeting>& meeting = exact_.meeting();
-  if (meeting.has_value() && exact_.is_averaging()) standing_.Averages(meeting->step);
+  const std::optional<ConsensusDecision>& meeting = exact_.meeting();
+  if (meeting.has_value() && exact_.is_averaging()) staleness_.Averages(meeting->step);
   if (page_.agreed_at >= agrees_from_ && mixed_round() >= page_.agreed_at &&
       !agreement_.gives_up()) {
-    standing_.Agreed(page_.agreed_at, meeting);
+    staleness_.Agreed(page_.agreed_at, meeting);
     for (uint32_t number : exact_.absent()) {  // the members have waited long enough for these
       sink_->NoteLateSource(number);
       source_.IgnoreSink(number);
     }
     page_.heard.step = std::min(page_.heard.step, meeting.has_value() ? meeting->step : kStepMax);
-  } else if (exact_.state() == MeetingState::kNobodyCame) {
-    standing_.StayedAlone();
+  } else if (exact_.state() == ConsensusState::kNobodyCame) {
+    staleness_.StayedAlone();
   }
-  UpdateStanding();
+  UpdateStaleness();
   page_.agreed_step = meeting.has_value() ? meeting->step : 0;
   page_.meeting.census =
-      Worse(meeting.has_value() ? meeting->census : Census{}, standing_.census());
+      Worse(meeting.has_value() ? meeting->census : Census{}, staleness_.census());
 }
 
 }  // namespace weightmesh

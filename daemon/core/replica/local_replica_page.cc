@@ -27,7 +27,7 @@ void LocalReplica::UpdateTrainer() {
   const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
   UpdatePage page = page_;
   page.next_round = couple ? std::max(Next(own), run_->newest_round()) : Next(own);
-  page.next_round = std::max(page.next_round, standing_.head_start().resumes_at());
+  page.next_round = std::max(page.next_round, staleness_.head_start().resumes_at());
   if (exact_.next_round() != kNoRound) page.next_round = std::max(Next(own), exact_.next_round());
   page.newest_round = run_->newest_round();
   page.view_replicas = CountReplicas();
@@ -69,10 +69,10 @@ void LocalReplica::Ask(steering::Request request) {
   context_->Emit(page_);
 }
 
-void LocalReplica::UpdateStanding() {
-  if (!exact_.is_averaging()) standing_.Update(exact_.is_ready());
-  const ReplicaInfo* const waiter = standing_.FindWaiter();
-  const std::tuple now(standing_.is_outdated(), standing_.is_apart(),
+void LocalReplica::UpdateStaleness() {
+  if (!exact_.is_averaging()) staleness_.Update(exact_.is_ready());
+  const ReplicaInfo* const waiter = staleness_.FindWaiter();
+  const std::tuple now(staleness_.is_outdated(), staleness_.is_apart(),
                        waiter != nullptr ? PackName(waiter->name) : PackedName{});
   auto written = std::tie(page_.is_outdated, page_.is_apart, page_.waiter);
   if (written == now) return;

@@ -11,7 +11,7 @@ namespace weightmesh {
 void LocalReplica::TakeWeightsOf(uint64_t lineage, const Newcomer& own) {
   lineage_ = lineage;
   newcomer_ = own;
-  standing_.Join(/*returns=*/own.lineage != 0);
+  staleness_.Join(/*returns=*/own.lineage != 0);
 }
 
 void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
@@ -33,7 +33,7 @@ uint32_t LocalReplica::CountReplicas() const {
 }
 
 void LocalReplica::FollowLead() {
-  if (TakesPart(state_) && started() && !gone_) UpdateStanding();
+  if (TakesPart(state_) && started() && !gone_) UpdateStaleness();
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
   // Until it takes part, a replica that keeps its weights is no holder.
   if (page_.keeps_weights && state_ == ReplicaState::kJoining) return;
@@ -55,19 +55,19 @@ void LocalReplica::FollowLead() {
 bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   if (!standstill_.HasPaused(context_->now())) return false;
   const bool calls = run_->MemberAt(own_).info.attendance.call.is_running();
-  if (calls && standing_.head_start().is_ahead()) return false;
+  if (calls && staleness_.head_start().is_ahead()) return false;
   // If all wait in a consensus, that gives it their weights. They would not serve a join.
   const auto waits = [this](const auto& entry) {
     const Member& member = entry.second;
     return !TakesPart(member.info.state) || !context_->IsReachable(member) ||
            AwaitsTree(member.info);
   };
-  if (standing_.is_outdated() &&
+  if (staleness_.is_outdated() &&
       std::all_of(run_->members().begin(), run_->members().end(), waits)) {
     return false;
   }
   const uint64_t newest = context_->LeadOf(*run_).step;
-  if (!standstill_.MissedSteps(newest) || ((calls || !publishes) && standing_.HaveMostStayed()))
+  if (!standstill_.MissedSteps(newest) || ((calls || !publishes) && staleness_.HaveMostStayed()))
     return false;
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " stood still after step ",
@@ -86,7 +86,7 @@ bool LocalReplica::CutOffIfOutdated(Round round) {
 }
 
 bool LocalReplica::CutOffIfAhead(Round round) {
-  HeadStart& head_start = standing_.head_start();
+  HeadStart& head_start = staleness_.head_start();
   if (!head_start.is_ahead() || agreement_.Covers(round)) return false;
   head_start.Update();
   if (!head_start.must_yield()) return false;
@@ -114,7 +114,7 @@ void LocalReplica::NoteStep(const Published& event) {
   ReplicaInfo& own = run_->MemberAt(own_).info;
   const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
   own.record = {lineage_, Value(event.round), event.record.step, previous, event.record.marks};
-  if (const std::optional<Meeting>& meeting = exact_.meeting();
+  if (const std::optional<ConsensusDecision>& meeting = exact_.meeting();
       meeting.has_value() && exact_.is_averaging()) {
     own.record.step = own.record.previous_step = meeting->step;
   }
@@ -124,9 +124,9 @@ void LocalReplica::NoteStep(const Published& event) {
     standstill_.StepPublished(own.record.step, std::max(page_.heard.step, sink_->heard().step));
   }
   if (trains) {
-    standing_.Trained(event.stop);
+    staleness_.Trained(event.stop);
     // A fast loop that overruns its run would end before the next news of the others.
-    if (event.stop == 0 && !page_.is_apart && standing_.is_apart()) UpdateStanding();
+    if (event.stop == 0 && !page_.is_apart && staleness_.is_apart()) UpdateStaleness();
   }
   if (std::exchange(withholds_, event.is_withheld) || !event.is_withheld) return;
   context_->Emit(

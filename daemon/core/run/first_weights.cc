@@ -56,7 +56,7 @@ bool AreForeign(const Run& run, uint64_t tag) {
 }
 
 FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
-  using Verdict = FirstWeights::Verdict;
+  using Action = FirstWeights::Action;
   std::vector<const Member*> present;
   size_t lost = 0;
   const Member* winner = &own;
@@ -78,13 +78,13 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
       present.push_back(&member);
       if (Precedes(info, winner->info, knows_foreign)) winner = &member;
     } else if (is_equal) {
-      return {Verdict::kEqual, info.weights_tag, {}, {}};
+      return {Action::kEqual, info.weights_tag, {}, {}};
     } else {
       others_train = true;
     }
   }
   FirstWeights weights{
-      others_train ? Verdict::kJoin : Verdict::kWait, winner->info.weights_tag, {}, {}};
+      others_train ? Action::kJoin : Action::kWait, winner->info.weights_tag, {}, {}};
   // Of two parts of a mesh only one may choose, or two different models would train as one run.
   const bool may_choose =
       present.size() > lost || (present.size() == lost && winner == first_of_all);
@@ -93,7 +93,7 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
     const bool holds = member->info.weights_tag == weights.tag;
     (holds ? weights.holders : weights.takers).push_back(member->number);
   }
-  weights.verdict = weights.takers.empty() ? Verdict::kEqual : Verdict::kCopy;
+  weights.action = weights.takers.empty() ? Action::kEqual : Action::kCopy;
   return weights;
 }
 

@@ -14,14 +14,14 @@ namespace weightmesh {
 
 // What follows for one founder from the others' reports. Replicas are numbers in the run's roster.
 struct FirstWeights {
-  enum class Verdict : uint8_t {
+  enum class Action : uint8_t {
     kCopy,   // some founders lack the weights `tag`
     kEqual,  // this founder may train
     kWait,   // most founders are out of reach, and may choose other weights
     kJoin,   // others train already, from other weights
   };
 
-  Verdict verdict = Verdict::kWait;
+  Action action = Action::kWait;
   uint64_t tag = 0;
   std::vector<uint32_t> holders;  // kCopy: who has those weights; at least one
   std::vector<uint32_t> takers;   // kCopy: who lacks them; at least one

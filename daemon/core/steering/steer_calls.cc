@@ -105,7 +105,7 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
 
 std::string SteerCalls::WhyUnable(const Member& member) const {
   if (!context_->IsReachable(member)) return "";  // it may come back, and answer then
-  if (steering_->StandingOf(member.node).readiness == Readiness::kUnknown) {
+  if (steering_->SteeringStateOf(member.node).readiness == Readiness::kUnknown) {
     return "the daemon is of an earlier release: upgrade it";
   }
   const std::optional<TrainerRow> row = steering_->RowOf(member);
@@ -129,7 +129,7 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
       replicas.push_back({.run_id = run_id,
                           .name = member.info.name,
                           .node = member.node,
-                          .host_name = steering_->StandingOf(member.node).host_name,
+                          .host_name = steering_->SteeringStateOf(member.node).host_name,
                           .state = problem.empty() ? SaveState::kPending : SaveState::kUnable,
                           .problem = problem});
     }

@@ -27,7 +27,7 @@ bool SteerCalls::Answers(NodeId node) const {
 std::vector<NamedNode> SteerCalls::AllNodes() const {
   std::map<NodeId, NamedNode> nodes;
   const auto add = [&](const NodeInfo& info) {
-    const NodeStanding standing = steering_->StandingOf(info.node_id);
+    const NodeSteeringState standing = steering_->SteeringStateOf(info.node_id);
     nodes[info.node_id] = {
         info.node_id, standing.machine,     standing.host_name, info.control_address,
         {},           Answers(info.node_id)};
@@ -56,7 +56,7 @@ absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
       FindMachine(means_self ? context_->self().node_id.ToString() : name, AllNodes());
   if (!found.ok()) return found.status();
   for (const NamedNode& node : *found) {
-    const bool is_old = steering_->StandingOf(node.node).readiness == Readiness::kUnknown &&
+    const bool is_old = steering_->SteeringStateOf(node.node).readiness == Readiness::kUnknown &&
                         steering_->evictions().VersionOf(node.node) == 0;
     if (is_old && call->action != SteerAction::kAdmit) {
       return CannotSteer(node,
@@ -99,7 +99,7 @@ absl::Status SteerCalls::Undrain(const NamedNode& node) {
   if (steering_->evictions().Find(node.node, node.machine) != nullptr) {
     return CannotSteer(node, "is evicted; admit it instead");
   }
-  if (steering_->StandingOf(node.node).readiness == Readiness::kEnding) {
+  if (steering_->SteeringStateOf(node.node).readiness == Readiness::kEnding) {
     return CannotSteer(node, "drains because its daemon ends; start that again");
   }
   steering_->Give({.kind = OrderKind::kUndrain, .target = node.node});
@@ -109,7 +109,7 @@ absl::Status SteerCalls::Undrain(const NamedNode& node) {
 bool SteerCalls::UpdateNodes(Call* call) const {
   bool is_finished = true;
   for (SteeredNode& node : call->result.nodes) {
-    const NodeStanding standing = steering_->StandingOf(node.node);
+    const NodeSteeringState standing = steering_->SteeringStateOf(node.node);
     const bool answers = Answers(node.node);
     bool is_done = answers && standing.readiness == Readiness::kOpen;
     if (call->action == SteerAction::kAdmit) is_done = !answers || !standing.knows_eviction;

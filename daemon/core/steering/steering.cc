@@ -12,7 +12,7 @@ namespace weightmesh {
 namespace {
 
 // How long after their last transfer the replicas of an evicted daemon may still take to leave.
-constexpr absl::Duration kEvictionPatience = absl::Seconds(5);
+constexpr absl::Duration kEvictionTimeout = absl::Seconds(5);
 
 }  // namespace
 
@@ -115,7 +115,7 @@ std::string Steering::Describe(NodeId node) const {
   const Peer* peer = context_->mesh().Find(node);
   if (peer == nullptr && node != context_->self().node_id) return "node " + node.ToString();
   const NodeInfo& info = peer != nullptr ? peer->info : context_->self();
-  return DescribeMachine(node, StandingOf(node).host_name, info.control_address);
+  return DescribeMachine(node, SteeringStateOf(node).host_name, info.control_address);
 }
 
 void Steering::Follow() {
@@ -152,7 +152,7 @@ void Steering::FollowEviction() {
   if (is_evicted) {
     drains_for_eviction_ = !draining_->has_begun();
     if (drains_for_eviction_) {
-      draining_->Begin({.deadline = kEvictionPatience, .follows_progress = true});
+      draining_->Begin({.deadline = kEvictionTimeout, .follows_progress = true});
     }
   } else if (drains_for_eviction_) {
     draining_->End(/*begun_by=*/context_->now());
@@ -170,16 +170,17 @@ bool Steering::IsStopping(const Run& run) const {
 
 // --- what is known ---
 
-NodeStanding Steering::StandingOf(NodeId node) const {
+NodeSteeringState Steering::SteeringStateOf(NodeId node) const {
   if (node == context_->self().node_id) {
     return {host_name_, machine_, draining_->readiness(), is_evicted_};
   }
   const auto found = others_.find(node);
-  return found == others_.end() ? NodeStanding{} : found->second.standing;
+  return found == others_.end() ? NodeSteeringState{} : found->second.standing;
 }
 
 bool Steering::IsEvicted(NodeId node) const {
-  return !evictions_.all().empty() && evictions_.Find(node, StandingOf(node).machine) != nullptr;
+  return !evictions_.all().empty() &&
+         evictions_.Find(node, SteeringStateOf(node).machine) != nullptr;
 }
 
 std::optional<TrainerRow> Steering::RowOf(const Member& member) const {

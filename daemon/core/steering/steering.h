@@ -23,7 +23,7 @@
 namespace weightmesh {
 
 // What a daemon has last said of itself.
-struct NodeStanding {
+struct NodeSteeringState {
   std::string host_name = {};
   MachineId machine = 0;
   Readiness readiness = Readiness::kUnknown;
@@ -55,7 +55,7 @@ class Steering {
   // --- what is known ---
 
   // Of any node, also this one.
-  NodeStanding StandingOf(NodeId node) const;
+  NodeSteeringState SteeringStateOf(NodeId node) const;
   bool IsEvicted(NodeId node) const;
   // None if its trainer or its daemon has told nothing.
   std::optional<TrainerRow> RowOf(const Member& member) const;
@@ -63,7 +63,7 @@ class Steering {
 
  private:
   struct Other {
-    NodeStanding standing;
+    NodeSteeringState standing;
     std::vector<TrainerRow> trainers;
     absl::Time told_at;
   };

@@ -9,8 +9,8 @@ bool WinsOver(const TransferMember& a, const TransferMember& b) {
   return std::tie(b.rank, a.name, a.node, a.attach) < std::tie(a.rank, b.name, b.node, b.attach);
 }
 
-ChainPlace PlaceInChain(absl::Span<const TransferMember> members, const TransferMember& own,
-                        uint32_t part) {
+ChainNeighbors NeighborsInChain(absl::Span<const TransferMember> members, const TransferMember& own,
+                                uint32_t part) {
   const TransferMember& winner = members.front();
   const auto wants = [&](const TransferMember& member) {
     return &member != &winner && (part == 0 || member.differences.Wants(part));

@@ -14,7 +14,7 @@
 namespace weightmesh {
 
 // What one member does with one part. It has nothing to do if both neighbours are null.
-struct ChainPlace {
+struct ChainNeighbors {
   const TransferMember* source = nullptr;  // null: the member does not want the part
   const TransferMember* reader = nullptr;  // null: nobody reads it from this member
 };
@@ -23,7 +23,7 @@ struct ChainPlace {
 bool WinsOver(const TransferMember& a, const TransferMember& b);
 
 // `members` begin with the winner, and `own` is one of them. All others want part 0.
-ChainPlace PlaceInChain(absl::Span<const TransferMember> members, const TransferMember& own,
-                        uint32_t part);
+ChainNeighbors NeighborsInChain(absl::Span<const TransferMember> members, const TransferMember& own,
+                                uint32_t part);
 
 }  // namespace weightmesh

@@ -24,7 +24,7 @@ bool IsFrom(const PullRequest& request, const TransferMember* member) {
 
 }  // namespace
 
-void ChunkWindow::Add(uint32_t part, uint64_t bytes, ChainPlace place) {
+void ChunkWindow::Add(uint32_t part, uint64_t bytes, ChainNeighbors place) {
   const bool has_neighbour = place.source != nullptr || place.reader != nullptr;
   if (bytes > 0 && has_neighbour) parts_.push_back({part, bytes, place});
 }

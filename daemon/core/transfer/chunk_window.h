@@ -35,7 +35,7 @@ class ChunkWindow {
       : own_(*own), slots_(slots), context_(context) {}
 
   // REQUIRES: `part` is higher than those before.
-  void Add(uint32_t part, uint64_t bytes, ChainPlace place);
+  void Add(uint32_t part, uint64_t bytes, ChainNeighbors place);
   // The member has ended: it gets no more chunks and no more acknowledgements.
   void Drop(const TransferMember* member) { dropped_.insert(member); }
   // Starts all that can be started. Call it after each of the other methods.
@@ -65,12 +65,12 @@ class ChunkWindow {
   struct Part {
     uint32_t number;
     uint64_t bytes;
-    ChainPlace place;
+    ChainNeighbors place;
     uint64_t offset = 0;  // of the next chunk to enter
   };
   struct Chunk {
     transfer::Task task;
-    ChainPlace place;  // the reader is null once it has acknowledged the chunk
+    ChainNeighbors place;  // the reader is null once it has acknowledged the chunk
     State state;
     absl::Time answered_at;  // by the source, or when the chunk has begun to wait for that
     bool is_asked = false;   // it has an open pull

@@ -103,7 +103,7 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
 
 void LocalTransfer::AddPart(uint32_t part, uint64_t bytes) {
   const auto own = std::ranges::find_if(members_, [this](const auto& one) { return one.Is(own_); });
-  window_.Add(part, bytes, PlaceInChain(members_, *own, part));
+  window_.Add(part, bytes, NeighborsInChain(members_, *own, part));
 }
 
 bool LocalTransfer::Advance() {

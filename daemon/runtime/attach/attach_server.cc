@@ -223,8 +223,8 @@ void AttachServer::OnHeader(AttachId id, Connection* connection) {
       (connection->stage == Stage::kHello && type == MessageType::kMailRequest) ||
       (connection->stage == Stage::kMailbox &&
        (type == MessageType::kMailNotes || type == MessageType::kMailReport));
-  if (type == MessageType::kSeatRequest &&
-      (connection->stage == Stage::kSeat ||
+  if (type == MessageType::kAgentRequest &&
+      (connection->stage == Stage::kAgent ||
        (connection->stage == Stage::kHello && header.payload_bytes <= kReadBytes))) {
     return;
   }
@@ -273,7 +273,7 @@ void AttachServer::OnMessage(AttachId id, Connection* connection) {
   if (connection->stage == Stage::kAttached)
     return OnLaterMessage(id, connection, std::move(payload));
   const auto type = static_cast<MessageType>(connection->reader.header().type);
-  if (type == MessageType::kSeatRequest) return OnSeatMessage(id, connection, payload);
+  if (type == MessageType::kAgentRequest) return OnAgentMessage(id, connection, payload);
   if (type >= MessageType::kMailRequest) return OnMailMessage(id, connection, payload);
   if (type != MessageType::kAttachRequest) return OnTransferMessage(id, connection, payload);
   attach::AttachRequest request;
@@ -419,7 +419,7 @@ void AttachServer::Forget(AttachId id, absl::string_view reason) {
     case Stage::kAttached:
     case Stage::kTransfer:
     case Stage::kMailbox:
-    case Stage::kSeat:
+    case Stage::kAgent:
     case Stage::kLeaving:
       return handler_->OnClosed(id, reason);
     case Stage::kLingering:

@@ -55,8 +55,8 @@ class AttachHandler {
   virtual void OnMailbox(AttachId id, const mail::Request& request) = 0;
   virtual void OnNotes(AttachId id, std::vector<mail::Note> notes) = 0;
   virtual void OnMailReport(AttachId id, const mail::Report& report) = 0;
-  // The same for a seat, whose first request is kEnter.
-  virtual void OnSeatRequest(AttachId id, collective::Request request) = 0;
+  // The same for a --ddp member, whose first request is kEnter.
+  virtual void OnAgentRequest(AttachId id, collective::Request request) = 0;
   // The attachment has ended: the trainer is gone, has violated the protocol, or does not read.
   // Called exactly once for each OnAttach, unless Close was called before. `reason` is for the log.
   virtual void OnClosed(AttachId id, absl::string_view reason) = 0;
@@ -103,7 +103,7 @@ class AttachServer {
   void SendMail(AttachId id, attach::MessageType type, absl::string_view rows) {
     Send(id, type, rows, {});
   }
-  void SendSeatAnswer(AttachId id, const collective::Answer& answer);
+  void SendAgentAnswer(AttachId id, const collective::Answer& answer);
 
   // Ends the attachment; there are no more callbacks for `id`. The socket closes when the trainer
   // has read all messages, at the latest after hello_timeout.
@@ -121,7 +121,7 @@ class AttachServer {
     kAttached,   // the handler knows it
     kTransfer,   // the handler knows it as a transfer
     kMailbox,    // or as a mailbox
-    kSeat,       // or as a seat
+    kAgent,      // or as a --ddp member
     kLeaving,    // the handler knows that it leaves
     kLingering,  // ended: the trainer reads the last messages, before the deadline
   };
@@ -152,7 +152,7 @@ class AttachServer {
   void OnMessage(AttachId id, Connection* connection);
   void OnLaterMessage(AttachId id, Connection* connection, std::string payload);
   // attach_server_sides.cc: connections that are no replica.
-  void OnSeatMessage(AttachId id, Connection* connection, const std::string& payload);
+  void OnAgentMessage(AttachId id, Connection* connection, const std::string& payload);
   void OnMailMessage(AttachId id, Connection* connection, const std::string& payload);
   void OnTransferMessage(AttachId id, Connection* connection, const std::string& payload);
 

@@ -42,22 +42,23 @@ void AttachServer::OnMailMessage(AttachId id, Connection* connection, const std:
   handler_->OnMailbox(id, requests[0]);
 }
 
-void AttachServer::OnSeatMessage(AttachId id, Connection* connection, const std::string& payload) {
+void AttachServer::OnAgentMessage(AttachId id, Connection* connection, const std::string& payload) {
   collective::Request request;
   if (!collective::Decode(payload, &request) ||
-      (connection->stage == Stage::kHello) != (request.terms.ask == collective::Ask::kEnter)) {
+      (connection->stage == Stage::kHello) !=
+          (request.options.type == collective::RequestType::kEnter)) {
     return Refuse(id, connection, ReplyCode::kInvalid,
                   "the request of a seat cannot be decoded; install the same release of the daemon "
                   "and the package");
   }
-  connection->stage = Stage::kSeat;
+  connection->stage = Stage::kAgent;
   connection->deadline = absl::InfiniteFuture();
   connection->writer.RaiseLimitBy(collective::kGatherBytesMax);
-  handler_->OnSeatRequest(id, std::move(request));
+  handler_->OnAgentRequest(id, std::move(request));
 }
 
-void AttachServer::SendSeatAnswer(AttachId id, const collective::Answer& answer) {
-  Send(id, MessageType::kSeatAnswer, collective::Encode(answer), {});
+void AttachServer::SendAgentAnswer(AttachId id, const collective::Answer& answer) {
+  Send(id, MessageType::kAgentAnswer, collective::Encode(answer), {});
 }
 
 }  // namespace weightmesh

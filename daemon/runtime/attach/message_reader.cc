@@ -38,7 +38,7 @@ void MessageReader::CheckHeader() {
   } else if (header_.payload_bytes > attach::kPayloadBytesMax) {
     fault_ = Fault::kTooLong;
   } else if (type < attach::MessageType::kAttachRequest ||
-             type > attach::MessageType::kSeatAnswer) {
+             type > attach::MessageType::kAgentAnswer) {
     fault_ = Fault::kHeader;
   }
 }

@@ -359,9 +359,10 @@ void Trainers::OnMailReport(AttachId id, const mail::Report& report) {
   feed_(MailReported{id, report});
 }
 
-void Trainers::Run(const ShowRoster& action) {
+void Trainers::Run(const ShowMembership& action) {
   if (server_ == nullptr) return;
-  server_->SendMail(action.attach, attach::MessageType::kMailRoster, mail::Encode(action.members));
+  server_->SendMail(action.attach, attach::MessageType::kMailMembership,
+                    mail::Encode(action.members));
 }
 
 void Trainers::Run(const PassNote& action) {
@@ -370,12 +371,12 @@ void Trainers::Run(const PassNote& action) {
                     mail::Encode(std::vector{action.note}));
 }
 
-void Trainers::OnSeatRequest(AttachId id, collective::Request request) {
-  feed_(SeatRequested{id, std::make_shared<const collective::Request>(std::move(request))});
+void Trainers::OnAgentRequest(AttachId id, collective::Request request) {
+  feed_(AgentRequested{id, std::make_shared<const collective::Request>(std::move(request))});
 }
 
-void Trainers::Run(const AnswerSeat& action) {
-  if (server_ != nullptr) server_->SendSeatAnswer(action.attach, *action.answer);
+void Trainers::Run(const AnswerAgent& action) {
+  if (server_ != nullptr) server_->SendAgentAnswer(action.attach, *action.answer);
 }
 
 void Trainers::OpenWindow(AttachId id, TransferWindows::Shape shape, Event opened) {

@@ -60,9 +60,9 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void Run(const FreeArena& action);
   void Run(const AssignTask& action);
   void Run(const EndTransfer& action);
-  void Run(const ShowRoster& action);
+  void Run(const ShowMembership& action);
   void Run(const PassNote& action);
-  void Run(const AnswerSeat& action);
+  void Run(const AnswerAgent& action);
 
   // The memory that the action moves.
   MemoryRegion MemoryOf(const StartPull& action) const;
@@ -99,7 +99,7 @@ class Trainers final : public AttachHandler, public SlotKeeper {
   void OnMailbox(AttachId id, const mail::Request& request) override;
   void OnNotes(AttachId id, std::vector<mail::Note> notes) override;
   void OnMailReport(AttachId id, const mail::Report& report) override;
-  void OnSeatRequest(AttachId id, collective::Request request) override;
+  void OnAgentRequest(AttachId id, collective::Request request) override;
   void OnClosed(AttachId id, absl::string_view reason) override;
   void OnRefused(absl::string_view reason) override;
 

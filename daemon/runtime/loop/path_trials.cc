@@ -19,7 +19,7 @@ constexpr Round kTrialRound{1};
 // Above the core's ids, and below the doctor's.
 constexpr uint64_t kFirstTrialId = uint64_t{1} << 62;
 // A trial may take this long, and this many round trips: UCX opens its connection first.
-constexpr absl::Duration kTrialPatience = absl::Seconds(3);
+constexpr absl::Duration kTrialTimeout = absl::Seconds(3);
 constexpr int kTrialRoundTrips = 10;
 // Open trials of one peer over one path. So it cannot use up the sends of the transport.
 constexpr int kTrialSendsMax = 16;
@@ -127,7 +127,7 @@ void PathTrials::Begin(Link* link, DataPath path) {
   if (std::string blocked = options_.why_blocked(path); !blocked.empty()) {
     return End(link, path, std::move(blocked));
   }
-  if (!options_.hooks.check) return Pull(link, path, kTrialPatience);
+  if (!options_.hooks.check) return Pull(link, path, kTrialTimeout);
   const NodeId peer = link->theirs.self.node_id;
   options_.hooks.check(link->theirs, path, [=, this, serial = link->serial](CheckedPath checked) {
     Link* same = Find(peer);
@@ -137,7 +137,7 @@ void PathTrials::Begin(Link* link, DataPath path) {
     } else if (!checked.problem.empty()) {
       End(same, path, std::move(checked.problem));
     } else {
-      Pull(same, path, kTrialPatience + kTrialRoundTrips * checked.round_trip);
+      Pull(same, path, kTrialTimeout + kTrialRoundTrips * checked.round_trip);
     }
     Advance(peer);
   });

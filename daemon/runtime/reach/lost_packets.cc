@@ -24,9 +24,9 @@ namespace {
 // With the headers of IP and TCP: the MTUs of common tunnels and networks.
 constexpr int kPacketSizes[] = {576,  1000, 1200, 1280, 1340, 1380, 1400,
                                 1420, 1450, 1480, 1500, 4000, 9000};
-constexpr absl::Duration kPortPatience = absl::Milliseconds(1500);
+constexpr absl::Duration kPortTimeout = absl::Milliseconds(1500);
 // TCP repeats a packet three times within this time and this many round trips.
-constexpr absl::Duration kPacketPatience = absl::Milliseconds(1500);
+constexpr absl::Duration kPacketTimeout = absl::Milliseconds(1500);
 constexpr int kPacketRoundTrips = 8;
 
 struct Packet {
@@ -78,9 +78,9 @@ std::vector<Packet> SendPackets(const addrinfo& to, const std::vector<int>& size
       packets.push_back({bytes, std::move(opened)});
     }
   }
-  absl::Duration round_trip = kPortPatience;
+  absl::Duration round_trip = kPortTimeout;
   for (Packet& packet : packets) {
-    const int error = AwaitConnection(packet.socket, began + kPortPatience);
+    const int error = AwaitConnection(packet.socket, began + kPortTimeout);
     findings->refuses |= error == ECONNREFUSED;
     if (error != 0) continue;
     findings->accepts = true;
@@ -88,7 +88,7 @@ std::vector<Packet> SendPackets(const addrinfo& to, const std::vector<int>& size
     SendPacket(to.ai_family, speaks_tls, &packet);
   }
   std::erase_if(packets, [](const Packet& packet) { return !packet.is_sent; });
-  const absl::Time until = absl::Now() + kPacketPatience + kPacketRoundTrips * round_trip;
+  const absl::Time until = absl::Now() + kPacketTimeout + kPacketRoundTrips * round_trip;
   while (!std::ranges::all_of(packets, &Packet::has_arrived) && absl::Now() < until) {
     absl::SleepFor(absl::Milliseconds(10));
     for (Packet& packet : packets) packet.has_arrived |= IsAcknowledged(packet);

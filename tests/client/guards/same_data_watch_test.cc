@@ -19,7 +19,7 @@ constexpr size_t kTensors = 8;
 
 // Replicas whose steps have a common part, and a part of their own.
 struct Scene {
-  SameDataTerms terms;
+  SameDataOptions terms;
   double own_share = 1e-6;  // of a step
   double step = 1e-3;       // the weights have the size 0.1
   float drift = 0;          // a common step that is the same in all rounds
@@ -140,7 +140,7 @@ TEST(SameDataWatchTest, EveryWireTellsRoundingFromData) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
     for (const uint32_t fragments : {1U, 4U}) {
       SCOPED_TRACE(testing::Message() << static_cast<int>(wire) << ", " << fragments);
-      const SameDataTerms terms = {.wire = wire, .fragments = fragments};
+      const SameDataOptions terms = {.wire = wire, .fragments = fragments};
       ExpectFinding({.terms = terms, .own_share = 0}, 12);
       ExpectFinding({.terms = terms, .own_share = 1e-5}, 12);
       ExpectNone({.terms = terms, .own_share = 1});
@@ -225,7 +225,7 @@ TEST(SameDataWatchTest, ItSeldomLooksAtAHealthyRun) {
 }
 
 TEST(SameDataWatchTest, WithoutLockstepTheFirstRoundDecides) {
-  const SameDataTerms terms = {.is_lockstep = false};
+  const SameDataOptions terms = {.is_lockstep = false};
   ExpectFinding({.terms = terms}, 1);
   ExpectNone({.terms = terms, .own_share = 1});
   ExpectNone({.terms = terms, .own_share = 1, .step = 1e-5, .first_jump = 0.2});

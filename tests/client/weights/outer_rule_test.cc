@@ -16,9 +16,9 @@ namespace weightmesh::client {
 namespace {
 
 constexpr uint32_t kSeeds = 20;
-constexpr OuterTerms kChosen = {true, 30, {}, {}};
-constexpr OuterTerms kGiven = {true, 30, 0.55, 0.85};
-constexpr OuterTerms kNone = {true, 30, 1, 0};
+constexpr OuterOptions kChosen = {true, 30, {}, {}};
+constexpr OuterOptions kGiven = {true, 30, 0.55, 0.85};
+constexpr OuterOptions kNone = {true, 30, 1, 0};
 
 double GainOf(const OuterStep& step) { return step.rate / (step.rate - step.lead); }
 
@@ -28,7 +28,7 @@ class Training {
   using Script = std::function<void(std::vector<float>*)>;
 
   // A turn covers the share `pull` of the way to `best`.
-  Training(const OuterTerms& terms, uint32_t seed, float pull, float noise)
+  Training(const OuterOptions& terms, uint32_t seed, float pull, float noise)
       : terms_(terms), random_(seed), pull_(pull), noise_(noise) {
     rule_.Add("layer", kPartSamplesMax);
     for (float& value : x) value = Noise();
@@ -89,7 +89,7 @@ class Training {
     }
   }
 
-  const OuterTerms terms_;
+  const OuterOptions terms_;
   std::mt19937 random_;
   const float pull_;
   const float noise_;

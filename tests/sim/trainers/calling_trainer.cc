@@ -160,7 +160,7 @@ void CallingTrainer::Meet(bool first) {
 
 void CallingTrainer::EndMeeting() {
   const UpdatePage& page = arena_->page;
-  const MeetingState state = page.meeting.state;
+  const ConsensusState state = page.meeting.state;
   const bool has_begun = first_round_ != kNoRound;
   if (!client::EndsWithoutMean(state) &&
       !(has_begun && page.agreed_at >= first_round_ && round_ >= page.agreed_at)) {
@@ -173,7 +173,7 @@ void CallingTrainer::EndMeeting() {
   }
   CallReport& report = calls_.back();
   report.longest_wait = std::max(report.longest_wait, now_ - called_at_);
-  if (state == MeetingState::kUnchanged) return EndCall(true);
+  if (state == ConsensusState::kUnchanged) return EndCall(true);
   const client::Conclusion conclusion =
       client::Conclude(caller_, {state, Worse(page.meeting.census, keeper_.census())},
                        page.agreed_replicas, page.agreed_step);

@@ -35,7 +35,7 @@ class MailTrainer {
 
   uint64_t id() const { return self_; }
   bool is_freed() const { return window_->freed; }
-  const std::vector<mail::Member>& roster() const { return roster_; }
+  const std::vector<mail::Member>& membership() const { return membership_; }
   std::map<uint64_t, uint64_t>& bytes_from() { return bytes_from_; }
 
  private:
@@ -50,11 +50,11 @@ class MailTrainer {
 
   void On(const Action& action) {
     if (hangs_ || std::holds_alternative<EndTransfer>(action)) return;
-    if (const auto* shown = std::get_if<ShowRoster>(&action)) roster_ = shown->members;
+    if (const auto* shown = std::get_if<ShowMembership>(&action)) membership_ = shown->members;
     if (const auto* passed = std::get_if<PassNote>(&action)) Take(passed->note);
     for (uint32_t datagrams = 1; datagrams <= kDatagramsOfPeer; ++datagrams) {
-      for (size_t k = 0; k < roster_.size(); ++k) {
-        const uint64_t peer = roster_[(k + node_.index()) % roster_.size()].id;
+      for (size_t k = 0; k < membership_.size(); ++k) {
+        const uint64_t peer = membership_[(k + node_.index()) % membership_.size()].id;
         if (peer != self_ && unsent_[peer] < datagrams && !free_slots_.empty()) Send(peer);
       }
     }
@@ -86,7 +86,7 @@ class MailTrainer {
   const std::shared_ptr<SimArena> window_ = std::make_shared<SimArena>(ReplicaId{}, 0, 0);
   AttachId attach_{};
   bool hangs_ = false;
-  std::vector<mail::Member> roster_;
+  std::vector<mail::Member> membership_;
   std::vector<uint32_t> free_slots_;
   std::map<uint64_t, uint32_t> unsent_;
   std::map<uint64_t, uint64_t> bytes_from_;

@@ -3,7 +3,7 @@
 
 #include "absl/strings/numbers.h"
 #include "absl/strings/strip.h"
-#include "daemon/core/messages/letter.h"
+#include "daemon/core/messages/member_message.h"
 #include "tests/sim/world/data_plane.h"
 #include "tests/sim/world/node.h"
 
@@ -139,18 +139,18 @@ void ControlPlane::Probe(uint32_t node, const struct Probe& action) {
   Start(std::move(call));
 }
 
-void ControlPlane::PassLetter(uint32_t node, const SendLetter& action) {
+void ControlPlane::PassLetter(uint32_t node, const SendMemberMessage& action) {
   const auto callee = IndexOf(*world_, action.address);
   Call call{node, callee, action.timeout, nullptr, nullptr};
   call.serve = [this, callee, action](const Reply& reply) {
     SimNode* const peer = world_->nodes[*callee];
-    const bool is_taken = !IsAnother(action.letter->meant_for, peer) &&
-                          peer->core().Knows(action.letter->self.node_id);
-    if (is_taken) peer->Step(LetterReceived{action.letter});
-    reply(LetterEnded{action.attach, action.call, is_taken});
+    const bool is_taken = !IsAnother(action.message->meant_for, peer) &&
+                          peer->core().Knows(action.message->self.node_id);
+    if (is_taken) peer->Step(MemberMessageReceived{action.message});
+    reply(MemberMessageEnded{action.attach, action.call, is_taken});
   };
   call.fail = [action](const std::string&) -> Event {
-    return LetterEnded{action.attach, action.call, false};
+    return MemberMessageEnded{action.attach, action.call, false};
   };
   Start(std::move(call));
 }

@@ -119,9 +119,9 @@ class SimNode final : public SlotKeeper {
   void Run(const CutOff& action);
   void Run(const FreeArena& action);
   void Run(const AssignTask& action) { transfers_.at(action.attach)(action); }
-  void Run(const ShowRoster& action) { transfers_.at(action.attach)(action); }
+  void Run(const ShowMembership& action) { transfers_.at(action.attach)(action); }
   void Run(const PassNote& action) { transfers_.at(action.attach)(action); }
-  void Run(const AnswerSeat& action) { transfers_.at(action.attach)(action); }
+  void Run(const AnswerAgent& action) { transfers_.at(action.attach)(action); }
   void Run(const EndTransfer& action) { transfers_.at(action.attach)(action); }
   void Run(const StartPull& action) { data_->StartPull(index_, action); }
   void Run(const CancelPull& action) { data_->CancelPull(index_, action.request_id); }
@@ -137,7 +137,7 @@ class SimNode final : public SlotKeeper {
   void Run(const AnswerGossip& action) { control_->Answer(action); }
   void Run(const swim::AnswerIndirectProbe& action) { control_->Answer(action); }
   void Run(const Connect& action) { control_->Connect(index_, action); }
-  void Run(const SendLetter& action) { control_->PassLetter(index_, action); }
+  void Run(const SendMemberMessage& action) { control_->PassLetter(index_, action); }
   void Run(const KeepMembers& action) { kept_members_ = action.members; }
   void Run(const KeepGeneration& action) { kept_generation_ = action.generation; }
   void Run(const Drained& action);

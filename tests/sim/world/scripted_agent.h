@@ -21,14 +21,14 @@ struct Script {
   uint64_t steps = 40;
   absl::Duration step_time = absl::Milliseconds(100);
   uint64_t gathers_every = 1;  // steps; 0: never
-  uint64_t gates_every = 1;
-  uint64_t meets_every = 0;             // and at the end
+  uint64_t barriers_every = 1;
+  uint64_t averages_every = 0;          // and at the end
   absl::Duration evaluation_time = {};  // after each of its own meetings
   absl::Duration load_time = {};
   size_t padding_bytes = 0;
   uint64_t source = kNone;
-  uint64_t patience_ms = 0;
-  bool is_movable = false;
+  uint64_t timeout_ms = 0;
+  bool is_joinable = false;
   bool restarts = false;
   uint64_t saved_step = 0;
   absl::Duration setup_time = {};  // between the first gather and the training
@@ -41,13 +41,17 @@ class ScriptedAgent {
  public:
   using Values = std::map<uint32_t, std::string>;
 
-  ScriptedAgent(sim::Simulator* sim, uint32_t node, uint64_t id, uint64_t wish, const Script& given)
+  ScriptedAgent(sim::Simulator* sim, uint32_t node, uint64_t id, uint64_t requested_rank,
+                const Script& given)
       : script(given),
-        place{.id = id, .machines = given.machines, .ranks = given.ranks, .seat = wish},
+        position{.id = id,
+                 .machines = given.machines,
+                 .ranks = given.ranks,
+                 .node_rank = requested_rank},
         sim_(*sim),
         node_(sim->node(node)) {
     then_ = [this] {
-      if (place.first_gate == kNone) return Join();
+      if (position.first_barrier == kNone) return Join();
       Sleep(script.load_time, [this] { Gather([this] { SetUp(); }); });
     };
     Connect();
@@ -55,15 +59,15 @@ class ScriptedAgent {
 
   // Also after the daemon's restart.
   void Connect() {
-    ++place.connections;
+    ++position.connections;
     attach_ = node_.OpenWindow(nullptr, [this](const Action& action) {
-      node_.process().PostToSelf({}, [this, answer = std::get<AnswerSeat>(action).answer] {
+      node_.process().PostToSelf({}, [this, answer = std::get<AnswerAgent>(action).answer] {
         if (!is_over) Take(*answer);
       });
     });
     is_entering_ = true;
-    Send({.terms = {.saved_step = script.saved_step},
-          .place = place,
+    Send({.options = {.saved_step = script.saved_step},
+          .position = position,
           .present = present,
           .value = absl::StrCat("host", node_.index())});
   }
@@ -71,18 +75,19 @@ class ScriptedAgent {
     is_over = true;
     node_.Post({}, TrainerGone{attach_});
   }
-  std::string ValueOf(uint64_t seat, const Key& key) const {
-    std::string value = absl::StrCat(seat, " ", key.count, " ", key.step);
-    for (size_t k = 0; k < script.padding_bytes; ++k) value += static_cast<char>(k % 251 + seat);
+  std::string ValueOf(uint64_t node_rank, const Key& key) const {
+    std::string value = absl::StrCat(node_rank, " ", key.count, " ", key.step);
+    for (size_t k = 0; k < script.padding_bytes; ++k)
+      value += static_cast<char>(k % 251 + node_rank);
     return value;
   }
 
   Script script;
-  Place place;
+  MemberPosition position;
   std::vector<uint32_t> present;
   uint64_t step = 0;
   std::map<Key, Values> results;
-  std::vector<Key> meetings;  // in their order
+  std::vector<Key> averages;  // in their order
   std::vector<absl::Duration> waits;
   std::vector<std::string> notices;
   Answer last;
@@ -97,10 +102,10 @@ class ScriptedAgent {
     Sleep(script.setup_time, [this] { Begin(); });
   }
   void Begin() {
-    Put({Ask::kBegin}, script.is_movable ? "memo" : "", [this] { Step(); });
+    Put({RequestType::kBegin}, script.is_joinable ? "memo" : "", [this] { Step(); });
   }
   void Join() {
-    Put({Ask::kJoin}, "", [this] {
+    Put({RequestType::kJoin}, "", [this] {
       step = last.key.step;
       count_ = std::stoull(last.values.begin()->second);
       Begin();
@@ -108,7 +113,7 @@ class ScriptedAgent {
   }
   void Step() {
     if (step >= script.steps) {
-      return Put({Ask::kFinish}, "", [this] {
+      return Put({RequestType::kFinish}, "", [this] {
         has_finished = true;
         Kill();
       });
@@ -119,18 +124,18 @@ class ScriptedAgent {
         IsDue(script.gathers_every) ? Gather([this] { Evaluate(); }) : Evaluate();
       });
     };
-    IsDue(script.gates_every) ? Put({Ask::kGate, {count_}}, "", train) : train();
+    IsDue(script.barriers_every) ? Put({RequestType::kBarrier, {count_}}, "", train) : train();
   }
   void Evaluate() {
-    const Key key{count_, Purpose::kMeeting, step};
-    if (!(IsDue(script.meets_every) || step == script.steps) || results.contains(key))
+    const Key key{count_, Purpose::kAverage, step};
+    if (!(IsDue(script.averages_every) || step == script.steps) || results.contains(key))
       return Step();
-    Put({Ask::kGather, key}, ValueOf(place.seat, key),
+    Put({RequestType::kGather, key}, ValueOf(position.node_rank, key),
         [this] { Sleep(script.evaluation_time, [this] { Step(); }); });
   }
   void Gather(const Then& then) {
-    Put({.ask = Ask::kGather, .key = {count_}, .source = script.source},
-        ValueOf(place.seat, {count_}), [this, then, begun = sim_.elapsed()] {
+    Put({.type = RequestType::kGather, .key = {count_}, .source = script.source},
+        ValueOf(position.node_rank, {count_}), [this, then, begun = sim_.elapsed()] {
           if (++count_ % script.block != 0 && count_ % script.block < script.pieces)
             return Gather(then);
           count_ += script.block - script.pieces;
@@ -146,37 +151,38 @@ class ScriptedAgent {
       if (!is_over) std::exchange(then_, nullptr)();
     });
   }
-  void Put(Terms terms, std::string value, Then then) {
-    terms.step = step;
-    terms.step_us = absl::ToInt64Microseconds(script.step_time);
-    terms.patience_ms = script.patience_ms;
-    terms.restarts = script.restarts ? 1 : 0;
-    terms.saved_step = script.saved_step;
-    open_.emplace_back(Request{.terms = terms, .value = std::move(value)}, std::move(then));
+  void Put(RequestOptions options, std::string value, Then then) {
+    options.step = step;
+    options.step_us = absl::ToInt64Microseconds(script.step_time);
+    options.timeout_ms = script.timeout_ms;
+    options.restarts = script.restarts ? 1 : 0;
+    options.saved_step = script.saved_step;
+    open_.emplace_back(Request{.options = options, .value = std::move(value)}, std::move(then));
     Send(open_.back().first);
   }
   void Send(const Request& request) {
-    node_.Post({}, SeatRequested{attach_, std::make_shared<const Request>(request)});
+    node_.Post({}, AgentRequested{attach_, std::make_shared<const Request>(request)});
   }
   void Take(const Answer& answer) {
-    if (answer.reply == Reply::kNotice) return notices.push_back(answer.text);
+    if (answer.type == AnswerType::kNotice) return notices.push_back(answer.text);
     last = answer;
-    place = answer.place;
+    position = answer.position;
     present = answer.present;
-    if (answer.reply >= Reply::kRefused) return Kill();
+    if (answer.type >= AnswerType::kRefused) return Kill();
     if (std::exchange(is_entering_, false)) {
       return open_.empty() ? std::exchange(then_, nullptr)() : Send(open_.back().first);
     }
-    const bool is_welcome = answer.key.purpose == Purpose::kWelcome;
-    if (answer.reply == Reply::kSummons) {
-      return Put({Ask::kGather, answer.key},
-                 is_welcome ? absl::StrCat(count_) : ValueOf(place.seat, answer.key),
+    const bool is_join_state = answer.key.purpose == Purpose::kJoinState;
+    if (answer.type == AnswerType::kGatherFirst) {
+      return Put({RequestType::kGather, answer.key},
+                 is_join_state ? absl::StrCat(count_) : ValueOf(position.node_rank, answer.key),
                  [this] { Send(open_.back().first); });
     }
     const auto [request, then] = std::move(open_.back());
     open_.pop_back();
-    if (request.terms.ask == Ask::kGather && !is_welcome) results[answer.key] = answer.values;
-    if (answer.key.purpose == Purpose::kMeeting) meetings.push_back(answer.key);
+    if (request.options.type == RequestType::kGather && !is_join_state)
+      results[answer.key] = answer.values;
+    if (answer.key.purpose == Purpose::kAverage) averages.push_back(answer.key);
     then();
   }
 

@@ -28,13 +28,13 @@ struct Attendee {
   bool calls = false;  // info->attendance.call is a call that has not ended
 };
 
-struct MeetingTimes {
+struct ConsensusTimes {
   absl::Duration patience;
   absl::Duration waited;
-  absl::Duration waited_as_half;  // since Meeting::has_half is true
+  absl::Duration waited_as_half;  // since ConsensusDecision::has_half is true
 };
 
-struct Meeting {
+struct ConsensusDecision {
   enum class Next : uint8_t {
     kWait,
     kClose,
@@ -56,8 +56,8 @@ struct Meeting {
 };
 
 // What the caller `attendees[own]` does now.
-Meeting DecideMeeting(absl::Span<const Attendee> attendees, uint32_t own,
-                      const MeetingTimes& times);
+ConsensusDecision DecideConsensus(absl::Span<const Attendee> attendees, uint32_t own,
+                                  const ConsensusTimes& times);
 
 // The step at which the run waits, if its callers are at least half of it and outnumber those that
 // have passed them. A caller that is ahead, new or outdated does not stand for the run.

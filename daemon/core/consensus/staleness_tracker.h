@@ -1,4 +1,5 @@
-// Standing: whether a local replica's weights still hold the training of its run. Core thread.
+// StalenessTracker: whether a local replica's weights still hold the training of its run. Core
+// thread.
 //
 // The weights are *outdated* if the replica waits in a consensus, and others have trained on for as
 // long as a standstill lasts (core/run/standstill_watch.h), unless most have stayed with it.
@@ -18,7 +19,7 @@
 #include "daemon/core/consensus/head_start.h"
 #include "daemon/core/consensus/overrun.h"
 #include "daemon/core/round/step_context.h"
-#include "daemon/core/run/meeting.h"
+#include "daemon/core/run/consensus_decision.h"
 #include "daemon/core/run/run.h"
 #include "daemon/core/run/standstill_watch.h"
 
@@ -27,10 +28,10 @@ namespace weightmesh {
 // The highest step of `run`, if weights of `step` lack its training or its last consensus; else 0.
 uint64_t FindMissedStep(const Run& run, uint64_t step);
 
-class Standing {
+class StalenessTracker {
  public:
   // The pointers must outlive this. All methods require that `replica` is a member of the run.
-  Standing(ReplicaId replica, Run* run, StepContext* context, StandstillWatch* standstill)
+  StalenessTracker(ReplicaId replica, Run* run, StepContext* context, StandstillWatch* standstill)
       : replica_(replica),
         run_(run),
         context_(context),
@@ -48,7 +49,7 @@ class Standing {
   // The replica follows a tree whose mean has `step`.
   void Averages(uint64_t step);
   // A consensus has given the replica the common weights. Without a `meeting` it was one of all.
-  void Agreed(Round last, const std::optional<Meeting>& meeting);
+  void Agreed(Round last, const std::optional<ConsensusDecision>& meeting);
   // Nobody has come to its consensus.
   void StayedAlone();
   void NoteMissedStep(uint64_t step) { missed_step_ = step; }

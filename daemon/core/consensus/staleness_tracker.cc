@@ -1,5 +1,5 @@
 // Compares the step that a replica has received with those that the others have reached.
-#include "daemon/core/consensus/standing.h"
+#include "daemon/core/consensus/staleness_tracker.h"
 
 #include <algorithm>
 #include <utility>
@@ -43,18 +43,18 @@ uint64_t FindMissedStep(const Run& run, uint64_t step) {
   return missed;
 }
 
-void Standing::Join(bool returns) {
+void StalenessTracker::Join(bool returns) {
   head_start_.Join(returns);
   overrun_.Join();
 }
 
-void Standing::Trained(uint64_t stop) {
+void StalenessTracker::Trained(uint64_t stop) {
   head_start_.Trained(stop);
   overrun_.Trained(stop);
   overrun_.Update();
 }
 
-void Standing::BeginConsensus(uint64_t step, bool is_outdated) {
+void StalenessTracker::BeginConsensus(uint64_t step, bool is_outdated) {
   knows_step_ = step != 0;
   standstill_->StepReached(step);
   own().is_outdated |= is_outdated;
@@ -62,18 +62,18 @@ void Standing::BeginConsensus(uint64_t step, bool is_outdated) {
 
 // A trainer that calls early within its loop may do so again and again. Each time its weights would
 // hold the mean back, so they count only if they are nearly new.
-uint64_t Standing::OutdatedAt(bool is_within_loop) const {
+uint64_t StalenessTracker::OutdatedAt(bool is_within_loop) const {
   if (!knows_step_) return UINT64_MAX;
   const uint64_t step = head_start_.is_ahead() ? head_start_.run_step() : standstill_->step();
   return step + standstill_->StepsOfStandstill() / (is_within_loop ? 4 : 1);
 }
 
-void Standing::Averages(uint64_t step) {
+void StalenessTracker::Averages(uint64_t step) {
   own().is_outdated = own().attendance.call.outdated_at <= step;
   head_start_.Averages(step);
 }
 
-void Standing::Agreed(Round last, const std::optional<Meeting>& meeting) {
+void StalenessTracker::Agreed(Round last, const std::optional<ConsensusDecision>& meeting) {
   ReplicaInfo& info = own();
   const bool was_outdated = std::exchange(info.is_outdated, false);
   if (meeting.has_value()) {
@@ -88,11 +88,11 @@ void Standing::Agreed(Round last, const std::optional<Meeting>& meeting) {
   overrun_.Agreed(last, info.attendance.agreed_step);
 }
 
-void Standing::StayedAlone() {
+void StalenessTracker::StayedAlone() {
   own().is_outdated = knows_step_ && standstill_->MissedSteps(context_->LeadOf(*run_).step);
 }
 
-bool Standing::HaveMostStayed() const {
+bool StalenessTracker::HaveMostStayed() const {
   if (own().is_outdated) return false;
   const uint64_t near = standstill_->StepsOfStandstill();
   int surplus = 0;
@@ -106,7 +106,7 @@ bool Standing::HaveMostStayed() const {
   return surplus > 0;
 }
 
-void Standing::Update(bool waits) {
+void StalenessTracker::Update(bool waits) {
   ReplicaInfo& info = own();
   if (info.record.lineage == 0 || run_->config().is_transfer) return;
   head_start_.Update();
@@ -148,17 +148,17 @@ void Standing::Update(bool waits) {
                                   of_present, ": it will get their weights")});
 }
 
-Census Standing::census() const {
+Census StalenessTracker::census() const {
   if (run_->config().is_transfer) return {};
   const bool lacks_model = is_outdated() || missed_step_ != 0 || overrun_.overruns();
   return lacks_model ? Census{0, std::max(run_->live_replicas(), 1U)} : run_->survivors();
 }
 
-bool Standing::is_apart() const {
+bool StalenessTracker::is_apart() const {
   return head_start_.is_ahead() || JudgeModel(census()) == ModelOf::kMinority;
 }
 
-const ReplicaInfo* Standing::FindWaiter() const {
+const ReplicaInfo* StalenessTracker::FindWaiter() const {
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& info = member.info;
     const bool waits = info.is_outdated && AwaitsTree(info) && TakesPart(info.state);

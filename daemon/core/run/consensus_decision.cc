@@ -1,5 +1,5 @@
 // The rules of a meeting, one function each.
-#include "daemon/core/run/meeting.h"
+#include "daemon/core/run/consensus_decision.h"
 
 #include <algorithm>
 #include <iterator>
@@ -80,7 +80,7 @@ bool HasMissed(Attendees attendees, const Attendee& own) {
 }
 
 // Whether half of the run, which calls at `step`, may go on without `other`.
-bool IsExcused(const Attendee& other, uint64_t step, const MeetingTimes& times) {
+bool IsExcused(const Attendee& other, uint64_t step, const ConsensusTimes& times) {
   if (other.calls) return true;
   if (times.waited_as_half < kPassedWait) return false;
   if (IsNewcomer(other)) return true;
@@ -90,9 +90,9 @@ bool IsExcused(const Attendee& other, uint64_t step, const MeetingTimes& times) 
 
 // The members are those that pass `is_member`.
 template <typename Test>
-Meeting PlanMean(Attendees attendees, const Test& is_member, Meeting meeting) {
+ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, ConsensusDecision meeting) {
   const std::vector<Attendee> members = SelectAttendees(attendees, is_member);
-  meeting.next = Meeting::Next::kAverage;
+  meeting.next = ConsensusDecision::Next::kAverage;
   meeting.step = CommonStep(members);
   meeting.are_equal = true;
   uint64_t outdated_at = 0;
@@ -148,13 +148,13 @@ std::optional<uint64_t> StepOfWaitingRun(Attendees attendees) {
   return step;
 }
 
-Meeting DecideMeeting(Attendees attendees, uint32_t own, const MeetingTimes& times) {
+ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const ConsensusTimes& times) {
   const Attendee& self = attendees[own];
   if (StillHolds(attendees, self, times.waited)) {
-    return {Meeting::Next::kUnchanged, "its weights are those of the last consensus"};
+    return {ConsensusDecision::Next::kUnchanged, "its weights are those of the last consensus"};
   }
   if (HasMissed(attendees, self)) {
-    return {Meeting::Next::kMissed, "the others have had this consensus already"};
+    return {ConsensusDecision::Next::kMissed, "the others have had this consensus already"};
   }
   const uint64_t step = CommonStep(SelectAttendees(attendees, &Attendee::calls));
   const bool is_for_later = AwaitsLaterStop(self, step);
@@ -162,7 +162,7 @@ Meeting DecideMeeting(Attendees attendees, uint32_t own, const MeetingTimes& tim
     return each.calls && AwaitsLaterStop(each, step) == is_for_later;
   };
   const std::vector<Attendee> callers = SelectAttendees(attendees, is_caller);
-  Meeting meeting;
+  ConsensusDecision meeting;
   meeting.has_half =
       !is_for_later && JudgeModel(CountCallers(attendees, callers)) != ModelOf::kMinority;
 
@@ -197,7 +197,7 @@ Meeting DecideMeeting(Attendees attendees, uint32_t own, const MeetingTimes& tim
   } else {
     return meeting;
   }
-  meeting.next = Meeting::Next::kClose;
+  meeting.next = ConsensusDecision::Next::kClose;
   return meeting;
 }
 

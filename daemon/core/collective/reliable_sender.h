@@ -1,5 +1,5 @@
-// Courier: sends one seat's status and notes to other seats, again and again until they have
-// arrived; core thread.
+// ReliableSender: sends one member's status and notes to other members, again and again until they
+// have arrived; core thread.
 #pragma once
 
 #include <cstdint>
@@ -10,32 +10,32 @@
 
 #include "daemon/core/collective/script_state.h"
 #include "daemon/core/mail/send_window.h"
-#include "daemon/core/messages/letter.h"
+#include "daemon/core/messages/member_message.h"
 #include "daemon/core/node/node_context.h"
 
 namespace weightmesh::collective {
 
-// A node, and Letter::to.
+// A node, and MemberMessage::to.
 using Address = std::pair<NodeId, uint64_t>;
 
-class Courier {
+class ReliableSender {
  public:
-  // The pointers must outlive this. Letters to this node go into `local`.
-  Courier(AttachId attach, NodeContext* context, std::deque<SendLetter>* local)
+  // The pointers must outlive this. Messages to this node go into `local`.
+  ReliableSender(AttachId attach, NodeContext* context, std::deque<SendMemberMessage>* local)
       : attach_(attach), context_(context), local_(local) {}
 
   // The status goes there with the next Flush. Forgets what was under way.
-  void Open(const Address& address) { lines_[address] = {.number = ++last_number_}; }
-  void Close(const Address& address) { lines_.erase(address); }
-  bool IsOpen(const Address& address) const { return lines_.contains(address); }
+  void Open(const Address& address) { channels_[address] = {.number = ++last_number_}; }
+  void Close(const Address& address) { channels_.erase(address); }
+  bool IsOpen(const Address& address) const { return channels_.contains(address); }
 
   void Post(const Address& address, Note note);
-  // All known seats get the status. Unless it is urgent, it waits for earlier letters to arrive.
+  // All known members get the status. Unless it is urgent, it waits for earlier messages to arrive.
   void Announce(bool is_urgent);
-  void Flush(const SeatStatus& status);
+  void Flush(const MemberStatus& status);
   void Ended(uint64_t call, bool has_arrived);
 
-  // Whether all known seats have all that is meant for them.
+  // Whether all known members have all that is meant for them.
   bool IsDone() const;
   // The usual time of a call.
   absl::Duration delay() const { return delay_; }
@@ -43,7 +43,7 @@ class Courier {
 
  private:
   enum class Due : uint8_t { kNo, kSoon, kNow };
-  struct Line {
+  struct Channel {
     uint64_t number = 0;
     Due status = Due::kNow;
     std::deque<Note> notes = {};
@@ -52,20 +52,20 @@ class Courier {
     uint64_t confirmed_bytes = 0;
   };
   struct Call {
-    std::shared_ptr<const Letter> letter;
-    uint64_t line = 0;
+    std::shared_ptr<const MemberMessage> message;
+    uint64_t channel = 0;
     uint64_t bytes = 0;
     absl::Time sent_at;
   };
 
-  // Returns whether a letter has left.
-  bool Send(const Address& address, Line& line, const SeatStatus& status);
+  // Returns whether a message has left.
+  bool Send(const Address& address, Channel& channel, const MemberStatus& status);
   uint64_t BytesUnderWay() const;
 
   const AttachId attach_;
   NodeContext* const context_;
-  std::deque<SendLetter>* const local_;
-  std::map<Address, Line> lines_;
+  std::deque<SendMemberMessage>* const local_;
+  std::map<Address, Channel> channels_;
   std::map<uint64_t, Call> calls_;
   uint64_t last_number_ = 0;  // of a line or a call
   Address last_served_{context_->self().node_id, 0};

@@ -1,0 +1,325 @@
+// The rules for members, and the words of a refusal.
+#include "daemon/core/collective/rank_assignment.h"
+
+#include <algorithm>
+#include <set>
+#include <tuple>
+#include <utility>
+
+#include "absl/strings/str_cat.h"
+
+namespace weightmesh::collective {
+namespace {
+
+// Machines that fail together have all left within this time, and may begin a new world.
+constexpr absl::Duration kFailTogether = absl::Seconds(8);
+// By then the others have noticed that a member's last holder is dead.
+constexpr absl::Duration kFreeRankTimeout = absl::Seconds(40);
+// By then a candidate has heard of the other machines.
+constexpr absl::Duration kNoticeDelay = absl::Seconds(3);
+
+bool Fits(const MemberPosition& guest, const MemberPosition& host) {
+  return guest.machines == host.machines && (guest.ranks == 0 || guest.ranks == host.ranks);
+}
+
+// The member that a machine holds, or that its agent has asked for.
+uint64_t RequestedRankOf(const MemberStatus& status) {
+  return status.volunteers ? kNone : status.position.node_rank;
+}
+
+// Of the candidates for node rank 0, the lowest one gets it.
+auto OrderForRank0(const MemberStatus& status) {
+  const uint64_t requested_rank = RequestedRankOf(status);
+  return std::tuple(requested_rank, requested_rank == 0 ? 0 : kNone - status.saved_step,
+                    status.position.id);
+}
+
+}  // namespace
+
+Answer ClosedWorld() {
+  return {.type = AnswerType::kExcluded,
+          .text =
+              "the others train on without this machine, because a script's own loop cannot be "
+              "moved to their step. To use all machines again, run `weightmesh stop`, and start "
+              "all of them with the script's own option to resume. With --max-restarts on all "
+              "machines, they restart by themselves when one returns"};
+}
+
+std::vector<const RemoteMember*> RankAssignment::Candidates() const {
+  std::vector<const RemoteMember*> found;
+  for (const auto& [id, other] : membership_.all()) {
+    if (other.epoch != 0 && !other.position().has_rank() && Fits(other.position(), own_.position)) {
+      found.push_back(&other);
+    }
+  }
+  return found;
+}
+
+std::vector<const RemoteMember*> RankAssignment::Holders() const {
+  std::vector<const RemoteMember*> found;
+  for (const auto& [id, other] : membership_.all()) {
+    if (other.epoch != 0 && other.position().has_rank()) found.push_back(&other);
+  }
+  return found;
+}
+
+size_t RankAssignment::Count() const {
+  return 1 + std::ranges::count_if(membership_.all(),
+                                   [](const auto& each) { return each.second.epoch != 0; });
+}
+
+bool RankAssignment::HasLoop(Loop loop) const {
+  return std::ranges::any_of(Holders(), [loop](const RemoteMember* other) {
+    return other->status.loop == loop && !other->status.has_finished;
+  });
+}
+
+bool RankAssignment::IsClosed() const { return HasLoop(Loop::kPlain); }
+
+bool RankAssignment::IsRestartable() const { return HasLoop(Loop::kRestartable) && !IsClosed(); }
+
+bool RankAssignment::IsLoading() const {
+  return std::ranges::any_of(Holders(), [](const RemoteMember* other) {
+    const MemberStatus& status = other->status;
+    return status.loop == Loop::kNotBegun && status.position.count > 0 && !status.has_finished;
+  });
+}
+
+void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
+  MemberPosition& position = own_.position;
+  position.generation = host.generation;
+  position.ranks = host.ranks;
+  position.node_rank = grant.node_rank;
+  position.tenure = grant.tenure;
+  position.first_barrier = grant.is_late ? kNone : 0;
+  own_.volunteers = false;
+  join_info = grant.join_info;
+  membership_.Expect(grant.present);
+  sender_->Announce(/*is_urgent=*/true);
+}
+
+void RankAssignment::Take(const RemoteMember& from, const Grant& grant) {
+  const MemberPosition& position = own_.position;
+  if (position.has_rank() || !Fits(position, from.position()) ||
+      grant.node_rank >= position.machines)
+    return;
+  TakeRank(from.position(), grant);
+}
+
+void RankAssignment::Advance(absl::Time now) {
+  const MemberPosition& position = own_.position;
+  if (!position.has_rank()) {
+    Volunteer(now);
+    const bool is_free = !WhyNoRankIsFree().has_value();
+    if (is_free) rank_free_at_ = now;
+    if (!is_free || !IsRestartable()) awaits_restart_since_ = now;
+  }
+  const std::vector<const RemoteMember*> candidates = Candidates();
+  if (!position.has_rank()) {
+    const auto goes_first = [&](const RemoteMember* other) {
+      return other->position().node_rank == 0 && other->position().id < position.id;
+    };
+    if (position.node_rank != 0 || candidates.size() + 1 < position.machines ||
+        !Holders().empty() || std::ranges::any_of(candidates, goes_first)) {
+      return;
+    }
+    TakeRank({.ranks = position.ranks, .generation = position.id}, {});
+  }
+  const auto can_host = [](const MemberStatus& status) {
+    const bool is_early = status.position.count == 0 && status.position.first_barrier == 0;
+    return !status.has_finished && (is_early || status.loop == Loop::kJoinable);
+  };
+  const auto is_lower_host = [&](const auto& each) {
+    return each.first < position.node_rank && can_host(each.second->status);
+  };
+  if (!candidates.empty() && can_host(own_) && own_.loop != Loop::kRestartable &&
+      !IsRestartable() && std::ranges::none_of(membership_.ranked(), is_lower_host)) {
+    AssignRanks(candidates);
+  }
+}
+
+void RankAssignment::AssignRanks(std::vector<const RemoteMember*> candidates) {
+  const MemberPosition& position = own_.position;
+  Grant grant{.tenure = position.tenure + 1,
+              .is_late = own_.loop == Loop::kJoinable,
+              .join_info = join_info};
+  for (const auto& [id, other] : membership_.all()) {
+    grant.tenure = std::max(grant.tenure, other.position().tenure + 1);
+  }
+  std::set<uint32_t> taken = membership_.expected();
+  taken.insert(position.node_rank);
+  for (const auto& [node_rank, other] : membership_.ranked()) taken.insert(node_rank);
+  grant.present.assign(taken.begin(), taken.end());
+  std::erase_if(offers_, [&](const auto& offer) {
+    return std::ranges::none_of(
+        candidates, [&](const RemoteMember* each) { return each->position().id == offer.first; });
+  });
+  for (const auto& [id, offer] : offers_) taken.insert(offer.node_rank);
+
+  // Wishes come first. LocalMember 0 goes last, because users look for the script's files on its
+  // machine.
+  std::ranges::stable_sort(candidates, {},
+                           [](const RemoteMember* each) { return each->position().node_rank; });
+  uint64_t next = 1;
+  for (const RemoteMember* candidate : candidates) {
+    const uint64_t id = candidate->position().id;
+    if (!offers_.contains(id)) {
+      while (taken.contains(next)) ++next;
+      uint64_t node_rank = candidate->position().node_rank;
+      if (node_rank == kNone)
+        node_rank = next < position.machines ? next : grant.is_late ? 0 : kNone;
+      if (node_rank == kNone || !taken.insert(node_rank).second) continue;
+      offers_[id].node_rank = node_rank;
+    }
+    Offer& offer = offers_[id];
+    grant.node_rank = offer.node_rank;
+    if (std::exchange(offer.epoch, candidate->epoch) != candidate->epoch) {
+      sender_->Post(candidate->address(), grant);
+    }
+  }
+}
+
+std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
+  const MemberPosition& position = own_.position;
+  const bool is_restartable = IsRestartable();
+  for (const auto& [id, other] : membership_.all()) {
+    const MemberPosition& theirs = other.position();
+    if (other.epoch == 0 || other.status.has_finished) continue;
+    if ((theirs.has_rank() || (theirs.node_rank == 0 && !is_restartable)) &&
+        !Fits(position, theirs)) {
+      return Answer{.type = AnswerType::kRefused,
+                    .text = absl::StrCat(other.status.name, " has --nnodes ", theirs.machines,
+                                         " and --nproc-per-node ", theirs.ranks,
+                                         ": give all machines the same")};
+    }
+  }
+  if (now >= entered_at_ + kFailTogether && IsClosed()) return ClosedWorld();
+  return now < rank_free_at_ + kFreeRankTimeout ? std::nullopt : WhyNoRankIsFree();
+}
+
+std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
+  const MemberPosition& position = own_.position;
+  std::set<uint64_t> taken;
+  for (const RemoteMember* holder : Holders()) {
+    if (!holder->status.has_finished) taken.insert(holder->position().node_rank);
+  }
+  if (taken.size() == position.machines) {
+    return Answer{.type = AnswerType::kExcluded,
+                  .text = absl::StrCat("all ", position.machines,
+                                       " machines of the job are there, so no rank is free. For "
+                                       "more, start the job again with a higher --nnodes")};
+  }
+  if (!taken.contains(position.node_rank)) return std::nullopt;
+  return Answer{.type = AnswerType::kRefused,
+                .text = absl::StrCat("another machine has the node rank ", position.node_rank,
+                                     ": give this one another --node-rank")};
+}
+
+// --- restarts ---
+
+RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& host) const {
+  NextWorld next;
+  std::set<uint64_t> requested_ranks;
+  uint64_t without_request = 0;
+  const auto add = [&](const MemberStatus& status) {
+    if (!Fits(status.position, host)) return;
+    const uint64_t requested_rank = RequestedRankOf(status);
+    if (requested_rank == kNone) {
+      ++without_request;
+    } else {
+      requested_ranks.insert(requested_rank);
+    }
+    if (status.position.has_rank()) {
+      next.is_rank_0_held |= requested_rank == 0;
+      next.saved_step = std::max(next.saved_step, status.saved_step);
+    } else if ((requested_rank == 0 || requested_rank == kNone) &&
+               (next.first == nullptr || OrderForRank0(status) < OrderForRank0(*next.first))) {
+      next.first = &status;
+    }
+  };
+  add(own_);
+  for (const auto& [id, other] : membership_.all()) {
+    if (other.epoch != 0) add(other.status);
+  }
+  if (next.is_rank_0_held && next.first != nullptr && RequestedRankOf(*next.first) != 0)
+    next.first = nullptr;
+  next.missing = host.machines - std::min(host.machines, requested_ranks.size() + without_request);
+  return next;
+}
+
+// Between two worlds the former holders are candidates with wishes.
+const MemberPosition* RankAssignment::FindHost() const {
+  const MemberPosition* host = nullptr;
+  for (const auto& [id, other] : membership_.all()) {
+    const MemberPosition& theirs = other.position();
+    if (other.epoch == 0 || !Fits(own_.position, theirs)) continue;
+    if (theirs.has_rank()) return &theirs;
+    if (RequestedRankOf(other.status) != kNone && theirs.ranks != 0) host = &theirs;
+  }
+  return host;
+}
+
+// A volunteer keeps its wish while the others change over, and yields only to a better claim.
+void RankAssignment::Volunteer(absl::Time now) {
+  const MemberPosition* const host = FindHost();
+  if (host == nullptr) return;
+  MemberPosition& position = own_.position;
+  const auto before = std::tuple(position.node_rank, position.ranks);
+  if (RequestedRankOf(own_) == kNone) {
+    const NextWorld next = PlanNextWorld(*host);
+    if (next.is_rank_0_held) rank_0_held_at_ = now;
+    // The machine of node rank 0 may be about to enter.
+    const bool is_due = now >= rank_0_held_at_ + kFailTogether &&
+                        (host->has_rank() ? IsRestartable() : now >= entered_at_ + kFailTogether);
+    own_.volunteers = next.first == &own_ && (own_.volunteers || (is_due && next.missing == 0));
+    position.node_rank = own_.volunteers ? 0 : kNone;
+  }
+  if (position.node_rank == 0) position.ranks = host->ranks;
+  if (std::tuple(position.node_rank, position.ranks) != before)
+    sender_->Announce(/*is_urgent=*/true);
+}
+
+bool RankAssignment::MayRestart() const {
+  const auto can_leave = [this](const MemberStatus& status) {
+    return !status.hangs && !status.has_finished &&
+           status.position.generation == own_.position.generation;
+  };
+  if (own_.loop != Loop::kRestartable || !can_leave(own_) || IsClosed() ||
+      !membership_.expected().empty() ||
+      !std::ranges::all_of(Holders(), can_leave, &RemoteMember::status)) {
+    return false;
+  }
+  const NextWorld next = PlanNextWorld(own_.position);
+  if (next.missing != 0) return false;
+  return next.first == nullptr || (next.first->position.node_rank == 0 &&
+                                   (next.first->saved_step > 0 || own_.saved_step == 0));
+}
+
+std::string RankAssignment::TakeNotice(absl::Time now) {
+  const MemberPosition* const host = FindHost();
+  if (host == nullptr || now < awaits_restart_since_ + kNoticeDelay) return "";
+  const NextWorld next = PlanNextWorld(*host);
+  const bool lacks_checkpoint = next.first != nullptr && next.first->position.node_rank == 0 &&
+                                next.first->saved_step == 0 && next.saved_step > 0;
+  // The user must act on this, so it is also said after another notice.
+  if (lacks_checkpoint && !std::exchange(has_reported_checkpoint_, true)) {
+    has_reported_wait_ = true;
+    return absl::StrCat(next.first == &own_ ? "this machine" : next.first->name,
+                        " would be node rank 0, but lacks the script's checkpoint of step ",
+                        next.saved_step,
+                        ", so the others train on. Put its working folder with the checkpoint "
+                        "back, and start its line again");
+  }
+  if (std::exchange(has_reported_wait_, true)) return "";
+  if (next.missing != 0) {
+    return absl::StrCat("this machine waits for ", next.missing, " more of the job's ",
+                        host->machines,
+                        " machines, because a restart needs all of them. The others train on");
+  }
+  return next.is_rank_0_held
+             ? "this machine waits for the script's next checkpoint, from which all machines "
+               "restart"
+             : "this machine waits for the others to restart, because node rank 0 was lost";
+}
+
+}  // namespace weightmesh::collective

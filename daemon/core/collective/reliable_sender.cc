@@ -1,0 +1,138 @@
+// The lines take turns, and share one send window.
+#include "daemon/core/collective/reliable_sender.h"
+
+#include <algorithm>
+
+namespace weightmesh::collective {
+namespace {
+
+constexpr uint32_t kChannelCallsMax = 8;
+constexpr uint64_t kMessageBytesMax = 1 << 20;
+// A smaller note does not wait for the window.
+constexpr uint64_t kBulkBytesMin = 1 << 10;
+// The statistics count this much for the status and the small notes of a message.
+constexpr uint64_t kEnvelopeBytes = 256;
+constexpr absl::Duration kMessageTimeoutMin = absl::Seconds(5);
+constexpr absl::Duration kRetryPause = absl::Milliseconds(200);
+constexpr absl::Duration kCountedDelayMax = absl::Seconds(1);
+
+uint64_t BulkBytes(const Note& note) {
+  const auto* piece = std::get_if<Piece>(&note);
+  return piece != nullptr && piece->bytes->size() >= kBulkBytesMin ? piece->bytes->size() : 0;
+}
+
+}  // namespace
+
+void ReliableSender::Post(const Address& address, Note note) {
+  const auto channel = channels_.find(address);
+  if (channel != channels_.end()) channel->second.notes.push_back(std::move(note));
+}
+
+void ReliableSender::Announce(bool is_urgent) {
+  for (auto& [address, channel] : channels_) {
+    if (address.second != 0)
+      channel.status = std::max(channel.status, is_urgent ? Due::kNow : Due::kSoon);
+  }
+}
+
+// A message that is held up at its other end leaves the window.
+uint64_t ReliableSender::BytesUnderWay() const {
+  uint64_t bytes = 0;
+  for (const auto& [number, call] : calls_) {
+    if (context_->now() < call.sent_at + kMessageTimeoutMin) bytes += call.bytes;
+  }
+  return bytes;
+}
+
+void ReliableSender::Flush(const MemberStatus& status) {
+  bytes_under_way_ = BytesUnderWay();
+  auto channel = channels_.upper_bound(last_served_);
+  for (size_t idle = 0; idle < channels_.size(); ++channel) {
+    if (channel == channels_.end()) channel = channels_.begin();
+    idle = Send(channel->first, channel->second, status) ? 0 : idle + 1;
+  }
+}
+
+bool ReliableSender::Send(const Address& address, Channel& channel, const MemberStatus& status) {
+  const absl::Time now = context_->now();
+  if (channel.calls >= kChannelCallsMax || now < channel.paused_until) return false;
+  const bool is_status_due = channel.status >= (channel.calls == 0 ? Due::kSoon : Due::kNow);
+  if (channel.notes.empty() && !is_status_due) return false;
+  const auto& [node, to] = address;
+  const bool is_local = node == context_->self().node_id;
+  const Peer* const peer = context_->mesh().Find(node);
+  if (peer == nullptr && !is_local) return false;
+
+  const bool is_full = bytes_under_way_ >= window_.bytes();
+  const uint64_t room = is_full ? 0 : std::min(window_.bytes() / 4, kMessageBytesMax);
+  if (is_full) full_at_ = now;
+  std::vector<Note> notes;
+  uint64_t bytes = 0;
+  for (; !channel.notes.empty(); channel.notes.pop_front()) {
+    const uint64_t more = is_local ? 0 : BulkBytes(channel.notes.front());
+    if (more != 0 && bytes >= room) break;
+    bytes += more;
+    notes.push_back(std::move(channel.notes.front()));
+  }
+  if (notes.empty() && !is_status_due) return false;
+
+  const auto message = std::make_shared<const MemberMessage>(
+      MemberMessage{context_->self(), node, to, status, std::move(notes)});
+  calls_[++last_number_] = {message, channel.number, bytes, now};
+  ++channel.calls;
+  channel.status = Due::kNo;
+  bytes_under_way_ += bytes;
+  if (bytes != 0) last_served_ = address;
+  if (is_local) {
+    local_->push_back({attach_, last_number_, message});
+  } else {
+    context_->Emit(SendMemberMessage{attach_, last_number_, message, peer->info.control_address,
+                                     std::max(kMessageTimeoutMin, context_->CallTimeout(node))});
+  }
+  return true;
+}
+
+void ReliableSender::Ended(uint64_t call, bool has_arrived) {
+  const auto ended = calls_.extract(call);
+  if (ended.empty()) return;
+  const auto& [message, number, bytes, sent_at] = ended.mapped();
+  const NodeId node = message->meant_for;
+  const absl::Duration delay = context_->now() - sent_at;
+  if (bytes != 0) {
+    window_.Confirmed(bytes, delay, context_->LeastRoundTrip(node),
+                      has_arrived && full_at_ >= sent_at);
+  }
+  const auto found = channels_.find({node, message->to});
+  if (found == channels_.end() || found->second.number != number) return;
+  Channel& channel = found->second;
+  --channel.calls;
+  if (has_arrived) {
+    channel.confirmed_bytes += bytes + kEnvelopeBytes;
+    if (node != context_->self().node_id)
+      delay_ += (std::min(delay, kCountedDelayMax) - delay_) / 8;
+    return;
+  }
+  channel.notes.insert(channel.notes.begin(), message->notes.begin(), message->notes.end());
+  channel.status = Due::kNow;
+  channel.paused_until = context_->now() + kRetryPause;
+}
+
+std::map<NodeId, Sends> ReliableSender::SendsByNode() const {
+  std::map<NodeId, Sends> all;
+  for (const auto& [address, channel] : channels_) {
+    Sends& sends = all[address.first];
+    sends.confirmed_bytes += channel.confirmed_bytes;
+    sends.is_busy |= channel.calls != 0;
+  }
+  return all;
+}
+
+bool ReliableSender::IsDone() const {
+  return std::ranges::all_of(channels_, [](const auto& entry) {
+    const auto& [address, channel] = entry;
+    return address.second == 0 ||
+           (channel.calls == 0 && channel.status == Due::kNo && channel.notes.empty());
+  });
+}
+
+}  // namespace weightmesh::collective
