@@ -54,6 +54,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/repair.cc
   src/global/membership.cc
   src/global/table_step.cc
+  src/global/wire_message.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc

@@ -58,12 +58,11 @@ class OwnerSubject {
     protocol_.context().outbox.Forget(2);
     ++number_;
     for (uint32_t k = 0; k < layout_.count(); ++k) {
-      global::Message update = {.kind = global::Message::Kind::kUpdate,
-                                .segment = k,
-                                .version = model_.VersionOf(k),
-                                .tags = {{2, number_}},
-                                .steps = 10,
-                                .code = codes_[0]};
+      global::UpdateMessage update = {.segment = k,
+                                      .version = model_.VersionOf(k),
+                                      .tags = {{2, number_}},
+                                      .local_steps = 10,
+                                      .code = codes_[0]};
       protocol_.Receive(2, {.messages = {update}, .is_quantized = true});
       update.code = codes_[1];
       protocol_.updates().Submit(update);

@@ -16,7 +16,6 @@ namespace weightmesh::bench {
 namespace {
 
 namespace global = client::global;
-using Kind = global::Message::Kind;
 
 constexpr uint32_t kSegmentWeights = 4;
 constexpr global::PeerId kSelf = 1;
@@ -44,12 +43,9 @@ class ProtocolSubject {
           std::make_shared<global::Record>(global::Record{.version = {1, 1}, .pieces = {{}}});
       for (uint32_t copies = 0; copies < layout_.count();) {
         protocol_.SetTime(now_ += global::Protocol::kTickSeconds);
-        for (const auto& [to, request] : TakeMessages(Kind::kRequest)) {
-          Receive(to, {.kind = Kind::kCopy,
-                       .segment = request.segment,
-                       .version = record->version,
-                       .code = code_,
-                       .record = record});
+        for (const auto& [to, request] : TakeMessages<global::RepairRequest>()) {
+          Receive(to,
+                  global::CopyMessage{.segment = request.segment, .record = record, .code = code_});
           ++copies;
         }
       }
@@ -74,13 +70,18 @@ class ProtocolSubject {
       });
       sum += step > steps ? seconds : 0;
       for (const uint32_t segment : due)
-        protocol_.updates().Submit({.segment = segment, .step = step, .steps = 1, .code = code_});
+        protocol_.updates().Submit(
+            {.segment = segment, .run_step = step, .local_steps = 1, .code = code_});
       open.insert(open.end(), due.begin(), due.end());
-      TakeMessages(Kind::kUpdate);
+      TakeMessages<global::UpdateMessage>();
       for (size_t k = 0; k < kExchangesOfStep && !open.empty(); ++k, open.pop_front()) {
-        global::Message result = *protocol_.updates().Find(open.front());
-        result.kind = Kind::kStep;
-        Receive(2 + k % 3, result);
+        const global::UpdateMessage& update = *protocol_.updates().Find(open.front());
+        Receive(2 + k % 3, global::StepMessage{.segment = update.segment,
+                                               .parent = update.version,
+                                               .tags = update.tags,
+                                               .run_step = update.run_step,
+                                               .local_steps = update.local_steps,
+                                               .code = update.code});
       }
       model_.changes().clear();
     }
@@ -95,12 +96,14 @@ class ProtocolSubject {
   void Receive(global::PeerId from, const global::Message& message) {
     protocol_.Receive(from, {false, {message}});
   }
-  std::vector<std::pair<global::PeerId, global::Message>> TakeMessages(Kind kind) {
-    std::vector<std::pair<global::PeerId, global::Message>> messages;
+  template <typename Typed>
+  std::vector<std::pair<global::PeerId, Typed>> TakeMessages() {
+    std::vector<std::pair<global::PeerId, Typed>> messages;
     while (const auto taken = protocol_.TakeDatagram(0, {1, [](auto) { return 1 << 20; }})) {
       protocol_.Sent(0);
       for (const global::Message& message : taken->second.messages) {
-        if (message.kind == kind) messages.emplace_back(taken->first, message);
+        if (const auto* typed = std::get_if<Typed>(&message))
+          messages.emplace_back(taken->first, *typed);
       }
     }
     return messages;

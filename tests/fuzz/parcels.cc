@@ -10,6 +10,7 @@
 #include <cstdlib>
 #include <vector>
 
+#include "client/src/global/wire_message.h"
 #include "client/src/updater/updater.h"
 #include "client/src/weights/host_coder.h"
 #include "tests/fuzz/input.h"
@@ -102,16 +103,16 @@ class Datagrams {
   }
 
   global::Message AnyMessage() {
-    using Kind = global::Message::Kind;
-    global::Message message;
+    using Kind = global::WireMessage::Kind;
+    global::WireMessage message;
     message.kind = static_cast<Kind>(input_.Byte() % 7);
     message.flags = input_.Byte();
     message.segment = input_.Byte() % layout_.count();
     const global::Segment& segment = layout_.segments[message.segment];
     global::Record record = model_.RecordOf(message.segment);
     message.version = {Near(record.version.training), Near(record.version.id), Near(step_)};
-    message.step = Near(step_), message.steps = Near(3), message.consensus = Near(0);
-    message.detail = Near(2), message.since = Near(record.version.training);
+    message.step = Near(step_), message.amount = Near(3), message.consensus = Near(0);
+    message.detail = Near(2), message.began_at = Near(record.version.training);
     for (int count = input_.Byte() % 4 == 3 ? 2 : 1; count > 0; --count) {
       message.tags.push_back(
           {kOwnSender + input_.Byte() % 4U, input_.Byte(), static_cast<uint32_t>(Near(1))});
@@ -120,12 +121,13 @@ class Datagrams {
     message.weight = Near(1);
     message.spreads.assign(segment.pieces.size(), static_cast<float>(input_.Byte()));
     if (message.kind == Kind::kCopy) {
+      record.version = message.version;
       record.origin = Near(record.origin), record.consensus = message.consensus;
       if (input_.Byte() % 2 != 0) record.senders.clear();
       record.Add(message.tags);
       message.record = std::make_shared<global::Record>(record);
     } else if (message.kind != Kind::kUpdate && message.kind != Kind::kStep) {
-      return message;
+      return FromWire(std::move(message));
     }
     auto code = std::make_shared<global::Code>();
     for (const global::Piece& piece : segment.pieces) {
@@ -135,7 +137,7 @@ class Datagrams {
       std::fill(code->begin() + static_cast<ptrdiff_t>(offset) + 2, code->end(), input_.Byte());
     }
     message.code = std::move(code);
-    return message;
+    return FromWire(std::move(message));
   }
 
   std::vector<uint8_t> Write(const global::Datagram& datagram) const {

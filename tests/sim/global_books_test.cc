@@ -60,18 +60,18 @@ class Audit {
 
   void NoteUpdates(PeerId id) {
     for (uint32_t k = 0; k < world_.layout.count(); ++k) {
-      const Message* const update = world_.replicas.at(id).protocol.updates().Find(k);
+      const UpdateMessage* const update = world_.replicas.at(id).protocol.updates().Find(k);
       if (update == nullptr || updates_.contains(NameOf(k, update->tags[0]))) continue;
       const Segment& segment = world_.layout.segments[k];
       std::vector<float> values = DecodeSegment(segment, *update->code);
       values.resize(kReplicasMax);
       ++made_[id];
-      sent_steps_[id] += update->steps;
+      sent_steps_[id] += update->local_steps;
       // Only the difference from a branch that has lost may hold more than the sender's new steps.
       const bool is_merge = (PiecesOf(segment, *update->code)[0].flags() & kTrusted) != 0;
       EXPECT_TRUE(is_merge || update->tags[0].count == 1);
       for (PeerId i = 0; !is_merge && i < kReplicasMax; ++i)
-        EXPECT_NEAR(values[i], i == id ? update->steps : 0, 0.05) << i << " in one of " << id;
+        EXPECT_NEAR(values[i], i == id ? update->local_steps : 0, 0.05) << i << " in one of " << id;
       updates_[NameOf(k, update->tags[0])] = {id, std::move(values)};
     }
   }
@@ -81,7 +81,7 @@ class Audit {
     GlobalWorld::Replica& first = world_.replicas.begin()->second;
     std::deque<GlobalWorld::Step> steps;
     for (uint64_t id = first.model.VersionOf(k).id; world_.steps.contains({k, id});
-         id = steps.front().message.version.id)
+         id = steps.front().message.parent.id)
       steps.push_front(world_.steps.at({k, id}));
     std::vector<double> sums(kReplicasMax);
     std::set<Name> seen;

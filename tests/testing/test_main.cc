@@ -6,8 +6,11 @@
 #include <gtest/gtest.h>
 
 #include <cstdio>
+#include <cstdlib>
 #include <string>
 #include <string_view>
+
+#include "proto/invariant.h"
 
 namespace {
 
@@ -27,9 +30,15 @@ void SelectFile(const std::string& file) {
   filter.replace(0, filter.find('-'), names);
 }
 
+void AbortOnBrokenInvariant(const char* file, int line, const char* condition) {
+  std::fprintf(stderr, "%s:%d: this invariant is broken: %s\n", file, line, condition);
+  std::abort();
+}
+
 }  // namespace
 
 int main(int argc, char** argv) {
+  weightmesh::invariant_handler = AbortOnBrokenInvariant;
   testing::InitGoogleMock(&argc, argv);
   if (argc > 1) SelectFile(argv[1]);
   const int result = RUN_ALL_TESTS();

@@ -1,6 +1,8 @@
 // The results of a consensus, and the votes on them.
 #include "client/src/global/consensus_exchange.h"
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -13,6 +15,7 @@ constexpr double kVotePauseMax = 10;
 }  // namespace
 
 void ConsensusExchange::Begin(uint64_t key, uint32_t members) {
+  WEIGHTMESH_INVARIANT(key != 0);
   earlier_ = {std::exchange(key_, key), digest_};
   members_ = members;
   state_ = State::kOpen;
@@ -36,17 +39,13 @@ void ConsensusExchange::End() {
 void ConsensusExchange::Announce(uint64_t digest) {
   digest_ = digest;
   repeated_at_ = context_.now;
-  for (const PeerId id : context_.membership.Others()) SendVote(id, Message::kIsAnswer);
+  for (const PeerId id : context_.membership.Others()) SendVote(id, /*needs_reply=*/false);
   Count();
 }
 
-void ConsensusExchange::SendVote(PeerId to, uint8_t flags) {
-  context_.outbox.Post(to,
-                       {.kind = Message::Kind::kVote,
-                        .flags = flags,
-                        .steps = moved_.size() + context_.model.layout().count() - missing_.size(),
-                        .consensus = key_,
-                        .detail = digest_});
+void ConsensusExchange::SendVote(PeerId to, bool needs_reply) {
+  const uint64_t progress = moved_.size() + context_.model.layout().count() - missing_.size();
+  context_.outbox.Post(to, VoteMessage{needs_reply, key_, progress, digest_});
 }
 
 void ConsensusExchange::OnVersionChanged(uint32_t segment) {
@@ -61,25 +60,20 @@ void ConsensusExchange::OnVersionChanged(uint32_t segment) {
   if (missing_.empty()) Announce(sum_ | 1);
 }
 
-void ConsensusExchange::OnVote(PeerId from, const Message& vote) {
-  const bool needs_reply = !vote.Is(Message::kIsAnswer);
-  if (needs_reply && vote.consensus == earlier_.key) {
-    context_.outbox.Post(from, {.kind = Message::Kind::kVote,
-                                .flags = Message::kIsAnswer,
-                                .consensus = earlier_.key,
-                                .detail = earlier_.digest});
-  }
+void ConsensusExchange::OnVote(PeerId from, const VoteMessage& vote) {
+  if (vote.needs_reply && vote.consensus == earlier_.key)
+    context_.outbox.Post(from, VoteMessage{.consensus = earlier_.key, .digest = earlier_.digest});
   if (vote.consensus != key_) {
-    early_[from] = {vote.consensus, vote.detail};
+    early_[from] = {vote.consensus, vote.digest};
     return;
   }
-  if (needs_reply) SendVote(from, Message::kIsAnswer);
-  if (vote.steps > progress_[from]) {
-    progress_[from] = vote.steps;
+  if (vote.needs_reply) SendVote(from, /*needs_reply=*/false);
+  if (vote.progress > progress_[from]) {
+    progress_[from] = vote.progress;
     ++context_.counts.awaited_messages;
   }
   uint64_t& digest = votes_[from];
-  if (vote.detail != 0) digest = vote.detail;
+  if (vote.digest != 0) digest = vote.digest;
   Count();
 }
 
@@ -116,7 +110,7 @@ void ConsensusExchange::Tick() {
     if (vote == votes_.end() ? votes_.size() + 1 >= members_ : vote->second != 0) continue;
     if (peer.is_silent) Forget(id);
     if (vote != votes_.end()) peer.requested_at = std::min(peer.requested_at, context_.now);
-    SendVote(id, 0);
+    SendVote(id, /*needs_reply=*/true);
   }
   Count();
 }

@@ -29,7 +29,7 @@ class ConsensusExchange {
   void Fail() { state_ = State::kFailed; }
   // The segment has another version.
   void OnVersionChanged(uint32_t segment);
-  void OnVote(PeerId from, const Message& vote);
+  void OnVote(PeerId from, const VoteMessage& vote);
   void Forget(PeerId peer);
   void Tick();
 
@@ -50,7 +50,7 @@ class ConsensusExchange {
     uint64_t digest = 0;
   };
 
-  void SendVote(PeerId to, uint8_t flags);
+  void SendVote(PeerId to, bool needs_reply);
   void Announce(uint64_t digest);
   void Count();
 

@@ -7,6 +7,7 @@
 
 #include "client/src/base/huge_pages.h"
 #include "client/src/weights/code_kernels.h"
+#include "proto/invariant.h"
 
 namespace weightmesh::client::global {
 namespace {
@@ -134,7 +135,8 @@ bool GlobalModel::IsLongPast(uint32_t segment, uint64_t training) const {
   return earlier.size() == kStepsRemembered && training < earlier.front().training;
 }
 
-void GlobalModel::AddStep(const Message& step, bool is_owner) {
+void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
+  WEIGHTMESH_INVARIANT(step.parent.id == VersionOf(step.segment).id);
   const Segment& segment = layout_.segments[step.segment];
   State& state = segments_[step.segment];
   if (state.earlier.size() == kStepsRemembered) state.earlier.erase(state.earlier.begin());
@@ -162,7 +164,7 @@ void GlobalModel::AddStep(const Message& step, bool is_owner) {
   QueueChange(step.segment, step.code);
   for (size_t k = 0; k < codes.size(); ++k) {
     if ((codes[k].flags() & kSpike) != 0)
-      changes_[step.segment].spikes.emplace(segment.pieces[k].number, step.detail);
+      changes_[step.segment].spikes.emplace(segment.pieces[k].number, step.spike_began_at);
   }
 }
 
@@ -178,22 +180,22 @@ void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool mo
   changes_[segment].has_merge |= !moves_weights;
 }
 
-void GlobalModel::TakeCopy(const Message& copy, bool merges) {
+void GlobalModel::TakeCopy(const CopyMessage& copy, bool merges) {
   SetValues(copy.segment, DecodeSegment(layout_.segments[copy.segment], *copy.code), !merges);
   EditRecord(copy.segment, [&](Record& record) { record = *copy.record; });
   ForgetSteps(copy.segment);
-  if (copy.Is(Message::kQuantized)) quantized_.insert(copy.segment);
+  if (copy.is_quantized) quantized_.insert(copy.segment);
 }
 
 // Steps are small, and may overtake a copy.
-bool GlobalModel::Refine(const Message& copy) {
-  const std::vector<Message>& steps = StepsOf(copy.segment);
-  const size_t later = StepsSince(copy.segment, copy.version.id).value_or(SIZE_MAX);
-  if (copy.Is(Message::kQuantized) || later > steps.size() || quantized_.erase(copy.segment) == 0)
+bool GlobalModel::Refine(const CopyMessage& copy) {
+  const std::vector<StepMessage>& steps = StepsOf(copy.segment);
+  const size_t later = StepsSince(copy.segment, copy.version().id).value_or(SIZE_MAX);
+  if (copy.is_quantized || later > steps.size() || quantized_.erase(copy.segment) == 0)
     return false;
   const Segment& segment = layout_.segments[copy.segment];
   std::vector<float> values = DecodeSegment(segment, *copy.code);
-  for (const Message& step : std::span(steps).last(later))
+  for (const StepMessage& step : std::span(steps).last(later))
     AddCodes(segment, PiecesOf(segment, *step.code), values);
   SetValues(copy.segment, std::move(values), /*moves_weights=*/true);
   return true;

@@ -24,7 +24,8 @@ struct Change {
   SharedCode own;
   bool is_exact = true;    // g has moved by these very steps, so a copy of g can follow them
   bool has_merge = false;  // x - g now holds what another branch has trained
-  // By Piece::number: the Message::detail of the first of the steps that has kSpike there.
+  // By Piece::number: the StepMessage::spike_began_at of the first of the steps that has kSpike
+  // there.
   std::map<uint32_t, uint64_t> spikes = {};
 };
 
@@ -62,7 +63,9 @@ class GlobalModel {
   // The segments that have got another version since the last call.
   std::vector<uint32_t> TakeChangedSegments();
   // The last few, the newest last.
-  const std::vector<Message>& StepsOf(uint32_t segment) const { return segments_[segment].steps; }
+  const std::vector<StepMessage>& StepsOf(uint32_t segment) const {
+    return segments_[segment].steps;
+  }
   // How many steps have followed the version `id`; nothing if it is long past, or of another
   // branch.
   std::optional<size_t> StepsSince(uint32_t segment, uint64_t id) const;
@@ -70,12 +73,12 @@ class GlobalModel {
   bool IsLongPast(uint32_t segment, uint64_t training) const;
 
   // REQUIRES: the step follows the present version. An owner keeps more codes, for late replicas.
-  void AddStep(const Message& step, bool is_owner);
+  void AddStep(const StepMessage& step, bool is_owner);
   // With `merges` x stays as it is, so its next update averages the two branches.
-  void TakeCopy(const Message& copy, bool merges);
+  void TakeCopy(const CopyMessage& copy, bool merges);
   // Makes quantized values exact, if the copy is of their version or a recent one. Returns whether
   // it was.
-  bool Refine(const Message& copy);
+  bool Refine(const CopyMessage& copy);
   // Another replica has the same id.
   void Confirm(uint32_t segment, const Version& version);
   // Quantized values become a branch of their own, because nobody has better ones.
@@ -90,7 +93,7 @@ class GlobalModel {
   struct State {
     Record record;
     std::vector<Version> earlier = {};  // the newest last
-    std::vector<Message> steps = {};
+    std::vector<StepMessage> steps = {};
   };
 
   // Each change of a record goes through here.

@@ -12,10 +12,10 @@ constexpr double kExactJoinSeconds = 5;
 
 }  // namespace
 
-void JoinProgress::Note(const Message& copy) {
+void JoinProgress::Note(const CopyMessage& copy) {
   first_copy_at_ = std::min(first_copy_at_, context_.now);
   bytes_ += static_cast<double>(copy.code->size());
-  step_seconds_ = std::max(step_seconds_, static_cast<double>(copy.detail) / 1e3);
+  step_seconds_ = std::max(step_seconds_, static_cast<double>(copy.step_ms) / 1e3);
 }
 
 // A replica that returns may need too few copies for a measurement.

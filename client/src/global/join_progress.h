@@ -29,7 +29,7 @@ class JoinProgress {
 
   void Begin() { stage_ = Stage::kQuantized; }
   // A copy has come.
-  void Note(const Message& copy);
+  void Note(const CopyMessage& copy);
   // Call it when the model may have changed.
   void Advance();
 

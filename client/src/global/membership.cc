@@ -3,6 +3,8 @@
 
 #include <utility>
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 
 std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint64_t step) {
@@ -68,6 +70,7 @@ bool Membership::Reassign() {
   ChooseDelegates(eligible);
   for (uint32_t k = 0; k < targets_.size(); ++k) {
     targets_[k] = TargetOf(*own(), k);
+    WEIGHTMESH_INVARIANT(peers_.contains(owners_[k]) && peers_.contains(targets_[k]));
     owned_parameters_ += Owns(k) ? layout_.segments[k].size : 0;
   }
   return true;

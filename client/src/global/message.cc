@@ -6,6 +6,8 @@
 
 #include <cstring>
 
+#include "client/src/global/wire_message.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -100,14 +102,14 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   stream.Bytes(&message.version.id, sizeof message.version.id);
   stream.Number(message.segment);
   for (auto* number : {&message.version.training, &message.version.step, &message.step,
-                       &message.steps, &message.consensus, &message.detail, &message.since}) {
+                       &message.amount, &message.consensus, &message.detail, &message.began_at}) {
     stream.Number(*number);
   }
   stream.Rows(message.tags, kTagsMax, [&](auto& tag) {
     stream.Bytes(&tag.sender, sizeof tag.sender);
     stream.Numbers(tag);
   });
-  if (message.kind != Message::Kind::kUpdate) return;
+  if (message.kind != WireMessage::Kind::kUpdate) return;
   stream.Bytes(&message.reach, sizeof message.reach);
   stream.List(message.senders);
   if (!message.is_sum()) return;
@@ -138,8 +140,28 @@ size_t RecordBytesMax(size_t pieces, size_t senders) {
   return kRecordHeaderBytesMax + pieces * kRecordPieceBytesMax + senders * kRecordSenderBytesMax;
 }
 
-bool FitsLayout(const Message& message, const Layout& layout) {
-  using Kind = Message::Kind;
+// The bytes of each type of message beyond its header and its code.
+size_t ListBytesMax(const HelloMessage& /*hello*/) { return 0; }
+size_t ListBytesMax(const VoteMessage& /*vote*/) { return 0; }
+size_t ListBytesMax(const StepMessage& step) { return step.tags.size() * kTagBytesMax; }
+size_t ListBytesMax(const UpdateMessage& update) {
+  return update.tags.size() * kTagBytesMax + update.senders.size() * sizeof(uint32_t) +
+         update.spreads.size() * sizeof(float);
+}
+size_t ListBytesMax(const RepairRequest& request) {
+  return request.open_update.has_value() ? kTagBytesMax : 0;
+}
+size_t ListBytesMax(const VersionMessage& announced) {
+  return announced.status.open_update.has_value() ? kTagBytesMax : 0;
+}
+size_t ListBytesMax(const CopyMessage& copy) {
+  return (copy.status.open_update.has_value() ? kTagBytesMax : 0) +
+         RecordBytesMax(copy.record->pieces.size(), copy.record->senders.size());
+}
+
+// Validates a message from a peer, so that the protocol can index by its fields without checks.
+bool FitsLayout(const WireMessage& message, const Layout& layout) {
+  using Kind = WireMessage::Kind;
   if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
   // An answer repeats the tags of its request, and must still fit a datagram.
   if (message.kind != Kind::kUpdate && message.kind != Kind::kStep && message.tags.size() > 1)
@@ -163,11 +185,35 @@ bool FitsLayout(const Message& message, const Layout& layout) {
 
 }  // namespace
 
-Version After(const Message& step) {
+uint32_t SegmentOf(const Message& message) {
+  return std::visit(
+      [](const auto& typed) -> uint32_t {
+        if constexpr (requires { typed.segment; }) return typed.segment;
+        return 0;
+      },
+      message);
+}
+
+const Code* CodeOf(const Message& message) {
+  return std::visit(
+      [](const auto& typed) -> const Code* {
+        if constexpr (requires { typed.code; }) return typed.code.get();
+        return nullptr;
+      },
+      message);
+}
+
+bool ContainsUpdate(std::span<const Tag> tags, const Tag& update) {
+  return std::ranges::any_of(tags, [&](const Tag& tag) {
+    return tag.sender == update.sender && tag.number == update.number;
+  });
+}
+
+Version After(const StepMessage& step) {
   uint64_t id =
-      XXH3_64bits_withSeed(step.code->data(), step.code->size(), step.version.id + step.consensus);
+      XXH3_64bits_withSeed(step.code->data(), step.code->size(), step.parent.id + step.consensus);
   id = XXH3_64bits_withSeed(step.tags.data(), step.tags.size() * sizeof(Tag), id);
-  return {step.version.training + std::max<uint64_t>(step.steps, 1), id, step.step};
+  return {step.parent.training + std::max<uint64_t>(step.local_steps, 1), id, step.run_step};
 }
 
 uint64_t HashOf(std::span<const float> values) {
@@ -175,11 +221,10 @@ uint64_t HashOf(std::span<const float> values) {
 }
 
 size_t BytesMax(const Message& message) {
-  const Record* const record = message.record.get();
-  return kMessageHeaderBytesMax + message.tags.size() * kTagBytesMax +
-         message.senders.size() * sizeof(uint32_t) + message.spreads.size() * sizeof(float) +
-         (record != nullptr ? RecordBytesMax(record->pieces.size(), record->senders.size()) : 0) +
-         (message.code != nullptr ? message.code->size() : 0);
+  const Code* const code = CodeOf(message);
+  const auto list_bytes = [](const auto& typed) { return ListBytesMax(typed); };
+  return kMessageHeaderBytesMax + std::visit(list_bytes, message) +
+         (code != nullptr ? code->size() : 0);
 }
 
 // A small piece may be larger with 8 bits than with 32. No tags outgrow the fullest record.
@@ -197,9 +242,10 @@ size_t WriteDatagram(const Datagram& datagram, uint64_t lineage, std::span<uint8
   uint8_t* const body = to.data() + sizeof(uint64_t);
   DatagramWriter out{body};
   out.Number((datagram.is_slow ? kSlowSender : 0) | (datagram.is_quantized ? kQuantizedSender : 0));
-  for (const Message& message : datagram.messages) {
+  for (const Message& typed : datagram.messages) {
+    const WireMessage message = ToWire(typed);
     PassHeader(out, message);
-    if (message.kind == Message::Kind::kCopy) PassRecord(out, *message.record);
+    if (message.kind == WireMessage::Kind::kCopy) PassRecord(out, *message.record);
     message.code != nullptr ? out.List(*message.code) : out.Number(0);
   }
   const uint64_t checksum = XXH3_64bits_withSeed(body, out.next - body, lineage);
@@ -219,9 +265,9 @@ std::optional<Datagram> ReadDatagram(std::span<const uint8_t> bytes, uint64_t li
   Datagram datagram = {.is_slow = (flags & kSlowSender) != 0,
                        .is_quantized = (flags & kQuantizedSender) != 0};
   while (in.is_ok && !in.left.empty()) {
-    Message& message = datagram.messages.emplace_back();
+    WireMessage message;
     PassHeader(in, message);
-    if (message.kind == Message::Kind::kCopy) {
+    if (message.kind == WireMessage::Kind::kCopy) {
       Record record = {message.version};
       PassRecord(in, record);
       message.record = std::make_shared<Record>(std::move(record));
@@ -230,6 +276,7 @@ std::optional<Datagram> ReadDatagram(std::span<const uint8_t> bytes, uint64_t li
     in.List(code);
     if (!code.empty()) message.code = std::make_shared<Code>(std::move(code));
     in.is_ok &= FitsLayout(message, layout);
+    if (in.is_ok) datagram.messages.push_back(FromWire(std::move(message)));
   }
   return in.is_ok ? std::optional(std::move(datagram)) : std::nullopt;
 }

@@ -1,4 +1,8 @@
-// What the replicas of a global model say to each other, and its bytes in a datagram. Pure.
+// The messages that the replicas of a global model send each other, and their serialization.
+// protocol.h gives the overview. Nothing here has a clock or does I/O.
+//
+// Several messages for one replica travel together in a datagram, which may be lost, duplicated or
+// reordered. Version and Tag are explained in record.h, and the encoded values in code.h.
 #pragma once
 
 #include <algorithm>
@@ -6,6 +10,7 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <variant>
 #include <vector>
 
 #include "client/src/global/code.h"
@@ -15,81 +20,159 @@ namespace weightmesh::client::global {
 
 using PeerId = uint64_t;  // the low half of a replica's id
 
-struct Message {
-  enum class Kind : uint8_t {
-    kHello,    // only the datagram's flags
-    kUpdate,   // to the owner. Its sender has `version`.
-    kStep,     // from the owner. It follows `version`, and holds the updates of `tags`.
-    kRequest,  // for all that follows `version`. `tags`: the sender's open update.
-    kVersion,  // the sender has `version`. It also ends each answer that is no copy.
-    kCopy,     // the values of `version`, and their `record`. `detail`: milliseconds of a step
-    kVote,     // of `consensus`. `steps`: the sender's progress. `detail`: its digest, or 0.
-  };
-  enum Flag : uint8_t {
-    kIsSet = 1,          // kUpdate: the script has set weights, and others may do so at that step
-    kPausesUpdates = 1,  // kHello: no exchange should wait for the sender, until its next update
-    kQuantized = 1,      // kRequest; in kCopy the values are quantized
-    kNeedsCopy = 2,      // kRequest: the sender's values are quantized
-    kIsMerge = 2,        // kUpdate: it leads from `version` to a branch that has lost
-    kHasRoom = 4,        // kRequest: the sender's link carries several answers at a time
-    kWantsUpdate = 4,    // kVersion, kCopy: that of `tags` is lost, so send it again
-    kIsAnswer = 8,       // kHello, kVersion, kVote: it needs none
-  };
-
-  bool Has(const Tag& tag) const {
-    return std::ranges::any_of(
-        tags, [&](const Tag& own) { return own.sender == tag.sender && own.number == tag.number; });
-  }
-  // Whether the segment's record has settled the fate of any update of `tags`.
-  bool IsSettledBy(const Record& recorded) const {
-    return std::ranges::any_of(tags,
-                               [&](const Tag& tag) { return recorded.HasSettled(tag, since); });
-  }
-  bool is_sum() const { return !senders.empty(); }
-  bool Is(Flag flag) const { return (flags & flag) != 0; }
-
-  Kind kind = Kind::kHello;
-  uint8_t flags = 0;
-  uint32_t segment = 0;
-  Version version = {};
-  std::vector<Tag> tags = {};
-  uint64_t step = 0;       // kUpdate, kStep: of the run. kHello: its sender calls a consensus there
-  uint64_t steps = 0;      // kUpdate, kStep: how many of a replica are in it, summed over `tags`.
-                           // kVersion, kCopy: the sender's Context::latency, in milliseconds
-  uint64_t consensus = 0;  // the consensus that it belongs to; 0: none
-  uint64_t detail = 0;     // kUpdate: how many replicas the consensus has. In a step or a sum with
-                           // kSpike: the `since` of the oldest update that has a spike
-  uint64_t since = 0;      // kUpdate, kRequest: the Version::training at which the update has begun
-  float reach = 0;         // kUpdate: the largest usual move of any piece, as a root mean square
-  SharedCode code = {};
-  std::shared_ptr<const Record> record = {};
-
-  // A kUpdate of a delegate is a *sum*: the mean of `weight` updates. Others have had no values.
-  uint32_t weight = 1;
-  std::vector<uint32_t> senders = {};  // by tag: the low half of a PeerId
-  std::vector<float> spreads = {};     // by piece: their mean length, over the length of their mean
+// A heartbeat. It also delivers the flags of its Datagram when there is nothing else to send.
+struct HelloMessage {
+  bool needs_reply = false;
+  // No exchange should wait for the sender until its next update.
+  bool pauses_updates = false;
+  // The step of the run at which the sender calls a consensus, or 0 if it calls none.
+  uint64_t consensus_step = 0;
 };
 
+// Identifies one replica's update without its values. The fields are those of UpdateMessage.
+struct UpdateId {
+  Tag tag = {};
+  uint64_t consensus = 0;
+  uint64_t began_at = 0;
+};
+
+// A replica's local training of one segment, sent to the segment's owner. A site's delegate sends
+// a *sum* instead, which is the mean of its site's updates.
+//
+// Invariants, which ReadDatagram enforces:
+// - A plain update has one tag, and no senders.
+// - A sum has one sender for each tag, one spread for each piece, and weight <= tags.size().
+// - `code` has exactly the pieces of the segment.
+struct UpdateMessage {
+  bool is_sum() const { return !senders.empty(); }
+  // Whether it holds nothing but optimizer steps.
+  bool is_training() const { return !sets_weights && !is_merge; }
+  // REQUIRES: it is no sum.
+  UpdateId id() const { return {tags.front(), consensus, began_at}; }
+  // Whether the segment's record has already included or dropped any update in it.
+  bool IsSettledBy(const Record& record) const {
+    return std::ranges::any_of(tags,
+                               [&](const Tag& tag) { return record.HasSettled(tag, began_at); });
+  }
+
+  uint32_t segment = 0;
+  Version version = {};  // the sender's version of the segment
+  std::vector<Tag> tags = {};
+  // The script has overwritten the weights. Other replicas may do the same at `run_step`.
+  bool sets_weights = false;
+  // The values are the difference from `version` to a branch that has lost after a partition.
+  bool is_merge = false;
+  uint64_t run_step = 0;     // at which the sender made the update
+  uint64_t local_steps = 0;  // the optimizer steps in it, summed over `tags`
+  uint64_t began_at = 0;     // the Version::training from which those steps started
+  // The key of the consensus that it belongs to, and that one's size. Both are 0 during training.
+  uint64_t consensus = 0;
+  uint64_t consensus_members = 0;
+  // If a piece of a sum has the flag kSpike: `began_at` of the oldest update with a spike.
+  uint64_t spike_began_at = 0;
+  // The root mean square of the sender's largest normal update. The owner clips outliers by it.
+  float reach = 0;
+  SharedCode code = {};
+
+  // The remaining fields belong to a sum.
+  uint32_t weight = 1;                 // how many of its updates have contributed values
+  std::vector<uint32_t> senders = {};  // by tag: the low half of the PeerId
+  std::vector<float> spreads = {};     // by piece: the updates' mean norm over their mean's norm
+};
+
+// The outer step of one segment, which its owner broadcasts. Every replica adds the same values.
+struct StepMessage {
+  uint32_t segment = 0;
+  Version parent = {};         // the step applies only to this version
+  std::vector<Tag> tags = {};  // the updates that it includes or drops
+  // These four are as in UpdateMessage, combined over all its updates.
+  uint64_t run_step = 0;
+  uint64_t local_steps = 0;
+  uint64_t consensus = 0;
+  uint64_t spike_began_at = 0;
+  SharedCode code = {};
+};
+
+// Asks for everything that follows `version`. The reply is a CopyMessage, or else the missing steps
+// and then a VersionMessage.
+struct RepairRequest {
+  uint32_t segment = 0;
+  Version version = {};
+  bool accepts_quantized = false;  // an 8-bit copy will do
+  bool needs_copy = false;         // the sender's values are quantized, so steps would not help
+  bool has_room = false;           // the sender's link can carry several replies at a time
+  // The sender's update that still waits for its step. The reply says if it has been lost.
+  std::optional<UpdateId> open_update = {};
+};
+
+// What every reply to a RepairRequest says besides the segment's state.
+struct RepairStatus {
+  std::optional<Tag> open_update = {};  // repeated from the request
+  bool is_update_lost = false;          // the receiver should send that update again
+  uint64_t latency_ms = 0;              // the sender's Context::latency
+};
+
+// Announces the sender's version of a segment, so that a replica that is behind asks for it.
+struct VersionMessage {
+  uint32_t segment = 0;
+  Version version = {};
+  bool is_reply = false;  // it ends the reply to a RepairRequest
+  RepairStatus status = {};
+};
+
+// All values of a segment, for a replica that joins or cannot catch up by steps.
+struct CopyMessage {
+  const Version& version() const { return record->version; }
+
+  uint32_t segment = 0;
+  bool is_quantized = false;
+  RepairStatus status = {};
+  uint64_t step_ms = 0;  // the duration of a training step, by which a joiner plans its join
+  std::shared_ptr<const Record> record = {};  // never null
+  SharedCode code = {};
+};
+
+// A member's view of a consensus: see consensus_exchange.h.
+struct VoteMessage {
+  bool needs_reply = false;
+  uint64_t consensus = 0;  // its key
+  uint64_t progress = 0;   // rises while the sender receives the consensus's steps
+  uint64_t digest = 0;     // of the sender's result, or 0 while that is incomplete
+};
+
+// The position of each alternative is its type on the wire, so only append to this list.
+using Message = std::variant<HelloMessage, UpdateMessage, StepMessage, RepairRequest,
+                             VersionMessage, CopyMessage, VoteMessage>;
+
+// Returns 0 for a hello or a vote, which concern no segment.
+uint32_t SegmentOf(const Message& message);
+// The values of an update, a step or a copy. Null for the other messages.
+const Code* CodeOf(const Message& message);
+// Whether `tags` names that update, be it as included or as dropped.
+bool ContainsUpdate(std::span<const Tag> tags, const Tag& update);
 // The version that a step leads to.
-Version After(const Message& step);
+Version After(const StepMessage& step);
 uint64_t HashOf(std::span<const float> values);
 
 struct Datagram {
-  bool is_slow = false;  // its sender owns nothing, and nobody waits for it
+  bool is_slow = false;  // its sender's link is slow, so it should own nothing and delay nobody
   std::vector<Message> messages = {};
   bool is_quantized = false;  // its sender has joined, and owns nothing until its model is exact
 };
 
-constexpr size_t kDatagramHeaderBytes = 9;
-// Of a message without its lists and its code.
+constexpr size_t kDatagramHeaderBytes = 9;  // the checksum and the flags
+// The largest size of a message without its lists and its code: 10 fixed bytes, a float and at most
+// 13 varints. Those of 64 bits take up to 10 bytes each.
 constexpr size_t kMessageHeaderBytesMax = 128;
 
+// Upper bounds for the serialized size of this message, and of a datagram with any one message.
 size_t BytesMax(const Message& message);
 size_t DatagramBytesMax(const Layout& layout);
 
-// Returns the size. REQUIRES: `to` has room for the header, and for BytesMax of each message.
+// Serializes a datagram, and returns its size. `lineage` identifies the run's weights and seeds the
+// checksum. REQUIRES: `to` has room for the header, and for BytesMax of each message.
 size_t WriteDatagram(const Datagram& datagram, uint64_t lineage, std::span<uint8_t> to);
-// Nothing if the bytes are damaged, of another lineage, or do not fit the layout.
+// Returns nothing if the bytes are damaged, are of another lineage, or do not fit the layout.
 std::optional<Datagram> ReadDatagram(std::span<const uint8_t> bytes, uint64_t lineage,
                                      const Layout& layout);
 

@@ -1,22 +1,24 @@
 // Packs messages into datagrams.
 #include "client/src/global/outbox.h"
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 
 void Outbox::Post(PeerId to, Message message) {
   Queue& queue = queues_[to];
   if (queue.messages.size() >= queued_max_) return;
-  if (message.code != nullptr) ++queue.unsent[message.segment];
+  if (CodeOf(message) != nullptr) ++queue.unsent[SegmentOf(message)];
   queue.bytes += BytesMax(message);
   posted_bytes_ += BytesMax(message);
   queue.messages.emplace_back(posted_bytes_, std::move(message));
 }
 
-void Outbox::PostFirst(PeerId to, Message message) {
+void Outbox::PostFirst(PeerId to, const HelloMessage& message) {
   Queue& queue = queues_[to];
   if (queue.messages.size() >= queued_max_) return;
   queue.bytes += BytesMax(message);
-  queue.messages.emplace_front(0, std::move(message));
+  queue.messages.emplace_front(0, message);
 }
 
 void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_obsolete) {
@@ -27,8 +29,8 @@ void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_o
     const Message& message = each.second;
     if (!is_obsolete(message)) return false;
     queue.bytes -= BytesMax(message);
-    if (message.code != nullptr && --queue.unsent[message.segment] == 0)
-      queue.unsent.erase(message.segment);
+    if (CodeOf(message) != nullptr && --queue.unsent[SegmentOf(message)] == 0)
+      queue.unsent.erase(SegmentOf(message));
     return true;
   });
   if (queue.datagrams.empty() && queue.messages.empty()) queues_.erase(found);
@@ -55,9 +57,10 @@ std::optional<std::pair<PeerId, Datagram>> Outbox::Take(uint32_t ticket, const L
     bytes += BytesMax(message);
     if (bytes > limits.bytes(to) && !datagram.messages.empty()) break;
     oldest->bytes -= BytesMax(message);
-    if (message.code != nullptr) segments.push_back(message.segment);
+    if (CodeOf(message) != nullptr) segments.push_back(SegmentOf(message));
     datagram.messages.push_back(std::move(message));
   }
+  WEIGHTMESH_INVARIANT(oldest->messages.empty() == (oldest->bytes == 0));
   return std::pair(to, std::move(datagram));
 }
 

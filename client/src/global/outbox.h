@@ -19,8 +19,8 @@ class Outbox {
   explicit Outbox(size_t queued_max) : queued_max_(queued_max) {}
 
   void Post(PeerId to, Message message);
-  // It overtakes all queued messages. REQUIRES: it has no code.
-  void PostFirst(PeerId to, Message message);
+  // Overtakes all queued messages.
+  void PostFirst(PeerId to, const HelloMessage& message);
   // Drops those of the queued messages.
   void Withdraw(PeerId to, const std::function<bool(const Message&)>& is_obsolete);
   // Drops what is queued for a replica that is gone.

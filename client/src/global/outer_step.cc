@@ -115,7 +115,7 @@ class PieceStep {
 
   // Returns the spread.
   float AppendSum(Code* code) {
-    SumParts(reduction_.step.weight);
+    SumParts(reduction_.result.weight);
     has_moved_ = Length(mean_) > 0;
     uint8_t flags = trained_count_ < static_cast<double>(parts_.size()) ? kPlain : 0;
     double decay = 0;
@@ -201,8 +201,9 @@ class PieceStep {
   void LookForSpike(const Part& part, double reach) {
     const bool is_far = reach > 0 && part.length > kSpikeFactor * reach && !piece_.is_statistic;
     if (is_final_ || (!part.Is(kSpike) && (!is_far || part.Is(kTrusted)))) return;
-    const Message& update = reduction_.updates[part.update];
-    spike_since_ = std::min(spike_since_, part.Is(kSpike) ? update.detail : update.since);
+    const UpdateMessage& update = reduction_.updates[part.update];
+    spike_since_ =
+        std::min(spike_since_, part.Is(kSpike) ? update.spike_began_at : update.began_at);
   }
   uint8_t SpikeFlag() const { return spike_since_ != kNoSpike ? kSpike : 0; }
 
@@ -313,7 +314,7 @@ class PieceStep {
   const size_t number_;
   float& peak_;
   std::vector<Part> parts_;
-  const bool is_final_ = reduction_.step.consensus != 0;
+  const bool is_final_ = reduction_.result.consensus != 0;
   const std::span<const float> global_ = OwnPart(reduction_.global);
 
   double share_ = 1;  // of one part
@@ -336,12 +337,13 @@ class PieceStep {
 void AlignResets(const Reduction& reduction, size_t k, std::vector<Part>* parts) {
   std::erase_if(*parts, std::not_fn(SupportsReset));
   const auto since = [&](const Part& part) {
-    return IsReset(part) ? reduction.updates[part.update].since : 0;
+    return IsReset(part) ? reduction.updates[part.update].began_at : 0;
   };
   const Part newest = std::ranges::max(
       *parts, {}, [&](const Part& part) { return std::pair(IsReset(part), since(part)); });
-  const std::vector<Message>& steps = reduction.last_steps;
-  const uint64_t known_from = (steps.empty() ? reduction.step : steps.front()).version.training;
+  const std::vector<StepMessage>& steps = reduction.last_steps;
+  const uint64_t known_from =
+      (steps.empty() ? reduction.result.version : steps.front().parent).training;
   for (Part& part : *parts) {
     uint64_t from = since(part);
     if (!IsReset(part) || from < std::min(known_from, since(newest))) {
@@ -349,8 +351,8 @@ void AlignResets(const Reduction& reduction, size_t k, std::vector<Part>* parts)
       from = since(newest);
     }
     if (reduction.segment->pieces[k].is_statistic) continue;  // its codes are no differences
-    for (const Message& step : steps) {
-      if (step.version.training >= from)
+    for (const StepMessage& step : steps) {
+      if (step.parent.training >= from)
         part.undone.push_back(PiecesOf(*reduction.segment, *step.code)[k]);
     }
   }
@@ -360,21 +362,22 @@ void AlignResets(const Reduction& reduction, size_t k, std::vector<Part>* parts)
 std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
   std::vector<std::vector<Part>> parts(reduction.pieces.size());
   for (size_t place = 0; place < reduction.updates.size(); ++place) {
-    const Message& update = reduction.updates[place];
+    const UpdateMessage& update = reduction.updates[place];
     const std::vector<PieceCode> codes = PiecesOf(*reduction.segment, *update.code);
     const double steps =
-        static_cast<double>(update.steps) / static_cast<double>(update.tags.size());
+        static_cast<double>(update.local_steps) / static_cast<double>(update.tags.size());
     for (size_t k = 0; k < codes.size(); ++k) {
-      const bool is_outdated = update.since < reduction.pieces[k].reset_at;
+      const bool is_outdated = update.began_at < reduction.pieces[k].reset_at;
       if (codes[k].bits() == 0 || update.weight == 0 || is_outdated) continue;
       parts[k].push_back({codes[k], steps, update.reach, static_cast<double>(update.weight),
                           update.is_sum() ? update.spreads[k] : 1, place});
     }
   }
-  const double replicas = reduction.step.consensus != 0 ? 0 : reduction.replicas;
+  const double replicas = reduction.result.consensus != 0 ? 0 : reduction.replicas;
   for (size_t k = 0; k < parts.size(); ++k) {
-    const bool is_supported = reduction.step.is_sum() ? std::ranges::all_of(parts[k], SupportsReset)
-                                                      : AreMost(parts[k], replicas, SupportsReset);
+    const bool is_supported = reduction.result.is_sum()
+                                  ? std::ranges::all_of(parts[k], SupportsReset)
+                                  : AreMost(parts[k], replicas, SupportsReset);
     if (is_supported && std::ranges::any_of(parts[k], IsReset))
       AlignResets(reduction, k, &parts[k]);
   }
@@ -389,26 +392,37 @@ void Reduction::Compute(Scratch* scratch) {
   for (const std::vector<Part>& each : parts) {
     for (const Part& part : each) is_used[part.update] = true;
   }
-  step.tags.clear();
+  result.tags.clear();
   for (size_t place = 0; place < updates.size(); ++place) {
     for (const Tag& tag : updates[place].tags)
-      step.tags.push_back({tag.sender, tag.number, is_used[place] ? tag.count : 0});
+      result.tags.push_back({tag.sender, tag.number, is_used[place] ? tag.count : 0});
   }
-  if (step.is_sum()) {
-    step.weight = std::ranges::count(is_used, true);
-    step.reach = static_cast<float>(UsualReach(parts[0]));
+  if (result.is_sum()) {
+    result.weight = std::ranges::count(is_used, true);
+    result.reach = static_cast<float>(UsualReach(parts[0]));
   }
   uint64_t spike_since = kNoSpike;
   auto code = std::make_shared<Code>();
   for (size_t k = 0; k < parts.size(); ++k) {
     scratch->Reset();
     PieceStep piece(this, k, std::move(parts[k]), scratch);
-    step.is_sum() ? step.spreads.push_back(piece.AppendSum(code.get()))
-                  : piece.AppendStep(code.get());
+    result.is_sum() ? result.spreads.push_back(piece.AppendSum(code.get()))
+                    : piece.AppendStep(code.get());
     spike_since = std::min(spike_since, piece.spike_since());
   }
-  if (spike_since != kNoSpike) step.detail = spike_since;
-  step.code = std::move(code);
+  if (spike_since != kNoSpike) result.spike_began_at = spike_since;
+  result.code = std::move(code);
+}
+
+StepMessage Reduction::ToStep() const {
+  return {.segment = result.segment,
+          .parent = result.version,
+          .tags = result.tags,
+          .run_step = result.run_step,
+          .local_steps = result.local_steps,
+          .consensus = result.consensus,
+          .spike_began_at = result.spike_began_at,
+          .code = result.code};
 }
 
 }  // namespace weightmesh::client::global

@@ -42,12 +42,14 @@ struct OuterState {
 
 // It holds all that it needs, so any thread can compute it.
 struct Reduction {
-  // Sets `step.code` and `step.tags`, and moves `state` on. A step is always finite.
+  // Sets `result.code` and `result.tags`, and moves `state` on. A step is always finite.
   void Compute(Scratch* scratch);
+  // REQUIRES: `result` is computed, and is no sum.
+  StepMessage ToStep() const;
 
   const Segment* segment = nullptr;
-  std::vector<Message> updates;
-  std::vector<Message> last_steps;  // as GlobalModel::StepsOf, if an update may hold a reset
+  std::vector<UpdateMessage> updates;
+  std::vector<StepMessage> last_steps;  // as GlobalModel::StepsOf, if an update may hold a reset
   // How many replicas train. An update has the same weight whether it comes with all others or not.
   uint32_t replicas = 1;
   double momentum_steps = 60;  // τ
@@ -57,9 +59,9 @@ struct Reduction {
   // unless the run has another Regime.
   std::vector<Record::Piece> pieces;
   OuterState state;
-  // With a `consensus` it is the plain mean, and the rest of the outer step is owed. Or it is a
-  // delegate's sum.
-  Message step;
+  // The combined updates. A delegate sends this as its sum, and an owner broadcasts ToStep(). In a
+  // consensus it is the plain mean, and the rest of the outer step is carried over.
+  UpdateMessage result;
 };
 
 }  // namespace weightmesh::client::global

@@ -3,6 +3,8 @@
 
 #include <utility>
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -12,21 +14,21 @@ constexpr uint64_t kLeadStepsMax = 8;  // by which a fast trainer may be ahead o
 
 }  // namespace
 
-void OwnUpdates::Submit(Message update) {
+void OwnUpdates::Submit(UpdateMessage update) {
   const uint32_t segment = update.segment;
-  update.kind = Message::Kind::kUpdate;
+  WEIGHTMESH_INVARIANT(!open_.contains(segment));
   update.version = context_.model.VersionOf(segment);
   Account& account = accounts_[segment];
   const uint32_t merged = std::exchange(account.merged, 0);
   update.tags = {{sender_, ++account.made}};
-  if (update.Is(Message::kIsMerge) && merged != 0)
+  if (update.is_merge && merged != 0)
     update.tags[0].count = account.made - (account.dropped - merged);
   open_[segment] = {std::move(update), context_.now};
   Settle(segment);
   Send(segment);
 }
 
-const Message* OwnUpdates::Find(uint32_t segment) const {
+const UpdateMessage* OwnUpdates::Find(uint32_t segment) const {
   const auto found = open_.find(segment);
   return found == open_.end() ? nullptr : &found->second.update;
 }
@@ -35,8 +37,8 @@ void OwnUpdates::Send(uint32_t segment) {
   const auto found = open_.find(segment);
   const PeerId to = context_.membership.targets()[segment];
   if (found == open_.end() || to == 0) return;
-  Message& update = found->second.update;
-  if (!update.Is(Message::kIsMerge)) update.version = context_.model.VersionOf(segment);
+  UpdateMessage& update = found->second.update;
+  if (!update.is_merge) update.version = context_.model.VersionOf(segment);
   found->second.overdue_at = context_.now + context_.ReplyTimeout();
   to == context_.membership.self() ? (void)owner_.Hold(to, update)
                                    : context_.outbox.Post(to, update);
@@ -65,6 +67,9 @@ void OwnUpdates::Settle(uint32_t segment) {
   counts.dropped_updates += dropped;
   counts.dropped_updates -= std::exchange(account.dropped, dropped);
   account.merged = std::min(account.merged, dropped);
+  WEIGHTMESH_INVARIANT(counts.late_updates <= counts.updates &&
+                       counts.updates <= counts.settled_updates);
+  WEIGHTMESH_INVARIANT(counts.dropped_updates <= counts.settled_updates);
 }
 
 void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
@@ -88,15 +93,16 @@ void OwnUpdates::Judge(bool is_late) {
 // A replica whose downlink is full makes few updates, so their fate alone would take minutes to
 // show that. One that has paused is behind the steps instead. The first updates of a run all leave
 // at once, and queue on any link.
-bool OwnUpdates::HasQueued(const Message& step) const {
-  const uint64_t local_steps = step.steps / step.tags.size();
+bool OwnUpdates::HasQueued(const StepMessage& step) const {
+  const uint64_t local_steps = step.local_steps / step.tags.size();
   return accounts_[step.segment].made > 1 && !context_.membership.Owns(step.segment) &&
-         context_.trainer.step > step.step + local_steps + kLeadStepsMax;
+         context_.trainer.step > step.run_step + local_steps + kLeadStepsMax;
 }
 
-void OwnUpdates::FollowStep(const Message& step) {
+void OwnUpdates::FollowStep(const StepMessage& step) {
   const auto found = open_.find(step.segment);
-  const bool is_in = found != open_.end() && step.Has(found->second.update.tags.front());
+  const bool is_in =
+      found != open_.end() && ContainsUpdate(step.tags, found->second.update.tags.front());
   // Only a step of most replicas shows that this one is slower than they are.
   const bool is_of_most = 2 * step.tags.size() > context_.membership.peers().size();
   // A slow replica sends only what its link carries, so an update that it has not made is late,
@@ -105,7 +111,7 @@ void OwnUpdates::FollowStep(const Message& step) {
   if (!context_.is_left_out() && is_of_most && !is_in && HasQueued(step)) Judge(true);
   if (found == open_.end()) return Settle(step.segment);
   Open& open = found->second;
-  const bool is_usual = open.update.consensus == 0 && open.update.flags == 0;
+  const bool is_usual = open.update.consensus == 0 && open.update.is_training();
   if (is_usual && !open.is_late && (is_in || is_of_most) &&
       !context_.membership.Owns(step.segment)) {
     open.is_late = !is_in;
@@ -128,6 +134,7 @@ void OwnUpdates::EnterConsensus() {
 
 void OwnUpdates::LeaveConsensus() {
   for (auto& [segment, open] : open_) {
+    open.update.consensus_members = 0;
     if (std::exchange(open.update.consensus, 0) != 0) Send(segment);
   }
 }

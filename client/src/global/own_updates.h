@@ -21,14 +21,14 @@ class OwnUpdates {
         sender_(static_cast<uint32_t>(seed)),
         accounts_(context->model.layout().count()) {}
 
-  // Sets kind, tag and version. REQUIRES: the segment has no open update, and no Change.
-  void Submit(Message update);
+  // Sets tag and version. REQUIRES: the segment has no open update, and no Change.
+  void Submit(UpdateMessage update);
   // Null if there is none.
-  const Message* Find(uint32_t segment) const;
+  const UpdateMessage* Find(uint32_t segment) const;
   // To the present owner or delegate, if there is such an update.
   void Send(uint32_t segment);
   // Call one of these when the segment has got a step or a copy. `merges`: as in TakeCopy.
-  void FollowStep(const Message& step);
+  void FollowStep(const StepMessage& step);
   void FollowCopy(uint32_t segment, bool merges);
   // x has been replaced, and no longer holds the open updates.
   void Detach();
@@ -45,7 +45,7 @@ class OwnUpdates {
 
  private:
   struct Open {
-    Message update;
+    UpdateMessage update;
     double since = 0;
     double overdue_at = 0;
     bool is_late = false;
@@ -63,7 +63,7 @@ class OwnUpdates {
   void Settle(uint32_t segment);
   void Judge(bool is_late);
   // Whether the step has taken longer than a whole exchange to arrive. REQUIRES: it has tags.
-  bool HasQueued(const Message& step) const;
+  bool HasQueued(const StepMessage& step) const;
 
   Context& context_;
   Owner& owner_;

@@ -3,6 +3,8 @@
 
 #include <utility>
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -10,14 +12,14 @@ constexpr double kSumPauseMax = 30;
 constexpr uint32_t kUnsentStepsMax = 3;  // of one segment, for one replica
 
 // Whether the delegate has dropped that replica's update from its sum.
-bool IsDroppedIn(const Message& update, PeerId id) {
+bool IsDroppedIn(const UpdateMessage& update, PeerId id) {
   const auto found = std::ranges::find(update.senders, static_cast<uint32_t>(id));
   return found != update.senders.end() && update.tags[found - update.senders.begin()].count == 0;
 }
 
 }  // namespace
 
-std::vector<PeerId> Owner::SendersOf(const Peer& from, const Message& update) const {
+std::vector<PeerId> Owner::SendersOf(const Peer& from, const UpdateMessage& update) const {
   if (!update.is_sum()) return {from.member.id};
   std::vector<PeerId> senders;
   for (const auto& [id, peer] : context_.membership.peers()) {
@@ -31,15 +33,14 @@ std::vector<PeerId> Owner::SendersOf(const Peer& from, const Message& update) co
 // Training that is so far behind the model does not lower the loss, also if only its replica has
 // such data. The few steps before a pause do no harm. On another branch a merge might add that
 // branch to itself.
-bool Owner::IsTooStale(const Message& update) const {
+bool Owner::IsTooStale(const UpdateMessage& update) const {
   const GlobalModel& model = context_.model;
-  if (update.Is(Message::kIsMerge))
-    return !model.StepsSince(update.segment, update.version.id).has_value();
-  return model.IsLongPast(update.segment, update.since) && !update.Is(Message::kIsSet) &&
-         update.steps / update.tags.size() > context_.IdleStepsMax();
+  if (update.is_merge) return !model.StepsSince(update.segment, update.version.id).has_value();
+  return model.IsLongPast(update.segment, update.began_at) && !update.sets_weights &&
+         update.local_steps / update.tags.size() > context_.IdleStepsMax();
 }
 
-bool Owner::Hold(PeerId from, const Message& update) {
+bool Owner::Hold(PeerId from, const UpdateMessage& update) {
   if (context_.membership.Find(from) == nullptr) return false;
   if (!update.is_sum()) context_.membership.Find(from)->sender = update.tags.front().sender;
   std::vector<PeerId> senders = SendersOf(*context_.membership.Find(from), update);
@@ -47,7 +48,7 @@ bool Owner::Hold(PeerId from, const Message& update) {
     Peer& peer = *context_.membership.Find(id);
     peer.step = IsTooStale(update) || IsDroppedIn(update, id)
                     ? 0
-                    : update.step + 2 * update.steps / update.tags.size();
+                    : update.run_step + 2 * update.local_steps / update.tags.size();
     peer.is_absent = false;
   }
   if (update.IsSettledBy(context_.model.RecordOf(update.segment))) return false;
@@ -61,9 +62,9 @@ bool Owner::Hold(PeerId from, const Message& update) {
   return true;
 }
 
-bool Owner::Holds(const Message& like) const {
-  const auto found = exchanges_.find(like.segment);
-  return found != exchanges_.end() && found->second.pending.Has(like);
+bool Owner::Holds(uint32_t segment, const UpdateId& id) const {
+  const auto found = exchanges_.find(segment);
+  return found != exchanges_.end() && found->second.pending.Has(id);
 }
 
 void Owner::OnVersionChanged(uint32_t segment) {
@@ -106,17 +107,20 @@ void Owner::Served(PeerId peer, uint32_t segment) {
 void Owner::StopServing(PeerId peer) {
   stopped_in_[peer] = epoch_++;
   const uint32_t sender = context_.membership.Find(peer)->sender;
-  std::vector<Message> answers;  // in the place of what it awaits, so that it asks at once
+  // A withdrawn message that the replica waits for becomes a notice, so that it asks at once.
+  std::vector<VersionMessage> notices;
   context_.outbox.Withdraw(peer, [&](const Message& message) {
-    const bool is_step = message.kind == Message::Kind::kStep;
-    if (is_step && std::ranges::count(message.tags, sender, &Tag::sender) > 0)
-      answers.push_back({Message::Kind::kVersion, 0, message.segment, After(message)});
-    if (message.kind != Message::Kind::kCopy) return is_step;
-    answers.push_back(
-        {Message::Kind::kVersion, Message::kIsAnswer, message.segment, message.version});
-    return true;
+    if (const auto* step = std::get_if<StepMessage>(&message)) {
+      if (std::ranges::count(step->tags, sender, &Tag::sender) > 0)
+        notices.push_back({step->segment, After(*step)});
+      return true;
+    }
+    const auto* copy = std::get_if<CopyMessage>(&message);
+    if (copy != nullptr)
+      notices.push_back({.segment = copy->segment, .version = copy->version(), .is_reply = true});
+    return copy != nullptr;
   });
-  for (Message& answer : answers) context_.outbox.Post(peer, std::move(answer));
+  for (const VersionMessage& notice : notices) context_.outbox.Post(peer, notice);
 }
 
 void Owner::Tick() {
@@ -136,7 +140,7 @@ void Owner::SendSum(Sum* sum) {
   waiting_.insert(segment);
   sum->pause = std::max(std::min(1.5 * sum->pause, kSumPauseMax), context_.ReplyTimeout());
   sum->repeat_at = context_.now + sum->pause;
-  if (!sum->message.Is(Message::kIsMerge)) sum->message.version = context_.model.VersionOf(segment);
+  if (!sum->message.is_merge) sum->message.version = context_.model.VersionOf(segment);
   context_.outbox.Post(context_.membership.owners()[segment], sum->message);
 }
 
@@ -152,31 +156,31 @@ PendingUpdates::Choice Owner::Choose(uint32_t segment) {
   PendingUpdates::Choice chosen = exchange.pending.ChooseConsensus(site);
   const auto sent = exchange.sums.find(true);
   const auto is_new = [&](const PendingUpdates::Held* held) {
-    return sent == exchange.sums.end() || !sent->second.message.Has(held->update.tags.front());
+    return sent == exchange.sums.end() ||
+           !ContainsUpdate(sent->second.message.tags, held->update.tags.front());
   };
   if (std::ranges::any_of(chosen, is_new)) return chosen;
   return exchange.sums.contains(false) ? PendingUpdates::Choice()
                                        : exchange.pending.ChooseTraining(site);
 }
 
-Message Owner::ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const {
+UpdateMessage Owner::ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const {
   const bool is_step = context_.membership.Owns(segment);
-  Message result = {.kind = is_step ? Message::Kind::kStep : Message::Kind::kUpdate,
-                    .segment = segment,
-                    .version = context_.model.VersionOf(segment)};
+  UpdateMessage result = {.segment = segment, .version = context_.model.VersionOf(segment)};
   for (const PendingUpdates::Held* held : chosen) {
-    const Message& update = held->update;
-    result.step = std::max(result.step, update.step);
-    result.steps += update.steps;
+    const UpdateMessage& update = held->update;
+    result.run_step = std::max(result.run_step, update.run_step);
+    result.local_steps += update.local_steps;
     result.consensus = update.consensus;
     if (is_step) continue;
-    result.flags |= update.flags;
-    result.detail = update.detail;
-    result.since = result.version.training;
+    result.sets_weights |= update.sets_weights;
+    result.is_merge |= update.is_merge;
+    result.consensus_members = update.consensus_members;
+    result.began_at = result.version.training;
     result.senders.push_back(static_cast<uint32_t>(held->senders.front()));
   }
   if (is_step && result.consensus == 0)
-    result.step = std::max(result.step, result.version.step + 1);
+    result.run_step = std::max(result.run_step, result.version.step + 1);
   return result;
 }
 
@@ -191,12 +195,13 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
 
   Reduction reduction;
   reduction.segment = &model.layout().segments[segment];
-  reduction.step = ResultOf(segment, chosen);
+  reduction.result = ResultOf(segment, chosen);
   std::set<PeerId> senders;
   for (const PendingUpdates::Held* held : chosen) {
-    Message& update = reduction.updates.emplace_back(held->update);
+    UpdateMessage& update = reduction.updates.emplace_back(held->update);
+    WEIGHTMESH_INVARIANT(!update.IsSettledBy(model.RecordOf(segment)));
     if (IsTooStale(update)) update.weight = 0;
-    if (update.flags != 0 && reduction.last_steps.empty())
+    if (!update.is_training() && reduction.last_steps.empty())
       reduction.last_steps = model.StepsOf(segment);
     for (const PeerId id : held->senders) {
       if (update.weight != 0 && !IsDroppedIn(update, id)) senders.insert(id);
@@ -205,7 +210,7 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   reduction.replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
     return senders.contains(each.first) ||
-           (peer.trains() && peer.step + context_.IdleStepsMax() >= reduction.step.step);
+           (peer.trains() && peer.step + context_.IdleStepsMax() >= reduction.result.run_step);
   });
   reduction.momentum_steps = context_.trainer.momentum_steps;
   reduction.given = context_.trainer.given;
@@ -224,9 +229,10 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
 }
 
 bool Owner::Finish(Reduction* reduction) {
-  const Message& result = reduction->step;
+  const UpdateMessage& result = reduction->result;
   const uint32_t segment = result.segment;
   Exchange& exchange = ExchangeOf(segment);
+  WEIGHTMESH_INVARIANT(exchange.is_reducing);
   exchange.is_reducing = false;
   candidates_.insert(segment);
   const bool has_role =
@@ -240,7 +246,7 @@ bool Owner::Finish(Reduction* reduction) {
 }
 
 // A link that cannot carry all steps gets none until its replica asks.
-void Owner::SendStep(const Message& step) {
+void Owner::SendStep(const StepMessage& step) {
   Membership& membership = context_.membership;
   if (!membership.Gathers(step.segment)) return;
   Exchange& exchange = ExchangeOf(step.segment);
@@ -262,9 +268,8 @@ void Owner::SendStep(const Message& step) {
     if (follows && membership.IsLeftOut(peer)) StopServing(id);
     epoch = 0;
     if ((follows && !peer.is_slow) || has_sent) {
-      context_.outbox.Post(id, {.kind = Message::Kind::kVersion,
-                                .segment = step.segment,
-                                .version = context_.model.VersionOf(step.segment)});
+      context_.outbox.Post(id, VersionMessage{.segment = step.segment,
+                                              .version = context_.model.VersionOf(step.segment)});
     }
   }
 }

@@ -25,9 +25,8 @@ class Owner {
 
   // Also for a segment of another owner: the sender may know of a change first. Returns false
   // if the record has settled the update.
-  bool Hold(PeerId from, const Message& update);
-  // Whether it holds an update with the segment, the tags and the consensus of `like`.
-  bool Holds(const Message& like) const;
+  bool Hold(PeerId from, const UpdateMessage& update);
+  bool Holds(uint32_t segment, const UpdateId& id) const;
   // The segment has another version.
   void OnVersionChanged(uint32_t segment);
   // `before`: the earlier owner of a segment that has another owner or delegate now.
@@ -48,12 +47,12 @@ class Owner {
   bool Finish(Reduction* reduction);
   // To those that get it from this replica. Call it when the model has the step, before
   // OnVersionChanged.
-  void SendStep(const Message& step);
+  void SendStep(const StepMessage& step);
 
  private:
   // Until a step has it.
   struct Sum {
-    Message message;
+    UpdateMessage message;
     double repeat_at = 0;
     double pause = 0;
   };
@@ -75,11 +74,11 @@ class Owner {
   Exchange& ExchangeOf(uint32_t segment) {
     return exchanges_.try_emplace(segment, &context_, epoch_).first->second;
   }
-  std::vector<PeerId> SendersOf(const Peer& from, const Message& update) const;
-  bool IsTooStale(const Message& update) const;
+  std::vector<PeerId> SendersOf(const Peer& from, const UpdateMessage& update) const;
+  bool IsTooStale(const UpdateMessage& update) const;
   PendingUpdates::Choice Choose(uint32_t segment);
   // Without the code and the tags.
-  Message ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const;
+  UpdateMessage ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const;
   void SendSum(Sum* sum);
 
   Context& context_;

@@ -20,7 +20,7 @@ constexpr size_t kSetDelayMax = 16;
 // spike, which travels in 32 bits.
 constexpr double kResetWaits = 8;
 
-bool HasPieceWith(uint8_t flags, const Message& update, const Layout& layout) {
+bool HasPieceWith(uint8_t flags, const UpdateMessage& update, const Layout& layout) {
   return std::ranges::any_of(
       PiecesOf(layout.segments[update.segment], *update.code),
       [flags](const PieceCode& piece) { return (piece.flags() & flags) != 0; });
@@ -29,7 +29,7 @@ bool HasPieceWith(uint8_t flags, const Message& update, const Layout& layout) {
 }  // namespace
 
 void PendingUpdates::Add(PeerId from, Held held) {
-  const Message& update = held.update;
+  const UpdateMessage& update = held.update;
   const Slot slot = !update.is_sum()        ? Slot::kOwn
                     : update.consensus == 0 ? Slot::kSum
                                             : Slot::kConsensusSum;
@@ -42,7 +42,7 @@ void PendingUpdates::Forget(PeerId from) {
 
 void PendingUpdates::Prune() {
   std::erase_if(held_, [this](const auto& each) {
-    const Message& update = each.second.update;
+    const UpdateMessage& update = each.second.update;
     return update.IsSettledBy(context_.model.RecordOf(update.segment));
   });
 }
@@ -52,17 +52,17 @@ bool PendingUpdates::HasFrom(PeerId from) const {
   return found != held_.end() && found->first.first == from;
 }
 
-bool PendingUpdates::Has(const Message& like) const {
+bool PendingUpdates::Has(const UpdateId& id) const {
   return std::ranges::any_of(held_, [&](const auto& each) {
-    const Message& update = each.second.update;
-    return !update.is_sum() && update.tags == like.tags && update.consensus == like.consensus;
+    const UpdateMessage& update = each.second.update;
+    return !update.is_sum() && update.tags.front() == id.tag && update.consensus == id.consensus;
   });
 }
 
 PendingUpdates::Choice PendingUpdates::Usable(uint64_t consensus, bool takes_sums) const {
   Choice usable;
   for (const auto& [key, held] : held_) {
-    const Message& update = held.update;
+    const UpdateMessage& update = held.update;
     if (update.consensus == consensus && (takes_sums || !update.is_sum())) usable.push_back(&held);
   }
   std::ranges::stable_sort(usable, std::greater(), [](const Held* held) {
@@ -140,9 +140,9 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
   const GlobalModel& model = context_.model;
   const Held* first = nullptr;
   for (const Held* held : *chosen) {
-    const Message& update = held->update;
-    if (!update.Is(Message::kIsSet) || !HasPieceWith(kReset, update, model.layout())) continue;
-    if (first == nullptr || update.step < first->update.step) first = held;
+    const UpdateMessage& update = held->update;
+    if (!update.sets_weights || !HasPieceWith(kReset, update, model.layout())) continue;
+    if (first == nullptr || update.run_step < first->update.run_step) first = held;
   }
   if (first == nullptr) return false;
   const auto supports = [&](const Held* held) {
@@ -152,7 +152,7 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
   size_t opposing = 0;
   size_t older = 0;
   for (const Held* held : *chosen) {
-    const bool is_older = held->update.step < first->update.step;
+    const bool is_older = held->update.run_step < first->update.run_step;
     (supports(held) ? supporting : is_older ? older : opposing) += held->update.tags.size();
   }
   const size_t replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
@@ -183,15 +183,15 @@ PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> si
   uint64_t unset_step = UINT64_MAX;
   uint64_t set_step = UINT64_MAX;
   for (const Held* held : chosen) {
-    const Message& update = held->update;
-    const bool is_set = update.Is(Message::kIsSet);
+    const UpdateMessage& update = held->update;
+    const bool is_set = update.sets_weights;
     const bool is_old =
         is_set && context_.model.StepsSince(update.segment, update.version.id) >= kSetDelayMax;
     uint64_t& step = is_set ? set_step : unset_step;
-    step = std::min(step, is_old ? 0 : update.step);
+    step = std::min(step, is_old ? 0 : update.run_step);
   }
   if (unset_step < set_step)
-    std::erase_if(chosen, [](const Held* held) { return held->update.Is(Message::kIsSet); });
+    std::erase_if(chosen, [](const Held* held) { return held->update.sets_weights; });
   return chosen;
 }
 
@@ -204,7 +204,7 @@ PendingUpdates::Choice PendingUpdates::ChooseConsensus(std::optional<uint64_t> s
     if (held.update.consensus == 0) continue;
     consensuses.insert(held.update.consensus);
     tags += held.update.tags.size();
-    members_min = std::min(members_min, held.update.detail);
+    members_min = std::min(members_min, held.update.consensus_members);
   }
   if (!site.has_value() && tags < members_min) return {};
   for (const uint64_t consensus : consensuses) {
@@ -214,7 +214,7 @@ PendingUpdates::Choice PendingUpdates::ChooseConsensus(std::optional<uint64_t> s
     double last = 0;
     for (const Held* held : chosen)
       members += held->update.tags.size(), last = std::max(last, held->since);
-    if (members >= chosen.front()->update.detail) return chosen;
+    if (members >= chosen.front()->update.consensus_members) return chosen;
     if (!site.has_value()) continue;
     const auto is_there = [&](const auto& each) {
       return each.second.member.site == site && each.second.trains();

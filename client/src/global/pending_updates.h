@@ -18,7 +18,7 @@ namespace weightmesh::client::global {
 class PendingUpdates {
  public:
   struct Held {
-    Message update;
+    UpdateMessage update;
     std::vector<PeerId> senders;  // whose updates are in it
     double since = 0;
   };
@@ -34,8 +34,8 @@ class PendingUpdates {
 
   bool empty() const { return held_.empty(); }
   bool HasFrom(PeerId from) const;
-  // Whether it has the update with the tag and the consensus of `like`.
-  bool Has(const Message& like) const;
+  // Whether it has that update by itself, and not only within a sum.
+  bool Has(const UpdateId& id) const;
 
   // Both are empty while it must wait. A delegate gives its `site`, and waits only for that.
   // Replicas for which the first has waited in vain become absent.

@@ -1,6 +1,8 @@
 // Passes each message to its part, and judges which replicas are silent or slow.
 #include "client/src/global/protocol.h"
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -52,8 +54,7 @@ void Protocol::CheckPeers() {
     if (context_.now < peer.contacted_at + (is_suspected ? pause : kHelloIntervalSeconds) ||
         !context_.outbox.IsEmpty(id))
       continue;
-    context_.outbox.Post(id,
-                         {.flags = static_cast<uint8_t>(is_suspected ? 0 : Message::kIsAnswer)});
+    context_.outbox.Post(id, HelloMessage{.needs_reply = is_suspected});
   }
   if (has_news) Reassign();
 }
@@ -94,8 +95,7 @@ void Protocol::ChoosePrecision() {
 }
 
 void Protocol::SendHelloToAll() {
-  for (const PeerId id : context_.membership.Others())
-    context_.outbox.Post(id, {.flags = Message::kIsAnswer});
+  for (const PeerId id : context_.membership.Others()) context_.outbox.Post(id, HelloMessage{});
 }
 
 // A replica that is fast again fetches exact and current values before it owns any.
@@ -135,8 +135,8 @@ void Protocol::Reassign() {
   };
   for (const PeerId id : membership.Others()) {
     context_.outbox.Withdraw(id, [&](const Message& message) {
-      return message.kind == Message::Kind::kUpdate && targets[message.segment] == id &&
-             has_moved(message.segment);
+      const auto* update = std::get_if<UpdateMessage>(&message);
+      return update != nullptr && targets[update->segment] == id && has_moved(update->segment);
     });
   }
   for (uint32_t segment = 0; segment < before.size(); ++segment) {
@@ -159,7 +159,7 @@ void Protocol::Receive(PeerId from, const Datagram& datagram, const std::functio
   peer->is_quantized = datagram.is_quantized;
   if (has_news || was_silent) Reassign();
   for (const Message& message : datagram.messages) {
-    Receive(from, message);
+    Dispatch(from, message);
     if (join_progress_.stage() != JoinProgress::Stage::kDone) FollowJoin();
     if (pause != nullptr) pause();
   }
@@ -174,59 +174,71 @@ void Protocol::Pin(uint32_t segment) {
 bool Protocol::Unpin() {
   for (const uint32_t segment : std::exchange(pinned_, {})) is_pinned_[segment] = false;
   if (held_reductions_.empty() && held_messages_.empty()) return false;
-  for (const auto& [from, message] : std::exchange(held_messages_, {})) Receive(from, message);
+  for (const auto& [from, message] : std::exchange(held_messages_, {})) Dispatch(from, message);
   for (Reduction& reduction : std::exchange(held_reductions_, {})) Finish(&reduction);
   repair_.Advance();
   return true;
 }
 
-void Protocol::Receive(PeerId from, const Message& message) {
-  // A kVersion must stay behind the steps of its answer.
-  const bool may_move = message.kind == Message::Kind::kStep ||
-                        message.kind == Message::Kind::kCopy ||
-                        message.kind == Message::Kind::kVersion;
-  if (may_move && is_pinned_[message.segment]) {
+void Protocol::Dispatch(PeerId from, const Message& message) {
+  // A pinned segment must not change, so its steps and copies wait. So does a VersionMessage,
+  // because it must not overtake the steps of the reply that it ends.
+  const bool must_wait = std::holds_alternative<StepMessage>(message) ||
+                         std::holds_alternative<CopyMessage>(message) ||
+                         std::holds_alternative<VersionMessage>(message);
+  if (must_wait && is_pinned_[SegmentOf(message)]) {
     if (held_messages_.size() < kHeldMessagesMax * pinned_.size())
       held_messages_.emplace_back(from, message);
     return;
   }
-  if (message.code != nullptr && (message.consensus != 0 || message.kind == Message::Kind::kCopy)) {
-    ++context_.counts.awaited_messages;
-    context_.bulk_received_at = context_.now;
-  }
-  switch (message.kind) {
-    case Message::Kind::kHello:
-      if (message.step != 0) context_.consensus_step = message.step;
-      if (message.Is(Message::kPausesUpdates)) {
-        context_.membership.Find(from)->is_absent = true;
-        owner_.Tick();
-      }
-      if (!message.Is(Message::kIsAnswer))
-        context_.outbox.Post(from, {.flags = Message::kIsAnswer});
-      return;
-    case Message::Kind::kUpdate:
-      repair_.CompareVersion(from, message.segment, message.version);
-      // A new owner may have the step that the sender has missed.
-      if (!owner_.Hold(from, message)) repair_.SendVersion(from, message.segment);
-      return;
-    case Message::Kind::kStep:
-      if (message.version.id == context_.model.VersionOf(message.segment).id)
-        return AddStep(message);
-      return repair_.CompareVersion(from, message.segment, After(message));
-    case Message::Kind::kRequest:
-      return repair_.OnRequest(from, message);
-    case Message::Kind::kVersion:
-      return repair_.OnVersion(from, message);
-    case Message::Kind::kCopy:
-      join_progress_.Note(message);
-      if (repair_.OnCopy(from, message)) OnVersionChanged(message.segment);
-      return;
-    case Message::Kind::kVote:
-      return consensus_.OnVote(from, message);
-  }
+  std::visit([&](const auto& typed) { Handle(from, typed); }, message);
 }
 
-void Protocol::AddStep(const Message& step) {
+void Protocol::NoteBulkMessage() {
+  ++context_.counts.awaited_messages;
+  context_.bulk_received_at = context_.now;
+}
+
+void Protocol::Handle(PeerId from, const HelloMessage& hello) {
+  if (hello.consensus_step != 0) context_.consensus_step = hello.consensus_step;
+  if (hello.pauses_updates) {
+    context_.membership.Find(from)->is_absent = true;
+    owner_.Tick();
+  }
+  if (hello.needs_reply) context_.outbox.Post(from, HelloMessage{});
+}
+
+void Protocol::Handle(PeerId from, const UpdateMessage& update) {
+  if (update.consensus != 0) NoteBulkMessage();
+  repair_.CompareVersion(from, update.segment, update.version);
+  // If the update is already settled, its sender has missed that step and should ask for it.
+  if (!owner_.Hold(from, update)) repair_.SendVersion(from, update.segment);
+}
+
+void Protocol::Handle(PeerId from, const StepMessage& step) {
+  if (step.consensus != 0) NoteBulkMessage();
+  if (step.parent.id == context_.model.VersionOf(step.segment).id) return AddStep(step);
+  repair_.CompareVersion(from, step.segment, After(step));
+}
+
+void Protocol::Handle(PeerId from, const RepairRequest& request) {
+  repair_.OnRequest(from, request);
+}
+
+void Protocol::Handle(PeerId from, const VersionMessage& announced) {
+  repair_.OnVersion(from, announced);
+}
+
+void Protocol::Handle(PeerId from, const CopyMessage& copy) {
+  NoteBulkMessage();
+  join_progress_.Note(copy);
+  if (repair_.OnCopy(from, copy)) OnVersionChanged(copy.segment);
+}
+
+void Protocol::Handle(PeerId from, const VoteMessage& vote) { consensus_.OnVote(from, vote); }
+
+void Protocol::AddStep(const StepMessage& step) {
+  WEIGHTMESH_INVARIANT(!is_pinned_[step.segment]);
   context_.model.AddStep(step, context_.membership.Gathers(step.segment));
   owner_.SendStep(step);
   updates_.FollowStep(step);
@@ -273,17 +285,18 @@ std::optional<Reduction> Protocol::TakeReduction() {
 }
 
 void Protocol::Finish(Reduction* reduction) {
-  if (is_pinned_[reduction->step.segment]) return held_reductions_.push_back(std::move(*reduction));
-  if (owner_.Finish(reduction)) AddStep(reduction->step);
+  if (is_pinned_[reduction->result.segment])
+    return held_reductions_.push_back(std::move(*reduction));
+  if (owner_.Finish(reduction)) AddStep(reduction->ToStep());
 }
 
 void Protocol::PauseUpdates() {
-  const Message hello = {.flags = Message::kPausesUpdates | Message::kIsAnswer};
+  const HelloMessage hello = {.pauses_updates = true};
   for (const PeerId id : context_.membership.Others()) {
-    context_.outbox.PostFirst(id, {.flags = Message::kIsAnswer, .step = context_.trainer.step});
+    context_.outbox.PostFirst(id, {.consensus_step = context_.trainer.step});
     context_.outbox.Post(id, hello);  // after its last update
   }
-  if (context_.membership.own() != nullptr) Receive(context_.membership.self(), hello);
+  if (context_.membership.own() != nullptr) Handle(context_.membership.self(), hello);
 }
 
 bool Protocol::HasCompany() const {

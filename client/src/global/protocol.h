@@ -78,8 +78,17 @@ class Protocol {
   }
 
  private:
-  void Receive(PeerId from, const Message& message);
-  void AddStep(const Message& step);
+  void Dispatch(PeerId from, const Message& message);
+  void Handle(PeerId from, const HelloMessage& hello);
+  void Handle(PeerId from, const UpdateMessage& update);
+  void Handle(PeerId from, const StepMessage& step);
+  void Handle(PeerId from, const RepairRequest& request);
+  void Handle(PeerId from, const VersionMessage& announced);
+  void Handle(PeerId from, const CopyMessage& copy);
+  void Handle(PeerId from, const VoteMessage& vote);
+  // Counts a copy, or values of a consensus, as progress for those who wait for them.
+  void NoteBulkMessage();
+  void AddStep(const StepMessage& step);
   void OnVersionChanged(uint32_t segment);
   void Reassign();
   void Tick();

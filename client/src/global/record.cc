@@ -5,6 +5,8 @@
 #include <cmath>
 #include <functional>
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 
 const Record::Sender* Record::Find(uint32_t sender) const {
@@ -30,6 +32,7 @@ void Record::Add(std::span<const Tag> tags) {
     forgotten_at = std::max(forgotten_at, oldest->seen_at);
     senders.erase(oldest);
   }
+  WEIGHTMESH_INVARIANT(std::ranges::is_sorted(senders, {}, &Sender::id));
 }
 
 uint32_t Record::MostMissingFrom(const Record& other) const {

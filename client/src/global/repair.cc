@@ -4,8 +4,6 @@
 namespace weightmesh::client::global {
 namespace {
 
-using Kind = Message::Kind;
-
 // A branch that loses with so many updates of one replica is averaged with the winner. A shorter
 // one is dropped, because the winner may hold the other replicas' updates of those steps.
 constexpr uint32_t kMergedUpdatesMin = 4;
@@ -57,8 +55,7 @@ void Repair::CompareVersion(PeerId from, uint32_t segment, const Version& versio
 void Repair::SendVersion(PeerId to, uint32_t segment) {
   if (context_.model.is_quantized(segment)) return;
   context_.outbox.Post(
-      to,
-      {.kind = Kind::kVersion, .segment = segment, .version = context_.model.VersionOf(segment)});
+      to, VersionMessage{.segment = segment, .version = context_.model.VersionOf(segment)});
 }
 
 void Repair::OnVersionChanged(uint32_t segment) {
@@ -85,17 +82,15 @@ void Repair::CloseRequest(uint32_t segment, bool is_copy) {
 
 void Repair::SendRequest(PeerId to, uint32_t segment) {
   const GlobalModel& model = context_.model;
-  Message request = {
-      .kind = Kind::kRequest, .segment = segment, .version = model.VersionOf(segment)};
-  if (accepts_quantized()) request.flags = Message::kQuantized;
-  if (!accepts_quantized() && model.is_quantized(segment)) request.flags = Message::kNeedsCopy;
-  if (precision_ == Precision::kRefining || full_until_ == 0) request.flags |= Message::kHasRoom;
-  if (const Message* update = updates_.Find(segment))
-    request.tags = update->tags, request.consensus = update->consensus,
-    request.since = update->since;
+  RepairRequest request = {.segment = segment,
+                           .version = model.VersionOf(segment),
+                           .accepts_quantized = accepts_quantized(),
+                           .needs_copy = !accepts_quantized() && model.is_quantized(segment),
+                           .has_room = precision_ == Precision::kRefining || full_until_ == 0};
+  if (const UpdateMessage* update = updates_.Find(segment)) request.open_update = update->id();
   Peer& peer = *context_.membership.Find(to);
   peer.requested_at = std::min(peer.requested_at, context_.now);
-  context_.outbox.Post(to, std::move(request));
+  context_.outbox.Post(to, request);
 }
 
 void Repair::Probe(uint32_t segment) {
@@ -106,8 +101,8 @@ void Repair::Probe(uint32_t segment) {
     requested_at = std::min(requested_at, context_.now);
   }
   if (to == context_.membership.self()) {
-    const Message& update = *updates_.Find(segment);
-    if (!owner_.Holds(update)) updates_.Send(segment);
+    const UpdateMessage& update = *updates_.Find(segment);
+    if (!owner_.Holds(segment, update.id())) updates_.Send(segment);
   } else if (to != 0 && !gaps_.contains(segment) &&
              (!context_.is_left_out() || context_.outbox.Unsent(to, segment) == 0)) {
     // On a slow link the answers must take turns.
@@ -115,103 +110,102 @@ void Repair::Probe(uint32_t segment) {
   }
 }
 
-void Repair::OnRequest(PeerId from, const Message& request) {
+void Repair::OnRequest(PeerId from, const RepairRequest& request) {
   GlobalModel& model = context_.model;
   const uint32_t segment = request.segment;
   const bool has_values = model.VersionOf(segment).training != 0 && !model.is_quantized(segment);
-  Message answer = {.kind = Kind::kVersion,
-                    .flags = Message::kIsAnswer,
-                    .segment = segment,
-                    .version = has_values ? model.VersionOf(segment) : Version{},
-                    .tags = request.tags};
-  answer.steps = std::llround(1e3 * context_.latency);
+  VersionMessage answer = {.segment = segment,
+                           .version = has_values ? model.VersionOf(segment) : Version{},
+                           .is_reply = true};
+  answer.status.latency_ms = std::llround(1e3 * context_.latency);
   if (request.version > answer.version) CompareVersion(from, segment, request.version);
-  if (!request.tags.empty() && !request.IsSettledBy(model.RecordOf(segment)) &&
-      !owner_.Holds(request))
-    answer.flags |= Message::kWantsUpdate;
+  if (const std::optional<UpdateId>& update = request.open_update) {
+    answer.status.open_update = update->tag;
+    answer.status.is_update_lost =
+        !model.RecordOf(segment).HasSettled(update->tag, update->began_at) &&
+        !owner_.Holds(segment, *update);
+  }
   // Values that are on their way may be all that the asker lacks. If not, it asks again. A slow
   // link carries one answer at a time, until it has shown that it has room.
   const bool is_slow = context_.membership.IsLeftOut(*context_.membership.Find(from));
-  const bool is_busy = is_slow && !request.Is(Message::kHasRoom)
-                           ? context_.outbox.HasValues(from)
-                           : context_.outbox.Unsent(from, segment) > 0;
+  const bool is_busy = is_slow && !request.has_room ? context_.outbox.HasValues(from)
+                                                    : context_.outbox.Unsent(from, segment) > 0;
   if (!has_values || request.version > answer.version || is_busy)
     return context_.outbox.Post(from, answer);
-  const std::vector<Message>& steps = model.StepsOf(segment);
+  const std::vector<StepMessage>& steps = model.StepsOf(segment);
   const std::optional<size_t> count = model.StepsSince(segment, request.version.id);
-  const bool has_steps =
-      count.value_or(SIZE_MAX) <= steps.size() && !request.Is(Message::kNeedsCopy);
+  const bool has_steps = count.value_or(SIZE_MAX) <= steps.size() && !request.needs_copy;
   const auto missing = std::span(steps).last(has_steps ? *count : 0);
   const Segment& shape = model.layout().segments[segment];
-  const uint32_t bits = request.Is(Message::kQuantized) ? kQuantizedCopyBits : 32;
+  const uint32_t bits = request.accepts_quantized ? kQuantizedCopyBits : 32;
   uint64_t bytes = 0;
-  for (const Message& step : missing) bytes += step.code->size();
-  const bool can_follow = !request.Is(Message::kQuantized) ||
-                          !context_.membership.Find(from)->is_slow ||
+  for (const StepMessage& step : missing) bytes += step.code->size();
+  const bool can_follow = !request.accepts_quantized || !context_.membership.Find(from)->is_slow ||
                           count.value_or(SIZE_MAX) <= kFollowingStepsMax;
   can_follow ? owner_.Served(from, segment) : owner_.StopServing(from);
   if (has_steps && bytes <= (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)}) {
-    for (const Message& step : missing) context_.outbox.Post(from, step);
+    for (const StepMessage& step : missing) context_.outbox.Post(from, step);
     return context_.outbox.Post(from, answer);
   }
-  answer.kind = Kind::kCopy;
   ++context_.counts.awaited_messages;
-  answer.flags = (answer.flags & Message::kWantsUpdate) | (request.flags & Message::kQuantized);
-  answer.detail = std::llround(1e3 * context_.trainer.step_seconds);
-  answer.record = std::make_shared<Record>(model.RecordOf(segment));
-  answer.code = EncodeSegment(shape, model.ValuesOf(segment), bits);
-  context_.outbox.Post(from, std::move(answer));
+  context_.outbox.Post(
+      from, CopyMessage{
+                .segment = segment,
+                .is_quantized = request.accepts_quantized,
+                .status = answer.status,
+                .step_ms = static_cast<uint64_t>(std::llround(1e3 * context_.trainer.step_seconds)),
+                .record = std::make_shared<Record>(model.RecordOf(segment)),
+                .code = EncodeSegment(shape, model.ValuesOf(segment), bits)});
 }
 
-void Repair::OnVersion(PeerId from, const Message& announced) {
+void Repair::OnVersion(PeerId from, const VersionMessage& announced) {
   const uint32_t segment = announced.segment;
   const auto gap = gaps_.find(segment);
-  if (announced.Is(Message::kIsAnswer))
-    context_.others_latency = 1e-3 * static_cast<double>(announced.steps);
-  if (announced.Is(Message::kIsAnswer) && gap != gaps_.end() && gap->second.source == from) {
+  if (announced.is_reply)
+    context_.others_latency = 1e-3 * static_cast<double>(announced.status.latency_ms);
+  if (announced.is_reply && gap != gaps_.end() && gap->second.source == from) {
     gap->second = {.tries = gap->second.tries + (announced.version.training == 0 ? 1 : 0)};
     requested_at_.erase(segment);
     OnVersionChanged(segment);
   }
   CompareVersion(from, segment, announced.version);
-  SendAgainIfWanted(from, announced);
+  SendAgainIfWanted(from, segment, announced.status);
 }
 
-void Repair::SendAgainIfWanted(PeerId from, const Message& answer) {
-  const uint32_t segment = answer.segment;
-  const Message* const update = updates_.Find(segment);
-  if (update != nullptr && answer.Is(Message::kWantsUpdate) && answer.tags == update->tags &&
+void Repair::SendAgainIfWanted(PeerId from, uint32_t segment, const RepairStatus& status) {
+  const UpdateMessage* const update = updates_.Find(segment);
+  if (update != nullptr && status.is_update_lost && status.open_update == update->tags.front() &&
       context_.membership.targets()[segment] == from &&
       context_.outbox.Unsent(from, segment) == 0) {
     updates_.Send(segment);
   }
 }
 
-bool Repair::OnCopy(PeerId from, const Message& copy) {
+bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   const uint32_t segment = copy.segment;
   const Version own = context_.model.VersionOf(segment);
-  context_.others_latency = 1e-3 * static_cast<double>(copy.steps);
+  context_.others_latency = 1e-3 * static_cast<double>(copy.status.latency_ms);
   // A request that was given up counts as a slow one.
   if (gaps_.contains(segment)) requested_at_.try_emplace(segment, -INFINITY);
   CloseRequest(segment, /*is_copy=*/true);
   if (context_.model.Refine(copy)) {
-    SendAgainIfWanted(from, copy);
+    SendAgainIfWanted(from, segment, copy.status);
     return true;
   }
-  if (copy.version <= own) return false;
+  if (copy.version() <= own) return false;
   // Weights that have only stood still would pull the model back.
   const bool has_kept_up =
-      own.training != 0 && own.step + context_.IdleStepsMax() >= copy.version.step;
+      own.training != 0 && own.step + context_.IdleStepsMax() >= copy.version().step;
   const Record& record = context_.model.RecordOf(segment);
   // The difference from quantized values would take their rounding into the model.
-  const bool are_exact = !context_.model.is_quantized(segment) && !copy.Is(Message::kQuantized);
+  const bool are_exact = !context_.model.is_quantized(segment) && !copy.is_quantized;
   const bool merges = has_kept_up && are_exact &&
                       (record.origin != copy.record->origin ||
                        record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin);
   context_.model.TakeCopy(copy, merges);
   context_.counts.repairs += own.training != 0 ? 1 : 0;
   updates_.FollowCopy(segment, merges);
-  SendAgainIfWanted(from, copy);
+  SendAgainIfWanted(from, segment, copy.status);
   return true;
 }
 
@@ -225,8 +219,8 @@ PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
 
 void Repair::WithdrawRequests() {
   for (const PeerId id : context_.membership.Others())
-    context_.outbox.Withdraw(id,
-                             [](const Message& message) { return message.kind == Kind::kRequest; });
+    context_.outbox.Withdraw(
+        id, [](const Message& message) { return std::holds_alternative<RepairRequest>(message); });
   requested_at_.clear();
   full_until_ = context_.now + context_.ReplyTimeout();
   requests_max_ = kRequestsMin;

@@ -25,10 +25,10 @@ class Repair {
   void SendVersion(PeerId to, uint32_t segment);
   // Asks the owner what has become of the open update.
   void Probe(uint32_t segment);
-  void OnRequest(PeerId from, const Message& request);
-  void OnVersion(PeerId from, const Message& announced);
+  void OnRequest(PeerId from, const RepairRequest& request);
+  void OnVersion(PeerId from, const VersionMessage& announced);
   // Returns whether the copy was taken.
-  bool OnCopy(PeerId from, const Message& copy);
+  bool OnCopy(PeerId from, const CopyMessage& copy);
   // The segment has another version.
   void OnVersionChanged(uint32_t segment);
 
@@ -68,7 +68,7 @@ class Repair {
   bool is_joiner() const { return precision_ != Precision::kExact && !context_.is_left_out(); }
   bool NeedsCopy(uint32_t segment) const;
   void SendRequest(PeerId to, uint32_t segment);
-  void SendAgainIfWanted(PeerId from, const Message& answer);
+  void SendAgainIfWanted(PeerId from, uint32_t segment, const RepairStatus& status);
   PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
   // Gives the want a source that answers, unless it has one.
   void FindSource(uint32_t segment);

@@ -18,7 +18,8 @@ constexpr size_t kSignChangesMin = 48;
 // With short steps only a run's first updates are of one step, and those are equal in every bit.
 bool HasEqualUpdates(const Reduction& reduction) {
   const auto equal = std::ranges::adjacent_find(
-      reduction.updates, [](const Message& a, const Message& b) { return *a.code == *b.code; });
+      reduction.updates,
+      [](const UpdateMessage& a, const UpdateMessage& b) { return *a.code == *b.code; });
   if (equal == reduction.updates.end()) return false;
   const Segment& segment = *reduction.segment;
   const std::vector<PieceCode> codes = PiecesOf(segment, *equal->code);
@@ -44,18 +45,19 @@ bool HasEqualUpdates(const Reduction& reduction) {
 
 void SameBatchDetector::See(const Reduction& reduction) {
   if (has_found_) return;
-  has_found_ = reduction.step.consensus == 0 && HasEqualUpdates(reduction);
-  if (has_found_ || reduction.step.is_sum()) return;
-  if (watched_ == nullptr || reduction.step.step > watched_at_ + kWatchedStepsMax)
+  has_found_ = reduction.result.consensus == 0 && HasEqualUpdates(reduction);
+  if (has_found_ || reduction.result.is_sum()) return;
+  if (watched_ == nullptr || reduction.result.run_step > watched_at_ + kWatchedStepsMax)
     watched_ = reduction.segment;
   if (watched_ != reduction.segment || reduction.updates.size() < 2 ||
-      reduction.step.consensus != 0)
+      reduction.result.consensus != 0)
     return;
-  watched_at_ = reduction.step.step;
-  const Message& one = reduction.updates.end()[-2];
-  const Message& other = reduction.updates.back();  // sums come first
+  watched_at_ = reduction.result.run_step;
+  const UpdateMessage& one = reduction.updates.end()[-2];
+  const UpdateMessage& other = reduction.updates.back();  // sums come first
   // Updates of different steps differ with any batches.
-  if (std::tie(one.step, one.steps) != std::tie(other.step, other.steps)) return;
+  if (std::tie(one.run_step, one.local_steps) != std::tie(other.run_step, other.local_steps))
+    return;
   if (monitor_.is_watching()) {
     const std::vector<PieceCode> codes = PiecesOf(*watched_, *one.code);
     const std::vector<float> own = DecodeSegment(*watched_, *one.code);

@@ -21,8 +21,9 @@ class SlowWindow {
 
   void Taken(uint32_t ticket, const Peer& to, const Datagram& datagram) {
     if (!context_.is_left_out()) return (void)(updates_ = 0);
-    const size_t count =
-        std::ranges::count(datagram.messages, Message::Kind::kUpdate, &Message::kind);
+    const size_t count = std::ranges::count_if(datagram.messages, [](const Message& message) {
+      return std::holds_alternative<UpdateMessage>(message);
+    });
     datagrams_[ticket] = {
         count, context_.now + context_.FastReplySeconds() + 1e-3 * to.member.round_trip_ms};
   }

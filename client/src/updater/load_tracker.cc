@@ -24,7 +24,7 @@ Summands KnownSummands(Protocol& protocol, uint32_t segment) {
   GlobalModel& model = protocol.context().model;
   const Segment& shape = model.layout().segments[segment];
   Summands summands;
-  if (const Message* update = protocol.updates().Find(segment))
+  if (const UpdateMessage* update = protocol.updates().Find(segment))
     summands.emplace_back(1, PiecesOf(shape, *update->code));
   const auto found = model.changes().find(segment);
   if (found == model.changes().end()) return summands;

@@ -4,6 +4,7 @@
 #include <cstring>
 
 #include "client/src/weights/code_kernels.h"
+#include "proto/invariant.h"
 
 namespace weightmesh::client::global {
 namespace {
@@ -26,6 +27,7 @@ update_code::Tile Passes::TileOf(const Piece& piece, Ranges* touched) const {
 void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
                    const std::function<bool(const Piece&)>& is_held) {
   const Segment& shape = model_.layout().segments[segment];
+  WEIGHTMESH_INVARIANT(change.steps.size() <= update_code::kStepsAtOnce);
   std::vector<std::vector<PieceCode>> steps;
   for (const SharedCode& step : change.steps)
     steps.push_back(PiecesOf(shape, *kept_.emplace_back(step)));
@@ -103,6 +105,7 @@ Status Passes::Sample(std::span<const Piece* const> pieces,
                       std::vector<std::vector<float>>* samples) {
   samples->clear();
   if (pieces.empty()) return {};
+  WEIGHTMESH_INVARIANT(applies_.empty() && encodes_.empty());
   std::vector<Code> codes(pieces.size());
   for (const Piece* piece : pieces) {
     Piece head = *piece;

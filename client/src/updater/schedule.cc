@@ -3,6 +3,8 @@
 
 #include <cmath>
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -170,6 +172,7 @@ std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
   for (const uint32_t segment : queue_.Due(now_, interval_)) {
     if (!protocol.IsReady(segment)) continue;
     const SegmentTiming& timing = queue_.Of(segment);
+    WEIGHTMESH_INVARIANT(!timing.is_open);
     if (!timing.is_first) {
       const double steps = std::min(now_ - timing.sent_at, 8 + 4 * local_steps_);
       local_steps_ += (steps - local_steps_) / static_cast<double>(std::min<uint64_t>(

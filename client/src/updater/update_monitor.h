@@ -46,7 +46,7 @@ class UpdateMonitor {
 
   // Whether it has seen enough to judge.
   bool is_calibrated() const { return widest_.seen >= kSeenMin; }
-  // Message::reach.
+  // UpdateMessage::reach.
   double Reach(const Span& span) const { return widest_.For(span); }
   // The root mean square of the piece's moves, over many exchanges; 0: unknown. Unlike the verdicts
   // it hardly follows training that diverges.

@@ -1,7 +1,10 @@
 // The sorted sets behind the windows.
 #include "client/src/updater/update_queue.h"
 
+#include <algorithm>
 #include <cmath>
+
+#include "proto/invariant.h"
 
 namespace weightmesh::client::global {
 
@@ -69,6 +72,8 @@ void UpdateQueue::Fit(size_t window) {
       if (line.rest.empty()) break;
       if (line.window.size() == window && *line.window.rbegin() < *line.rest.begin()) break;
     }
+    WEIGHTMESH_INVARIANT(line.window.size() ==
+                         std::min(window, line.window.size() + line.rest.size()));
   }
 }
 

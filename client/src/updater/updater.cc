@@ -1,6 +1,8 @@
 // From x to updates, and from steps to x.
 #include "client/src/updater/updater.h"
 
+#include "proto/invariant.h"
+
 namespace weightmesh::client::global {
 namespace {
 
@@ -215,15 +217,18 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
   Local& local = locals_[draft.segment];
   const UpdateMonitor::Span span = SpanOf(draft.segment);
   const uint64_t training = model_.VersionOf(draft.segment).training;
-  Message update = {.flags = static_cast<uint8_t>(local.has_merge ? Message::kIsMerge : 0),
-                    .segment = draft.segment,
-                    .step = protocol.context().trainer.step,
-                    .steps = static_cast<uint64_t>(span.steps),
-                    .since = local.since,
-                    .code = draft.code};
+  WEIGHTMESH_INVARIANT(!model_.changes().contains(draft.segment));
+  UpdateMessage update = {.segment = draft.segment,
+                          .is_merge = local.has_merge,
+                          .run_step = protocol.context().trainer.step,
+                          .local_steps = static_cast<uint64_t>(span.steps),
+                          .began_at = local.since,
+                          .code = draft.code};
   update.reach = static_cast<float>(monitor_.Reach(span));
-  if (in_consensus_)
-    update.consensus = protocol.consensus().key(), update.detail = protocol.consensus().members();
+  if (in_consensus_) {
+    update.consensus = protocol.consensus().key();
+    update.consensus_members = protocol.consensus().members();
+  }
   local = {.taken = taken_,
            .since = training,
            .far_updates = local.far_updates,
@@ -236,8 +241,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     header[offsetof(update_code::Header, flags)] = draft.flags[k];
     header += update_code::PieceBytes(header[0], piece.size());
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
-    if ((draft.flags[k] & (kExact | kReset)) != 0 && update.flags == 0)
-      update.flags = Message::kIsSet;
+    if ((draft.flags[k] & (kExact | kReset)) != 0 && !update.is_merge) update.sets_weights = true;
     local.has_reset |= (draft.flags[k] & kReset) != 0;
     // The moves of a script that loads in each step must become usual.
     const bool is_habit =
@@ -250,7 +254,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     monitor_.Learn(move);
   }
   distances_.Set(draft.segment, squared);
-  if (local.has_reset) update.since = training;
+  if (local.has_reset) update.began_at = training;
   loads_.Sent(draft.segment);
   protocol.updates().Submit(std::move(update));
 }

@@ -59,7 +59,7 @@ class Updater {
  private:
   struct Local {
     UpdateMonitor::Span taken = {};  // the training up to the last update
-    uint64_t since = 0;              // Message::since of the next one
+    uint64_t since = 0;              // UpdateMessage::began_at of the next one
     bool has_reset = false;          // the last one has, and x lacks its result
     uint32_t far_updates = 0;        // in a row
     bool has_merge = false;

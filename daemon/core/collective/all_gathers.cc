@@ -4,6 +4,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "proto/invariant.h"
+
 namespace weightmesh::collective {
 namespace {
 
@@ -24,6 +26,7 @@ AllGathers::Gather& AllGathers::Open(const Key& key) {
   if (is_new) {
     by_age_[entry->second.age = ++last_age_] = key;
     ForgetOld();
+    WEIGHTMESH_INVARIANT(gathers_.size() == by_age_.size());
   }
   return entry->second;
 }
@@ -110,6 +113,7 @@ void AllGathers::Advance(absl::FunctionRef<bool(const Wait&)> skips,
 }
 
 void AllGathers::Decide(Wait& wait, Gather& gather, bool must_wait_for_all) {
+  WEIGHTMESH_INVARIANT(!gather.result.has_value());
   if (AdoptDecision(wait, gather)) return;
   const bool has_all = wait.arbiter == kNone && gather.decisions.empty() &&
                        gather.whole.size() == own_.position.machines;
@@ -206,6 +210,7 @@ bool AllGathers::Lacks(const Key& key, const RemoteMember& other) const {
 std::optional<std::map<uint32_t, std::string>> AllGathers::Result(const Key& key) const {
   const auto found = gathers_.find(key);
   if (found == gathers_.end() || !found->second.result.has_value()) return std::nullopt;
+  WEIGHTMESH_INVARIANT(std::ranges::includes(found->second.whole, *found->second.result));
   std::map<uint32_t, std::string> values;
   for (const uint32_t node_rank : *found->second.result) {
     std::string& value = values[node_rank];

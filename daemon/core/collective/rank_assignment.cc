@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "absl/strings/str_cat.h"
+#include "proto/invariant.h"
 
 namespace weightmesh::collective {
 namespace {
@@ -87,6 +88,7 @@ bool RankAssignment::IsLoading() const {
 
 void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
   MemberPosition& position = own_.position;
+  WEIGHTMESH_INVARIANT(!position.has_rank() && grant.node_rank < position.machines);
   position.generation = host.generation;
   position.ranks = host.ranks;
   position.node_rank = grant.node_rank;

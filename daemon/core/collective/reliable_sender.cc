@@ -3,6 +3,8 @@
 
 #include <algorithm>
 
+#include "proto/invariant.h"
+
 namespace weightmesh::collective {
 namespace {
 
@@ -105,6 +107,7 @@ void ReliableSender::Ended(uint64_t call, bool has_arrived) {
   const auto found = channels_.find({node, message->to});
   if (found == channels_.end() || found->second.number != number) return;
   Channel& channel = found->second;
+  WEIGHTMESH_INVARIANT(channel.calls >= 1 && channel.calls <= kChannelCallsMax);
   --channel.calls;
   if (has_arrived) {
     channel.confirmed_bytes += bytes + kEnvelopeBytes;

@@ -6,6 +6,7 @@
 #include "absl/strings/str_format.h"
 #include "daemon/core/base/clean_text.h"
 #include "daemon/core/collective/local_member.h"
+#include "proto/invariant.h"
 
 namespace weightmesh::collective {
 namespace {
@@ -156,6 +157,8 @@ void LocalMember::Advance() {
     SendAnswer(*std::move(answer));
     if (is_refused) return Leave();
   }
+  WEIGHTMESH_INVARIANT(!status_.has_left || (!is_open_ && status_.waits.empty()));
+  WEIGHTMESH_INVARIANT(is_open_ || status_.has_left || status_.awaited_barrier == 0);
   ++status_.version;
   sender_.Flush(status_);
 }

@@ -220,7 +220,8 @@ class Mesh {
   void Introduce(const NodeInfo& node);
   void OnNotice(const swim::Notice& notice);
   void OnReturned(const NodeInfo& node);
-  void OnGone(const NodeInfo& node, const std::string& how);
+  // `how` continues the log's sentence about the node. `reason` is shown in the topology.
+  void OnGone(const NodeInfo& node, const std::string& how, const std::string& reason);
   void DropLink(const NodeInfo& dead);
   void FollowNews(NodeId node);
   std::string DescribeAccuser(NodeId by) const;

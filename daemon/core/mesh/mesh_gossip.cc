@@ -153,11 +153,13 @@ void Mesh::OnNotice(const swim::Notice& notice) {
     case swim::NoticeKind::kRefuted:
       return Inform(absl::StrCat(name, " lives: it has refuted the suspicion"));
     case swim::NoticeKind::kDied:
-      OnGone(node, absl::StrCat("is dead: it did not answer ", DescribeAccuser(notice.by),
-                                ", and has not refuted that in time"));
+      OnGone(node,
+             absl::StrCat("is dead: it did not answer ", DescribeAccuser(notice.by),
+                          ", and has not refuted that in time"),
+             "the daemon stopped answering and is dead");
       return DropLink(node);
     case swim::NoticeKind::kLeft:
-      OnGone(node, "has left the mesh");
+      OnGone(node, "has left the mesh", "the daemon has left the mesh");
       return membership_.MarkLeft(node.node_id, node.session, true);
     case swim::NoticeKind::kReturned:
       OnReturned(node);
@@ -189,14 +191,15 @@ void Mesh::OnReturned(const NodeInfo& node) {
 }
 
 // If another process speaks for the node by now, the news is about its former one, and outdated.
-void Mesh::OnGone(const NodeInfo& node, const std::string& how) {
+void Mesh::OnGone(const NodeInfo& node, const std::string& how, const std::string& reason) {
   const Peer* peer = Find(node.node_id);
   if (peer == nullptr || peer->info.session != node.session) return;
   WarnOfLoss(absl::StrCat("node ", node.node_id.ToString(), " at ", peer->info.control_address, " ",
-                          how, "; ", swim_.living(), " daemons are left"));
+                          how, "; ", swim_.living(),
+                          swim_.living() == 1 ? " daemon is left" : " daemons are left"));
   membership_.ForgetPathLoss(node.node_id);
-  membership_.MarkSilent(now(), node.node_id, how);
-  membership_.Explain(node.node_id, how);
+  membership_.MarkSilent(now(), node.node_id, reason);
+  membership_.Explain(node.node_id, reason);
   host_->actions()->push_back(ReleaseName{node.node_id});
   host_->NodeGone(node.node_id);
 }

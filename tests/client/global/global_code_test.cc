@@ -118,14 +118,15 @@ TEST(GlobalCode, AShardIsAMatrixIfTheWholeTensorIsOne) {
 
 TEST(GlobalCode, ADatagramThatIsDamagedOrOfAnotherLineageIsDropped) {
   const Layout layout(std::vector<TensorShape>{{200}}, 1);
-  const Message step = {.kind = Message::Kind::kStep,
-                        .version = {7, 8, 9},
-                        .tags = {{1, 2}, {3, 400, 0}},
-                        .steps = 300,
-                        .code = EncodeSegment(layout.segments[0], NormalValues(200), 2)};
+  const StepMessage step = {.parent = {7, 8, 9},
+                            .tags = {{1, 2}, {3, 400, 0}},
+                            .local_steps = 300,
+                            .code = EncodeSegment(layout.segments[0], NormalValues(200), 2)};
   std::vector<uint8_t> bytes(DatagramBytesMax(layout));
   bytes.resize(WriteDatagram({false, {step}}, 5, bytes));
-  EXPECT_EQ(After(ReadDatagram(bytes, 5, layout).value_or(Datagram{}).messages.at(0)), After(step));
+  EXPECT_EQ(After(std::get<StepMessage>(
+                ReadDatagram(bytes, 5, layout).value_or(Datagram{}).messages.at(0))),
+            After(step));
   EXPECT_FALSE(ReadDatagram(bytes, 6, layout));
   EXPECT_FALSE(ReadDatagram(bytes, 5, Layout(std::vector<TensorShape>{{900}}, 1)));
   // Each part gets a right checksum, or that alone would refuse it.
@@ -143,15 +144,14 @@ TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneDatagram) {
   record.pieces.assign(segment.pieces.size(), {0.5F, UINT64_MAX});
   for (uint32_t id = 0; id < Record::kSendersMax; ++id)
     record.senders.push_back({id, UINT32_MAX, UINT32_MAX, UINT64_MAX});
-  const Message copy = {.kind = Message::Kind::kCopy,
-                        .version = record.version,
-                        .code = EncodeSegment(segment, NormalValues(segment.size), 32),
-                        .record = std::make_shared<Record>(record)};
+  const CopyMessage copy = {.record = std::make_shared<Record>(record),
+                            .code = EncodeSegment(segment, NormalValues(segment.size), 32)};
   std::vector<uint8_t> bytes(DatagramBytesMax(layout));
   ASSERT_LE(kDatagramHeaderBytes + BytesMax(copy), bytes.size());
   bytes.resize(WriteDatagram({false, {copy}}, 5, bytes));
   EXPECT_LE(bytes.size(), kDatagramHeaderBytes + BytesMax(copy));
-  EXPECT_TRUE(*ReadDatagram(bytes, 5, layout).value_or(Datagram{}).messages.at(0).record == record);
+  const Datagram read = ReadDatagram(bytes, 5, layout).value_or(Datagram{});
+  EXPECT_TRUE(*std::get<CopyMessage>(read.messages.at(0)).record == record);
 }
 
 TEST(GlobalCode, ARecordForgetsSendersThatHaveGoneAndNeverTakesTheirUpdatesAgain) {
@@ -235,11 +235,11 @@ TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
       auto code = std::make_shared<Code>();
       AddPiece(reduction.segment->pieces[0], 32, 0, decay, code.get());
       BestCodeKernels().encode(std::vector<float>(128, move).data(), 128, code->data());
-      reduction.updates.push_back({.tags = {Tag{}}, .steps = 10, .code = code});
+      reduction.updates.push_back({.tags = {Tag{}}, .local_steps = 10, .code = code});
     }
     Scratch scratch;
     for (int k = 0; k < 50; ++k) reduction.Compute(&scratch);
-    return DecodeSegment(*reduction.segment, *reduction.step.code)[0];
+    return DecodeSegment(*reduction.segment, *reduction.result.code)[0];
   };
   EXPECT_NEAR(gain(0.001F), std::sqrt(2) + 1.5, 0.01);
   EXPECT_NEAR(gain(0.25F / 6), std::sqrt(2) + 0.75, 0.01);

@@ -63,10 +63,9 @@ TEST(GlobalSize, ARotaGivesEachSegmentItsLookAndASumForgetsAHugeValue) {
   EXPECT_EQ(tree.sum(), segments.size());
 }
 
-Message StepOfOnes(const GlobalModel& model) {
+StepMessage StepOfOnes(const GlobalModel& model) {
   const Segment& segment = model.layout().segments[0];
-  return {.kind = Message::Kind::kStep,
-          .version = model.VersionOf(0),
+  return {.parent = model.VersionOf(0),
           .code = EncodeSegment(segment, std::vector<float>(segment.size, 1), 2)};
 }
 
@@ -91,15 +90,14 @@ TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
   GlobalModel owner(&layout);
   std::iota(owner.values().begin(), owner.values().end(), 0.1F);
   owner.Found(0);
-  const auto copy = [&](uint8_t flags, uint32_t bits) {
-    return Message{.flags = flags,
-                   .version = owner.VersionOf(0),
-                   .code = EncodeSegment(layout.segments[0], owner.values(), bits),
-                   .record = std::make_shared<Record>(owner.RecordOf(0))};
+  const auto copy = [&](uint32_t bits) {
+    return CopyMessage{.is_quantized = bits != 32,
+                       .record = std::make_shared<Record>(owner.RecordOf(0)),
+                       .code = EncodeSegment(layout.segments[0], owner.values(), bits)};
   };
   GlobalModel joiner(&layout);
-  joiner.TakeCopy(copy(Message::kQuantized, 8), false);
-  const Message exact = copy(0, 32);
+  joiner.TakeCopy(copy(8), false);
+  const CopyMessage exact = copy(32);
   for (GlobalModel* model : {&owner, &joiner}) model->AddStep(StepOfOnes(*model), false);
   EXPECT_FALSE(std::ranges::equal(joiner.values(), owner.values()));
   EXPECT_TRUE(joiner.Refine(exact));

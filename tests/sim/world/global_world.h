@@ -112,9 +112,9 @@ struct GlobalWorld {
   void Reduce(Protocol& protocol) {
     while (std::optional<Reduction> reduction = protocol.TakeReduction()) {
       reduction->Compute(&scratch);
-      if (!reduction->step.is_sum()) {
-        steps[{reduction->step.segment, After(reduction->step).id}] = {reduction->step,
-                                                                       reduction->replicas};
+      if (!reduction->result.is_sum()) {
+        const StepMessage made = reduction->ToStep();
+        steps[{made.segment, After(made).id}] = {made, reduction->replicas};
       }
       protocol.Finish(&*reduction);
     }
@@ -156,9 +156,9 @@ struct GlobalWorld {
     double& down = reader.downlink_free_at = std::max(reader.downlink_free_at, now());
     double& up = sender.uplink_free_at = std::max(sender.uplink_free_at, now());
     for (const Message& message : datagram.messages) {
-      if (message.code == nullptr) continue;
-      down += static_cast<double>(message.code->size()) / reader.downlink_rate;
-      up += static_cast<double>(message.code->size()) / sender.uplink_rate;
+      if (CodeOf(message) == nullptr) continue;
+      down += static_cast<double>(CodeOf(message)->size()) / reader.downlink_rate;
+      up += static_cast<double>(CodeOf(message)->size()) / sender.uplink_rate;
     }
     return std::max(down, up);
   }
@@ -169,8 +169,8 @@ struct GlobalWorld {
     size_t size = kDatagramHeaderBytes;
     for (const Message& message : datagram.messages) {
       size += BytesMax(message);
-      if (message.kind == Message::Kind::kCopy) ++copies[message.code->front()];
-      codes_between_sites += SiteOf(from) != SiteOf(to) && message.code != nullptr ? 1 : 0;
+      if (std::holds_alternative<CopyMessage>(message)) ++copies[CodeOf(message)->front()];
+      codes_between_sites += SiteOf(from) != SiteOf(to) && CodeOf(message) != nullptr ? 1 : 0;
     }
     std::vector<uint8_t> bytes(size);
     bytes.resize(WriteDatagram(datagram, 0, bytes));
@@ -279,7 +279,7 @@ struct GlobalWorld {
   std::set<std::pair<PeerId, SyncProblem>> problems;
   uint64_t anomalies = 0;
   struct Step {
-    Message message;
+    StepMessage message;
     uint32_t replicas = 0;  // as in Reduction
   };
   // Of all branches, by segment and Version::id.
