@@ -1,17 +1,19 @@
-// What the agent of `weightmesh run --ddp` and its daemon exchange over the attach socket.
+// The protocol between the agent of `weightmesh run --ddp` and its daemon, over the attach socket.
+// The agent takes the place of torchrun on one machine, and asks the daemon for collectives across
+// machines. client/python/weightmesh/ddp/daemon_client.py mirrors this file.
 //
 //   agent  -> daemon   kAgentRequest   first kEnter, and then one request at a time
-//   daemon -> agent    kAgentAnswer    any number of kNotice, and one other answer for each request
+//   daemon -> agent    kAgentAnswer    any number of kNotice, then one other answer
 //
-// The machines of a job form a *world*, and each has a *member* there: torchrun's node rank. The
-// only collective is an all-gather of bytes. After kGatherFirst, and after a new connection, the
-// agent repeats its request. client/python/weightmesh/ddp/daemon_client.py mirrors this file.
+// The machines of a job form a *world*. Each is a *member* with a node rank, as in torchrun. The
+// only collective is an all-gather of bytes. After kGatherFirst, and after a reconnection, the
+// agent repeats its request.
 //
-// No machine can join a *restartable* loop. One that returns waits in kEnter, until the others
-// close their connections and enter again, with new ids and with their members as wishes.
+// No machine can join a *restartable* training loop. One that returns waits in kEnter, until the
+// others close their connections and enter again, with new ids and asking for their old ranks.
 //
-// The name of a machine's replica begins with "SEAT-NAME/". SEAT has as many digits as the highest
-// member, and NAME is the value of kEnter. The daemon finds the replica's ranks and waits by that.
+// The name of a machine's replica begins with "RANK-NAME/". RANK has as many digits as the highest
+// node rank, and NAME is the value of kEnter. By that the daemon matches replicas with members.
 #pragma once
 
 #include <compare>
@@ -26,26 +28,28 @@
 
 namespace weightmesh::collective {
 
-constexpr uint64_t kNone = UINT64_MAX;
+constexpr uint64_t kNone = UINT64_MAX;  // no node rank, or no barrier
+// These limits bound what an agent or a peer can make the daemon allocate.
 constexpr uint64_t kMachinesMax = 1024;
 constexpr uint64_t kCountMax = uint64_t{1} << 48;  // of steps and of collectives
 constexpr size_t kNameBytesMax = 255;
 constexpr size_t kJoinInfoBytesMax = 64 << 10;
-// Of one machine's value, and of the values of all machines.
+// The size limits of one machine's value in an all-gather, and of all values together.
 constexpr size_t kValueBytesMax = 17 << 20;
 constexpr size_t kGatherBytesMax = 16 * kValueBytesMax;
 
 enum class Purpose : uint64_t {
-  kAverage = 0,    // one machine wants a consensus, and the others are summoned
-  kScript = 1,     // all machines call it, in one order
-  kJoinState = 2,  // a late machine gets the others' position before a step
+  kAverage = 0,  // one machine wants to average the weights, and the others must take part
+  kScript = 1,  // a collective of the script, which all machines call in the same order
+  kJoinState = 2,  // a late machine gets the others' position in the training loop
 };
 
-// Names an all-gather. Meetings come before the script's next collective.
+// Identifies an all-gather. Keys have one total order, in which an average comes before the
+// script's next collective.
 struct Key {
-  uint64_t count = 0;  // rises with the script's collectives, and may have gaps; 0 for a welcome
+  uint64_t count = 0;  // the script's collectives so far, with gaps; 0 for kJoinState
   Purpose purpose = Purpose::kScript;
-  uint64_t step = 0;  // the steps before it; 0 for the script's
+  uint64_t step = 0;  // the training steps before it; 0 for kScript
 
   bool IsValid() const {
     return count < kCountMax && purpose <= Purpose::kJoinState && step < kCountMax;
@@ -53,18 +57,18 @@ struct Key {
   friend auto operator<=>(const Key&, const Key&) = default;
 };
 
-// Who a machine is, and how far it has come. The agent keeps it for the daemon's next process.
-// Step g begins at *barrier* g, counted from 1.
+// A machine's identity, and how far its script has come. The agent keeps a copy, so that it
+// survives a restart of the daemon. Training step n begins at *barrier* n, counted from 1.
 struct MemberPosition {
   uint64_t world = 0;        // a hash of the run's name
   uint64_t id = 0;           // drawn by the agent; not 0
-  uint64_t connections = 0;  // that the agent has made
-  uint64_t machines = 0;
-  uint64_t ranks = 0;          // of each machine; 0: as the others have it
-  uint64_t node_rank = kNone;  // a wish, as long as `generation` is 0
-  uint64_t generation = 0;     // the id of the machine that has begun this start of the world
-  uint64_t tenure = 0;         // of two machines with one member, the higher one keeps it
-  uint64_t first_barrier = 0;  // of a late machine; kNone until it is ready to train
+  uint64_t connections = 0;  // how often the agent has connected to its daemon
+  uint64_t machines = 0;  // --nnodes
+  uint64_t ranks = 0;  // --nproc-per-node; 0: as on the other machines
+  uint64_t node_rank = kNone;  // only a request while `generation` is 0
+  uint64_t generation = 0;  // the id of the machine that started this world; 0: no rank yet
+  uint64_t tenure = 0;  // if two machines have one node rank, the higher tenure keeps it
+  uint64_t first_barrier = 0;  // where a late machine begins; kNone until it is ready to train
   uint64_t count = 0;          // of the script's collectives
   uint64_t step = 0;
   uint64_t reached_barrier = 0;
@@ -79,12 +83,12 @@ struct MemberPosition {
 };
 
 enum class RequestType : uint64_t {
-  kEnter = 0,    // `value` is the machine's name. kGo has the memo for a late machine.
-  kBegin = 1,    // the training begins. `value` is that memo; empty: no machine may come late.
+  kEnter = 0,  // `value` is the machine's name. kGo gives a late machine the join info.
+  kBegin = 1,  // training begins. `value` is the join info; empty if nobody may join late.
   kBarrier = 2,  // may the next step begin? `key` has the count and the step.
-  kGather = 3,   // kGo has the values, which are the same on all machines that reach each other
-  kPeek = 4,     // kGatherFirst if another machine waits for this one in a average or a welcome
-  kJoin = 5,     // a late machine is ready. kGo has the key and the values of its welcome.
+  kGather = 3,  // kGo has the values, equal on all machines that reach each other
+  kPeek = 4,  // does not wait. The answer is kGatherFirst if another machine needs this one.
+  kJoin = 5,  // a late machine is ready. kGo has the key and the values of its kJoinState.
   kFinish = 6,   // the script has ended. Waits for the machines that end at the same step.
 };
 
@@ -92,41 +96,42 @@ struct RequestOptions {
   RequestType type = RequestType::kEnter;
   Key key = {};
   uint64_t step = 0;
-  uint64_t source = kNone;  // the member without which the gather is of no use
+  uint64_t source = kNone;  // for a broadcast: the node rank whose value is required
   uint64_t step_us = 0;     // the usual time of a step, without waits
-  uint64_t timeout_ms = 0;  // how long the others wait for this script; 0: for ever
-  uint64_t restarts = 0;    // of kBegin without a memo; not 0: the loop is restartable
-  // Of the script's last checkpoint; 0: none is known. With kEnter: of the one on this machine.
+  uint64_t timeout_ms = 0;  // how long the others wait for this script; 0: forever
+  uint64_t restarts = 0;  // for kBegin without join info; if not 0, the loop is restartable
+  // The step of the script's last checkpoint, or 0. With kEnter: of the checkpoint on this machine.
   uint64_t saved_step = 0;
 };
 
 struct Request {
   RequestOptions options = {};
-  MemberPosition position = {};        // of kEnter: as in the last answer
+  MemberPosition position = {};  // for kEnter: as in the last answer
   std::vector<uint32_t> present = {};  // likewise
   std::string value = {};
 };
 
 enum class AnswerType : uint64_t {
   kGo = 0,
-  kGatherFirst = 1,  // first take part in the gather `key`
-  kNotice = 2,       // `text` is for people
-  kRefused = 3,      // likewise
-  kExcluded = 4,     // likewise, and another start would not help
+  kGatherFirst = 1,  // take part in the gather `key`, and then repeat the request
+  kNotice = 2,  // `text` is a message for the user, and the request stays open
+  kRefused = 3,  // `text` says why the request has failed
+  kExcluded = 4,  // likewise, and starting this machine again would not help
 };
 
 struct Answer {
   AnswerType type = AnswerType::kGo;
   Key key = {};
   MemberPosition position = {};
-  std::vector<uint32_t> present = {};  // the members that train, or have finished at this step
+  std::vector<uint32_t> present = {};  // the node ranks that train, or have finished this step
   std::string text = {};
-  std::map<uint32_t, std::string> values = {};  // by member
+  std::map<uint32_t, std::string> values = {};  // by node rank
   // The loop is restartable, and a new world could begin if all present machines entered again.
   bool may_restart = false;
 };
 
-// Each struct is a text, so that it can grow at its end.
+// Each struct is sent with its length, so that later releases can append fields. Returns false if
+// the request is malformed.
 inline bool Decode(std::string_view payload, Request* request) {
   ByteReader reader(payload);
   reader.Text().copy(reinterpret_cast<char*>(&request->options), sizeof(RequestOptions));

@@ -1,14 +1,15 @@
-// The messages between a trainer and its daemon about a *mailbox*, through which the replicas of a
-// run send each other *datagrams*. A mailbox has a connection of its own to the attach socket.
+// The protocol between a trainer and its daemon for a *mailbox*, through which the replicas of a
+// global model send each other datagrams. A mailbox has its own connection to the attach socket.
 //
 //   trainer -> daemon   kMailRequest
-//   daemon  -> trainer  kArena            the window: its size, and one descriptor
-//   daemon  -> trainer  kMailMembership *     the run's replicas, whenever they change
-//   both ways           kMailNotes *
-//   trainer -> daemon   kMailReport *     for operators
+//   daemon  -> trainer  kArena              the shared memory: its size, and one descriptor
+//   daemon  -> trainer  kMailMembership *   the run's replicas, whenever they change
+//   both ways           kMailNotes *        hand a slot to the other side
+//   trainer -> daemon   kMailReport *       statistics for operators
 //
-// The window has `slots` slots for datagrams that leave, and then as many for those that arrive.
-// Only trainers read the bytes. A datagram may be lost, repeated or overtaken.
+// The shared memory, or *window*, has `slots` slots for outgoing datagrams, and then as many for
+// incoming ones. The daemons never interpret the bytes. A datagram may be lost, duplicated or
+// reordered.
 #pragma once
 
 #include <cstdint>
@@ -49,11 +50,11 @@ struct Note {
   uint32_t reserved = 0;
 };
 
-// A membership has the mailbox's own replica, too.
+// One replica of the run. The list includes the mailbox's own replica.
 struct Member {
   uint64_t id = 0;             // as Note::peer
   uint64_t site = 0;           // a hash of its name, or else of its machine; 0: none
-  uint32_t round_trip_ms = 0;  // of the own replica: what overload adds to every message
+  uint32_t round_trip_ms = 0;  // for the own replica: the delay that overload adds to each message
   uint16_t is_joining = 0;
   uint16_t is_ahead = 0;  // see daemon/core/consensus/head_start.h
 

@@ -1,4 +1,5 @@
-// Finds the pieces of a code.
+// Encodes, decodes and validates the quantized values of a segment (code.h). The arithmetic is in
+// the CPU kernels of weights/code_kernels.h; this file only walks through the pieces.
 #include "client/src/global/code.h"
 
 #include "client/src/weights/code_kernels.h"
@@ -19,6 +20,7 @@ std::vector<PieceCode> PiecesOf(const Segment& segment, const Code& code) {
 }
 
 size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float note, Code* code) {
+  // The note is stored as a bfloat16, rounded to the nearest.
   const update_code::Header header = {static_cast<uint8_t>(piece.BitsFor(bits)), flags,
                                       static_cast<uint16_t>((Fp32Bits(note) + 0x8000) >> 16)};
   const size_t offset = code->size();

@@ -1,4 +1,6 @@
-// The results of a consensus, and the votes on them.
+// Collects the result of each segment during a consensus, and compares digests with the other
+// members to find out whether all have the same weights. consensus_exchange.h describes the
+// procedure. Votes can be lost, so Tick asks again for those that are missing.
 #include "client/src/global/consensus_exchange.h"
 
 #include "proto/invariant.h"
@@ -6,10 +8,13 @@
 namespace weightmesh::client::global {
 namespace {
 
-constexpr uint64_t kGivenUp = 2;  // true digests are odd
-// All members begin at about the same time. One that is unheard of for so many timeouts is lost.
+// The digest of a member that has given up. Real digests are odd, and 0 means "not yet".
+constexpr uint64_t kGivenUp = 2;
+// All members begin at about the same time, so one that has not voted within this many reply
+// timeouts is lost. With fewer, one lost datagram could fail the consensus.
 constexpr double kFirstVoteTimeouts = 3;
-// The others wait for a slow member only while its votes show progress.
+// Votes are repeated at least this often, in seconds. The others wait for a slow member only while
+// its votes show progress, so this must stay well below their limit of 60 s.
 constexpr double kVotePauseMax = 10;
 
 }  // namespace
@@ -84,6 +89,8 @@ void ConsensusExchange::Forget(PeerId peer) {
   Count();
 }
 
+// Decides the outcome: it fails on a different digest or a missing member, and succeeds when all
+// members have sent this replica's digest.
 void ConsensusExchange::Count() {
   if (state_ != State::kOpen) return;
   uint32_t equal = digest_ % 2;

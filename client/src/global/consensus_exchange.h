@@ -1,9 +1,10 @@
-// ConsensusExchange: this replica's part in the exchange of a consensus. Pure.
+// ConsensusExchange: this replica's part in a consensus, after which all members have bitwise equal
+// weights. It has no clock or I/O.
 //
-// The daemons have chosen the members, and tell their number. Each member sends one update of every
-// segment, and an owner waits for all of them. Their step gives the *result*, which replaces x.
-// Then the members compare digests, so success means equal bits whatever has happened to the
-// owners.
+// The daemons have chosen the members, and tell the library their number. Each member sends one
+// update of every segment, and the owner waits for all of them. The resulting values replace the
+// trainer's weights x. The members then exchange *votes* with a digest of their results. The
+// consensus succeeds only if all digests are equal, whatever has happened to the owners meanwhile.
 #pragma once
 
 #include <cstdint>
@@ -22,12 +23,12 @@ class ConsensusExchange {
   // `context` must outlive this.
   explicit ConsensusExchange(Context* context) : context_(*context) {}
 
-  // `key` is not 0, and the same on all `members`.
+  // `key` identifies the consensus. It is not 0, and is the same on all `members`.
   void Begin(uint64_t key, uint32_t members);
-  // If it is still open, it fails for the others, too.
+  // Leaves the consensus. If this replica has no result yet, it fails for the others, too.
   void End();
   void Fail() { state_ = State::kFailed; }
-  // The segment has another version.
+  // Call it when the segment has a new version, which may be its result.
   void OnVersionChanged(uint32_t segment);
   void OnVote(PeerId from, const VoteMessage& vote);
   void Forget(PeerId peer);
@@ -39,9 +40,9 @@ class ConsensusExchange {
   bool HasResult(uint32_t segment) const {
     return state_ != State::kNone && !missing_.contains(segment);
   }
-  // The segments without a result.
+  // The segments that have no result yet.
   const std::set<uint32_t>& missing() const { return missing_; }
-  // By segment, in 32 bits. Whoever writes one into x erases it.
+  // The results by segment, in fp32. The caller erases each one that it writes into x.
   std::map<uint32_t, SharedCode>& results() { return results_; }
 
  private:
@@ -60,13 +61,13 @@ class ConsensusExchange {
   uint32_t members_ = 0;
   std::set<uint32_t> missing_;
   std::map<uint32_t, SharedCode> results_;
-  std::set<uint32_t> moved_;  // segments that have got a version in this consensus
-  uint64_t sum_ = 0;          // of the results' ids
-  uint64_t digest_ = 0;       // once all are there
-  Vote earlier_;              // a member may still lack it
-  std::map<PeerId, uint64_t> votes_;
-  std::map<PeerId, uint64_t> progress_;  // as the last votes have told it
-  std::map<PeerId, Vote> early_;         // for a consensus that has not begun here
+  std::set<uint32_t> moved_;  // the segments that have got a new version during this consensus
+  uint64_t sum_ = 0;  // of the results' Version::id
+  uint64_t digest_ = 0;  // 0 until all results are there
+  Vote earlier_;  // the vote of the previous consensus, which a member may still ask for
+  std::map<PeerId, uint64_t> votes_;  // each member's digest; 0 while it has none
+  std::map<PeerId, uint64_t> progress_;  // each member's last VoteMessage::progress
+  std::map<PeerId, Vote> early_;  // votes for a consensus that has not begun here yet
   double began_at_ = 0;
   double repeated_at_ = 0;
 };

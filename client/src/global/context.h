@@ -1,4 +1,5 @@
-// Context: what the parts of the Protocol share. Pure. Times are in seconds.
+// Context: the state that all components of the global model's Protocol (protocol.h) share, and the
+// timeouts that derive from it. It has no clock or I/O. Times are in seconds.
 #pragma once
 
 #include <algorithm>
@@ -11,72 +12,82 @@
 
 namespace weightmesh::client::global {
 
-// Where the trainer is, and how fast.
+// The trainer's progress and settings, which the Schedule renews after each step.
 struct TrainerState {
-  uint64_t step = 0;
+  uint64_t step = 0;  // of the run
   double step_seconds = 0;
-  double local_steps = 2;
-  double momentum_steps = 60;
-  std::optional<GivenStep> given = {};
-  bool is_from_scratch = false;  // as its checkpoint says
+  double local_steps = 2;  // the measured number of steps between two updates of a segment
+  double momentum_steps = 60;  // how many steps the outer momentum remembers
+  std::optional<GivenStep> given = {};  // the user's outer optimizer, if any
+  bool is_from_scratch = false;  // the checkpoint says that the run began with fresh weights
 };
 
+// Totals since the session began. Invariant: late_updates <= updates <= settled_updates.
 struct Counters {
-  uint64_t settled_updates = 0;   // of this replica, that have had their step
-  uint64_t updates = 0;           // of these: they have entered the model
-  uint64_t late_updates = 0;      // of these: they have missed an exchange
-  uint64_t dropped_updates = 0;   // the model is without them, also if their branch has lost
-  uint64_t repairs = 0;           // segments that it has copied, other than to join
-  uint64_t adoptions = 0;         // quantized segments whose exact values are lost
-  double adopted_at = 0;          // the time of the last of those
-  uint64_t awaited_messages = 0;  // those that show the progress of a consensus, and all copies
+  uint64_t settled_updates = 0;  // own updates that a step has included or dropped
+  uint64_t updates = 0;  // those that a step has included
+  uint64_t late_updates = 0;  // included ones that missed their first exchange
+  uint64_t dropped_updates = 0;  // own updates that the model lacks; falls when a merge adds them
+  uint64_t repairs = 0;  // segments that were copied, other than for a join
+  uint64_t adoptions = 0;  // quantized segments that were kept because the exact ones are lost
+  double adopted_at = 0;  // the time of the last adoption
+  uint64_t awaited_messages = 0;  // copies, and messages that show the progress of a consensus
 };
 
 struct Context {
   Context(GlobalModel* global, PeerId self) : model(*global), membership(&model.layout(), self) {}
 
-  // How much longer everything may take, because the daemon finds its machine or link overloaded.
-  // A hasty verdict would move segments, and so add to the load. Every pair repeats its requests,
-  // so the time grows with the run.
+  // The time that is added to timeouts while the daemon reports overload. A false timeout would
+  // move segments, which adds to the load. Each replica may queue requests from all others, so the
+  // allowance grows with their number: from 40 backlogs up to 160, lest a dead peer go unnoticed.
   double OverloadAllowance() const {
     return 2.5 * Backlog() *
            static_cast<double>(std::clamp<size_t>(membership.peers().size(), 16, 64));
   }
-  // By this factor the threads look at their timers less often.
+  // Timers run this many times less often under overload, up to 6, to leave the processor to
+  // others.
   double TimerSlowdown() const { return 1 + 5 * Backlog(); }
+  // The delay that overload adds to each message, as the daemon measures it, up to 1 s.
   double Backlog() const {
     return membership.own() != nullptr
                ? std::min(1e-3 * membership.own()->member.round_trip_ms, 1.0)
                : 0;
   }
-  // After this time an answer is overdue. Over a slow link it may wait behind a copy of a segment.
+  // How long a reply may take. The base is 2 s, or 60 s if either end has a slow link, where the
+  // reply may queue behind a whole segment. Four latencies cover the variation of a busy link.
   double ReplyTimeout(bool is_slow = false) const {
     return (is_slow || is_left_out() ? 60 : 2) + 4 * latency + OverloadAllowance();
   }
-  // The latency is that of small messages. While large ones come, an answer may wait behind them.
+  // Whether a reply is overdue. It may queue behind large messages, so the timeout restarts while
+  // those arrive, but at most twice.
   bool IsOverdue(double requested_at, double timeout) const {
     return now > std::clamp(bulk_received_at, requested_at, requested_at + 2 * timeout) + timeout;
   }
-  // A message that takes longer shows a full link here, and not the queue of its other end.
+  // A reply that takes longer shows that this replica's link is full. Up to 2 s of the other end's
+  // own queue are discounted.
   double FastReplySeconds() const { return 0.5 + std::min(others_latency, 2.0); }
-  // A replica whose last exchange is more steps ago does not train.
+  // A replica without an update for this many steps no longer counts in the mean. That is four sync
+  // intervals, plus the 8 steps by which a fast trainer may lead.
   uint64_t IdleStepsMax() const { return 8 + static_cast<uint64_t>(4 * trainer.local_steps); }
+  // Whether this replica is on a slow link, so that it owns nothing and nobody waits for it.
   bool is_left_out() const {
     return membership.own() != nullptr && membership.IsLeftOut(*membership.own());
   }
-  // Whether another replica has called a consensus, which waits only so long for this one.
+  // Whether another replica has called a consensus at a step that this one has not passed yet.
   bool is_awaited() const { return trainer.step <= consensus_step; }
-  // A replica that is ahead of a run that waits must not move its model.
+  // False while this replica joins, or has trained ahead of a run that waits.
   bool may_update() const { return membership.own() != nullptr && membership.own()->trains(); }
 
   GlobalModel& model;
-  uint64_t consensus_step = 0;  // at which another replica has last called one
+  uint64_t consensus_step = 0;  // the step at which another replica last called a consensus
   Membership membership;
+  // The limit bounds the memory for a peer that reads nothing. It leaves ample room for the few
+  // messages of each segment that are normally queued.
   Outbox outbox{64 + size_t{32} * model.layout().count()};
   double now = 0;
-  double latency = 1;           // from an update to its step, in the mean
-  double others_latency = 0;    // as the last answer has told
-  double bulk_received_at = 0;  // the last copy, or values of a consensus
+  double latency = 1;  // the mean time from sending an update to receiving its step
+  double others_latency = 0;  // a peer's `latency`, from its last reply
+  double bulk_received_at = 0;  // when the last copy or values of a consensus arrived
   TrainerState trainer;
   Counters counts;
 };

@@ -1,4 +1,9 @@
-// Scores a sample of tiles, and judges the scores together.
+// Detects whether a model's weights are freshly initialized or pretrained, because the outer
+// optimizer treats the two differently.
+//
+// Training correlates the rows of a matrix, whereas an initializer does not. So this file scores
+// the correlation in a sample of matrix tiles. The weights are fresh if nearly all scores look
+// random.
 #include "client/src/global/fresh_weights.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// Tells freshly initialized weights from trained ones. Pure.
+// Tells freshly initialized weights from pretrained ones, by which a run chooses its Regime
+// (regime.h).
 //
 // An initializer draws the rows of a matrix independently, or makes them orthogonal. Training
 // correlates them.

@@ -1,4 +1,6 @@
-// Steps, copies and the history of each segment.
+// Applies outer steps and copies to this replica's copy of the global model (global_model.h). It
+// keeps a short history of each segment's steps for peers that have missed them, and queues each
+// change for the trainer's own weights.
 #include "client/src/global/global_model.h"
 
 #include <cmath>
@@ -12,11 +14,12 @@
 namespace weightmesh::client::global {
 namespace {
 
-// The codes that are kept, in bytes for each parameter. Beyond the first number a copy is cheaper.
+// How much memory the history of steps may take, in bytes per parameter. A peer that has missed
+// more than the history holds needs a copy, which costs 4 bytes, so keeping more would not pay.
 constexpr double kHistoryBytesMax = 4;
 constexpr double kOwnersHistoryBytes = 0.8;    // three steps of 2 bits
 constexpr double kOthersHistoryBytes = 0.52;   // one step of 2 or 4 bits
-constexpr double kFreeHistoryBytes = 8 << 20;  // for the whole model
+constexpr double kFreeHistoryBytes = 8 << 20;  // a small model may use this much in total
 
 void AddCodes(const Segment& segment, const std::vector<PieceCode>& codes,
               std::span<float> values) {
@@ -112,7 +115,7 @@ void GlobalModel::BeginFollowing() {
   is_followed_ = true;
 }
 
-// The peaks stay, because a run that is founded again does not become fine-tuning.
+// The peaks stay, so that a run that is founded again is not mistaken for fine-tuning.
 void GlobalModel::Forget() {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     EditRecord(k, [](Record& record) {
@@ -187,7 +190,7 @@ void GlobalModel::TakeCopy(const CopyMessage& copy, bool merges) {
   if (copy.is_quantized) quantized_.insert(copy.segment);
 }
 
-// Steps are small, and may overtake a copy.
+// Steps are small and may overtake a copy, so those that followed the copy are added to it.
 bool GlobalModel::Refine(const CopyMessage& copy) {
   const std::vector<StepMessage>& steps = StepsOf(copy.segment);
   const size_t later = StepsSince(copy.segment, copy.version().id).value_or(SIZE_MAX);
@@ -213,7 +216,7 @@ void GlobalModel::AdoptQuantized(uint32_t segment) {
   ForgetSteps(segment);
 }
 
-// A trainer that pauses takes no changes, so they are summed before they outgrow the model.
+// A paused trainer takes no changes. They are summed before they take more memory than the segment.
 void GlobalModel::QueueChange(uint32_t segment, SharedCode step) {
   Change& change = changes_[segment];
   change.steps.push_back(std::move(step));

@@ -1,12 +1,15 @@
-// When a join is brief.
+// Decides whether a replica that joins a global model waits for the exact state, or starts from an
+// 8-bit copy (a "brief" join; see join_progress.h). It extrapolates the time for the exact state
+// from the rate at which the 8-bit copy has arrived.
 #include "client/src/global/join_progress.h"
 
 namespace weightmesh::client::global {
 namespace {
 
-// The weights and two moments.
+// For each parameter: the weight and Adam's two moments.
 constexpr double kExactStateBytes = 3 * sizeof(float);
-// A joiner waits for the exact state if that takes at most the longer of these.
+// A joiner waits for the exact state if that takes at most the longer of these two. Higher limits
+// leave a new machine idle for longer. Lower ones approximate the optimizer's state needlessly.
 constexpr double kExactJoinSteps = 30;
 constexpr double kExactJoinSeconds = 5;
 
@@ -18,7 +21,7 @@ void JoinProgress::Note(const CopyMessage& copy) {
   step_seconds_ = std::max(step_seconds_, static_cast<double>(copy.step_ms) / 1e3);
 }
 
-// A replica that returns may need too few copies for a measurement.
+// A returning replica may already have most segments. Its few copies then measure nothing.
 bool JoinProgress::IsExactStateQuick() const {
   const auto parameters = static_cast<double>(context_.model.layout().parameters);
   return 2 * bytes_ > parameters &&

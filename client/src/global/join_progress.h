@@ -1,8 +1,10 @@
-// JoinProgress: how far a joiner's copy of the global model has come, and when it may train. Pure.
+// JoinProgress: how much of the global model a joining replica has copied, and when it may begin to
+// train. It has no clock or I/O.
 //
-// It first takes a quantized model, which also measures its link. If the exact state would be
-// quick, it waits for that. Otherwise the join is *brief*: it trains at once, with a summary of the
-// optimizer's state, and the exact values follow. It owns no segments until it has them all.
+// A joiner first fetches an 8-bit copy, which also measures its link. If the exact model and the
+// optimizer's state would arrive quickly, it waits for them. Otherwise the join is *brief*: it
+// trains at once, with a summary of the optimizer's state, while the exact values follow in the
+// background. It owns no segments until it has all of them.
 #pragma once
 
 #include <cmath>
@@ -14,31 +16,31 @@ namespace weightmesh::client::global {
 
 class JoinProgress {
  public:
-  // Smaller models are too quick to be measured, and are copied exactly.
+  // A smaller model arrives too quickly to measure the link, so it is copied exactly at once.
   static constexpr uint64_t kQuantizedParametersMin = 1 << 18;
 
   enum class Stage : uint8_t {
     kDone,
-    kQuantized,  // it fetches the quantized model
-    kExact,      // it waits for the exact one
-    kBrief,      // it does not
+    kQuantized,  // fetching the 8-bit model
+    kExact,  // waiting for the exact model
+    kBrief,  // training while the exact model arrives
   };
 
   // `context` must outlive this.
   explicit JoinProgress(const Context* context) : context_(*context) {}
 
   void Begin() { stage_ = Stage::kQuantized; }
-  // A copy has come.
+  // Call it for each copy that arrives, to measure the link.
   void Note(const CopyMessage& copy);
   // Call it when the model may have changed.
   void Advance();
 
   Stage stage() const { return stage_; }
-  // Known after Stage::kQuantized.
+  // Valid once Stage::kQuantized is over.
   bool is_brief() const { return is_brief_; }
-  // The copies that it needs before it can train, as far as it knows.
+  // How many segments the replica still needs before it can train.
   uint32_t Awaited() const;
-  // Whether it trains from quantized values beside a replica that has exact ones.
+  // Whether it trains from quantized values, and another replica can still supply the exact ones.
   bool AwaitsExact() const;
 
  private:

@@ -1,4 +1,5 @@
-// Cuts tensors into tiles, and gives them owners.
+// Cuts a model's tensors into the segments of the global model, and assigns the segments to owners
+// (layout.h). Both results are deterministic, because every replica computes them by itself.
 #include "client/src/global/layout.h"
 
 #include <algorithm>
@@ -12,18 +13,23 @@
 namespace weightmesh::client::global {
 namespace {
 
-// A result comes about so many times as soon as the next exchange. More segments are too small for
-// their headers, and for the orthogonalization.
+// Each owner gets about this many segments, so that its link carries one while it reduces another.
+// With more, the segments get too small for their headers and for the orthogonalization.
 constexpr uint64_t kSegmentsOfOwner = 4;
+// In parameters. Segments are smaller than the first size only to give each owner one, and never
+// smaller than the second, below which the headers would outweigh the values.
 constexpr uint64_t kSegmentSizeWanted = 4096;
 constexpr uint64_t kSegmentSizeMin = 1024;
-constexpr uint64_t kOwnersMin = 4;  // more may join
-// A longer matrix is a table of embeddings, an output layer or an adapter of low rank.
+// A run that starts with fewer replicas is laid out for this many, because more may join.
+constexpr uint64_t kOwnersMin = 4;
+// A tensor is a matrix if its sides differ by at most this factor, and are at least
+// kMatrixExtentMin long. A longer one is an embedding table, an output layer or a low-rank adapter.
 constexpr uint64_t kMatrixAspectMax = 16;
 constexpr uint64_t kMatrixExtentMin = 8;
 
 uint64_t PartsOf(uint64_t whole, uint64_t most) { return (whole + most - 1) / most; }
 
+// Cuts one tensor into pieces of at most `most` parameters.
 std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
   uint64_t rows = tensor.rows;
   uint64_t columns = tensor.parameters / rows;
@@ -32,7 +38,8 @@ std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
   const bool is_matrix =
       !tensor.is_statistic && shorter >= kMatrixExtentMin && longer <= kMatrixAspectMax * shorter;
   if (!is_matrix) columns *= std::exchange(rows, 1);
-  // The grid with the fewest tiles, unless they are far from square.
+  // Chooses the grid with the fewest tiles. Tiles that are far from square cost extra, and a width
+  // of whole quantization blocks gets a discount of 10 %.
   uint64_t across = PartsOf(columns, most);
   uint64_t down = 1;
   double least = INFINITY;
@@ -102,7 +109,8 @@ Layout::Layout(std::span<const TensorShape> tensors, uint32_t replicas) {
   const uint64_t most = std::clamp<uint64_t>(share / kSegmentsOfOwner,
                                              std::clamp(share, kSegmentSizeMin, kSegmentSizeWanted),
                                              update_code::kPieceMax);
-  // With a segment or two for each owner, one too many doubles an owner's traffic.
+  // If each owner has only one or two segments, one more doubles its traffic. So a small model
+  // tries several sizes, and takes the one that loads the busiest owner least.
   uint64_t best = most;
   uint64_t least = UINT64_MAX;
   for (uint64_t size = most; most < kSegmentSizeWanted && size <= 3 * most / 2; size += most / 8) {
@@ -143,7 +151,7 @@ void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
     segments[k].first = segments[k - 1].first + segments[k - 1].size;
 }
 
-// Both the first and the last values of the pieces are in the order of their numbers.
+// Binary search works, because both the first and the last values of the pieces ascend.
 std::span<const Layout::PieceRef> Layout::PiecesIn(uint64_t first, uint64_t count) const {
   const auto ends_before = [&](PieceRef place) {
     return PieceAt(place).flat_first + PieceAt(place).span() <= first;
@@ -173,7 +181,7 @@ std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_
   std::vector<uint64_t> loads(replicas.size());
   std::vector<uint64_t> owners(bytes.size());
   for (const uint32_t segment : order) {
-    // Among those with room only the hash decides.
+    // Among the replicas that stay within 1/32 of an equal share, only the hash decides.
     const auto rank = [&](size_t k) {
       return std::pair(std::max(loads[k] + bytes[segment], share + share / 32),
                        Affinity(replicas[k], segment));

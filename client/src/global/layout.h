@@ -1,7 +1,9 @@
-// Layout: how a global model is cut into segments. The same on all replicas of a run. Pure.
+// Layout: how the global model is cut into segments, which are the unit of ownership and of
+// exchange. All replicas of a run compute the same layout from the tensors' shapes.
 //
-// A segment is a tile of a matrix, a range of another tensor, or several small tensors. Tiles are
-// about square, because the orthogonalization gains least from a few long rows.
+// A segment is a tile of a matrix, a range of another tensor, or several small tensors. The part of
+// one tensor in a segment is a *piece*. Tiles are about square, because the outer step's
+// orthogonalization gains little from a few long rows.
 #pragma once
 
 #include <array>
@@ -12,16 +14,17 @@
 namespace weightmesh::client::global {
 
 struct TensorShape {
-  uint64_t parameters = 0;  // 0: it is tied to an earlier one
-  uint64_t rows = 1;        // its first extent
-  bool is_statistic = false;
-  std::array<uint64_t, 2> whole = {};  // rows and columns, if it is a shard
-  bool is_table = false;  // of embeddings, or an output layer. It has no effect on the tiles.
+  uint64_t parameters = 0;  // 0 if the tensor is tied to an earlier one
+  uint64_t rows = 1;  // the size of its first dimension
+  bool is_statistic = false;  // a buffer such as a running mean, which no optimizer trains
+  // the rows and columns of the whole tensor, if this is a shard
+  std::array<uint64_t, 2> whole = {};
+  bool is_table = false;  // an embedding table or an output layer; the tiles do not depend on this
 };
 
 // The part of a tensor in a segment.
 struct Piece {
-  uint32_t number = 0;  // in the model
+  uint32_t number = 0;  // its index among all pieces of the model
   uint32_t tensor = 0;
   uint64_t offset = 0;      // of its first value, in the tensor
   uint64_t flat_first = 0;  // and in the flattened model
@@ -41,12 +44,14 @@ struct Piece {
 
     uint32_t size() const { return count * columns; }
   };
-  // All of a tile, or the whole rows in a range of a long table. Empty for other pieces.
+  // The whole rows in the piece: all of a tile, or those within a range of a table. Empty
+  // otherwise.
   Rows Grid() const;
   uint32_t size() const { return rows * columns; }
-  // From its first value in the tensor to its last.
+  // The distance from its first value in the tensor to its last.
   uint64_t span() const { return (rows - 1) * stride + columns; }
-  // What it takes of a link that affords `bits`.
+  // The bits per value if the segment is sent with `bits`. Statistics and tiny pieces always get
+  // 32.
   uint32_t BitsFor(uint32_t bits) const;
 };
 
@@ -59,7 +64,7 @@ struct Segment {
 };
 
 struct Layout {
-  // Each of so many `replicas` can own several segments.
+  // Chooses segments small enough that each of `replicas` owns several.
   Layout(std::span<const TensorShape> tensors, uint32_t replicas);
 
   uint32_t count() const { return static_cast<uint32_t>(segments.size()); }
@@ -77,7 +82,7 @@ struct Layout {
   uint32_t pieces = 0;
 
  private:
-  // With segments of at `most` so many parameters.
+  // Cuts the tensors into segments of at most `most` parameters.
   void Fill(std::span<const TensorShape> tensors, uint64_t most);
 
   std::vector<PieceRef> piece_refs_;  // by Piece::number
@@ -87,7 +92,7 @@ struct Layout {
 // their owner if a replica comes or goes. REQUIRES: there is a replica.
 std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_t> replicas);
 
-// How much `replica` is preferred for `segment` (rendezvous hashing).
+// The rank of `replica` for `segment` in rendezvous hashing. The lowest one is preferred.
 uint64_t Affinity(uint64_t replica, uint64_t segment);
 
 }  // namespace weightmesh::client::global

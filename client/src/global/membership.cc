@@ -1,4 +1,6 @@
-// Who may own, who takes the place of a silent owner, and who speaks for a site.
+// Assigns the roles of the global model (membership.h): the owner of each segment, a replacement
+// for an owner that has stopped replying, and each site's delegates. Every replica computes these
+// by itself from its list of members, with a hash that gives the same result everywhere.
 #include "client/src/global/membership.h"
 
 #include <utility>
@@ -14,7 +16,7 @@ std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint6
     const auto known = before.find(member.id);
     if (known == before.end() || member.is_joining > known->second.member.is_joining) continue;
     peer = known->second;
-    // A joiner's first step is some rounds away, and nobody waits for that.
+    // A replica that has just joined needs some rounds until its first update. Nobody waits for it.
     peer.is_absent |= peer.member.is_joining != 0;
     if (peer.member.is_joining != 0) peer.step = 0;
     peer.member = member;
@@ -26,7 +28,7 @@ std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint6
   return gone;
 }
 
-// Quantized joiners own only if nobody else can.
+// Joiners with a quantized model own segments only if nobody else can.
 std::vector<PeerId> Membership::EligibleOwners() const {
   std::vector<PeerId> exact;
   std::vector<PeerId> quantized;
@@ -37,7 +39,8 @@ std::vector<PeerId> Membership::EligibleOwners() const {
   return exact.empty() ? quantized : exact;
 }
 
-// Only this replica may find an owner silent, so that must not move the segments of other owners.
+// This replica may be the only one that finds an owner silent. So only that owner's segments move,
+// and all others keep the owner that the other replicas compute.
 bool Membership::Reassign() {
   int fast_lead = 0;
   for (const auto& [id, peer] : peers_)

@@ -1,8 +1,11 @@
-// Membership: the replicas of a global model as one of them knows them, and who owns each segment.
-// Pure.
+// Membership: the replicas of a global model as this replica knows them, and the roles that follow:
+// who owns each segment, and who sums a site's updates as its *delegate*. A site is a group of
+// machines that share an uplink. It has no clock or I/O.
 //
-// Replicas need not agree on this. While they differ, a segment waits or gets two owners, and the
-// versions then decide.
+// Replicas need not agree on the membership. While they differ, a segment either waits or has two
+// owners. Its history then forks, and the greater Version wins (record.h).
+//
+// Invariant: each owner and target is a known peer, or all are 0 because nobody can own.
 #pragma once
 
 #include <cmath>
@@ -18,14 +21,14 @@ namespace weightmesh::client::global {
 
 struct Peer {
   mail::Member member;
-  uint64_t step = 0;               // by which its next update should be here
-  bool is_slow = false;            // as it says itself: see Datagram
-  bool is_quantized = false;       // likewise
-  bool is_silent = false;          // its process does not answer
-  uint32_t sender = 0;             // of its updates' tags
+  uint64_t step = 0;  // the step of the run by which its next update should have arrived
+  bool is_slow = false;  // as its last Datagram has said
+  bool is_quantized = false;  // likewise
+  bool is_silent = false;  // it has not replied in time
+  uint32_t sender = 0;  // Tag::sender of its updates
   bool is_absent = false;          // it has missed an exchange here, and has sent no update since
-  double requested_at = INFINITY;  // of the oldest request since its last datagram
-  double contacted_at = 0;
+  double requested_at = INFINITY;  // when the oldest unanswered request was sent to it
+  double contacted_at = 0;  // when the last datagram was sent to it
 
   bool trains() const { return member.is_joining == 0 && member.is_ahead == 0 && !is_silent; }
 };
@@ -35,34 +38,38 @@ class Membership {
   // `layout` must outlive this.
   Membership(const Layout* layout, PeerId self) : layout_(*layout), self_(self) {}
 
-  // Returns the replicas that are gone, or join anew. New ones count as training at `step`.
+  // Takes the daemon's list. Returns the replicas that have left or join again. New ones count as
+  // training at `step`.
   std::vector<PeerId> Set(std::span<const mail::Member> members, uint64_t step);
-  // Call it after a change of the members or their flags. Returns false, and is quick, if that
-  // changes no role.
+  // Recomputes the roles after a change of the members or their flags. Returns false, cheaply, if
+  // no role can have changed.
   bool Reassign();
-  // Counters the calls that have returned true.
+  // Rises each time that Reassign returns true.
   uint64_t generation() const { return generation_; }
 
   PeerId self() const { return self_; }
-  // With this replica.
+  // All replicas, including this one.
   std::map<PeerId, Peer>& peers() { return peers_; }
   const std::map<PeerId, Peer>& peers() const { return peers_; }
   Peer* Find(PeerId id);
   const Peer* own() const { return peers_.contains(self_) ? &peers_.at(self_) : nullptr; }
-  // Each replica begins with another one, so that they do not all send to the same at once.
+  // All other replicas. Each replica's list begins with its successor, so that they do not all send
+  // to the same peer at once.
   std::vector<PeerId> Others() const;
 
-  // By segment; 0: there is none.
+  // By segment; 0 if there is no owner.
   const std::vector<PeerId>& owners() const { return owners_; }
   bool Owns(uint32_t segment) const { return owners_[segment] == self_; }
   size_t owner_count() const { return eligible_.size(); }
   uint64_t owned_parameters() const { return owned_parameters_; }
-  // By segment: who gets this replica's update. That is its site's delegate, or else the owner.
+  // By segment: where this replica sends its update. That is its site's delegate, or else the
+  // owner.
   const std::vector<PeerId>& targets() const { return targets_; }
+  // Whether this replica collects updates of the segment, as its owner or as a delegate.
   bool Gathers(uint32_t segment) const { return targets_[segment] == self_; }
-  // From whom `peer` gets the steps.
+  // The replica that forwards the segment's steps to `peer`.
   PeerId SourceOf(const Peer& peer, uint32_t segment) const;
-  // Whether its updates come to this replica through a delegate.
+  // Whether the peer's updates reach this replica through a delegate.
   bool IsInOtherSite(const Peer& peer) const {
     return delegates_.contains(peer.member.site) && peer.member.site != own()->member.site;
   }
@@ -70,7 +77,7 @@ class Membership {
   bool IsAwaited(const Peer& peer) const {
     return peer.trains() && !peer.is_absent && !IsLeftOut(peer);
   }
-  // Only a minority can be slower than the rest.
+  // Whether the peer is excluded for its slow link. If most replicas are slow, none is excluded.
   bool IsLeftOut(const Peer& peer) const { return peer.is_slow && slow_are_minority_; }
 
  private:
@@ -95,8 +102,8 @@ class Membership {
   std::vector<Candidate> candidates_;
   uint64_t generation_ = 0;
   uint64_t owned_parameters_ = 0;
-  std::vector<PeerId> eligible_;  // to own
-  std::vector<PeerId> assigned_;  // among those, by segment
+  std::vector<PeerId> eligible_;  // the replicas that may own segments
+  std::vector<PeerId> assigned_;  // by segment: the owner, before silent ones are replaced
   std::vector<PeerId> owners_ = std::vector<PeerId>(layout_.count());
   // By site and segment. In the owner's site it is the owner. A site of one replica has none.
   std::map<uint64_t, std::vector<PeerId>> delegates_;

@@ -1,4 +1,8 @@
-// A datagram is a checksum, a byte of flags, and its messages. Most numbers are varints.
+// Serializes and validates the datagrams of the global model (message.h).
+//
+// A datagram is an 8-byte checksum, a byte of flags, and its messages. Most numbers are varints.
+// The Pass* templates list the fields once, and run with either a writer or a reader, so the two
+// cannot disagree.
 #include "client/src/global/message.h"
 
 #define XXH_INLINE_ALL
@@ -15,7 +19,7 @@ namespace {
 constexpr uint8_t kSlowSender = 1;
 constexpr uint8_t kQuantizedSender = 2;
 
-// As varints.
+// The largest serialized sizes. A varint takes up to 5 bytes for 32 bits, and 10 for 64.
 constexpr size_t kTagBytesMax = 14;
 constexpr size_t kRecordHeaderBytesMax = 56;
 constexpr size_t kRecordPieceBytesMax = 14;
@@ -41,7 +45,7 @@ struct DatagramWriter {
     Number(rows.size());
     for (const Row& row : rows) pass(row);
   }
-  // The usual count takes no byte.
+  // The lowest bit says whether a count follows, so the usual count of 1 takes no byte.
   void Numbers(const Tag& tag) {
     Number(uint64_t{tag.number} << 1 | (tag.count != 1 ? 1 : 0));
     if (tag.count != 1) Number(tag.count);
@@ -117,7 +121,7 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   stream.List(message.spreads);
 }
 
-// Its version is the message's.
+// The record's version is not repeated, because the message's header has it.
 template <typename Stream, typename AnyRecord>
 void PassRecord(Stream& stream, AnyRecord& record) {
   stream.Bytes(&record.origin, sizeof record.origin);
@@ -163,7 +167,7 @@ size_t ListBytesMax(const CopyMessage& copy) {
 bool FitsLayout(const WireMessage& message, const Layout& layout) {
   using Kind = WireMessage::Kind;
   if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
-  // An answer repeats the tags of its request, and must still fit a datagram.
+  // A reply repeats the tags of its request, and must still fit into one datagram.
   if (message.kind != Kind::kUpdate && message.kind != Kind::kStep && message.tags.size() > 1)
     return false;
   if (message.record != nullptr &&
@@ -227,7 +231,8 @@ size_t BytesMax(const Message& message) {
          (code != nullptr ? code->size() : 0);
 }
 
-// A small piece may be larger with 8 bits than with 32. No tags outgrow the fullest record.
+// A tiny piece can be larger with 8 bits than with 32, because it is padded to a block. A step's
+// tags never take more room than the fullest record does.
 size_t DatagramBytesMax(const Layout& layout) {
   size_t largest = 0;
   for (const Segment& segment : layout.segments) {

@@ -1,5 +1,8 @@
-// One step of the dynamically weighted Halley iteration: Nakatsukasa, Bai and Gygi, 2010,
-// doi 10.1137/090774999. It takes a singular value s to s·(a + b·s²) / (1 + c·s²).
+// Makes the singular values of a matrix about equal, for the Muon-like outer step of the global
+// model.
+//
+// It takes one step of the dynamically weighted Halley iteration (Nakatsukasa, Bai and Gygi, 2010,
+// doi 10.1137/090774999), which maps a singular value s to s·(a + b·s²) / (1 + c·s²).
 #include "client/src/global/orthogonalize.h"
 
 #include <cmath>

@@ -1,4 +1,5 @@
-// Orthogonalization of a matrix. Pure.
+// Approximate orthogonalization of a matrix, as in the Muon optimizer. The outer step of the global
+// model applies it to each tile of a weight matrix.
 #pragma once
 
 #include <cstddef>

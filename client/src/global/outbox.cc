@@ -1,4 +1,5 @@
-// Packs messages into datagrams.
+// Queues the global model's messages for each peer, and packs them into datagrams, oldest first
+// (outbox.h). Only messages that carry a segment's values are counted as unsent.
 #include "client/src/global/outbox.h"
 
 #include "proto/invariant.h"

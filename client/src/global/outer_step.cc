@@ -1,4 +1,8 @@
-// The arithmetic of an owner.
+// Computes the outer step of one segment of the global model from the replicas' updates, or a
+// site's sum of them. outer_step.h has the formulas and their symbols.
+//
+// ChooseParts selects the updates that count in each piece of the segment. PieceStep then clips
+// outliers, averages, adds momentum, orthogonalizes, and quantizes with error feedback.
 #include "client/src/global/outer_step.h"
 
 #include <algorithm>
@@ -13,19 +17,30 @@
 namespace weightmesh::client::global {
 namespace {
 
+// This share of the weight decay bypasses the momentum, which would otherwise amplify it.
 constexpr float kDecayShare = 0.75;
+// An update is clipped to this many times the median norm. A lower factor would clip healthy
+// updates, and a higher one lets one bad batch move the model further.
 constexpr double kLengthFactorMax = 4;
-// Relative to the largest usual move of any piece, which healthy training hardly exceeds.
+// An update is a spike if it exceeds the largest normal update of any piece by this factor, which
+// healthy training hardly does. A rollback can then discard it.
 constexpr double kSpikeFactor = 2;
 constexpr uint64_t kNoSpike = UINT64_MAX;
+// Keeps a sum's spread finite if its updates cancel each other.
 constexpr double kSpreadMax = 1e3;
+// One exchange replaces at most this share of the momentum, so that it still averages several
+// exchanges if they are rare.
 constexpr double kMomentumRateMax = 0.25;
+// The factor 1.5 of the formula for p. More momentum speeds up noisy training, but overshoots at a
+// high learning rate.
 constexpr double kMomentumWeight = 1.5;
-// That weight is halved if the decay takes this share within the momentum's memory. The largest
-// decay of about so many steps counts, because a schedule that is too high at its peak stays so.
+// That weight is halved if weight decay removes this share of a weight within the momentum's
+// memory, which is the sign of a high learning rate. The largest decay of about kDecayMemorySteps
+// counts, because a schedule that is too high at its peak stays too high.
 constexpr double kHalvingDecay = 0.25;
 constexpr double kDecayMemorySteps = 3000;
-// Exchanges of more local steps move a matrix further, which does not count for its peak.
+// More local steps move a matrix further. Its peak is scaled back to this many, so that a slow link
+// does not make fine-tuning look like pretraining.
 constexpr double kPeakSteps = 20;
 // A matrix that has ever advanced by this share of its length in a step needs no gain. A GPT does
 // so at about twice DDP's best rate, where the full gain raises its loss.
@@ -42,7 +57,7 @@ void AddScaled(double factor, std::span<const float> from, std::span<float> to) 
   Combine(1, to, factor, from, to);
 }
 
-// One piece of one update, or of a sum.
+// One piece of one update or sum. Lengths in this file are root mean squares.
 struct Part {
   PieceCode code;
   double steps;
@@ -68,7 +83,7 @@ bool AreMost(const std::vector<Part>& parts, double replicas, const Test& test) 
 bool IsReset(const Part& part) { return part.Is(kReset); }
 bool SupportsReset(const Part& part) { return part.Is(kReset | kLoaded); }
 
-// The lower one of two.
+// The lower median, if the count is even.
 template <typename Projection>
 double Median(std::vector<Part> parts, Projection of) {
   const auto middle = parts.begin() + (std::ssize(parts) - 1) / 2;
@@ -76,12 +91,14 @@ double Median(std::vector<Part> parts, Projection of) {
   return std::invoke(of, *middle);
 }
 
-// Replicas that never move have no say, and of two neither outvotes the other's habits.
+// The upper median of the replicas' UpdateMessage::reach, so that of two replicas the calmer one
+// cannot clip the other. Replicas that never move are ignored.
 double UsualReach(std::vector<Part> parts) {
   std::erase_if(parts, [](const Part& part) { return !(part.reach > 0); });
   return parts.empty() ? 0 : -Median(parts, [](const Part& part) { return -part.reach; });
 }
 
+// The arithmetic for one piece.
 class PieceStep {
  public:
   PieceStep(Reduction* reduction, size_t number, std::vector<Part> parts, Scratch* scratch)
@@ -98,7 +115,7 @@ class PieceStep {
   void AppendStep(Code* code) {
     const double replicas = is_final_ ? 0 : reduction_.replicas;
     const bool is_reset = AreMost(parts_, replicas, IsReset);
-    // Nor may the momentum undo weights that the script has set without a word.
+    // The momentum is also cleared if the script has set weights without telling the library.
     const auto is_set = [](const Part& part) { return part.Is(kExact) && !part.Is(kTrusted); };
     if (is_reset || (!is_final_ && AreMost(parts_, replicas, is_set))) ClearState();
     SumParts(is_reset || is_final_ ? 0 : replicas);
@@ -163,8 +180,8 @@ class PieceStep {
     for (const Part& part : parts_) count += part.weight;
     share_ = 1 / (piece_.is_statistic ? count : std::max(replicas, count));
     pruned_.assign(piece_.size(), !piece_.is_statistic && count * share_ > 0.5 ? 1 : 0);
-    // A piece that only one replica has trained, such as a rare expert, is within the others'
-    // reach.
+    // The limit is at least the usual reach, so that a piece which only one replica has trained,
+    // such as a rare expert, is not clipped to the others' zero.
     const double reach = UsualReach(parts_);
     const double usual_length = std::max(Median(parts_, &Part::length), reach);
     const double usual_steps = std::max(Median(parts_, &Part::steps), 1.0);
@@ -248,6 +265,8 @@ class PieceStep {
     const double move = length / trained_count_ * std::sqrt(std::min(kPeakSteps / steps, 1.0));
     if (RegimeOf(peak_) == Regime::kAdaptive)
       peak_ = std::max(peak_, static_cast<float>(std::min(move / (Length(global_) + 1e-30), 1.0)));
+    // The weight w of the orthogonalized step. It rises from 0 to 1 as the noise r rises from 1 to
+    // 1.1.
     const double turned = std::min(10 * (noise - 1), 1.0) * PretrainingWeight();
     const bool turns_table = turned > 1e-3 && !piece_.is_matrix;
     const std::vector<size_t> rows =
@@ -262,7 +281,7 @@ class PieceStep {
     if (turned > 0) AddScaled(share_ * turned, push, full);
   }
 
-  // Of a table it changes only `rows`.
+  // Orthogonalizes the step. In a table it changes only `rows`.
   void Precondition(std::span<float> step, std::span<const size_t> rows, double move_per_step) {
     if (!IsPretraining(RegimeOf(peak_)))
       return Orthogonalize(step, piece_.rows, piece_.columns, &scratch_);
@@ -275,8 +294,9 @@ class PieceStep {
     for (const size_t row : rows) kernels_.scale(gain, 0, &step[row], piece_.table_columns);
   }
 
-  // An orthogonalized step advances less in the direction of the plain one, by their cosine. That
-  // does a high learning rate good, but a low one needs the progress back. Overwrites `plain`.
+  // An orthogonalized step advances less along the plain step, by their cosine. That helps at a
+  // high learning rate, but a low one needs the progress back. Returns the factor, and overwrites
+  // `plain`.
   double Gain(std::span<float> plain, std::span<const float> orthogonal, double move_per_step) {
     AddScaled(-1, orthogonal, plain);
     const double cosine = 1 - std::pow(Length(plain) / Length(orthogonal), 2) / 2;
@@ -294,7 +314,8 @@ class PieceStep {
     return std::clamp((peak_ - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
   }
 
-  // Weights that no replica has moved stay as they are, whatever is owed.
+  // Quantizes the step with error feedback. Weights that no replica has changed stay as they are.
+  // If the result is not finite, it sends a step that changes nothing, and clears the state.
   void Encode(std::span<const float> full, uint8_t* code) {
     const bool carries = !piece_.is_statistic && has_moved_ && (share_ < 1 || code[0] != 32);
     const auto owed = carries ? OwnPart(reduction_.state.owed) : std::span<uint16_t>();

@@ -1,4 +1,5 @@
-// The outer step of a global model: the owner of a segment makes one step of its updates. Pure.
+// The outer optimizer of the global model. The owner of a segment combines the replicas' updates
+// u_i into one step s, which everyone applies. Q is the quantization.
 //
 // For each piece, with k updates of H local steps, and d three quarters of their weight decay:
 //
@@ -26,23 +27,26 @@
 
 namespace weightmesh::client::global {
 
-// The user's outer values take the place of that rule:  m = momentum·m + a;  s = Q(a + lead·m).
+// If the user gives outer_rate or outer_momentum, this rule applies instead:
+//   m = momentum·m + a;  s = Q(a + lead·m)
 struct GivenStep {
   float momentum = 0;
   float lead = 0;
 };
 
-// What is lost with the owner of a segment. All are empty until they are needed.
+// The outer optimizer's state for one segment. Only the owner has it, so it restarts when the owner
+// changes. Each vector is empty until it is needed.
 struct OuterState {
-  std::vector<float> momentum;  // for one local step
-  std::vector<uint16_t> owed;   // what earlier steps have not carried, in bf16
-  std::vector<double> decays;   // by piece: the largest of a recent local step
+  std::vector<float> momentum;  // scaled to one local step
+  std::vector<uint16_t> owed;  // error feedback: what earlier steps have not carried, in bf16
+  std::vector<double> decays;  // by piece: the largest recent weight decay of a local step
   std::vector<double> paces;    // by piece: the largest relative advance in a local step
 };
 
-// It holds all that it needs, so any thread can compute it.
+// The inputs and the result of one exchange of one segment. It holds copies of all that it needs,
+// so any thread can compute it without the protocol's lock.
 struct Reduction {
-  // Sets `result.code` and `result.tags`, and moves `state` on. A step is always finite.
+  // Sets `result.code` and `result.tags`, and advances `state`. The result is always finite.
   void Compute(Scratch* scratch);
   // REQUIRES: `result` is computed, and is no sum.
   StepMessage ToStep() const;
@@ -50,13 +54,14 @@ struct Reduction {
   const Segment* segment = nullptr;
   std::vector<UpdateMessage> updates;
   std::vector<StepMessage> last_steps;  // as GlobalModel::StepsOf, if an update may hold a reset
-  // How many replicas train. An update has the same weight whether it comes with all others or not.
+  // The divisor of the mean: how many replicas train. So an update has the same weight whether it
+  // arrives with the others or late.
   uint32_t replicas = 1;
   double momentum_steps = 60;  // τ
   std::optional<GivenStep> given;
-  std::vector<float> global;
-  // A piece's *peak* is its largest move so far, beside its weights. That tells fine-tuning apart,
-  // unless the run has another Regime.
+  std::vector<float> global;  // the segment's values before the step
+  // A piece's *peak* is its largest change in one exchange, relative to its norm. In the adaptive
+  // Regime it tells fine-tuning from pretraining.
   std::vector<Record::Piece> pieces;
   OuterState state;
   // The combined updates. A delegate sends this as its sum, and an owner broadcasts ToStep(). In a

@@ -1,4 +1,6 @@
-// Sends updates, and measures how they fare.
+// Sends this replica's updates to the segments' owners, and settles them when the owner's step
+// arrives (own_updates.h). From that it counts included and dropped updates, and measures the
+// latency and the share of late updates, by which the replica finds out that its link is slow.
 #include "client/src/global/own_updates.h"
 
 #include <utility>
@@ -8,9 +10,14 @@
 namespace weightmesh::client::global {
 namespace {
 
+// The weight of one sample in the moving average of the latency. Timeouts derive from it, so a
+// higher weight would make them jumpy, and a lower one slow to follow the link.
 constexpr double kLatencyRate = 0.1;
+// The most seconds by which the pause between two probes of an overdue update grows. Frequent
+// probes would load a slow link, and rare ones leave a lost update unnoticed.
 constexpr double kProbePauseMax = 30;
-constexpr uint64_t kLeadStepsMax = 8;  // by which a fast trainer may be ahead of the others
+// A fast trainer may be this many steps ahead of the others without any delay on its link.
+constexpr uint64_t kLeadStepsMax = 8;
 
 }  // namespace
 
@@ -56,7 +63,7 @@ void OwnUpdates::Settle(uint32_t segment) {
       settled - std::min(settled, recorded != nullptr ? recorded->included : 0);
   if (closes) {
     const Open open = std::move(open_.extract(found).mapped());
-    // x gives the update up, whether the model has it or not.
+    // The update is subtracted from x in either case. If it was included, the step brings it back.
     Change& change = context_.model.changes()[segment];
     if (open.is_in_weights) change.own = open.update.code;
     const uint64_t entered = dropped <= account.dropped ? 1 : 0;
@@ -81,18 +88,20 @@ void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
 }
 
 void OwnUpdates::Judge(bool is_late) {
-  // A joiner's own copies delay it. It is slow only if it cannot follow the steps.
+  // A joiner's updates are delayed by the copies that it fetches, which says nothing about its
+  // link.
   const Peer* const own = context_.membership.own();
   if (own != nullptr && own->is_quantized && !own->is_slow) return;
-  // One step of a large model has hundreds of updates, and one late step makes no slow replica.
+  // The average covers about one exchange of the whole model, and at least 16 updates. A large
+  // model sends hundreds of updates in one training step, and one late step must not make it slow.
   const uint32_t segments = context_.model.layout().count();
   judged_ = std::min(judged_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
   lateness_ += ((is_late ? 1 : 0) - lateness_) / judged_;
 }
 
-// A replica whose downlink is full makes few updates, so their fate alone would take minutes to
-// show that. One that has paused is behind the steps instead. The first updates of a run all leave
-// at once, and queue on any link.
+// A replica with a full downlink makes few updates, so their lateness alone would take minutes to
+// show the problem. Steps that arrive long after they were made show it sooner. The first exchange
+// is ignored, because all updates of a run's start leave at once and queue on any link.
 bool OwnUpdates::HasQueued(const StepMessage& step) const {
   const uint64_t local_steps = step.local_steps / step.tags.size();
   return accounts_[step.segment].made > 1 && !context_.membership.Owns(step.segment) &&
@@ -103,10 +112,11 @@ void OwnUpdates::FollowStep(const StepMessage& step) {
   const auto found = open_.find(step.segment);
   const bool is_in =
       found != open_.end() && ContainsUpdate(step.tags, found->second.update.tags.front());
-  // Only a step of most replicas shows that this one is slower than they are.
+  // Missing a step shows that this replica is slow only if most replicas have made it into that
+  // step.
   const bool is_of_most = 2 * step.tags.size() > context_.membership.peers().size();
-  // A slow replica sends only what its link carries, so an update that it has not made is late,
-  // too.
+  // A slow replica sends only what its link carries, so an update that it has not made counts as
+  // late.
   if (context_.is_left_out() && is_of_most && found == open_.end()) Judge(true);
   if (!context_.is_left_out() && is_of_most && !is_in && HasQueued(step)) Judge(true);
   if (found == open_.end()) return Settle(step.segment);
@@ -117,7 +127,7 @@ void OwnUpdates::FollowStep(const StepMessage& step) {
     open.is_late = !is_in;
     Judge(open.is_late);
   }
-  // A pause of the whole run says little of the next exchange.
+  // One sample is capped, because a pause of the whole run says little about the next exchange.
   const double latency = std::min(context_.now - open.since, 0.1 + 3 * context_.latency);
   if (is_in && is_usual) context_.latency += kLatencyRate * (latency - context_.latency);
   Settle(step.segment);

@@ -1,5 +1,8 @@
-// OwnUpdates: the updates of this replica, from their submission until the segment's record has
-// settled them. Each segment has at most one. Pure.
+// OwnUpdates: tracks each update of this replica until a step of the global model has included or
+// dropped it, which *settles* it. Until then the update is *open*, and is resent when the owner
+// changes or has lost it. It also measures how often updates are late. It has no clock or I/O.
+//
+// Invariant: a segment has at most one open update.
 #pragma once
 
 #include <cstdint>
@@ -21,22 +24,25 @@ class OwnUpdates {
         sender_(static_cast<uint32_t>(seed)),
         accounts_(context->model.layout().count()) {}
 
-  // Sets tag and version. REQUIRES: the segment has no open update, and no Change.
+  // Sets the update's tag and version, and sends it. REQUIRES: the segment has no open update, and
+  // x has received all its steps.
   void Submit(UpdateMessage update);
-  // Null if there is none.
+  // The segment's open update, or null.
   const UpdateMessage* Find(uint32_t segment) const;
-  // To the present owner or delegate, if there is such an update.
+  // Sends the open update, if any, to the current owner or delegate.
   void Send(uint32_t segment);
-  // Call one of these when the segment has got a step or a copy. `merges`: as in TakeCopy.
+  // Call one of these when the segment has received a step or a copy. `merges` is as in
+  // GlobalModel::TakeCopy.
   void FollowStep(const StepMessage& step);
   void FollowCopy(uint32_t segment, bool merges);
-  // x has been replaced, and no longer holds the open updates.
+  // Call it when x has been overwritten, and so no longer contains the open updates.
   void Detach();
-  // A consensus has less timeout than a slow replica, so the open updates are overdue sooner.
+  // Shortens the timeouts of the open updates, because a consensus cannot wait as long as a slow
+  // replica would.
   void EnterConsensus();
   // The open updates of a consensus become ordinary ones.
   void LeaveConsensus();
-  // Some segments whose step is overdue. Each comes ever more rarely.
+  // Returns some segments whose step is overdue. Each is returned again after a growing pause.
   std::vector<uint32_t> TakeOverdue();
 
   // The share of recent updates that have missed their exchange.
@@ -46,21 +52,22 @@ class OwnUpdates {
  private:
   struct Open {
     UpdateMessage update;
-    double since = 0;
+    double since = 0;  // when it was submitted
     double overdue_at = 0;
     bool is_late = false;
     bool is_in_weights = true;
   };
 
-  // Counters of updates.
+  // Counts this replica's updates of one segment. Invariant: merged <= dropped <= made.
   struct Account {
     uint32_t made = 0;
     uint32_t dropped = 0;
-    uint32_t merged = 0;  // of those: x still holds them, for the next update
+    uint32_t merged = 0;  // dropped ones that x still contains, so that the next update merges them
   };
 
   // Closes the open update if the record has settled it, and counts the dropped ones anew.
   void Settle(uint32_t segment);
+  // Adds one sample to lateness_.
   void Judge(bool is_late);
   // Whether the step has taken longer than a whole exchange to arrive. REQUIRES: it has tags.
   bool HasQueued(const StepMessage& step) const;
@@ -72,7 +79,8 @@ class OwnUpdates {
   std::map<uint32_t, Open> open_;
   RoundRobin round_robin_;
   double lateness_ = 0;
-  // The updates in that mean. It begins with some punctual ones.
+  // The number of samples in lateness_. It starts as if some updates had been on time, so that the
+  // first late one does not make the replica slow.
   uint32_t judged_ = std::max(3U, context_.model.layout().count() / 64);
 };
 

@@ -1,4 +1,6 @@
-// The steps of an owner, the sums of a delegate, and who gets them.
+// The owner's side of a global model's exchange (owner.h): it collects the replicas' updates of a
+// segment, prepares the outer step when enough have arrived, and sends that step to everyone. A
+// site's delegate does the same for its site, but sends the mean to the owner.
 #include "client/src/global/owner.h"
 
 #include <utility>
@@ -8,8 +10,12 @@
 namespace weightmesh::client::global {
 namespace {
 
+// The longest pause, in seconds, before a delegate resends its sum. The pause grows so that the
+// repetitions do not fill a slow uplink, and is limited because the whole site waits meanwhile.
 constexpr double kSumPauseMax = 30;
-constexpr uint32_t kUnsentStepsMax = 3;  // of one segment, for one replica
+// A peer with this many steps of one segment still queued cannot keep up. More would only take
+// memory and delay it further, so it is left to ask for a copy.
+constexpr uint32_t kUnsentStepsMax = 3;
 
 // Whether the delegate has dropped that replica's update from its sum.
 bool IsDroppedIn(const UpdateMessage& update, PeerId id) {
@@ -19,6 +25,7 @@ bool IsDroppedIn(const UpdateMessage& update, PeerId id) {
 
 }  // namespace
 
+// The replicas whose training is in the update.
 std::vector<PeerId> Owner::SendersOf(const Peer& from, const UpdateMessage& update) const {
   if (!update.is_sum()) return {from.member.id};
   std::vector<PeerId> senders;
@@ -30,9 +37,9 @@ std::vector<PeerId> Owner::SendersOf(const Peer& from, const UpdateMessage& upda
   return senders;
 }
 
-// Training that is so far behind the model does not lower the loss, also if only its replica has
-// such data. The few steps before a pause do no harm. On another branch a merge might add that
-// branch to itself.
+// Whether an update must be dropped. Training that began very many steps ago no longer lowers the
+// loss, even if only its replica has such data. The few steps before a pause are harmless, though.
+// A merge is valid only on the branch that it was computed for, or it might add a branch to itself.
 bool Owner::IsTooStale(const UpdateMessage& update) const {
   const GlobalModel& model = context_.model;
   if (update.is_merge) return !model.StepsSince(update.segment, update.version.id).has_value();
@@ -79,7 +86,9 @@ void Owner::OnVersionChanged(uint32_t segment) {
   if (exchange.pending.empty() && exchange.sums.empty()) waiting_.erase(segment);
 }
 
-// The earlier owner's last step may be on its way. Another one beside it would cost copies.
+// A new owner waits for one latency, because the previous owner's last step may still be on its
+// way. A second step from the same version would fork the segment, and the replicas would need
+// copies.
 void Owner::Reassigned(uint32_t segment, PeerId before) {
   if (!context_.membership.Gathers(segment) && !exchanges_.contains(segment)) return;
   Exchange& exchange = ExchangeOf(segment);
@@ -149,6 +158,8 @@ std::optional<uint32_t> Owner::TakeCandidate() {
   return candidates_.extract(candidates_.begin()).value();
 }
 
+// The updates to reduce now. Those of a consensus go first. A delegate sends no new sum of training
+// while its last one is unsettled.
 PendingUpdates::Choice Owner::Choose(uint32_t segment) {
   Exchange& exchange = ExchangeOf(segment);
   std::optional<uint64_t> site;
@@ -207,6 +218,7 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
       if (update.weight != 0 && !IsDroppedIn(update, id)) senders.insert(id);
     }
   }
+  // The divisor of the mean: the contributors, and all others whose update can still be expected.
   reduction.replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
     return senders.contains(each.first) ||
@@ -221,7 +233,7 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
     if (context_.trainer.is_from_scratch) piece.peak = 1;
     if (model.regime() != Regime::kAdaptive) piece.peak = PeakOf(model.regime());
   }
-  // A reset that another replica has decided makes this one's state stale, too.
+  // If another owner has reset the weights meanwhile, the momentum kept here is stale.
   if (exchange.reset_at == record.LastReset()) reduction.state = std::move(exchange.state);
   exchange.state = {};
   exchange.is_reducing = true;
@@ -238,14 +250,16 @@ bool Owner::Finish(Reduction* reduction) {
   const bool has_role =
       context_.membership.Gathers(segment) && context_.membership.Owns(segment) != result.is_sum();
   if (!has_role || result.version != context_.model.VersionOf(segment)) return false;
-  // A larger sum may replace that of a consensus, and must not make up for its rounding.
+  // The sum of a consensus may be replaced by a larger one. Its quantization error is then never
+  // applied, so it must not be fed back.
   if (!result.is_sum() || result.consensus == 0) exchange.state = std::move(reduction->state);
   exchange.reset_at = context_.model.RecordOf(segment).LastReset();
   if (result.is_sum()) SendSum(&(exchange.sums[result.consensus != 0] = {result}));
   return !result.is_sum();
 }
 
-// A link that cannot carry all steps gets none until its replica asks.
+// A peer whose link cannot carry all steps gets only the new version's number, and asks when it
+// can.
 void Owner::SendStep(const StepMessage& step) {
   Membership& membership = context_.membership;
   if (!membership.Gathers(step.segment)) return;

@@ -1,8 +1,13 @@
-// Owner: reduces the updates that come to this replica, and sends each step on. Pure.
+// Owner: combines the updates of the segments that this replica owns into outer steps, and
+// broadcasts those. It has no clock or I/O, and the arithmetic is in outer_step.h.
 //
-// In every other site one replica is the owner's *delegate* for the segment. It reduces its site's
-// updates to one *sum* for the owner, and passes the step to its site. So a segment crosses an
-// uplink once in each direction.
+// In every other site, one replica is the owner's *delegate* for the segment. This class plays that
+// role, too: it averages its site's updates into one *sum* for the owner, and forwards the owner's
+// step to its site. So a segment crosses each uplink once in each direction.
+//
+// Invariants:
+// - A segment has at most one Reduction under way, from Close until Finish.
+// - Close never takes an update that the segment's Record has settled.
 #pragma once
 
 #include <cstdint>
@@ -23,51 +28,54 @@ class Owner {
   // `context` must outlive this.
   explicit Owner(Context* context) : context_(*context) {}
 
-  // Also for a segment of another owner: the sender may know of a change first. Returns false
-  // if the record has settled the update.
+  // Keeps an update for the next exchange. Returns false if the record has already settled it. It
+  // also takes updates of segments with another owner, because the sender may learn of a change of
+  // owners first.
   bool Hold(PeerId from, const UpdateMessage& update);
   bool Holds(uint32_t segment, const UpdateId& id) const;
-  // The segment has another version.
+  // Drops the updates and sums that the segment's new version has settled.
   void OnVersionChanged(uint32_t segment);
-  // `before`: the earlier owner of a segment that has another owner or delegate now.
+  // Call it when the segment's owner or delegate has changed. `before` is the previous owner.
   void Reassigned(uint32_t segment, PeerId before);
   void Forget(PeerId peer);
-  // That replica has all steps of the segment, or will have them.
+  // The peer has been sent all past steps of the segment, so it gets the future ones, too.
   void Served(PeerId peer, uint32_t segment);
-  // That replica gets no steps until it asks, because they would only clog its link.
+  // The peer gets no more steps until it asks, because they would only clog its link.
   void StopServing(PeerId peer);
   void Tick();
 
-  // A segment whose exchange may be complete.
+  // Returns a segment whose exchange may be complete.
   std::optional<uint32_t> TakeCandidate();
   bool has_candidates() const { return !candidates_.empty(); }
-  // Nothing if it is not. Finish must follow.
+  // Returns the work for the segment's exchange if that is complete. Finish must then follow.
   std::optional<Reduction> Close(uint32_t segment);
-  // Returns whether it is a step for the model: no sum, and not overtaken meanwhile.
+  // Returns true if the result is a step to apply. A sum is sent to the owner instead, and a result
+  // is discarded if the segment's version or owner has changed meanwhile.
   bool Finish(Reduction* reduction);
-  // To those that get it from this replica. Call it when the model has the step, before
-  // OnVersionChanged.
+  // Sends the step to the replicas that this one serves. Call it after the model has the step, and
+  // before OnVersionChanged.
   void SendStep(const StepMessage& step);
 
  private:
-  // Until a step has it.
+  // A delegate's sum, which is resent with a growing pause until a step settles it.
   struct Sum {
     UpdateMessage message;
     double repeat_at = 0;
     double pause = 0;
   };
+  // The state of one segment.
   struct Exchange {
     Exchange(Context* context, uint64_t epoch) : pending(context), began_in(epoch) {}
 
     PendingUpdates pending;
     OuterState state;
-    uint64_t reset_at = 0;     // the last one that `state` has followed
-    std::map<bool, Sum> sums;  // by whether it is of a consensus
-    // The epoch in which a replica has got all steps; 0: it has not. If it is missing, that is
-    // `began_in`, unless it joins, is silent or is slow.
+    uint64_t reset_at = 0;  // Record::LastReset for which `state` is valid
+    std::map<bool, Sum> sums;  // by whether the sum belongs to a consensus
+    // By peer: the epoch since which it has got every step, or 0 if it has missed one. A peer
+    // without an entry counts from `began_in`, unless it joins, is silent or is slow.
     std::map<PeerId, uint64_t> follows;
     uint64_t began_in;
-    double opens_at = 0;
+    double opens_at = 0;  // a new owner makes no step before this time
     bool is_reducing = false;
   };
 
@@ -77,7 +85,7 @@ class Owner {
   std::vector<PeerId> SendersOf(const Peer& from, const UpdateMessage& update) const;
   bool IsTooStale(const UpdateMessage& update) const;
   PendingUpdates::Choice Choose(uint32_t segment);
-  // Without the code and the tags.
+  // The header of the step or sum. Reduction::Compute adds the values and the tags.
   UpdateMessage ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const;
   void SendSum(Sum* sum);
 
@@ -86,7 +94,8 @@ class Owner {
   std::set<uint32_t> candidates_;
   std::set<uint32_t> waiting_;  // segments that may hold updates or sums
   RoundRobin round_robin_;
-  // Each StopServing ends an *epoch*. The replica follows only what it has got in a later one.
+  // Each StopServing begins a new epoch. That peer then gets a segment's steps again only after it
+  // has asked for the segment in a later epoch. This avoids a loop over all segments.
   uint64_t epoch_ = 1;
   std::map<PeerId, uint64_t> stopped_in_;
 };

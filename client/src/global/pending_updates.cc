@@ -1,4 +1,9 @@
-// How long an exchange waits, and for whom.
+// Decides how long the owner of a segment waits for updates, and which of them enter the next outer
+// step (pending_updates.h).
+//
+// Normally it waits for all replicas, or for a majority and a grace period. Two cases differ.
+// Weights that a script has loaded (a *reset*) wait until the other replicas have loaded theirs. A
+// consensus waits for all its members.
 #include "client/src/global/pending_updates.h"
 
 #include <algorithm>
@@ -7,17 +12,19 @@
 namespace weightmesh::client::global {
 namespace {
 
-// After most updates have come, the rest get the longest of these times.
+// After the majority has arrived, the rest get the longest of these three times. A shorter grace
+// makes ordinary jitter count as lateness, and a longer one lets a straggler set everyone's pace.
 constexpr double kGraceSeconds = 0.1;
 constexpr double kGraceSteps = 2;
-constexpr double kGraceLatencies = 0.6;  // below 1, because the wait adds to the latency
-// Other sites always come after the owner's. If they have one of so many replicas, they are no
-// stragglers, and their uplinks set the pace.
+constexpr double kGraceLatencies = 0.6;  // below 1, because the wait itself adds to the latency
+// Updates from other sites always arrive after the local ones. If at least one in this many
+// replicas is behind an uplink, they are no stragglers, and the uplink sets the pace.
 constexpr size_t kReplicasPerRemoteStraggler = 5;
-// Weights that were set wait for so many exchanges, until all replicas have come to that step.
+// Weights that a script has set wait at most this many exchanges for the other replicas to reach
+// that step. The limit keeps a script that sets weights on one replica only from blocking it.
 constexpr size_t kSetDelayMax = 16;
-// A reset waits for the others as long as so many exchanges may take. They can be queued behind a
-// spike, which travels in 32 bits.
+// A reset waits for the others for the time of this many exchanges. Their resets may be queued
+// behind a loss spike, which travels in 32 bits.
 constexpr double kResetWaits = 8;
 
 bool HasPieceWith(uint8_t flags, const UpdateMessage& update, const Layout& layout) {
@@ -65,6 +72,7 @@ PendingUpdates::Choice PendingUpdates::Usable(uint64_t consensus, bool takes_sum
     const UpdateMessage& update = held.update;
     if (update.consensus == consensus && (takes_sums || !update.is_sum())) usable.push_back(&held);
   }
+  // Of two overlapping sums the larger one wins, and then the newer one.
   std::ranges::stable_sort(usable, std::greater(), [](const Held* held) {
     return std::pair(held->update.tags.size(), held->update.is_sum() ? held->since : 0);
   });
@@ -81,7 +89,7 @@ PendingUpdates::Choice PendingUpdates::Usable(uint64_t consensus, bool takes_sum
   return chosen;
 }
 
-// A delegate has waited for its whole site already.
+// A delegate has already waited for its whole site, so its sum stands for all replicas there.
 std::map<PeerId, double> PendingUpdates::Arrivals() const {
   std::map<PeerId, double> arrivals;
   const std::map<PeerId, Peer>& peers = context_.membership.peers();
@@ -127,7 +135,7 @@ bool PendingUpdates::HasWaitedEnough(std::optional<uint64_t> site) {
     end = times[awaited / 2] + Grace();
   }
   if (context_.now < end) return false;
-  // They keep their weight for a while, also if the segment has stood still: their updates may
+  // The missing replicas stay in the mean's divisor for a while, because their updates may still
   // come.
   for (Peer* peer : missing)
     peer->is_absent = true, peer->step = std::max(peer->step, trainer.step);
@@ -159,7 +167,8 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
     const Peer& peer = each.second;
     return peer.trains() && peer.member.site == site.value_or(peer.member.site);
   });
-  // An owner drops the older updates. A delegate cannot know yet whether it may.
+  // An owner drops updates from before a reset. A delegate cannot know yet whether the reset will
+  // win.
   const bool has_won = 2 * supporting > replicas && (!site.has_value() || older == 0);
   const bool has_lost = 2 * opposing >= replicas;
   const TrainerState& trainer = context_.trainer;
@@ -174,8 +183,9 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
   return true;
 }
 
-// If a script sets weights on all replicas, these updates must meet in one exchange. Otherwise each
-// would look wild, and the first ones would move the replicas that have the new weights already.
+// If a script sets weights on all replicas, those updates must enter one exchange together.
+// Otherwise each would look like an outlier, and the first would move replicas that already have
+// the new weights.
 PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> site) {
   Choice chosen = Usable(0, /*takes_sums=*/!site.has_value());
   if (chosen.empty() || !HasWaitedEnough(site)) return {};
@@ -195,7 +205,8 @@ PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> si
   return chosen;
 }
 
-// A delegate does not know who of its site is a member. If more come, it sends a larger sum.
+// A delegate does not know which replicas of its site are members. If more arrive, it sends a
+// larger sum.
 PendingUpdates::Choice PendingUpdates::ChooseConsensus(std::optional<uint64_t> site) const {
   std::set<uint64_t, std::greater<>> consensuses;
   size_t tags = 0;

@@ -1,4 +1,8 @@
-// Passes each message to its part, and judges which replicas are silent or slow.
+// Implements Protocol (protocol.h), which keeps the replicas' copies of the global model equal.
+//
+// This file passes each incoming message to the component that handles it, and runs the timers. It
+// also detects peers that no longer reply ("silent"), and whether this replica's own link is too
+// slow to own segments. Either finding reassigns the segments' owners.
 #include "client/src/global/protocol.h"
 
 #include "proto/invariant.h"
@@ -6,18 +10,26 @@
 namespace weightmesh::client::global {
 namespace {
 
-// A longer gap between two calls means that this process stood still, and is nobody's silence.
+// The protocol's clock advances at most this much per call. A longer gap means that this process
+// was suspended, and counting it would make every peer look silent. It must exceed a tick.
 constexpr double kGapSecondsMax = 0.5;
+// The least wait for a reply before a peer counts as silent. With less, a short hiccup would move
+// its segments and lose their momentum. With more, a hung owner would stall its segments longer.
 constexpr double kSilenceSecondsMin = 5;
-// A lost datagram may have held the last word on a replica's flags.
+// An idle pair exchanges a hello this often, in case a datagram with new flags was lost. Every pair
+// does so, and a shorter interval would cost a large run noticeable traffic.
 constexpr double kHelloIntervalSeconds = 60;
-// A replica is slow from the first share of late updates on, until they are below the second.
+// A replica becomes slow when more than the first share of its updates is late, and fast again
+// below the second. The gap keeps a borderline link from switching back and forth.
 constexpr double kSlowLateness = 0.6;
 constexpr double kFastLateness = 0.35;
-// A replica that lacks most versions sends few updates. It is slow if that lasts so long.
+// A replica that lacks the newest version of most segments sends too few updates to measure their
+// lateness. It counts as slow after this time, which is long enough to catch up after a pause.
 constexpr double kBehindSecondsMax = 60;
+// The limit of slow_seconds_, so that a repaired link gets segments again within ten minutes.
 constexpr double kSlowSecondsMax = 600;
-// For each pinned segment. Further ones count as lost.
+// How many messages are held back for each pinned segment, which bounds their memory. Further ones
+// are dropped, and repaired like lost ones.
 constexpr size_t kHeldMessagesMax = 32;
 
 }  // namespace
@@ -39,6 +51,8 @@ void Protocol::Tick() {
   repair_.Advance();
 }
 
+// Marks peers as silent whose reply is overdue, and sends hellos to those that are suspected or
+// idle.
 void Protocol::CheckPeers() {
   const double pause = 1 + context_.OverloadAllowance() / 3;
   bool has_news = false;
@@ -80,7 +94,8 @@ void Protocol::FollowJoin() {
   Reassign();
 }
 
-// Until a brief joiner is in the run, the state of its optimizer has the link.
+// Decides whether quantized copies will do. A brief joiner postpones the exact ones until it has
+// entered the run, because it needs its link for the optimizer's state first.
 void Protocol::ChoosePrecision() {
   using Precision = Repair::Precision;
   const Peer* const own = context_.membership.own();
@@ -98,7 +113,7 @@ void Protocol::SendHelloToAll() {
   for (const PeerId id : context_.membership.Others()) context_.outbox.Post(id, HelloMessage{});
 }
 
-// A replica that is fast again fetches exact and current values before it owns any.
+// A replica that is fast again must first have exact and current values, since owners serve them.
 void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
   if (!is_late && consensus_.state() != ConsensusExchange::State::kNone)
     return;  // new owners would fail it
@@ -119,12 +134,13 @@ void Protocol::SetMembership(std::span<const mail::Member> members) {
     consensus_.Forget(gone);
     std::erase_if(held_messages_, [gone](const auto& held) { return held.first == gone; });
   }
-  // A new replica would give this one segments.
+  // A new member does not know that this replica is still quantized, and would assign it segments.
   if (join_progress_.stage() != JoinProgress::Stage::kDone) SendHelloToAll();
   Reassign();
   Tick();
 }
 
+// Recomputes the owners, and resends each open update whose destination has changed.
 void Protocol::Reassign() {
   Membership& membership = context_.membership;
   const std::vector<PeerId> before = membership.owners();

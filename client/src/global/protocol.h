@@ -1,14 +1,19 @@
-// Protocol: how the replicas of a run keep one global model, as one of them sees it in one session.
-// Messages and times go in, and messages come out. It has no clock, no I/O and no threads.
+// Protocol: how the replicas of a run keep one global model (local_steps="auto"), from the view of
+// one replica. Messages and the time go in, and messages come out. It has no clock, I/O or threads,
+// so the simulator runs the same code as the library.
 //
-// Each segment has an owner. An *exchange* of a segment has two legs:
+// In this folder, x is a replica's own weights, and g is its copy of the global model. The model is
+// cut into segments (layout.h), and each segment has one owner. An *exchange* of a segment has two
+// phases:
 //
-//   reduce  Each replica sends its update u = Q(x - g) to the owner.
-//   gather  The owner sends one step s to all. Then g += s, and x += s - u.
+//   reduce     Each replica sends its quantized update u = Q(x - g) to the owner.
+//   broadcast  The owner sends one outer step s to all. Then g += s, and x += s - u.
 //
-// Only the owner decides, and all add the same decoded bits. Any message may be lost, repeated or
-// late. `sim_global_books_test` checks that all then come to the same g, and that each update is
-// in it once, or is counted as dropped.
+// Invariants, which `sim_global_books_test` checks with lost, repeated and late messages:
+// - Only an owner makes a step, and all replicas add the same decoded bits. So all reach the same
+//   g.
+// - Each update is in g at most once. One that is missing is counted as dropped.
+// - A replica has at most one open update of each segment.
 #pragma once
 
 #include <cstdint>
@@ -33,46 +38,48 @@ class Protocol {
   Protocol(GlobalModel* model, PeerId self, uint64_t seed)
       : context_(model, self), updates_(&context_, &owner_, seed) {}
 
-  // Call it before each batch of other calls, and every kTickSeconds. `now` begins near 0.
+  // How often timers are checked. Longer ticks would outlast the 0.1 s grace period of an exchange,
+  // and shorter ones would wake an idle process more often.
   static constexpr double kTickSeconds = 0.05;
+  // Call it before each batch of other calls, and every kTickSeconds. `now` begins near 0.
   void SetTime(double now);
 
-  // The side of the network.
+  // These are called by the thread that serves the network.
   void SetMembership(std::span<const mail::Member> members);
-  // It calls `pause` between two messages, when the trainer and the arithmetic may have a turn.
+  // Calls `pause` between two messages. The caller may then release its lock for other threads.
   void Receive(PeerId from, const Datagram& datagram, const std::function<void()>& pause = {});
-  // As Outbox::Take.
+  // Returns the next datagram to send. Sent(ticket) must follow, as in Outbox::Take.
   std::optional<std::pair<PeerId, Datagram>> TakeDatagram(uint32_t ticket,
                                                           const Outbox::Limits& limits);
   void Sent(uint32_t ticket);
-  // Whether all replicas that answer have what this one has sent.
+  // Whether every responsive replica has received all that this one has sent.
   bool HasSentAll() const;
 
-  // The owner's arithmetic: Compute it on any thread, and give it back.
+  // For the reducer threads: take a Reduction, compute it without the lock, and pass it to Finish.
   bool MayReduce() const { return owner_.has_candidates(); }
   std::optional<Reduction> TakeReduction();
   void Finish(Reduction* reduction);
 
-  // The side of the trainer.
+  // These are called by the trainer's thread.
   Context& context() { return context_; }
   OwnUpdates& updates() { return updates_; }
   const SlowWindow& slow_window() const { return slow_window_; }
   ConsensusExchange& consensus() { return consensus_; }
-  // Call it before the first membership. Without it a joiner copies the exact model at once.
+  // Makes a joiner fetch an 8-bit model first. Call it before the first SetMembership.
   void BeginQuantizedJoin() { join_progress_.Begin(); }
   const JoinProgress& join_progress() const { return join_progress_; }
-  // The segment's values and Change stay as they are until Unpin, whatever else is called. So the
-  // trainer's passes need no lock.
+  // Freezes the segment's values and its pending Change until Unpin, by holding back the messages
+  // that would alter them. The trainer can then read them without the lock.
   void Pin(uint32_t segment);
-  // Returns whether anything has waited for that.
+  // Unpins all segments. Returns whether any held message or reduction was processed.
   bool Unpin();
-  // No exchange waits for this replica, until its next update.
+  // Tells the owners not to wait for this replica until its next update.
   void PauseUpdates();
-  // Whether g is exact, and others train it with this replica.
+  // Whether g is exact, and at least one other replica trains it together with this one.
   bool HasCompany() const;
   void BeginConsensus(uint64_t key, uint32_t members);
   void EndConsensus();
-  // Whether an update of the segment can be submitted, once x has its Change.
+  // Whether the segment can send an update, once its pending Change has been applied to x.
   bool IsReady(uint32_t segment) const {
     return updates_.Find(segment) == nullptr && !repair_.IsBehind(segment);
   }
@@ -113,12 +120,14 @@ class Protocol {
   std::vector<std::pair<PeerId, Message>> held_messages_;
   std::vector<Reduction> held_reductions_;
 
-  double clock_ = 0;  // as it was last given
+  double clock_ = 0;  // the last argument of SetTime
   double ticked_at_ = 0;
-  double kept_up_at_ = 0;
+  double kept_up_at_ = 0;  // when this replica last had the newest version of most segments
   bool is_late_ = false;
-  double slow_until_ = 0;
-  double slow_seconds_ = 5;  // doubles each time, so that the owners do not change for ever
+  double slow_until_ = 0;  // the replica counts as slow at least until then
+  // The least time for which the replica stays slow. It doubles at each relapse, so that an
+  // unstable link cannot keep moving segments between owners.
+  double slow_seconds_ = 5;
 };
 
 }  // namespace weightmesh::client::global

@@ -1,5 +1,5 @@
-// RateCap: holds one direction of a replica's traffic to the user's bandwidth (a token bucket).
-// Pure. Times are in seconds.
+// RateCap: a token bucket that limits one direction of a replica's traffic to the bandwidth that
+// the user allows. Times are in seconds.
 #pragma once
 
 #include <algorithm>
@@ -10,20 +10,21 @@ namespace weightmesh::client::global {
 
 class RateCap {
  public:
-  // `rate` is in bytes a second; 0: there is no cap.
+  // Refills the bucket. `rate` is in bytes per second, and 0 means no limit.
   void SetTime(double now, double rate) {
     const double seconds = now - std::exchange(now_, now);
     credit_ = rate > 0
                   ? std::min(credit_ + rate * seconds, std::max(rate * kBurstSeconds, kBurstBytes))
                   : INFINITY;
   }
-  // Whether a datagram of any size may pass. Its debt then holds back the next ones.
+  // Whether a datagram of any size may pass. The credit may then go negative, which delays the
+  // next.
   bool is_open() const { return credit_ > 0; }
   void Spend(double bytes) { credit_ -= bytes; }
 
  private:
-  // An idle link saves up the larger of these, so the datagrams of one step do not wait for each
-  // other.
+  // An idle link saves up the larger of these two. With less, the datagrams of one training step
+  // would wait for each other. With more, the limit would be exceeded for longer.
   static constexpr double kBurstSeconds = 1;
   static constexpr double kBurstBytes = 32 << 10;
 

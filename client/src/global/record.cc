@@ -1,4 +1,6 @@
-// The books of one segment.
+// Keeps track of which updates one segment of the global model contains (record.h). For each sender
+// it stores only the number of the last settled update, which suffices because a sender has one
+// open update at a time. The senders that were seen longest ago are forgotten to bound the size.
 #include "client/src/global/record.h"
 
 #include <algorithm>

@@ -1,5 +1,10 @@
-// Record: all that replicas must know of one segment of the global model besides its values. Steps
-// change it, and copies carry it. So replicas with one Version::id have one record. Pure.
+// Record: the metadata of one segment of the global model. It says which version the values are,
+// and which updates they contain. That is how an update is applied at most once, even if it is
+// resent to a new owner. Each step changes the record, and each copy of the segment carries it.
+//
+// Invariants:
+// - Replicas with the same Version::id have the same record.
+// - `senders` is sorted by id, and has at most kSendersMax entries.
 #pragma once
 
 #include <compare>
@@ -9,74 +14,81 @@
 
 namespace weightmesh::client::global {
 
-// Where two branches of a segment meet, the greater version wins.
+// A point in a segment's history. If the history forks, as in a partition, the greater version
+// wins.
 struct Version {
-  uint64_t training = 0;  // 1 + the steps of all updates in it; 0: the replica has to ask for it
+  uint64_t training = 0;  // 1 + the local steps of all updates in it; 0: there are no values yet
   uint64_t id = 0;        // a hash of its first values and of all steps since
-  uint64_t step = 0;      // of the run, at its last exchange
+  uint64_t step = 0;  // the step of the run at its last exchange
 
   friend auto operator<=>(const Version&, const Version&) = default;
 };
 
-// Names one update.
+// Identifies one update.
 struct Tag {
   uint32_t sender = 0;  // random, for each session of a replica
   uint32_t number = 0;  // among the sender's updates of the segment, from 1
-  // 0: it is dropped. More than 1: it also holds earlier ones, whose branch has lost, and with it
-  // the model has so many of the sender's updates.
+  // How the update counts. 1 is normal, and 0 means that the owner has dropped it. A merge brings
+  // back earlier updates from a losing branch, and gives the sender's new total of included ones.
   uint32_t count = 1;
 
   friend bool operator==(const Tag&, const Tag&) = default;
 };
 
-constexpr uint32_t kTagsMax = 4096;  // of one step
+// The most updates in one step, and so the most replicas that one exchange can serve. It bounds the
+// size of a message.
+constexpr uint32_t kTagsMax = 4096;
 
-// Fine-tuning moves a matrix by less than the first share in an exchange, and training from scratch
-// by more than the second.
+// Thresholds for a matrix's *peak*, its largest change in one exchange relative to its norm.
+// Fine-tuning stays below the first, and training from scratch exceeds the second.
 constexpr double kTuningPeak = 0.01;
 constexpr double kTrainingPeak = 0.04;
 
 struct Record {
-  // Beyond twice the senders of its fullest step, a record keeps so many that have fallen silent.
+  // A record keeps twice the senders of its largest step, plus this many. More would enlarge every
+  // copy. With fewer, a replica that pauses would be forgotten sooner, and lose its open update.
   static constexpr uint32_t kSpareSenders = 64;
   static constexpr uint32_t kSendersMax = kTagsMax + kSpareSenders;
 
-  // All times are a Version::training.
+  // What the segment contains of one replica. All times in a Record are values of
+  // Version::training.
   struct Sender {
     uint32_t id = 0;
-    uint32_t last = 0;      // the number of its last update that has had a step
-    uint32_t included = 0;  // how many up to that one are in the values; the others are dropped
+    uint32_t last = 0;  // the number of its last settled update
+    uint32_t included = 0;  // how many of its updates are in the values; the rest were dropped
     uint64_t seen_at = 0;
 
     friend bool operator==(const Sender&, const Sender&) = default;
   };
   struct Piece {
-    float peak = 0;         // as in Reduction
-    uint64_t reset_at = 0;  // an update that has begun before then is outdated
+    float peak = 0;  // see kTuningPeak and regime.h
+    uint64_t reset_at = 0;  // when weights were last loaded; older updates are dropped
 
     friend bool operator==(const Piece&, const Piece&) = default;
   };
 
-  // Null if it has none of that sender's updates.
+  // Returns null if the record has no update of that sender.
   const Sender* Find(uint32_t sender) const;
-  // Whether the fate of an update is settled, so that no further step may have it. `since`: when
-  // the update has begun.
+  // Whether a step has already included or dropped the update, so that no other step may. `since`
+  // is its UpdateMessage::began_at. An update that is old enough for its sender to have been
+  // forgotten counts as settled.
   bool HasSettled(const Tag& tag, uint64_t since) const;
   // Enters the updates of the step that has led to `version`.
   void Add(std::span<const Tag> tags);
-  // The most updates of one sender that are in this record, and not in `other`.
+  // The largest number of updates of any one sender that this record includes, and `other` does
+  // not.
   uint32_t MostMissingFrom(const Record& other) const;
   uint64_t LastReset() const;
-  // Whether one that another replica has sent is safe to use.
+  // Whether a record from a peer is safe to use.
   bool IsValid() const;
   friend bool operator==(const Record&, const Record&) = default;
 
   Version version;
   uint64_t origin = 0;     // the first Version::id; founders may begin with different weights
-  uint64_t consensus = 0;  // the consensus whose result the version is; 0: none
+  uint64_t consensus = 0;  // the key of the consensus that has made this version, or 0
   std::vector<Piece> pieces = {};
   std::vector<Sender> senders = {};  // sorted by id
-  uint32_t fullest_step = 0;         // its number of updates
+  uint32_t fullest_step = 0;  // the most updates that one step has had
   uint64_t forgotten_at = 0;         // senders that were last seen up to then may be missing
 };
 

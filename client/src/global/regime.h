@@ -1,9 +1,9 @@
 // Regime: whether a run trains from scratch or fine-tunes. Orthogonalized outer steps speed up the
-// first, and ruin the second. Pure.
+// first and ruin the second.
 //
-// The founders choose it. They may differ, as when only one was given the option. So each step and
-// each copy carries it in the peaks of its pieces, and every replica keeps the highest that it
-// sees.
+// The replicas that start the run choose the regime, and may disagree, as when only one was given
+// the option. So every step and copy carries it, encoded as a special value of each piece's peak
+// (record.h), and each replica keeps the highest regime that it sees.
 #pragma once
 
 #include <cstdint>
@@ -13,10 +13,10 @@
 namespace weightmesh::client::global {
 
 enum class Regime : uint8_t {
-  kAdaptive,     // each matrix is judged by its peak: see outer_step.h
-  kPretraining,  // by the initial weights, or by the checkpoint
-  kFineTuning,   // by the checkpoint
-  kGivenPretraining,
+  kAdaptive,  // each matrix is judged by how far it moves; see outer_step.h
+  kPretraining,  // detected from the initial weights, or taken from the checkpoint
+  kFineTuning,  // taken from the checkpoint
+  kGivenPretraining,  // the user has asked for one of these two
   kGivenFineTuning,
 };
 
@@ -29,7 +29,8 @@ constexpr weightmesh_regime ToPublic(Regime regime) {
   return IsPretraining(regime) ? WEIGHTMESH_PRETRAINING : WEIGHTMESH_FINE_TUNING;
 }
 
-// Measured peaks lie between 0 and 1. REQUIRES: it is not kAdaptive.
+// Encodes a regime as a peak outside of 0 to 1, where measured ones lie. REQUIRES: it is not
+// kAdaptive.
 constexpr float PeakOf(Regime regime) {
   return IsPretraining(regime) ? 1 + static_cast<float>(regime) : -static_cast<float>(regime);
 }

@@ -1,26 +1,35 @@
-// Requests, and their answers.
+// Requests the steps or copies that this replica of a global model has missed, and answers the
+// requests of others (repair.h). The window of open requests grows while replies are fast, and
+// shrinks when they are slow, so that repairs do not overrun a slow link.
 #include "client/src/global/repair.h"
 
 namespace weightmesh::client::global {
 namespace {
 
-// A branch that loses with so many updates of one replica is averaged with the winner. A shorter
-// one is dropped, because the winner may hold the other replicas' updates of those steps.
+// A losing branch is merged into the winner if it holds at least this many updates of one replica.
+// A shorter one is dropped. It arises when owners change, and the winner may then hold the same
+// training, which a merge would add twice. A higher limit would lose more after a partition.
 constexpr uint32_t kMergedUpdatesMin = 4;
+// A quarter of an exact copy. Fewer bits would distort the weights too much to train from them.
 constexpr uint32_t kQuantizedCopyBits = 8;
-// A slow replica that lacks more steps cannot follow them, and gets only what it asks for.
+// A slow replica that has missed more steps of a segment cannot follow them. It then gets only what
+// it asks for.
 constexpr size_t kFollowingStepsMax = 8;
-// Copies from many sources at once would overrun a slow link. More are asked for while they are
-// quick. A joiner has nothing else on its link, and its copies queue behind the run's traffic.
+// Copies from many sources at once would overrun a slow link, so the window grows only while
+// replies take less than this. A joiner that does not train yet allows more time: it has nothing
+// else on its link, and its copies queue behind the run's traffic at their sources.
 constexpr double kQuickCopySeconds = 0.5;
 constexpr double kQuickFirstCopySeconds = 2;
+// The limits of the adaptive window. The lower one keeps a link busy despite the round trip. The
+// upper one bounds the memory of the copies that are under way.
 constexpr size_t kRequestsMin = 3;
 constexpr size_t kRequestsMax = 128;
-// Copies queue behind a window of the run's exchanges, which grows with the model. With one more
-// request for so many segments they get about half of the link.
+// Copies queue behind the run's exchanges, whose window grows with the model. One more request for
+// this many segments gives the copies about half of the link.
 constexpr size_t kSegmentsOfExactRequest = 128;
 constexpr size_t kSegmentsOfQuantizedRequest = 16;
-// A silent replica may come back with the exact values.
+// How many seconds an owner with quantized values waits for a silent replica, which may return with
+// the exact ones. The segment makes no steps meanwhile.
 constexpr double kAdoptionDelay = 60;
 
 }  // namespace
@@ -74,7 +83,7 @@ void Repair::CloseRequest(uint32_t segment, bool is_copy) {
                                      : context_.FastReplySeconds();
   const double seconds = context_.now - requested.mapped();
   full_until_ = seconds < quick ? 0 : context_.now + std::min(2 * seconds, context_.ReplyTimeout());
-  // A few steps say little of how many copies fit.
+  // Steps are small, so a few fast replies with steps do not show that more copies would fit.
   if (!is_copy && (is_joiner() || gaps_.size() < Window())) return;
   requests_max_ = std::clamp(seconds < quick ? requests_max_ + 1 : requests_max_ - 1, kRequestsMin,
                              kRequestsMax);
@@ -95,7 +104,7 @@ void Repair::SendRequest(PeerId to, uint32_t segment) {
 
 void Repair::Probe(uint32_t segment) {
   const PeerId to = context_.membership.targets()[segment];
-  // Behind a delegate, too, each replica must find out for itself whether the owner is silent.
+  // Each replica must detect a silent owner by itself, even if it only talks to a delegate.
   if (const PeerId owner = context_.membership.owners()[segment]; owner != to) {
     double& requested_at = context_.membership.Find(owner)->requested_at;
     requested_at = std::min(requested_at, context_.now);
@@ -105,7 +114,7 @@ void Repair::Probe(uint32_t segment) {
     if (!owner_.Holds(segment, update.id())) updates_.Send(segment);
   } else if (to != 0 && !gaps_.contains(segment) &&
              (!context_.is_left_out() || context_.outbox.Unsent(to, segment) == 0)) {
-    // On a slow link the answers must take turns.
+    // On a slow link the probe waits for room in the window, like any other request.
     context_.is_left_out() ? (void)(gaps_[segment] = {to}) : SendRequest(to, segment);
   }
 }
@@ -125,8 +134,8 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
         !model.RecordOf(segment).HasSettled(update->tag, update->began_at) &&
         !owner_.Holds(segment, *update);
   }
-  // Values that are on their way may be all that the asker lacks. If not, it asks again. A slow
-  // link carries one answer at a time, until it has shown that it has room.
+  // If values are already on their way, they may be all that the peer lacks; otherwise it asks
+  // again. A slow link gets one reply at a time, until it has shown that it has room.
   const bool is_slow = context_.membership.IsLeftOut(*context_.membership.Find(from));
   const bool is_busy = is_slow && !request.has_room ? context_.outbox.HasValues(from)
                                                     : context_.outbox.Unsent(from, segment) > 0;
@@ -143,6 +152,7 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
   const bool can_follow = !request.accepts_quantized || !context_.membership.Find(from)->is_slow ||
                           count.value_or(SIZE_MAX) <= kFollowingStepsMax;
   can_follow ? owner_.Served(from, segment) : owner_.StopServing(from);
+  // Steps are preferred up to twice the size of a copy, because they keep the peer's history.
   if (has_steps && bytes <= (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)}) {
     for (const StepMessage& step : missing) context_.outbox.Post(from, step);
     return context_.outbox.Post(from, answer);
@@ -185,7 +195,7 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   const uint32_t segment = copy.segment;
   const Version own = context_.model.VersionOf(segment);
   context_.others_latency = 1e-3 * static_cast<double>(copy.status.latency_ms);
-  // A request that was given up counts as a slow one.
+  // A reply to a request that has timed out counts as a slow reply.
   if (gaps_.contains(segment)) requested_at_.try_emplace(segment, -INFINITY);
   CloseRequest(segment, /*is_copy=*/true);
   if (context_.model.Refine(copy)) {
@@ -193,11 +203,11 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
     return true;
   }
   if (copy.version() <= own) return false;
-  // Weights that have only stood still would pull the model back.
+  // A branch that has merely stood still is not merged, because it would pull the model back.
   const bool has_kept_up =
       own.training != 0 && own.step + context_.IdleStepsMax() >= copy.version().step;
   const Record& record = context_.model.RecordOf(segment);
-  // The difference from quantized values would take their rounding into the model.
+  // Merging quantized values would add their quantization error to the model.
   const bool are_exact = !context_.model.is_quantized(segment) && !copy.is_quantized;
   const bool merges = has_kept_up && are_exact &&
                       (record.origin != copy.record->origin ||
@@ -209,7 +219,7 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   return true;
 }
 
-// The owner or its delegate first, and then the others in turn.
+// Even tries go to the owner or its delegate, and odd ones to the other replicas in turn.
 PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
   if (tries % 2 == 0 && !context_.membership.Owns(segment) && context_.membership.own() != nullptr)
     return context_.membership.SourceOf(*context_.membership.own(), segment);
@@ -275,8 +285,8 @@ void Repair::Tick() {
   for (const uint32_t segment : round_robin_.Next(gaps_)) FindSource(segment);
 }
 
-// A slow link gets one copy at a time, because several would take so long that the daemon finds
-// them hung. A joiner that trains is sparing, too, because its steps wait behind the copies.
+// A slow link starts with one copy at a time, because several would take so long that the daemon
+// would consider them hung. So does a joiner that trains, whose steps queue behind the copies.
 size_t Repair::Window() const {
   const size_t sparing = requests_max_ + 1 - kRequestsMin;
   if (context_.is_left_out()) return sparing;
@@ -285,7 +295,7 @@ size_t Repair::Window() const {
              (accepts_quantized() ? kSegmentsOfQuantizedRequest : kSegmentsOfExactRequest);
 }
 
-// A slow link never catches up with all segments, so they take turns.
+// A slow link never catches up with all segments, so the gaps are served in round-robin order.
 void Repair::Advance() {
   const size_t open_max = Window();
   const std::set<uint32_t>& quantized = context_.model.quantized();

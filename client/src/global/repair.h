@@ -1,7 +1,11 @@
-// Repair: asks for the versions that this replica lacks, and answers such requests. Pure.
+// Repair: brings segments of the global model up to date after this replica has missed something,
+// and answers such requests from others. It has no clock or I/O.
 //
-// One request serves a lost step, a lost update, another branch and a join. The answer is the
-// missing steps if their codes are still there, and otherwise a copy of the segment.
+// One kind of request covers a lost step, a lost update, a forked history and a join. The reply is
+// the missing steps if the peer still has them, and otherwise a copy of the whole segment. A *gap*
+// is a segment for which this replica needs something. A window limits the open requests.
+//
+// Invariant: each segment with an open request has a gap.
 #pragma once
 
 #include <cstdint>
@@ -20,35 +24,39 @@ class Repair {
   Repair(Context* context, Owner* owner, OwnUpdates* updates)
       : context_(*context), owner_(*owner), updates_(*updates) {}
 
-  // A message has shown that `from` has `version`. The one that is behind will ask.
+  // A message has shown that `from` has `version`. If this replica is behind, it will send a
+  // request. If the peer is on a losing branch, it is told so.
   void CompareVersion(PeerId from, uint32_t segment, const Version& version);
   void SendVersion(PeerId to, uint32_t segment);
-  // Asks the owner what has become of the open update.
+  // Asks the owner whether it has this replica's open update.
   void Probe(uint32_t segment);
   void OnRequest(PeerId from, const RepairRequest& request);
   void OnVersion(PeerId from, const VersionMessage& announced);
   // Returns whether the copy was taken.
   bool OnCopy(PeerId from, const CopyMessage& copy);
-  // The segment has another version.
+  // Closes the segment's gap if its new version fills it.
   void OnVersionChanged(uint32_t segment);
 
-  // What becomes of quantized values.
+  // Whether this replica accepts quantized values.
   enum class Precision : uint8_t {
-    kExact,      // the segment waits for the exact ones
-    kRefining,   // it trains on, and a few segments at a time become exact
-    kQuantized,  // they will do, also in new copies
+    kExact,  // a quantized segment sends no updates until it is exact
+    kRefining,  // it trains on, while a few segments at a time become exact
+    kQuantized,  // quantized values will do, also in new copies
   };
   void SetPrecision(Precision precision);
-  // Looks at all segments. Call it when the owners or the replicas have changed.
+  // Finds a source for every segment that is behind. Call it when the members or owners have
+  // changed.
   void Review();
-  // The replica has turned out to be slow, so the answers would clog its link. It asks anew.
+  // Cancels all requests, because the replica has turned out to be slow and their replies would
+  // clog its link. It then asks again with the smallest window.
   void WithdrawRequests();
   void Tick();
   // Sends the requests for which there is room.
   void Advance();
 
   bool IsBehind(uint32_t segment) const { return gaps_.contains(segment) || NeedsCopy(segment); }
-  // Whether the link would carry more answers. Exact copies take only what is left.
+  // Whether the downlink could carry more replies. Exact copies do not count, because they only use
+  // what is left.
   bool HasRoom() const {
     return !accepts_quantized() || (context_.now >= full_until_ && gaps_.size() <= Window());
   }
@@ -57,9 +65,9 @@ class Repair {
 
  private:
   struct Gap {
-    PeerId source = 0;
-    Version version = {};
-    uint32_t tries = 0;
+    PeerId source = 0;  // the peer to ask
+    Version version = {};  // the newest version that is known to exist
+    uint32_t tries = 0;  // how many sources have failed
   };
 
   bool accepts_quantized() const { return precision_ == Precision::kQuantized; }
@@ -70,23 +78,24 @@ class Repair {
   void SendRequest(PeerId to, uint32_t segment);
   void SendAgainIfWanted(PeerId from, uint32_t segment, const RepairStatus& status);
   PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
-  // Gives the want a source that answers, unless it has one.
+  // Gives the gap a responsive source, unless it has one.
   void FindSource(uint32_t segment);
-  // Of the requests that may be open.
+  // How many requests may be open.
   size_t Window() const;
-  // Ends the request, and fits the window to the time that its values have taken.
+  // Ends the request, and adapts the window to the time that the reply has taken.
   void CloseRequest(uint32_t segment, bool is_copy = false);
+  // Whether an owner may declare its quantized values final, because nobody has exact ones.
   bool MayAdopt(uint32_t segment) const;
 
   Context& context_;
   Owner& owner_;
   OwnUpdates& updates_;
   std::map<uint32_t, Gap> gaps_;
-  std::map<uint32_t, double> requested_at_;  // of the wants with an open request
+  std::map<uint32_t, double> requested_at_;  // by segment: when its open request was sent
   RoundRobin round_robin_;
   RoundRobin request_round_robin_;
-  size_t requests_max_ = 4;  // that are open
-  double full_until_ = 0;    // the link, as the last answer has shown; 0: that was quick
+  size_t requests_max_ = 4;  // the adaptive part of the window
+  double full_until_ = 0;  // the downlink counts as full until then; 0 after a fast reply
   uint32_t last_requested_ = 0;
   uint32_t last_refined_ = 0;
   Precision precision_ = Precision::kExact;

@@ -1,6 +1,6 @@
-// RoundRobin: which segments of a set get a look in this tick. They take turns, so a tick costs the
-// same with any model. A larger model is looked at more rarely, but its exchanges take longer, too.
-// Pure.
+// RoundRobin: picks a bounded batch from a set of segments on each call, and continues after it on
+// the next call. Timers use it, so that one tick costs the same for any size of model. Each segment
+// of a larger model is checked less often, but its exchanges take longer, too.
 #pragma once
 
 #include <cstdint>
@@ -11,6 +11,7 @@ namespace weightmesh::client::global {
 
 class RoundRobin {
  public:
+  // A larger batch holds the protocol's lock for longer, and a smaller one notices timeouts later.
   static constexpr size_t kBatchMax = 128;
 
   // `segments` is a std::set, or a std::map by segment.
@@ -32,7 +33,7 @@ class RoundRobin {
     return entry.first;
   }
 
-  uint32_t last_ = 0;
+  uint32_t last_ = 0;  // the last segment that was returned
 };
 
 }  // namespace weightmesh::client::global

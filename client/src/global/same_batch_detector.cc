@@ -1,4 +1,6 @@
-// Takes samples of two updates.
+// Detects replicas that train on identical batches, from the updates that a segment's owner
+// receives. Two updates with equal bits are proof. Otherwise samples of two updates go to a
+// SameDataWatch, which tests whether they are closer than different batches would make them.
 #include "client/src/global/same_batch_detector.h"
 
 #include <algorithm>
@@ -7,15 +9,18 @@
 namespace weightmesh::client::global {
 namespace {
 
+// The values sampled from each piece. The sampling runs under the protocol's lock, so it stays
+// small.
 constexpr uint32_t kBatchSamplesMax = 512;
-// A segment that has had no exchange here for so many steps has another owner.
+// If the watched segment has had no exchange here for this many steps, it has moved to another
+// owner, and another one is watched. That is twice the longest sync interval.
 constexpr uint64_t kWatchedStepsMax = 2000;
-// Different batches may give equal updates if only weight decay moves the weights, or if Adam's
-// first step follows a gradient whose signs are plain. Chance does not repeat so many changes of
-// sign.
+// Different batches can give equal updates if only weight decay moves the weights, or if Adam's
+// first step follows a gradient with regular signs. Chance does not repeat this many sign changes.
 constexpr size_t kSignChangesMin = 48;
 
-// With short steps only a run's first updates are of one step, and those are equal in every bit.
+// If steps are short, only the first updates of a run cover the same single step. With identical
+// batches those are equal in every bit.
 bool HasEqualUpdates(const Reduction& reduction) {
   const auto equal = std::ranges::adjacent_find(
       reduction.updates,

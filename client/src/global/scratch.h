@@ -1,4 +1,5 @@
-// Scratch: memory that one thread uses again and again, so that it stays in the caches. Pure.
+// Scratch: temporary buffers for the outer step's arithmetic. A thread reuses them for every piece,
+// so they stay in its cache and nothing is allocated. Each thread needs its own.
 #pragma once
 
 #include <cstdint>
@@ -9,7 +10,7 @@ namespace weightmesh::client::global {
 
 class Scratch {
  public:
-  // Arbitrary values, from the start of a cache line. They are the caller's until Reset.
+  // Returns `count` uninitialized values, aligned to a cache line. They are valid until Reset.
   std::span<float> Take(size_t count) {
     if (taken_ == buffers_.size()) buffers_.emplace_back();
     std::vector<float>& buffer = buffers_[taken_++];
@@ -20,7 +21,7 @@ class Scratch {
   void Reset() { taken_ = 0; }
 
  private:
-  static constexpr size_t kLine = 16;  // values
+  static constexpr size_t kLine = 16;  // floats in a cache line
 
   std::vector<std::vector<float>> buffers_;
   size_t taken_ = 0;

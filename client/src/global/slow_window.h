@@ -1,7 +1,9 @@
-// SlowWindow: how many more updates than the least a replica that is left out may have open. Pure.
+// SlowWindow: congestion control for a replica of the global model that has been left out for its
+// slow link. It says how many open updates the replica may have beyond the Schedule's minimum. The
+// window grows while datagrams are confirmed quickly, and shrinks otherwise.
 //
-// An update is open until its segment's next exchange, however fast the link is. With a fixed
-// window a link that has recovered would stay idle, and so could never show that it has.
+// An update stays open until its segment's next exchange, however fast the link is. With a fixed
+// window, a link that has recovered would stay idle, and could never show that it is fast again.
 #pragma once
 
 #include <algorithm>
@@ -19,6 +21,7 @@ class SlowWindow {
 
   size_t updates() const { return updates_; }
 
+  // Call it when a datagram leaves. `ticket` identifies it until Sent.
   void Taken(uint32_t ticket, const Peer& to, const Datagram& datagram) {
     if (!context_.is_left_out()) return (void)(updates_ = 0);
     const size_t count = std::ranges::count_if(datagram.messages, [](const Message& message) {
@@ -28,7 +31,8 @@ class SlowWindow {
         count, context_.now + context_.FastReplySeconds() + 1e-3 * to.member.round_trip_ms};
   }
 
-  // Each update brings an answer, so both directions must have room.
+  // Call it when the datagram has arrived. Each update causes a reply, so the window grows only if
+  // the downlink has room, too.
   void Sent(uint32_t ticket, bool downlink_has_room) {
     const auto sent = datagrams_.extract(ticket);
     if (sent.empty()) return;

@@ -1,4 +1,6 @@
-// Finds the trained rows, and treats them as one matrix.
+// Preconditions the outer step of an embedding table or output layer. Its rows get very unequal
+// updates, since some tokens are frequent and others rare. So the trained rows are first scaled to
+// equal norms, and then orthogonalized as one matrix. Untrained rows are left alone.
 #include "client/src/global/table_step.h"
 
 #include <cmath>
@@ -11,12 +13,14 @@
 namespace weightmesh::client::global {
 namespace {
 
-// Weight decay points at zero. After rounding to 2 bits its cosine is still about 0.9.
+// A row whose update points this closely towards zero has seen only weight decay. Quantization to 2
+// bits still leaves such an update a cosine of about 0.9.
 constexpr double kDecayCosineMin = 0.7;
-// Relative to the usual row. A shorter one is mostly the rounding error of earlier updates.
+// A row whose update is shorter than this share of the usual one holds mostly the quantization
+// error of earlier updates, which must not be amplified.
 constexpr double kRowLengthMin = 0.1;
-// A softmax trains all rows. Where many rest, as in a recommender, most of the others have seen one
-// or two examples, and to lengthen their steps raises the loss.
+// A softmax trains all rows. If many rows are idle, as in a recommender, most of the others have
+// seen only one or two examples, and lengthening their steps raises the loss.
 constexpr double kTrainedRowsShareMin = 0.9;
 
 bool IsTrainedRow(std::span<const float> update, std::span<const float> weights, double usual) {

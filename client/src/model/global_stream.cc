@@ -1,4 +1,6 @@
-// The waits of a step, of a join and of a consensus.
+// The blocking calls of a replica with a global model (global_stream.h): the sync after a training
+// step, the copy at a join, and a consensus. Each one repeats Updater::Advance, and sleeps until
+// the background threads have made progress or a time limit has passed.
 #include "client/src/model/global_stream.h"
 
 #include <algorithm>
@@ -12,11 +14,15 @@ namespace {
 
 using Seconds = std::chrono::duration<double>;
 
+// A wait checks this often whether the trainer wants to end it, as after Ctrl-C.
 constexpr double kPollSeconds = 0.02;
+// A replica that leaves waits this long for its last messages to arrive. A dead peer must not delay
+// its exit for longer.
 constexpr std::chrono::seconds kFlushTime{3};
-// A wait is worth its time if the allowance is at least this share of the real step. The allowance
-// of so many steps can be saved up.
+// Waiting for the network is worthwhile only if the schedule's allowance is at least this share of
+// the real time of a step.
 constexpr double kWaitShareMin = 0.25;
+// The unused allowance of this many steps can be saved up, which limits a single wait.
 constexpr double kSavedStepsMax = 8;
 
 Clock::time_point After(Clock::time_point time, double seconds) {
@@ -189,7 +195,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   inputs.learning_rate = weights.learning_rate;
   if (inputs.step_seconds == 0) inputs.step_seconds = Seconds(begun - stepped_at_).count();
   updater_->BeginStep(inputs, protocol);
-  // The cap holds for the course's clock, which may be the trainer's own.
+  // The bandwidth limit refers to the step times that the trainer reports, which may be simulated.
   course_seconds_ += inputs.step_seconds;
   real_seconds_ += Seconds(begun - stepped_at_).count();
   worker_->set_rate_max(inputs.rate_max * std::max(course_seconds_ / real_seconds_, 1.0));
@@ -210,7 +216,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
     if (std::exchange(updates, context.counts.settled_updates) != context.counts.settled_updates)
       wait_ends = After(now, context.ReplyTimeout());
     if (now >= wait_ends) timed_out_at_ = updates;
-    // The others' next updates may need this replica's next round, so timeout limits each wait.
+    // The others' next updates may depend on this replica's next round, so each wait has a timeout.
     if (!context.may_update() || context.is_left_out() || timed_out_at_ == updates) break;
     goes_on = schedule.IsOverdue(is_behind() || context.is_awaited())
                   ? Await(lock, Clock::time_point::max(), ends_wait)
@@ -266,7 +272,7 @@ std::unique_lock<std::mutex> GlobalStream::LockIfOpen() {
   return worker_ != nullptr ? worker_->Lock() : std::unique_lock<std::mutex>();
 }
 
-// A replica that has nobody to exchange with, or whose script has set x, knows more than g does.
+// x is saved instead of g if the replica trains alone, or if the script has just loaded weights.
 bool GlobalStream::IsWorthSaving() {
   if (worker_ == nullptr || updater_->HasUnsentSet()) return false;
   const auto lock = worker_->Lock();
@@ -335,8 +341,8 @@ void GlobalStream::Describe(steering::Effort* effort) {
   if (worker_ != nullptr) effort->owner_seconds = worker_->owner_seconds();
 }
 
-// A call that names no tensor tells of a smaller edit, such as the move of Lookahead. That is alike
-// on all replicas with any batches. Scripts repeat such moves within 5 to 20 steps.
+// A call that names no tensor reports a smaller edit, such as Lookahead's. That edit is alike on
+// all replicas, and would look like identical batches. Scripts repeat it within 5 to 20 steps.
 void GlobalStream::NoteSet(const uint8_t* tensors) {
   constexpr uint32_t kQuietSteps = 32;
   updater_->NoteSet(tensors);

@@ -1,5 +1,9 @@
-// GlobalStream: the global model of a replica (client/src/global), with the clock and the waits
-// that those parts lack. It outlives the replica's sessions. Used by the handle's thread.
+// GlobalStream: the interface through which a replica uses the global model (local_steps="auto").
+// It ties together the model, the Updater and the background GlobalWorker, and adds the clock and
+// the waits that those lack. It runs on the trainer's thread, and survives a reconnection to the
+// daemon.
+//
+// x is the trainer's own weights, and g is its copy of the global model.
 #pragma once
 
 #include <cstdint>
@@ -27,14 +31,15 @@ class GlobalStream {
   // Call it once, before all others. `processor` must outlive this.
   Status Prepare(Processor* processor);
 
-  // Takes the outer step. INVALID names a value that is out of range.
+  // Takes the user's outer rate and momentum. INVALID names a value that is out of range.
   Status Set(weightmesh_streaming settings);
 
-  // These two REQUIRE that it is closed. The first gives room for the flattened model.
+  // These two REQUIRE that it is closed. `stage` lends g as a buffer for the flattened model, and
+  // Found starts a new global model from x.
   std::span<float> stage();
   Status Found(const Weights& weights, uint64_t step);
 
-  // For one session. It completes `options`.
+  // Starts the worker for one connection to the daemon. It fills in the rest of `options`.
   Status Open(GlobalWorker::Options options);
   void Close() { worker_.reset(); }
   // Waits a moment until the others have what this replica has sent.
@@ -51,7 +56,8 @@ class GlobalStream {
   // Call it before Step, with the weightmesh_regime of the checkpoint or 0. Only a founder's first
   // call counts. Until then its script may still load pretrained weights.
   void ChooseRegime(uint64_t resumed);
-  // After each step of the trainer. Adds to `result`. `is_behind`: another replica is at a later
+  // Call it after each training step. It applies steps, sends updates, and waits if the schedule
+  // asks for that. It adds to `result`. `is_behind` says whether another replica is at a later
   // round.
   Status Step(const Weights& weights, global::StepInputs inputs,
               const std::function<bool()>& is_behind, const EndsWait& ends_wait,
@@ -65,7 +71,7 @@ class GlobalStream {
     uint32_t members = 0;
     bool is_outdated = false;
   };
-  // The exchange of a consensus. ALONE also if a member has left or has another result.
+  // Averages the members' weights. Also returns ALONE if a member has left or has another result.
   Status RunConsensus(const Weights& weights, const ConsensusPlan& plan, WaitLimit* limit,
                       const EndsWait& ends_wait, Anomaly* anomaly);
 
@@ -79,7 +85,7 @@ class GlobalStream {
   bool IsQuantized();
   // That range of the flattened g. Steps go on meanwhile. REQUIRES: it is within the model.
   void Read(uint64_t first, std::span<float> to);
-  // weightmesh_show_global.
+  // Swaps g into the trainer's weights, or swaps x back, for weightmesh_show_global.
   Status Show(const Weights& weights, bool is_shown);
   bool is_shown() const { return !hidden_.empty(); }
   void Describe(weightmesh_totals* totals);
@@ -102,7 +108,7 @@ class GlobalStream {
   const global::Layout layout_;
   global::GlobalModel model_{&layout_};
   global::SameBatchDetector same_batch_detector_;
-  uint32_t quiet_steps_ = 0;  // for which its finding is held back
+  uint32_t quiet_steps_ = 0;  // for this many more steps, identical batches are not reported
   std::unique_ptr<Coder> coder_;
   std::unique_ptr<global::Updater> updater_;
   std::vector<float> hidden_;  // x, while g is shown
@@ -114,8 +120,8 @@ class GlobalStream {
   // The time of all steps, as the course has measured it, and as this clock has.
   double course_seconds_ = 0;
   double real_seconds_ = 0;
-  double spare_seconds_ = 0;            // for waits
-  uint64_t timed_out_at_ = UINT64_MAX;  // Counters::settled_updates
+  double spare_seconds_ = 0;  // the saved-up allowance for waits
+  uint64_t timed_out_at_ = UINT64_MAX;  // Counters::settled_updates when a wait last timed out
   std::unique_ptr<GlobalWorker> worker_;
 };
 

@@ -1,4 +1,6 @@
-// The loops of the threads. Datagrams are read, written and reduced outside the lock.
+// The background threads of a global model (global_worker.h). The mailbox thread moves datagrams
+// between the daemon's shared memory and the Protocol, within the user's bandwidth limit. It parses
+// and serializes them outside the lock, so that the trainer rarely waits for it.
 #include "client/src/model/global_worker.h"
 
 #include <poll.h>
@@ -16,20 +18,26 @@
 namespace weightmesh::client {
 namespace {
 
+// The mailbox has up to this many slots for each replica, so that several datagrams can be in
+// flight to it. It has fewer if they would exceed kMailboxBytesWanted of shared memory.
 constexpr uint64_t kSlotsOfPeer = 3;
 constexpr uint64_t kMailSlotsMin = 24;
 constexpr uint64_t kMailboxBytesWanted = 64 << 20;
-// Smaller messages share a datagram on any link.
+// Small messages are packed into datagrams of at least this size on any link, since each datagram
+// has a fixed cost in both daemons.
 constexpr size_t kDatagramBytesMin = 4096;
+// Under a bandwidth limit, a datagram holds at most this much time's worth. A larger one would keep
+// the other replicas waiting.
 constexpr double kCappedDatagramSeconds = 0.05;
+// The time constant of the link's measured rate. A shorter one follows single bursts.
 constexpr double kRateSeconds = 4;
-// Each datagram costs the daemons time. So while more steps are being computed, one that is not
-// full waits for the shorter of these.
+// While more steps are being computed, a datagram that is not full waits for the shorter of these
+// two. That saves the daemons work, and adds little to the latency.
 constexpr double kLingerSeconds = 0.03;
 constexpr double kLingerSteps = 0.125;
 constexpr std::chrono::seconds kMailReportInterval{1};
 
-// The daemon needs one for each replica, and a third of them free.
+// The daemon needs one slot for each replica, and keeps a third of the slots free.
 uint32_t SlotsFor(uint64_t replicas, uint64_t slot_bytes) {
   const uint64_t slots =
       std::clamp(kMailboxBytesWanted / 2 / slot_bytes, replicas * 3 / 2, kSlotsOfPeer * replicas);
@@ -204,7 +212,7 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
     const uint32_t bytes = sent_bytes_[notes[k].slot] =
         global::WriteDatagram(*datagrams[k], options_.lineage, mailbox_.Slot(notes[k].slot));
     outbound_.Spend(static_cast<double>(bytes) -
-                    std::exchange(notes[k].bytes, bytes));  // it was a bound
+                    std::exchange(notes[k].bytes, bytes));  // an upper bound was spent before
   }
   return mailbox_.Send(notes);
 }

@@ -1,6 +1,7 @@
-// GlobalWorker: runs the global::Protocol of one session on threads of its own: one for the
-// mailbox, and others for the owner's arithmetic. So a trainer that computes or evaluates holds
-// nobody up.
+// GlobalWorker: runs the global model's Protocol (global/protocol.h) in the background, for one
+// connection to the daemon. One thread sends and receives datagrams through the daemon's mailbox,
+// and the reducer threads compute outer steps. So a trainer that computes or evaluates delays no
+// other replica.
 #pragma once
 
 #include <atomic>
@@ -40,19 +41,20 @@ class GlobalWorker {
   struct Traffic {
     uint64_t bytes_sent = 0;
     uint64_t bytes_received = 0;
-    // Of the time with datagrams on their way. Older ones count less.
+    // Decaying sums over the time in which datagrams were in flight. Their ratio is the link's
+    // rate.
     double recent_bytes = 0;
     double recent_seconds = 0;
   };
 
-  // `model` must outlive this, and from now on needs the lock.
+  // `model` must outlive this. From now on every access to it needs Lock().
   GlobalWorker(global::GlobalModel* model, Options options);
   ~GlobalWorker();
 
   // Call it once. Fails as Mailbox::Open, or with RESOURCES.
   Status Start();
 
-  // All others need this lock.
+  // All methods below require this lock.
   std::unique_lock<std::mutex> Lock() {
     const std::lock_guard next(next_in_line_);
     return std::unique_lock(mutex_);
@@ -66,9 +68,9 @@ class GlobalWorker {
   void set_rate_max(double rate) { rate_max_ = rate; }
   // Not OK once the mailbox has closed.
   const Status& status() const { return status_; }
-  // The caller has given the protocol something to do.
+  // Call it after giving the protocol new work.
   void Wake();
-  // Returns when the protocol may have moved since the last call, at the latest at `end`.
+  // Waits until the protocol may have made progress since the last call, or until `end`.
   void Await(std::unique_lock<std::mutex>& lock, Clock::time_point end) {
     moved_.wait_until(lock, end, [this] { return std::exchange(has_moved_, false); });
   }
@@ -83,6 +85,7 @@ class GlobalWorker {
   Status Report();
   void Reduce();
   void NoteMove();
+  // Whether a datagram that is not full should wait for the steps that are being computed.
   bool Lingers();
 
   const Options options_;
@@ -106,7 +109,7 @@ class GlobalWorker {
   Clock::time_point served_at_ = begun_;
   Clock::time_point report_due_ = begun_;
 
-  std::mutex next_in_line_;  // a thread that unlocks and calls Lock comes after one that waits
+  std::mutex next_in_line_;  // makes Lock fair: a thread that relocks queues behind a waiting one
   std::mutex mutex_;
   std::condition_variable moved_;
   bool has_moved_ = false;

@@ -1,4 +1,6 @@
-// A thread that finds more work wakes the next one.
+// The loop of the low-priority threads that compute a global model's outer steps (reducers.h). A
+// thread takes one segment's updates under the lock, and computes without it. If it finds more
+// work, it wakes the next thread, so only as many threads run as are needed.
 #include "client/src/model/reducers.h"
 
 #include <pthread.h>
@@ -12,9 +14,11 @@
 namespace weightmesh::client {
 namespace {
 
+// Low enough a priority that training goes first, but not the lowest, at which a busy machine would
+// starve its exchanges.
 constexpr int kReducerNiceness = 10;
 constexpr uint64_t kReducersMax = 16;  // more would wait for the lock
-// Each has about 2 MB of its own.
+// One thread for this many parameters. Each has about 2 MB of buffers, too much for a small model.
 constexpr uint64_t kParametersOfReducer = 4 << 20;
 
 }  // namespace

@@ -1,4 +1,5 @@
-// Reducers: the loop of the threads that do an owner's arithmetic, at low priority.
+// Reducers: the thread pool that computes the outer steps of the segments that this replica owns.
+// The threads run at low priority, so that they use only the processor time that training leaves.
 #pragma once
 
 #include <chrono>

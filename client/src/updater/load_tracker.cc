@@ -1,4 +1,6 @@
-// Measures on samples how far a load has moved each tensor.
+// Decides whether weights that the script has loaded are a rollback or a harmless load
+// (load_tracker.h). It samples the trainer's weights x, subtracts the global model g and the
+// changes in flight, and compares the rest with the size of a typical update.
 #include "client/src/updater/load_tracker.h"
 
 #include <cmath>
@@ -10,10 +12,11 @@
 namespace weightmesh::client::global {
 namespace {
 
-// A reset moves a tensor at least so many times as far as its typical update does.
+// A load is a reset if it moves a tensor this many times as far as a typical update. A lower factor
+// would mistake ordinary training for a reset, and a higher one would miss short rollbacks.
 constexpr double kResetFactor = 2;
-// Another replica sends its reset after its open update, so it may come some exchanges later.
-// With a longer time, a load would also support resets that have nothing to do with it.
+// A load stays recent for this many updates. Another replica's reset may come some exchanges later,
+// behind its open update. With a longer time, a load would support unrelated resets.
 constexpr uint8_t kRecentUpdates = 4;
 
 // Without a load, x is g before its pending steps, plus the last update if x has not given that up,
@@ -61,8 +64,8 @@ void LoadTracker::Note(const uint8_t* tensors) {
 Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typical& typical,
                           Passes* passes) {
   const std::set<uint32_t> segments = std::exchange(unjudged_, {});
-  // Of two resets in a row the second has to show in its update. Otherwise a script that loads in
-  // each step might never get a step again.
+  // After a reset, the next load is not measured but judged by its update. Otherwise a script that
+  // loads in every step might never receive a step again.
   const auto is_measured = [&](const Piece& piece) {
     const State& state = pieces_[piece.number];
     return state.is_new && !state.was_reset && IsTrained(piece, weights);

@@ -1,14 +1,14 @@
-// LoadTracker: the pieces that the script has replaced since their last update, and which of those
-// are resets. Used by the handle's thread.
+// LoadTracker: tracks the weights that the script has overwritten, as with load_state_dict, and
+// decides what each load means for the global model. It runs on the trainer's thread.
 //
-// A *reset* takes weights somewhere else, as a rollback does. They must then get no step of the
-// training that the script has discarded. But scripts also load a moving average in each step, or
-// the weights that they had put aside for an evaluation. Those must keep following the run. So a
-// load is a reset only if it has moved a tensor further than training does between two updates.
+// A *reset* takes the weights somewhere else, as a rollback does. They must then receive no outer
+// step with the training that the script has discarded. But scripts also load a moving average in
+// each step, or restore weights after an evaluation, and those must keep following the run. So a
+// load is a reset only if it moves a tensor further than training does between two updates.
 //
-// A spike may not have reached all replicas when they roll back, so some see only a small load. If
-// such a load is no habit, it *supports* the reset of another replica. It becomes a reset itself
-// when a step brings a spike from before the load, however late that is.
+// A loss spike may not have reached all replicas when they roll back, so some see only a small
+// load. Unless the script loads habitually, such a load *supports* another replica's reset. It
+// becomes a reset itself when a step brings a spike from before the load, however late that is.
 #pragma once
 
 #include <cstdint>
@@ -32,22 +32,24 @@ class LoadTracker {
 
   // The script has replaced the tensors whose byte is not 0; null: all.
   void Note(const uint8_t* tensors);
-  // Call it before x gets any Change. REQUIRES: `passes` has no work.
+  // Classifies the new loads. Call it before any step is applied to x. REQUIRES: `passes` has no
+  // work.
   Status Judge(Protocol& protocol, const Weights& weights, const Typical& typical, Passes* passes);
-  // Call it before x gets this Change.
+  // Turns a load into a reset if this change brings an older spike. Call it before applying the
+  // change.
   void KeepOutSpikes(uint32_t segment, const Change& change, const Record& record);
-  // The segment's update has taken its loads along.
+  // Call it when the segment's update has been submitted.
   void Sent(uint32_t segment);
-  // The global model has replaced the segment.
+  // Call it when the global model has overwritten the segment.
   void Clear(uint32_t segment);
 
   bool IsLoaded(const Piece& piece) const { return pieces_[piece.number].kind != Kind::kNone; }
-  // Whether x gets no steps until the piece's next update.
+  // Whether the piece must receive no steps until its next update.
   bool Holds(const Piece& piece) const { return pieces_[piece.number].kind >= Kind::kFinal; }
   bool IsReset(const Piece& piece) const { return pieces_[piece.number].kind == Kind::kReset; }
-  // The support ends when the piece's `books` show a new reset.
+  // Whether the piece has a recent load, and the record shows no reset since then.
   bool SupportsReset(const Piece& piece, const Record::Piece& recorded) const;
-  // Also true for loads that it has yet to judge.
+  // Also true if there are loads that are not classified yet.
   bool MayHoldReset() const;
 
  private:

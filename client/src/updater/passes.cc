@@ -1,4 +1,6 @@
-// UpdateQueue segments into the passes of their pieces.
+// Translates work on segments of the global model into the per-piece descriptors that a Coder runs
+// on the trainer's weights (passes.h). Before a run it tells the trainer which ranges will be read
+// or written, so that Python can refresh its float32 copies of just those.
 #include "client/src/updater/passes.h"
 
 #include <cstring>
@@ -9,10 +11,11 @@
 namespace weightmesh::client::global {
 namespace {
 
-// The whole model goes in batches of so many segments, which bounds the memory of their codes.
+// The whole model is copied in batches of this many segments. Larger batches take more memory for
+// their codes, and smaller ones more calls of the coder.
 constexpr uint32_t kBatchSegments = 16;
-// A call of `touch` costs the trainer more than this share of the model. So a read also covers the
-// small tensors between two matrices.
+// One call of `touch` costs the trainer more than reading one part in this many of the model. So
+// reads with a smaller gap, such as the biases between two matrices, are joined.
 constexpr uint64_t kTouchGapShare = 1024;
 
 }  // namespace

@@ -1,5 +1,7 @@
-// Passes: collects work on the trainer's weights x by segment, and has a Coder do it at once. Used
-// by the handle's thread.
+// Passes: batches the reads and writes of the trainer's weights x that the global model needs.
+// Callers queue work by segment, and Run has a Coder do all of it at once, on the CPU or the GPU.
+// One *pass* either applies steps to a piece of x, or encodes its difference from the global model
+// g. It runs on the trainer's thread.
 #pragma once
 
 #include <cstdint>
@@ -13,14 +15,14 @@
 
 namespace weightmesh::client::global {
 
-// How the library gets at x.
+// How the library reaches the trainer's weights.
 struct Access {
   Coder* coder = nullptr;
   // As weightmesh_options.touch; may be empty.
   std::function<void(uint64_t first, uint64_t count, bool writes)> touch = {};
 };
 
-// Runs `work` while other threads may call the Protocol. Empty: nobody else does.
+// Runs `work` with the Protocol's lock released. It may be empty if there is only one thread.
 using Unlocked = std::function<void(const std::function<void()>& work)>;
 
 // Whether an optimizer moves the piece at present.
@@ -39,24 +41,24 @@ class Passes {
     unlocked_ ? unlocked_(work) : work();
   }
 
-  // Each segment may have one of the next two, and then one Encode.
-  // The pieces for which `is_held` is true stay as they are.
+  // Between two calls of Run, a segment may have one Apply or Replace, and then one Encode.
+  // Adds the change to x, except in the pieces for which `is_held` is true.
   void Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
              const std::function<bool(const Piece&)>& is_held = {});
-  // x = values, in 32 bits. A copy of g in the coder no longer counts.
+  // Sets x to `values`, which have 32 bits. The coder's cached copy of g becomes invalid.
   void Replace(uint32_t segment, SharedCode values);
-  // Fills the values of `code`, which must stay until Run. Without `is_update` they are x itself.
+  // Fills `code` with x - g, or without `is_update` with x itself. `code` must live until Run.
   void Encode(uint32_t segment, Code* code, bool is_update = true);
-  // Afterwards there is no work, and `measures()` has one element for each piece that was encoded.
+  // Does all queued work. `measures()` then has one element for each piece that was encoded.
   Status Run();
   std::span<const update_code::Measure> measures() const { return measures_; }
 
-  // The first few values of x in each piece. REQUIRES: there is no work.
+  // Reads the first few values of x in each piece. REQUIRES: no work is queued.
   Status Sample(std::span<const Piece* const> pieces, std::vector<std::vector<float>>* samples);
 
-  // For the whole model, in the order of GlobalModel::values. They run at once.
+  // These two copy the whole model at once, in the order of GlobalModel::values.
   Status ReadAll(std::span<float> values);
-  // `is_due` is asked just before a segment's values are read; empty: all are.
+  // Skips the segments for which `is_due` returns false. It is called just before each is read.
   Status ReplaceAll(std::span<const float> values,
                     const std::function<bool(uint32_t segment)>& is_due = {});
 

@@ -1,4 +1,6 @@
-// The interval, the window and the bits.
+// Chooses the sync interval, the window of open updates and the bits per value for the global model
+// (schedule.h). Three limits set the interval: the time that encoding costs the trainer, the
+// bandwidth, and the length of the run, which must get enough exchanges.
 #include "client/src/updater/schedule.h"
 
 #include <cmath>
@@ -8,34 +10,46 @@
 namespace weightmesh::client::global {
 namespace {
 
-// Fewer local steps do not lower the loss, and slow passes never ask for more than the second.
+// Syncing more often than every second step does not lower the loss.
 constexpr double kIntervalMin = 2;
+// Slow encoding alone never makes the interval longer than this, because the loss would suffer more
+// than the speed gains.
 constexpr double kIntervalOfPassesMax = 60;
+// Beyond this many steps without an exchange the trainer waits, so that the replicas cannot drift
+// apart without bound.
 constexpr double kLocalStepsMax = 1000;
-// A run has the first number of exchanges whatever the passes cost, and waits for the second.
+// A run of known length aims at the first number of exchanges, whatever the encoding costs. It
+// waits for the network to get the second. With fewer, the replicas learn too little from each
+// other.
 constexpr double kRunExchanges = 30;
 constexpr double kRunExchangesMin = 16;
-// A result comes so many steps after its update, which matters most in the shortest runs.
+// A step arrives about this many training steps after its update, which matters in the shortest
+// runs.
 constexpr double kResultSteps = 2;
-// The share of a step that passes and waits may take. Many replicas gain more from them.
+// The share of a training step that encoding and waiting may take. It grows with the replicas, from
+// 5 % at four to 20 % at sixteen, because many replicas gain more from frequent syncs.
 constexpr double kCostShareMin = 0.05;
 constexpr double kCostShareOfReplica = 0.0125;
 constexpr double kCostShareMax = 0.2;
-// A shorter step counts as this long, so that no loss is traded for a millisecond.
+// A shorter training step counts as this long, so that no loss is traded for a millisecond.
 constexpr double kStepSecondsJudged = 0.02;
-// Beyond so many local steps, twice the exchanges are worth more than 4 bits.
+// Updates have 4 bits if the link carries them within this many steps. At longer intervals, twice
+// the exchanges with 2 bits are worth more.
 constexpr double kFourBitStepsMax = 4;
-// A consensus may take the longer of these for more than 2 bits.
+// A consensus uses more than 2 bits if it then takes at most the longer of these two. The trainer
+// is blocked meanwhile.
 constexpr double kConsensusSeconds = 2;
 constexpr double kConsensusSteps = 16;
-// Beyond this it is not worth 32 bits, because 8 carry the last local steps to within a hundredth.
+// A larger consensus is not worth 32 bits, because 8 carry the last local steps to within a
+// hundredth.
 constexpr double kExactConsensusBytesMax = 256 << 20;
-// The window of a slow replica is at least this part of an owner's segments.
+// A slow replica may always have one in this many segments open, so that its link is never idle.
 constexpr size_t kSlowWindowParts = 64;
-// The momentum lasts this many steps, or fits this many times into the run.
+// The outer momentum remembers this many steps. In a short run it remembers less, one
+// kMomentumsOfRun-th of the run, or it would hardly build up before the end.
 constexpr double kMomentumStepsMax = 60;
 constexpr double kMomentumsOfRun = 16;
-// Of a datagram with one message, without tags and code.
+// Typical serialized sizes, for estimating the traffic: a datagram with one message, and one tag.
 constexpr double kUsualHeaderBytes = 38;
 constexpr double kUsualTagBytes = 6;
 
@@ -73,7 +87,8 @@ double Schedule::RateFor(double unknown) const {
                   inputs_.rate_max > 0 ? inputs_.rate_max : INFINITY);
 }
 
-// No window holds a lone replica back, so its steps would outrun the copies of its joiner.
+// If half of the replicas are quantized joiners, updates get only half of the link. No window holds
+// back a lone owner, so its steps would otherwise outrun the copies for its joiner.
 double Schedule::RateAllowed(const Membership& membership) const {
   const auto is_quantized = [](const auto& each) { return each.second.is_quantized; };
   if (2 * std::ranges::count_if(membership.peers(), is_quantized) >= std::ssize(membership.peers()))
@@ -111,8 +126,8 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
                       inputs.given, inputs.is_from_scratch};
 }
 
-// A larger window would only make the steps older. It covers the wait for the end of a trainer's
-// step, the round trip, and enough datagrams to keep the link busy.
+// The window covers the time until the trainer's step ends, the round trip, and an eighth of an
+// owner's segments to keep the link busy. A larger one would only make the steps staler.
 void Schedule::ChooseWindow(const Membership& membership) {
   uint32_t round_trip_ms = 0;
   for (const auto& [id, peer] : membership.peers())
@@ -124,8 +139,8 @@ void Schedule::ChooseWindow(const Membership& membership) {
       static_cast<size_t>(std::max(1.0, owned / 8) + std::ceil(owned * idle_steps / local_steps_));
 }
 
-// The median. But passes may also wait for a busy core or for the GPU's other work, which fewer
-// exchanges would not spare.
+// The median, but at most twice the minimum. Encoding may also wait for a busy core or for the
+// GPU's other work, which fewer exchanges would not save.
 double Schedule::Cost() const {
   auto sorted = costs_;
   const std::span known =
@@ -139,15 +154,16 @@ void Schedule::NoteCost(double seconds, uint64_t parameters) {
     costs_[cost_count_++ % costs_.size()] = seconds / static_cast<double>(parameters);
 }
 
-// All replicas get a step at about the same time, whatever their own step is. So the interval
-// counts from then, and their next updates meet.
+// All replicas receive a step at about the same time, whatever their own step is. The interval
+// counts from then, so that their next updates arrive together.
 void Schedule::Follow(Protocol& protocol, uint32_t segment) {
   const Context& context = protocol.context();
   const SegmentTiming& timing = queue_.Of(segment);
   const bool is_open = protocol.updates().Find(segment) != nullptr;
-  // A slow replica meets nobody, so it only keeps its own link busy.
+  // A slow replica is in step with nobody, so it orders its segments only to keep its own link
+  // busy.
   const double own_order = !context.is_left_out() ? 0 : is_open ? -1 : timing.sent_at;
-  queue_.PieceRef(segment, context.membership.owners()[segment],
+  queue_.SetRank(segment, context.membership.owners()[segment],
                   {own_order, context.model.VersionOf(segment).step, segment});
   if (!timing.is_open || is_open) return;
   const double free_at = std::min(now_ - 1, timing.sent_at + steps_max_ - interval_);

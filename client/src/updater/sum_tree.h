@@ -1,5 +1,6 @@
-// SumTree: the sum of many values, of which few change at a time. Unlike a running sum it needs no
-// subtraction, so it suits a maximum, and keeps no error of a value that was huge. Pure.
+// SumTree: the sum of many values of which few change at a time, in logarithmic time per change.
+// Unlike a running sum it never subtracts. So its + may be a maximum, and a huge value leaves no
+// rounding error behind.
 #pragma once
 
 #include <cstddef>

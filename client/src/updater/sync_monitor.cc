@@ -1,4 +1,6 @@
-// How long steps may fail to come, and when a Change counts as undone.
+// Detects a replica that no longer learns from the others (sync_monitor.h): outer steps fail to
+// arrive, its updates are dropped, or its script overwrites the steps. The findings only cause
+// warnings, so the thresholds are set to avoid false alarms.
 #include "client/src/updater/sync_monitor.h"
 
 #include <algorithm>
@@ -6,27 +8,30 @@
 namespace weightmesh::client::global {
 namespace {
 
-// Steps have stopped if none comes in so many intervals, and in so many timeouts. By then the
-// protocol has replaced a silent owner.
+// Steps have stopped if none arrives for both this many sync intervals and this many reply
+// timeouts, each with a minimum. By then the protocol has replaced a silent owner.
 constexpr double kProblemIntervals = 4;
 constexpr double kProblemStepsMin = 8;
 constexpr double kProblemTimeouts = 4;
 constexpr double kProblemSecondsMin = 20;
 
-// A reset costs up to so many updates of each segment. An update that enters makes up for some
-// drops.
+// A rollback legitimately drops up to this many updates of each segment, so only more are reported.
+// Each included update cancels kDropsOfEntry drops.
 constexpr double kDropsOfSegmentMax = 2;
 constexpr double kDropsOfEntry = 3;
 
+// How many pieces are sampled, and their least size. Each costs the trainer a small read.
 constexpr uint32_t kProbes = 4;
 constexpr uint32_t kProbeValuesMin = 16;
 constexpr size_t kSamplesPerCheck = 4;
-// A Change is undone if the first share of it is taken back, and if less than the second share of
-// its squared length is left.
+// A step counts as undone if the next training step takes back the first share of it, and less than
+// the second share of its squared norm remains. Training alone may take back a part by chance, so
+// it must happen kUndoneTimes in a row.
 constexpr double kUndoneShare = 0.8;
 constexpr double kLeftShareMax = 0.7;
 constexpr uint32_t kUndoneTimes = 3;
-// A look costs four small passes, so a piece that has kept its Change is left alone for a while.
+// A check costs four small reads. So a piece that has kept its step is not checked again for this
+// many steps plus this many intervals.
 constexpr double kRestSteps = 16;
 constexpr double kRestIntervals = 2;
 
@@ -115,7 +120,8 @@ Status SyncMonitor::BeforeChanges(GlobalModel& model, const Weights& weights,
   if (Status status = Sample(due, passes); !status.ok()) return status;
   for (Probe& probe : probes_) {
     if (probe.samples.size() == kSamplesPerCheck) Judge(&probe);
-    if (probe.samples.size() > 1 && changes(probe)) probe.samples.clear();  // that spoils the look
+    // a second outer step would spoil the check
+    if (probe.samples.size() > 1 && changes(probe)) probe.samples.clear();
   }
   return {};
 }
@@ -140,7 +146,8 @@ Status SyncMonitor::Sample(const std::vector<Probe*>& probes, Passes* passes) co
   return {};
 }
 
-// Half of a model may be a copy of the other half that the script renews in each step.
+// Most probes must agree, because half of a model may be a copy that the script renews in each
+// step.
 void SyncMonitor::Judge(Probe* probe) {
   probe->undone = IsUndone(std::exchange(probe->samples, {})) ? probe->undone + 1 : 0;
   if (probe->undone == 0 || probe->undone > kUndoneTimes)

@@ -1,10 +1,10 @@
-// SyncMonitor: notices that a replica's weights x have stopped following the run, whatever the
-// cause. Used by the handle's thread.
+// SyncMonitor: notices that a replica's weights x have stopped following the global model, so that
+// the user gets a warning. It runs on the trainer's thread.
 //
-// No steps may come, the owners may drop its updates, or the script may undo the steps. For the
-// last it takes four samples of a few pieces: before and after a Change, and after each of the
-// trainer's next two steps. The second step shows what the first would have done without the
-// Change.
+// Three things can go wrong: no outer steps arrive, the owners drop the replica's updates, or the
+// script undoes the steps. To detect the last, it samples a few pieces four times: before and after
+// an outer step is applied, and after each of the next two training steps. The second training step
+// shows what the first would have done without the outer step.
 #pragma once
 
 #include <cstdint>
@@ -17,6 +17,7 @@
 
 namespace weightmesh::client::global {
 
+// kQuantized: the exact values of a segment are lost, and the run goes on from quantized ones.
 enum class SyncProblem : uint8_t { kNone, kNoSteps, kDropped, kUndone, kQuantized };
 
 class SyncMonitor {
@@ -24,15 +25,15 @@ class SyncMonitor {
   // `layout` must outlive this.
   explicit SyncMonitor(const Layout* layout) : layout_(*layout) {}
 
-  // x has been replaced, or will be.
+  // Call it when x has been overwritten, or is about to be.
   void Restart();
   // `interval`: the least steps between two updates.
   void BeginStep(const Context& context, double interval);
-  // These two surround the passes that give x the model's changes.
+  // Call these two before and after the outer steps are applied to x.
   Status BeforeChanges(GlobalModel& model, const Weights& weights, const LoadTracker& loads,
                        Passes* passes);
   Status AfterChanges(Passes* passes);
-  // Each problem is given once, until it has ended.
+  // Returns each problem once, and again only after it has ended in between.
   SyncProblem TakeProblem() { return std::exchange(news_, SyncProblem::kNone); }
 
  private:
@@ -45,7 +46,7 @@ class SyncMonitor {
     uint32_t segment = 0;
     const Piece* piece = nullptr;
     double due_at = 0;                             // in steps
-    std::vector<std::vector<float>> samples = {};  // of the present look
+    std::vector<std::vector<float>> samples = {};  // of the current check
     double sampled_at = 0;
     uint32_t undone = 0;  // times in a row
   };
@@ -61,7 +62,7 @@ class SyncMonitor {
   double interval_ = 0;
   Moment followed_at_;  // when the last update was settled
   Counters counts_;     // at the last step
-  double drops_ = 0;
+  double drops_ = 0;  // a leaky count of dropped updates
   std::vector<Probe> probes_;
   bool has_probes_ = false;
   bool has_reported_no_steps_ = false;

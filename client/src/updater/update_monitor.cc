@@ -1,18 +1,29 @@
-// The limits of a usual move, and the signs of a clamp.
+// Learns the normal size of a replica's updates, and flags those that exceed it (update_monitor.h).
+// It also detects weights that the script clamps, from extremes that repeat exactly.
 #include "client/src/updater/update_monitor.h"
 
 namespace weightmesh::client::global {
 namespace {
 
+// A move is unusual if its norm, or its largest value, exceeds the piece's recent maximum by these
+// factors. Single values vary more than norms. Lower factors would deny normal updates their
+// momentum, and higher ones would let it amplify a script's edits.
 constexpr double kUnusualFactor = 3;
 constexpr double kUnusualSingleFactor = 6;
+// A move this far beyond the normal moves of all pieces is sent in 32 bits, because its
+// quantization error would swamp the training.
 constexpr double kLargeFactor = 4;
+// A move this far beyond them is taken for the damage of a bad batch, and is discarded. The factor
+// is high because a false alarm loses the replica's recent training.
 constexpr double kFarFactor = 100;
-// A usual size loses a tenth in so many steps. A move below the share is only a rounding error.
+// The recent maximum loses a tenth in this many steps, so that it follows a falling learning rate.
 constexpr double kFadingSteps = 30;
+// A move below this share of the maximum is only quantization error, and teaches nothing.
 constexpr double kIdleShare = 0.01;
+// The weight of one move in the typical size. It is low, so that a few diverging updates do not
+// hide the rollback that follows them.
 constexpr double kTypicalRate = 0.125;
-// In a piece of fewer values a clamp may show in one block only.
+// In a piece with fewer values, a clamp may show in only one quantization block.
 constexpr uint32_t kFewValues = 4 * update_code::kBlock;
 
 double LengthOf(const UpdateMonitor::Move& move) {
@@ -36,7 +47,7 @@ UpdateMonitor::Envelope UpdateMonitor::Envelope::operator+(const Envelope& other
           std::max(size_per_rate, other.size_per_rate), std::max(seen, other.seen)};
 }
 
-// No optimizer takes different weights to the very same extreme.
+// No optimizer takes different weights to exactly the same extreme twice, so that shows a clamp.
 std::pair<float, float> UpdateMonitor::FindBounds(const Move& move) const {
   const update_code::Measure& now = move.measure;
   const update_code::Measure& last = pieces_[move.piece].last;

@@ -1,7 +1,9 @@
-// UpdateMonitor: judges each piece of a replica's updates by the earlier ones. Pure.
+// UpdateMonitor: classifies the size of each piece of this replica's updates by comparing it with
+// earlier ones. A *move* is one piece of one update.
 //
-// The outer step must not amplify what a script has done to the weights, and no bad batch may reach
-// the others.
+// The outer momentum must not amplify a change that the script has made by hand, and the damage of
+// a bad batch must not reach the other replicas. The monitor also detects weights that the script
+// clamps, so that outer steps can respect those bounds.
 #pragma once
 
 #include <algorithm>
@@ -19,9 +21,9 @@ class UpdateMonitor {
  public:
   enum class Magnitude : uint8_t {
     kUsual,
-    kUnusual,  // for this piece
-    kLarge,    // beyond what any piece usually does
-    kFar,      // over 100 times that, and beyond what was ever usual
+    kUnusual,  // large for this piece
+    kLarge,  // larger than the normal moves of any piece
+    kFar,  // over 100 times that, and larger than was ever normal
   };
 
   // The training behind an update.
@@ -30,26 +32,26 @@ class UpdateMonitor {
     double rates = 0;  // the sum of their learning rates; 0: unknown
   };
   struct Move {
-    uint32_t piece = 0;  // its number
+    uint32_t piece = 0;  // Piece::number
     uint32_t size = 0;
     Span span;
     update_code::Measure measure = {};
-    bool is_quantized = false;  // the global model is, so equal extremes show no clamp
+    bool is_quantized = false;  // g is quantized, so equal extremes are no sign of a clamp
   };
 
   explicit UpdateMonitor(uint32_t pieces) : pieces_(pieces), lengths_(pieces) {}
 
   Magnitude Judge(const Move& move) const;
   void Learn(const Move& move);
-  // Call it after some calls of Learn.
+  // Updates the limits over all pieces. Call it after a batch of calls of Learn.
   void Sum();
 
   // Whether it has seen enough to judge.
   bool is_calibrated() const { return widest_.seen >= kSeenMin; }
-  // UpdateMessage::reach.
+  // The size of the largest normal move, for UpdateMessage::reach.
   double Reach(const Span& span) const { return widest_.For(span); }
-  // The root mean square of the piece's moves, over many exchanges; 0: unknown. Unlike the verdicts
-  // it hardly follows training that diverges.
+  // The root mean square of the piece's moves, averaged over many exchanges; 0: unknown. Unlike the
+  // limits of Judge, it hardly follows training that diverges.
   double Typical(uint32_t piece, double steps) const {
     const History& history = pieces_[piece];
     return history.typical * std::max(steps / history.typical_steps, 1.0);
@@ -58,9 +60,10 @@ class UpdateMonitor {
   std::pair<float, float> BoundsOf(uint32_t piece) const { return pieces_[piece].bounds; }
 
  private:
+  // Nothing is judged before this many moves, because a run's first one may be untypically small.
   static constexpr uint32_t kSeenMin = 2;
 
-  // The largest of the recent sizes.
+  // A slowly decaying maximum of recent sizes: absolute, per step, and per unit of learning rate.
   struct Envelope {
     double For(const Span& span) const {
       return std::max({size, size_per_step * span.steps, size_per_rate * span.rates});
@@ -69,7 +72,7 @@ class UpdateMonitor {
       return seen >= kSeenMin && by > factor * For(span);
     }
     void Learn(double found, const Span& span);
-    // The wider one, in each respect.
+    // The maximum of each field.
     Envelope operator+(const Envelope& other) const;
 
     double size = 0;
@@ -78,8 +81,8 @@ class UpdateMonitor {
     uint32_t seen = 0;
   };
   struct History {
-    Envelope length;
-    Envelope largest;
+    Envelope length;  // of the root mean square
+    Envelope largest;  // of the largest single value
     double typical = 0;
     double typical_steps = 1;
     update_code::Measure last = update_code::NoMeasure();

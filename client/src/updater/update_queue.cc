@@ -1,4 +1,6 @@
-// The sorted sets behind the windows.
+// Maintains the sorted sets from which the Schedule reads the segments that are due to send an
+// update (update_queue.h). Each change removes a segment from the indexes, edits it, and adds it
+// again, which takes logarithmic time.
 #include "client/src/updater/update_queue.h"
 
 #include <algorithm>
@@ -38,7 +40,7 @@ void UpdateQueue::Set(uint32_t segment, const SegmentTiming& timing) {
   while (first_unsent_ < entries_.size() && !Of(first_unsent_).is_first) ++first_unsent_;
 }
 
-void UpdateQueue::PieceRef(uint32_t segment, PeerId owner, const Rank& rank) {
+void UpdateQueue::SetRank(uint32_t segment, PeerId owner, const Rank& rank) {
   Entry& entry = entries_[segment];
   OwnerQueue* const line = &lines_[owner];
   if (entry.line == line && *entry.rank == rank) return;
@@ -77,7 +79,7 @@ void UpdateQueue::Fit(size_t window) {
   }
 }
 
-// At first the segments begin one after another.
+// The first updates are spread over one interval, so that the segments do not all sync in one step.
 double UpdateQueue::DueAt(uint32_t segment, double interval) const {
   const SegmentTiming& timing = Of(segment);
   return timing.is_first ? 1 + std::floor(interval * segment / static_cast<double>(entries_.size()))

@@ -1,7 +1,12 @@
-// UpdateQueue: when each segment had its last update, and which segments are in their owner's
-// window. It keeps them sorted, so that the Schedule looks only at those whose turn has come. Pure.
+// UpdateQueue: the data structure behind the Schedule (schedule.h). It records when each segment
+// last sent an update, and keeps each owner's segments sorted by rank. The first few of an owner
+// form its *window*, and only those may send. So a training step touches only the segments that are
+// due, and never scans all.
 //
-// Times are in steps of the run since the Schedule's restart.
+// Times are steps of the run since the Schedule's restart.
+//
+// Invariant after Fit: each window is as full as its owner's segments allow, and holds the lowest
+// ranks.
 #pragma once
 
 #include <array>
@@ -17,28 +22,30 @@
 namespace weightmesh::client::global {
 
 struct SegmentTiming {
-  double sent_at = 0;
-  double free_at = 0;  // the interval counts from here
-  bool is_open = false;
-  bool is_first = true;
+  double sent_at = 0;  // when its last update was sent
+  double free_at = 0;  // the sync interval counts from here
+  bool is_open = false;  // that update still waits for its step
+  bool is_first = true;  // it has never sent an update
 };
 
 class UpdateQueue {
  public:
-  // The lowest ranks of each owner are in its window. The last number is the segment.
+  // Lower ranks send first. The parts are a local priority, the step of the segment's last
+  // exchange, and the segment.
   using Rank = std::tuple<double, uint64_t, uint32_t>;
 
   explicit UpdateQueue(uint32_t segments);
 
   const SegmentTiming& Of(uint32_t segment) const { return entries_[segment].timing; }
   void Set(uint32_t segment, const SegmentTiming& timing);
-  // Call Fit after some of these.
-  void PieceRef(uint32_t segment, PeerId owner, const Rank& rank);
+  // Sets the segment's owner and rank. Call Fit after a batch of these calls.
+  void SetRank(uint32_t segment, PeerId owner, const Rank& rank);
+  // Resizes all windows to `window` segments.
   void Fit(size_t window);
 
   // The segments in the windows that are not open, and whose `interval` has passed, by rank.
   std::vector<uint32_t> Due(double now, double interval) const;
-  // Whether any segment is open or due since before `now`.
+  // Whether any segment has been open or due since before `now`.
   bool IsAnyLate(double now, double interval) const;
   // Whether at least half of the owners have a segment that was not sent after `time`.
   bool HaveMostOwnersWaitedSince(double time) const;
@@ -68,8 +75,8 @@ class UpdateQueue {
   // By SegmentTiming::is_first: the segments in the windows that are not open, with
   // SegmentTiming::free_at.
   std::array<std::set<std::pair<double, uint32_t>>, 2> idle_;
-  TimeCounts open_since_;
-  TimeCounts free_since_;
+  TimeCounts open_since_;  // sent_at of the open segments
+  TimeCounts free_since_;  // free_at of the others, unless they have never sent
   uint32_t first_unsent_ = 0;
 };
 

@@ -1,4 +1,8 @@
-// From x to updates, and from steps to x.
+// Connects the trainer's weights x with the global model g (updater.h).
+//
+// Each call of Advance classifies the weights that the script has loaded, applies the outer steps
+// that have arrived, and encodes x - g for the segments that are due. An update with NaN or a jump
+// is never sent: g replaces x instead.
 #include "client/src/updater/updater.h"
 
 #include "proto/invariant.h"
@@ -6,14 +10,18 @@
 namespace weightmesh::client::global {
 namespace {
 
-// No weight decay takes more from one exchange to the next.
+// No real weight decay removes more of a weight between two exchanges, so a larger report is
+// ignored.
 constexpr double kDecayShareMax = 0.5;
-// The open exchanges of a consensus. More would only take memory.
-constexpr size_t kConsensusWindowParts = 32;  // parameters for each byte
+// The open updates of a consensus may take one byte for this many parameters, within the next two
+// limits. A smaller window leaves the link idle, and a larger one only takes memory.
+constexpr size_t kConsensusWindowParts = 32;
 constexpr size_t kConsensusWindowBytesMin = 4 << 20;
 constexpr size_t kConsensusWindowBytesMax = 32 << 20;
+// Each owner gets at least this many segments at a time, so that none is idle.
 constexpr size_t kConsensusWindowOfOwner = 4;
-// With 2 bits, the rounding would leave about a third of what a reset discards.
+// The least bits for loaded weights. With 2 bits, the quantization error would leave about a third
+// of the change that a rollback is meant to discard.
 constexpr uint32_t kResetBitsMin = 8;
 
 uint32_t BitsOfPiece(uint8_t flags, uint32_t usual) {
@@ -96,7 +104,8 @@ void Updater::EndConsensus(Protocol& protocol) {
   schedule_.Restart(UINT64_MAX);
 }
 
-// After its result, a segment of x must stay as it is until the consensus has ended.
+// Queues the pending changes of x in `passes`. A segment that has its consensus result must stay as
+// it is until the consensus has ended.
 void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress) {
   for (const auto& [segment, values] : std::exchange(protocol.consensus().results(), {})) {
     passes->Replace(segment, values);
@@ -106,7 +115,8 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
     const auto& [segment, change] = entry;
     if (protocol.consensus().HasResult(segment)) return false;
     Local& local = locals_[segment];
-    // Steps before the result of a reset hold discarded training, which that result takes back.
+    // Steps that precede the step of a reset hold discarded training, which that step takes back.
+    // So they are applied only together with it.
     if (local.has_reset && protocol.updates().Find(segment) != nullptr) return false;
     local.has_merge |= change.has_merge;
     // The training since a replica's own reset is not outdated by it.
@@ -136,7 +146,7 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
     if (++open > kConsensusWindowOfOwner * context.membership.peers().size() && bytes > bytes_max)
       break;
     if (!protocol.IsReady(k)) continue;
-    // A copy of a later version has taken the place of the result.
+    // A segment that is ready for a second time has lost its result to a copy of a later version.
     std::exchange(locals_[k].has_contributed, true) ? consensus.Fail() : due.push_back(k);
   }
   return due;
@@ -149,7 +159,7 @@ Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
   for (const Piece& piece : layout_.segments[segment].pieces) {
     const bool is_set = loads_.Holds(piece) || local.has_merge;
     const auto [low, high] = monitor_.BoundsOf(piece.number);
-    // The rounding of a consensus would take weights beyond their clamp.
+    // Clamped weights are sent exactly, because quantization would take them beyond their bounds.
     const bool is_exact = (is_set && !monitor_.is_calibrated()) ||
                           (in_consensus_ && (low != -INFINITY || high != INFINITY));
     draft.flags.push_back((is_set || !IsTrained(piece, weights) ? kPlain | kTrusted : 0) |
@@ -187,7 +197,7 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
   return {};
 }
 
-// A move that comes again and again is real, and passes then.
+// A jump that repeats several times is real, and is then let through.
 bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
   using Magnitude = UpdateMonitor::Magnitude;
   Local& local = locals_[draft->segment];
@@ -243,7 +253,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
     if ((draft.flags[k] & (kExact | kReset)) != 0 && !update.is_merge) update.sets_weights = true;
     local.has_reset |= (draft.flags[k] & kReset) != 0;
-    // The moves of a script that loads in each step must become usual.
+    // A script may load weights in every step. Its changes must then be learned as normal.
     const bool is_habit =
         loads_.IsLoaded(piece) && !loads_.Holds(piece) && IsTrained(piece, weights);
     if ((draft.flags[k] & kTrusted) != 0 && !is_habit) continue;

@@ -1,6 +1,9 @@
-// Updater: the trainer's side of the Protocol. It gives the weights x the steps that have come, and
-// makes the updates that are due. It outlives the replica's sessions. Used by the handle's thread.
-// It has no clock and does not wait.
+// Updater: the trainer's side of the global model (global/protocol.h). After each training step it
+// applies the outer steps that have arrived to the trainer's weights x, and encodes the updates x -
+// g that are due, where g is the global model.
+//
+// It runs on the trainer's thread, has no clock and never waits. It survives a reconnection to the
+// daemon.
 #pragma once
 
 #include <cstdint>
@@ -17,11 +20,11 @@
 
 namespace weightmesh::client::global {
 
-// Sums over some calls of Advance.
+// What one or more calls of Advance have done.
 struct Progress {
-  uint64_t parameters = 0;  // that were encoded, plus those that have got a Change
-  bool has_news = false;    // for the protocol's other threads
-  // x was unusable, and g has replaced it.
+  uint64_t parameters = 0;  // the parameters that were encoded, plus those that got a step
+  bool has_news = false;  // the protocol's other threads have new work
+  // Set if x was unusable, as after a NaN, and was replaced by g.
   Anomaly anomaly = Anomaly::kNone;
   SyncProblem problem = SyncProblem::kNone;
 };
@@ -31,21 +34,23 @@ class Updater {
   // `model` and the coder must outlive this.
   Updater(GlobalModel* model, Access access);
 
-  // g = x, as a new history.
+  // Starts a new global model from the trainer's weights: g = x.
   Status Found(const Weights& weights, uint64_t step);
   // x = g. REQUIRES: no update is open.
   Status TakeGlobal(const Weights& weights, uint64_t step, const Unlocked& unlocked = {});
-  // As LoadTracker::Note.
+  // The script has overwritten these tensors; see LoadTracker::Note.
   void NoteSet(const uint8_t* tensors = nullptr) { loads_.Note(tensors); }
-  // Whether x holds a reset, or the values of another branch, that are in no update yet.
+  // Whether x holds loaded weights, or the training of another branch, that no update has carried
+  // yet.
   bool HasUnsentSet() const;
 
   void BeginStep(const StepInputs& inputs, Protocol& protocol);
-  // `is_outdated`: the replica takes the others' mean, and adds nothing to it.
+  // With `is_outdated` the replica takes the others' mean, and contributes nothing.
   void BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol);
   // Call Advance just before, without `unlocked`.
   void EndConsensus(Protocol& protocol);
-  // Call it after each Begin, and again whenever more has come.
+  // Applies the steps that have arrived, and submits the updates that are due. Call it after
+  // BeginStep or BeginConsensus, and again whenever more messages have arrived.
   Status Advance(Protocol& protocol, const Weights& weights, Progress* progress,
                  const Unlocked& unlocked = {});
 
@@ -57,14 +62,16 @@ class Updater {
   double Distance() const { return distances_.sum(); }
 
  private:
+  // The state of one segment of x.
   struct Local {
-    UpdateMonitor::Span taken = {};  // the training up to the last update
-    uint64_t since = 0;              // UpdateMessage::began_at of the next one
-    bool has_reset = false;          // the last one has, and x lacks its result
-    uint32_t far_updates = 0;        // in a row
-    bool has_merge = false;
-    bool has_contributed = false;  // it has an update in the present consensus
+    UpdateMonitor::Span taken = {};  // taken_ at its last update
+    uint64_t since = 0;  // UpdateMessage::began_at of its next update
+    bool has_reset = false;  // its last update was a reset, whose step x has not received yet
+    uint32_t far_updates = 0;  // how many updates in a row were jumps
+    bool has_merge = false;  // x holds the training of a branch that has lost
+    bool has_contributed = false;  // it has sent its update for the current consensus
   };
+  // An update that is being prepared.
   struct Draft {
     uint32_t segment = 0;
     std::vector<uint8_t> flags;  // by piece
@@ -73,7 +80,7 @@ class Updater {
   };
 
   void Restart(const Weights& weights, uint64_t step);
-  // x has become g.
+  // Resets the segment's state after x has become g.
   void Refresh(uint32_t segment);
   UpdateMonitor::Span SpanOf(uint32_t segment) const;
   void TakeChanges(Protocol& protocol, Passes* passes, Progress* progress);
@@ -81,7 +88,7 @@ class Updater {
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   Draft Begin(uint32_t segment, const Weights& weights) const;
   Status Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts);
-  // Raises the flags. Returns whether the draft needs more bits for that.
+  // Flags unusual pieces. Returns whether the draft must be encoded again with more bits.
   bool Judge(Draft* draft, Anomaly* anomaly);
   void Submit(const Draft& draft, const Weights& weights, Protocol& protocol);
 

@@ -1,4 +1,6 @@
-// Values, skips and verdicts are sent for the waits that a status shows, so none is ever asked for.
+// The all-gather of --ddp collectives, and its agreement when a machine dies in the middle
+// (all_gathers.h). Nothing is ever requested: each member's status lists the gathers that it waits
+// for, and the others send the values, skips and decisions that it needs.
 #include "daemon/core/collective/all_gathers.h"
 
 #include <algorithm>
@@ -9,7 +11,8 @@
 namespace weightmesh::collective {
 namespace {
 
-// Old results serve a machine that was cut off. The newest ones are kept whatever their size.
+// Old results are kept for a machine that was cut off and must catch up. The newest few stay
+// whatever their size, and the others within these limits on the daemon's memory.
 constexpr size_t kGathersKeptMin = 4;
 constexpr size_t kGathersKeptMax = 256;
 constexpr uint64_t kKeptBytesMax = 32 << 20;
@@ -38,7 +41,7 @@ void AllGathers::ForgetOld() {
     const auto waits = [&](const auto& each) {
       return FindWait(each.second->status, key) != nullptr;
     };
-    // The agent may be in a average, and fetch the result of its next collective afterwards.
+    // The agent may be in an average, and fetch the result of its next collective afterwards.
     if (key == Key{own_.position.count} || FindWait(own_, key) != nullptr ||
         std::ranges::any_of(membership_.ranked(), waits)) {
       ++old;
@@ -101,7 +104,7 @@ void AllGathers::Advance(absl::FunctionRef<bool(const Wait&)> skips,
       SendOwnPart(wait.key, gather, *other);
     Decide(wait, gather, must_wait_for_all(wait.key));
   }
-  // The next status tells that soon enough: an outdated wait is sent nothing twice.
+  // This needs no announcement. A peer that still sees the old wait sends nothing twice.
   std::erase_if(own_.waits, [this](const Wait& wait) { return Open(wait.key).result.has_value(); });
   for (const auto& [node_rank, other] : membership_.ranked()) {
     for (const Wait& wait : other->status.waits) {
@@ -170,6 +173,8 @@ AllGathers::SentState& AllGathers::SendOwnPart(const Key& key, Gather& gather,
   return sent;
 }
 
+// Sends a waiting member this one's part. An arbiter also sends its decision, and relays the values
+// that the member lacks.
 void AllGathers::Serve(const Wait& wait, Gather& gather, const RemoteMember& other) {
   SentState& sent = SendOwnPart(wait.key, gather, other);
   if (!gather.result.has_value()) return;

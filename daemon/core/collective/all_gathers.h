@@ -1,10 +1,16 @@
-// AllGathers: one member's all-gathers, and the agreement on who was absent from them; core thread.
+// AllGathers: one --ddp member's all-gathers, including the agreement on which machines were absent
+// from each. Core thread.
 //
-// Each member sends its value to all others, and a member that has all values has the result after
-// half a round trip. A machine may die when only some have its value. So a member that gives up on
-// a value names an *arbiter*, the lowest present member that has given one, and from then on takes
-// only that member's result. The arbiter takes over any result that exists. Otherwise it decides,
-// once all have named it. Machines that cannot reach each other decide apart.
+// Each member sends its value to all others, so normally everyone has the result after half a round
+// trip. But a machine may die when only some have its value. A member that gives up on a value
+// therefore names an *arbiter*, the lowest present rank that has contributed, and from then on
+// accepts only that member's result. The arbiter adopts any result that already exists. Otherwise
+// it decides, once all members have named it.
+//
+// Invariants:
+// - A result never changes, and this member has all values that it names.
+// - Machines that can reach each other get the same result (`sim_collective_test`). Those that
+//   cannot decide separately.
 #pragma once
 
 #include <cstdint>
@@ -23,24 +29,26 @@ namespace weightmesh::collective {
 
 class AllGathers {
  public:
-  // The pointers must outlive this. It keeps own->waits.
+  // The pointers must outlive this. It maintains own->waits.
   AllGathers(MemberStatus* own, const RemoteMembers* membership, ReliableSender* sender)
       : own_(*own), membership_(*membership), sender_(sender) {}
 
-  // This member wants the result. Its value counts unless it has skipped the gather.
+  // Contributes this member's value, unless it has already skipped the gather, and waits for the
+  // result.
   void Contribute(const Key& key, std::string_view value);
   void Take(const RemoteMember& from, const Note& note);
 
-  // Decides what can be decided, and sends what the others wait for. `skips`: this member will
-  // never give a value to that wait of another. `insists`: no value of that gather may be missing
+  // Decides what can be decided, and sends what the others wait for. `skips` says that this member
+  // will never contribute to a gather. `must_wait_for_all` forbids giving up on any of its values
   // yet.
   void Advance(absl::FunctionRef<bool(const Wait&)> skips,
                absl::FunctionRef<bool(const Key&)> must_wait_for_all);
 
-  // Whether this member has neither given a value nor skipped.
+  // Whether this member has neither contributed nor skipped.
   bool Owes(const Key& key) const;
+  // Whether neither a value nor a skip has come from `other`.
   bool Lacks(const Key& key, const RemoteMember& other) const;
-  // The values by member; none while they are not decided.
+  // The values by node rank, or nothing while the gather is undecided.
   std::optional<std::map<uint32_t, std::string>> Result(const Key& key) const;
   void Clear();
 
@@ -49,7 +57,7 @@ class AllGathers {
     uint32_t bytes = 0;
     std::map<uint32_t, std::shared_ptr<const std::string>> pieces;
   };
-  // What another member has got in its present epoch.
+  // What has been sent to another member in its current epoch.
   struct SentState {
     uint64_t epoch = 0;
     bool own_part = false;
@@ -62,8 +70,8 @@ class AllGathers {
     uint64_t bytes = 0;
     Part own = Part::kOwed;
     std::map<uint32_t, PartialValue> parts;
-    std::set<uint32_t> whole;  // the members of the complete cells
-    std::optional<std::vector<uint32_t>> result;
+    std::set<uint32_t> whole;  // the node ranks whose values are complete
+    std::optional<std::vector<uint32_t>> result;  // the node ranks whose values count
     // By MemberPosition::id.
     std::set<uint64_t> skippers;
     std::map<uint64_t, std::vector<uint32_t>> decisions;
@@ -78,7 +86,7 @@ class AllGathers {
   void ForgetOld();
   void Store(const Piece& piece);
   void Decide(Wait& wait, Gather& gather, bool must_wait_for_all);
-  // Returns whether all present members have given a value or skipped.
+  // Returns false while a present member has neither contributed nor skipped.
   bool ChooseArbiter(Wait& wait, const Gather& gather);
   bool AdoptDecision(const Wait& wait, Gather& gather) const;
   SentState& SendOwnPart(const Key& key, Gather& gather, const RemoteMember& other);

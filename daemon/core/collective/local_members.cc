@@ -1,4 +1,7 @@
-// A member outlives its agent, so that a machine that was cut off meanwhile does not wait for it.
+// Routes the events of --ddp collectives to this daemon's members (local_members.h).
+//
+// A member is kept for a while after its agent has gone. It can then tell a machine that was cut
+// off meanwhile not to wait for it.
 #include "daemon/core/collective/local_members.h"
 
 #include <algorithm>
@@ -8,10 +11,14 @@
 namespace weightmesh::collective {
 namespace {
 
+// How long a departed member is kept. It should outlast an ordinary outage.
 constexpr absl::Duration kDepartedMemberKept = absl::Minutes(10);
+// How long an ending daemon tries to announce a departure. An unreachable peer must not delay its
+// exit further.
 constexpr absl::Duration kDepartureAnnounceTime = absl::Seconds(3);
+// The link's queue is kept shorter for this long after each collective.
 constexpr absl::Duration kRecentCollectiveTime = absl::Seconds(10);
-// Beyond so many, the oldest left ones go. The attach server limits the others.
+// Beyond this many members, departed ones go early. The attach server limits the others.
 constexpr size_t kMembersKeptMax = 256;
 
 }  // namespace

@@ -1,5 +1,6 @@
-// LocalMembers: those of this daemon's agents. Passes each event to its member, and carries the
-// messages between them; core thread.
+// LocalMembers: the daemon's entry point for the collectives of `weightmesh run --ddp`. It keeps
+// one LocalMember for each connected agent, passes events to them, and delivers the messages
+// between members on this same daemon. Core thread.
 #pragma once
 
 #include <deque>
@@ -25,15 +26,17 @@ class LocalMembers {
   void On(const AgentRequested& event);
   void On(const MemberMessageReceived& event);
   void On(const MemberMessageEnded& event);
-  // False: that attachment is no member.
+  // Returns false if that connection was not an agent's.
   bool On(const TrainerGone& event);
   // To be called several times a second.
   void Tick();
 
-  // Whether the daemon must stay a moment, to tell others that a member is left.
+  // Whether the daemon must stay a moment longer, to tell the others that a member has left.
   bool IsAnnouncingDeparture() const;
+  // Whether a script has lately called a collective, which then shares the link with the weights.
   bool HasRecentCollective() const;
-  // The script that trains a local replica. Empty unless exactly one member matches the name.
+  // The script that trains a local replica. Returns nothing unless exactly one member matches the
+  // name.
   std::optional<ScriptState> FindScript(const std::string& replica_name) const;
 
  private:

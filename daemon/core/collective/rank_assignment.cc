@@ -1,4 +1,6 @@
-// The rules for members, and the words of a refusal.
+// Assigns torchrun's node ranks to the machines of a --ddp job (rank_assignment.h), and words the
+// messages for a machine that is refused or must wait. The second half plans restarts: it finds out
+// whether the present machines could form a new world, and which of them would be rank 0.
 #include "daemon/core/collective/rank_assignment.h"
 
 #include <algorithm>
@@ -12,23 +14,26 @@
 namespace weightmesh::collective {
 namespace {
 
-// Machines that fail together have all left within this time, and may begin a new world.
+// Machines that fail together have all left within this time. A returning machine waits so long
+// before it concludes that the others train on. It must exceed kAbsentAfter.
 constexpr absl::Duration kFailTogether = absl::Seconds(8);
-// By then the others have noticed that a member's last holder is dead.
+// A machine whose rank is taken is refused only after this time, by which the others have noticed
+// if the holder is dead.
 constexpr absl::Duration kFreeRankTimeout = absl::Seconds(40);
-// By then a candidate has heard of the other machines.
+// A candidate says what it waits for only after this time, by which it has heard of the others.
 constexpr absl::Duration kNoticeDelay = absl::Seconds(3);
 
 bool Fits(const MemberPosition& guest, const MemberPosition& host) {
   return guest.machines == host.machines && (guest.ranks == 0 || guest.ranks == host.ranks);
 }
 
-// The member that a machine holds, or that its agent has asked for.
+// The node rank that a machine holds, or that its agent has asked for.
 uint64_t RequestedRankOf(const MemberStatus& status) {
   return status.volunteers ? kNone : status.position.node_rank;
 }
 
-// Of the candidates for node rank 0, the lowest one gets it.
+// The lowest value gets rank 0: a machine that asks for it, or else the one with the newest
+// checkpoint.
 auto OrderForRank0(const MemberStatus& status) {
   const uint64_t requested_rank = RequestedRankOf(status);
   return std::tuple(requested_rank, requested_rank == 0 ? 0 : kNone - status.saved_step,
@@ -158,8 +163,8 @@ void RankAssignment::AssignRanks(std::vector<const RemoteMember*> candidates) {
   });
   for (const auto& [id, offer] : offers_) taken.insert(offer.node_rank);
 
-  // Wishes come first. LocalMember 0 goes last, because users look for the script's files on its
-  // machine.
+  // Requested ranks come first. Rank 0 is given away last, because users look for the script's
+  // files on its machine.
   std::ranges::stable_sort(candidates, {},
                            [](const RemoteMember* each) { return each->position().node_rank; });
   uint64_t next = 1;
@@ -249,7 +254,7 @@ RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& ho
   return next;
 }
 
-// Between two worlds the former holders are candidates with wishes.
+// Between two worlds, the former holders are candidates that ask for their old ranks.
 const MemberPosition* RankAssignment::FindHost() const {
   const MemberPosition* host = nullptr;
   for (const auto& [id, other] : membership_.all()) {
@@ -261,7 +266,7 @@ const MemberPosition* RankAssignment::FindHost() const {
   return host;
 }
 
-// A volunteer keeps its wish while the others change over, and yields only to a better claim.
+// A volunteer keeps its claim while the others restart, and yields only to a better one.
 void RankAssignment::Volunteer(absl::Time now) {
   const MemberPosition* const host = FindHost();
   if (host == nullptr) return;
@@ -270,7 +275,7 @@ void RankAssignment::Volunteer(absl::Time now) {
   if (RequestedRankOf(own_) == kNone) {
     const NextWorld next = PlanNextWorld(*host);
     if (next.is_rank_0_held) rank_0_held_at_ = now;
-    // The machine of node rank 0 may be about to enter.
+    // The machine of rank 0 may be about to enter.
     const bool is_due = now >= rank_0_held_at_ + kFailTogether &&
                         (host->has_rank() ? IsRestartable() : now >= entered_at_ + kFailTogether);
     own_.volunteers = next.first == &own_ && (own_.volunteers || (is_due && next.missing == 0));

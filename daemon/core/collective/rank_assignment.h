@@ -1,8 +1,12 @@
-// RankAssignment: who begins a world, who gets which member, and who is refused; core thread.
+// RankAssignment: gives the machines of a --ddp job their node ranks, without a coordinator. It
+// also decides who is refused, and when all machines may restart. Core thread.
 //
-// The machine that wishes for node rank 0 begins a world when enough machines wait and none trains.
-// From then on the lowest present member gives away the free ones. A restartable loop gives away
-// none, so its *candidates*, the machines without a member, wait for the next world.
+// The machine that asks for rank 0 starts a world once enough machines wait and none trains. From
+// then on, the present member with the lowest rank hands out the free ranks. A machine without a
+// rank is a *candidate*, and one with a rank is a *holder*. A restartable loop hands out no ranks,
+// so its candidates wait for the next world.
+//
+// Invariant: a member takes a rank only once, and that is below the number of machines.
 #pragma once
 
 #include <cstdint>
@@ -24,42 +28,43 @@ class RankAssignment {
 
   void Take(const RemoteMember& from, const Grant& grant);
   void Advance(absl::Time now);
-  // Why this candidate gets no member.
+  // The answer that refuses this candidate, or nothing if it should keep waiting.
   std::optional<Answer> Refusal(absl::Time now) const;
-  // What this candidate waits for beside a restartable loop. Empty if there is nothing new to say.
+  // Tells the user what this candidate waits for. Empty if there is nothing new to say.
   std::string TakeNotice(absl::Time now);
-  // Whether other machines train in a restartable loop, and none in a closed one.
+  // Whether other machines train in a restartable loop, and none in a plain one.
   bool IsRestartable() const;
   // Whether other machines are past the world's first gather, and have not begun to train.
   bool IsLoading() const;
-  // Answer::may_restart.
+  // The value of Answer::may_restart.
   bool MayRestart() const;
-  // Whether a machine trains in a loop that no late one can enter.
+  // Whether another machine trains in a plain loop, which no late machine can enter.
   bool IsClosed() const;
-  // The machines that wait for a member or have one, with this one.
+  // The present machines with or without a rank, including this one.
   size_t Count() const;
 
-  // What a late machine needs to know.
+  // The agent's opaque data for a machine that joins late.
   std::string join_info;
 
  private:
   struct Offer {
     uint32_t node_rank = 0;
-    uint64_t epoch = 0;  // of the machine that has got it
+    uint64_t epoch = 0;  // the RemoteMember::epoch in which it was sent
   };
 
   // What a restart would make of the present machines, including this one.
   struct NextWorld {
-    uint64_t missing = 0;  // members for which there is no machine
+    uint64_t missing = 0;  // ranks for which there is no machine
     bool is_rank_0_held = false;
-    const MemberStatus* first = nullptr;  // the candidate with the best claim to node rank 0
-    uint64_t saved_step = 0;              // the highest of the holders
+    const MemberStatus* first = nullptr;  // the candidate with the best claim to rank 0
+    uint64_t saved_step = 0;  // the newest checkpoint of any holder
   };
 
   // Counts only the machines that fit `host`.
   NextWorld PlanNextWorld(const MemberPosition& host) const;
   // The machine whose sizes the next world has; null if none is known.
   const MemberPosition* FindHost() const;
+  // Offers to take rank 0 if its machine is lost, and this candidate has the best claim.
   void Volunteer(absl::Time now);
   bool HasLoop(Loop loop) const;
   std::optional<Answer> WhyNoRankIsFree() const;
@@ -76,13 +81,14 @@ class RankAssignment {
 
   // Of a candidate.
   const absl::Time entered_at_;
-  absl::Time rank_free_at_ = entered_at_;  // when a member was last free for it
+  absl::Time rank_free_at_ = entered_at_;  // when a rank was last free for it
   absl::Time rank_0_held_at_ = absl::InfinitePast();
   absl::Time awaits_restart_since_ = entered_at_;
   bool has_reported_wait_ = false;
   bool has_reported_checkpoint_ = false;
 };
 
+// The refusal for a machine that comes after the others have begun a plain loop.
 Answer ClosedWorld();
 
 }  // namespace weightmesh::collective

@@ -1,4 +1,5 @@
-// The lines take turns, and share one send window.
+// Sends the messages of --ddp collectives to other daemons, and repeats those that fail
+// (reliable_sender.h). The channels are served in round-robin order, and share one send window.
 #include "daemon/core/collective/reliable_sender.h"
 
 #include <algorithm>
@@ -8,14 +9,20 @@
 namespace weightmesh::collective {
 namespace {
 
+// Calls in flight to one member. Several hide the round trip, and the limit bounds what piles up
+// for a member that hangs.
 constexpr uint32_t kChannelCallsMax = 8;
+// A message holds about this much at most, to stay well below gRPC's limit on its size.
 constexpr uint64_t kMessageBytesMax = 1 << 20;
-// A smaller note does not wait for the window.
+// A smaller note does not wait for the window, so small collectives stay fast on a full link.
 constexpr uint64_t kBulkBytesMin = 1 << 10;
 // The statistics count this much for the status and the small notes of a message.
 constexpr uint64_t kEnvelopeBytes = 256;
+// The least timeout of a call. With less, a full link would cause needless repetitions.
 constexpr absl::Duration kMessageTimeoutMin = absl::Seconds(5);
+// The pause after a failed call, which keeps a refusing peer from causing a busy loop.
 constexpr absl::Duration kRetryPause = absl::Milliseconds(200);
+// One call counts at most this much in the average delay, so that an outage cannot inflate it.
 constexpr absl::Duration kCountedDelayMax = absl::Seconds(1);
 
 uint64_t BulkBytes(const Note& note) {
@@ -37,7 +44,7 @@ void ReliableSender::Announce(bool is_urgent) {
   }
 }
 
-// A message that is held up at its other end leaves the window.
+// A message that is stuck at its receiver no longer counts, or it would block all other channels.
 uint64_t ReliableSender::BytesUnderWay() const {
   uint64_t bytes = 0;
   for (const auto& [number, call] : calls_) {

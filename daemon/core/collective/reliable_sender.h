@@ -1,5 +1,8 @@
-// ReliableSender: sends one member's status and notes to other members, again and again until they
-// have arrived; core thread.
+// ReliableSender: delivers one --ddp member's status and notes to the other members, and resends
+// them until their arrival is confirmed. Each receiver has a *channel* with a queue of notes. Large
+// values share one send window, so that they cannot starve the daemons' other calls. Core thread.
+//
+// Notes may arrive twice or out of order. Closing or reopening a channel discards its queue.
 #pragma once
 
 #include <cstdint>
@@ -15,7 +18,7 @@
 
 namespace weightmesh::collective {
 
-// A node, and MemberMessage::to.
+// The receiving daemon, and MemberMessage::to.
 using Address = std::pair<NodeId, uint64_t>;
 
 class ReliableSender {
@@ -24,30 +27,32 @@ class ReliableSender {
   ReliableSender(AttachId attach, NodeContext* context, std::deque<SendMemberMessage>* local)
       : attach_(attach), context_(context), local_(local) {}
 
-  // The status goes there with the next Flush. Forgets what was under way.
+  // Opens the channel, or restarts it with an empty queue. The next Flush sends the status.
   void Open(const Address& address) { channels_[address] = {.number = ++last_number_}; }
   void Close(const Address& address) { channels_.erase(address); }
   bool IsOpen(const Address& address) const { return channels_.contains(address); }
 
   void Post(const Address& address, Note note);
-  // All known members get the status. Unless it is urgent, it waits for earlier messages to arrive.
+  // Schedules the status for all known members. Unless it is urgent, it waits until the channel's
+  // earlier messages have arrived.
   void Announce(bool is_urgent);
+  // Sends everything that is due, as far as the window allows.
   void Flush(const MemberStatus& status);
   void Ended(uint64_t call, bool has_arrived);
 
-  // Whether all known members have all that is meant for them.
+  // Whether all known members have received everything.
   bool IsDone() const;
-  // The usual time of a call.
+  // The moving average of a call's duration.
   absl::Duration delay() const { return delay_; }
   std::map<NodeId, Sends> SendsByNode() const;
 
  private:
   enum class Due : uint8_t { kNo, kSoon, kNow };
   struct Channel {
-    uint64_t number = 0;
+    uint64_t number = 0;  // tells it from an earlier channel to the same address
     Due status = Due::kNow;
     std::deque<Note> notes = {};
-    uint32_t calls = 0;
+    uint32_t calls = 0;  // in flight; at most kChannelCallsMax
     absl::Time paused_until = absl::InfinitePast();
     uint64_t confirmed_bytes = 0;
   };

@@ -1,4 +1,6 @@
-// A new member greets all daemons, and the members there answer with their status.
+// Discovers the other machines of a --ddp job, and tracks which are present (remote_members.h). A
+// new member sends its status to every daemon of the mesh, and the members there answer with
+// theirs. After that, presence follows the mesh's failure detector.
 #include "daemon/core/collective/remote_members.h"
 
 #include <algorithm>
@@ -7,8 +9,11 @@
 namespace weightmesh::collective {
 namespace {
 
+// Bounds the table. It leaves room for the absent members of a few restarts.
 constexpr size_t kOthersMax = 4 * kMachinesMax;
+// How long gathers wait for a machine that is known to have a rank, but has not been heard from.
 constexpr absl::Duration kExpectedFor = absl::Seconds(30);
+// How long an absent member is remembered, so that its late messages are recognized as old.
 constexpr absl::Duration kAbsentKept = absl::Minutes(5);
 
 auto FreshnessOf(const MemberStatus& status) {
@@ -30,7 +35,8 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
     other.node = message.self.node_id;
     other.session = message.self.session;
     other.answered_at = context_->now();
-    // The sender of a greeting may have forgotten this member.
+    // A message to all members comes from one that may have forgotten this one, so everything is
+    // resent.
     if (message.to == 0) SetPresent(other, false);
     SetPresent(other, !other.status.has_left);
   }

@@ -1,8 +1,8 @@
-// RemoteMembers: the other machines of one member's world, and which of them are present; core
-// thread.
+// RemoteMembers: the other machines of one --ddp member's job, with their last status, and which of
+// them are present. Core thread.
 //
-// A machine is absent at once when its agent has ended. If its daemon falls silent, it stays
-// present for a few seconds, so that a lost packet or a restarted daemon changes no result.
+// A machine is absent as soon as its agent has ended. If its daemon falls silent, it stays present
+// for a few seconds, so that a lost packet or a restarted daemon changes no result.
 #pragma once
 
 #include <cstdint>
@@ -14,6 +14,8 @@
 
 namespace weightmesh::collective {
 
+// With less, a daemon's restart would exclude its machine from a collective. With more, every death
+// would stall the job for longer.
 inline constexpr absl::Duration kAbsentAfter = absl::Seconds(5);
 
 struct RemoteMember {
@@ -21,7 +23,8 @@ struct RemoteMember {
   NodeId node;
   SessionId session = 0;
   absl::Time answered_at;
-  // Changes whenever it may have missed notes. 0: it is absent.
+  // Changes whenever the member may have missed notes, so that they are sent again. 0: it is
+  // absent.
   uint64_t epoch = 0;
 
   const MemberPosition& position() const { return status.position; }
@@ -34,21 +37,21 @@ class RemoteMembers {
   RemoteMembers(const MemberStatus* own, NodeContext* context, ReliableSender* sender)
       : own_(*own), context_(context), sender_(sender) {}
 
-  // Returns the sender; null if there is no room for it.
+  // Takes in the sender's status, and returns the sender. Returns null if the table is full.
   const RemoteMember* Receive(const MemberMessage& message);
   void Tick();
-  // This machine has a member now, and these members are known to be taken.
+  // Call it when this machine has got its rank, with the ranks that are known to be taken.
   void Expect(const std::vector<uint32_t>& node_ranks);
 
-  // By id; also absent ones, and those without a member.
+  // By id, including absent members and those without a rank.
   const std::map<uint64_t, RemoteMember>& all() const { return others_; }
-  // The present ones with another member of this generation, by member.
+  // By node rank: the present members of this world, other than this one.
   const std::map<uint32_t, const RemoteMember*>& ranked() const { return ranked_; }
-  // LocalMembers that are taken by machines from which nothing has come yet.
+  // Ranks that are taken by machines from which no message has come yet.
   const std::set<uint32_t>& expected() const { return expected_; }
-  // Whether the member's machine was cut off within the last `time`, and may still live.
+  // Whether that rank's machine was cut off within the last `time`, and may still be alive.
   bool MayReturn(uint64_t node_rank, absl::Duration time) const;
-  // Whether another machine has got this one's member.
+  // Whether another machine has been given this one's rank.
   bool is_replaced() const { return is_replaced_; }
 
  private:

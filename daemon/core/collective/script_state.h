@@ -1,4 +1,5 @@
-// What a member knows of its script's waits, for the run's status; plain data.
+// ScriptState: what a daemon knows about the waits of a script that runs under --ddp. The progress
+// report (core/progress) uses it to name the machine or link that slows the job. Plain data.
 #pragma once
 
 #include <cstdint>
@@ -10,9 +11,9 @@
 
 namespace weightmesh::collective {
 
-// The sends to one other daemon.
+// The collectives' traffic to one other daemon.
 struct Sends {
-  uint64_t confirmed_bytes = 0;  // since the beginning
+  uint64_t confirmed_bytes = 0;  // in total
   bool is_busy = false;          // some are not confirmed yet
 };
 
@@ -20,8 +21,7 @@ struct ScriptState {
   DdpRanks ranks = {};
   bool is_waiting = false;  // for other machines
   absl::Time since = {};    // when the present wait began, or the last one ended
-  // The sum of its waits for other machines in collectives and at barriers, until its last step
-  // began.
+  // The total time spent waiting in collectives and at barriers, until the current step began.
   absl::Duration waited = {};
   std::map<NodeId, Sends> messages = {};
 };

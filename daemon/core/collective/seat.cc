@@ -1,4 +1,8 @@
-// When a request is answered, and with what.
+// Implements LocalMember (local_member.h), which answers the requests of one machine's agent under
+// `weightmesh run --ddp`.
+//
+// Each request, message from another machine, and timer tick updates the state and calls Advance.
+// That checks whether the open request can be answered now, and sends the member's status.
 #include <algorithm>
 #include <utility>
 
@@ -11,17 +15,23 @@
 namespace weightmesh::collective {
 namespace {
 
-// That of init_process_group. The others wait there for a machine that is being fixed.
+// The gather of init_process_group, in which all machines wait for each other.
 constexpr Key kFirstKey = {};
+// How long they wait there. That leaves the user time to fix and restart a machine that has failed.
 constexpr absl::Duration kStartTimeout = absl::Minutes(10);
-// A broadcast has no estimate, so it outlasts a longer outage of its source.
+// A broadcast is useless without its source, so it waits this long for a source that is cut off,
+// instead of kAbsentAfter.
 constexpr absl::Duration kSourceAwaited = absl::Seconds(30);
-constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as torchrun's
+constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as long as torchrun's exit barrier
+// After this time the user is told what a request waits for. Sooner, ordinary loading would cause
+// notices.
 constexpr absl::Duration kQuietWait = absl::Minutes(2);
+// Shorter steps count as this long, because their differences are mostly noise.
 constexpr absl::Duration kJudgedStepMin = absl::Milliseconds(20);
-// A script that waits for weights within a step peeks once a second.
+// A script that waits for weights within a step peeks once a second. A longer pause ends that wait.
 constexpr absl::Duration kPeekPauseMax = absl::Seconds(3);
-// A machine is named if its steps are so much longer than usual, and have cost that time.
+// A machine is reported as slow if its steps take this many times the median, and that has cost the
+// job kSlowLossMin. Lower values would report passing hiccups.
 constexpr double kSlowFactor = 1.5;
 constexpr absl::Duration kSlowLossMin = absl::Seconds(3);
 
@@ -86,7 +96,7 @@ void LocalMember::Take(const Request& request) {
     has_news |= has_averaged_;
   } else if (options_.type == RequestType::kGather) {
     status_.position.count =
-        std::max(position().count, options_.key.count);  // it skips those between
+        std::max(position().count, options_.key.count);  // the counts in between are skipped
     has_averaged_ |= options_.key.purpose == Purpose::kAverage;
     gathers_.Contribute(options_.key, request.value);
   } else if (options_.type == RequestType::kJoin) {
@@ -176,7 +186,8 @@ void LocalMember::SendAnswer(Answer answer) {
     if (is_there && has_begun) present.insert(theirs.node_rank);
   }
   answer.position = position();
-  // After a new connection, the wish would count as the agent's own.
+  // A volunteer's rank 0 is not passed on. After a reconnection it would count as the agent's
+  // request.
   if (status_.volunteers) answer.position.node_rank = kNone;
   answer.may_restart = assignment_.MayRestart();
   answer.present.assign(present.begin(), present.end());
@@ -255,15 +266,16 @@ bool LocalMember::IsAwaited() const {
   });
 }
 
-// After a average one machine may evaluate for long, and the others wait for it as under torchrun.
+// After an average one machine may evaluate for a long time. The others then wait, as under
+// torchrun.
 uint64_t LocalMember::Lead() const {
   if (has_averaged_) return 0;
   const absl::Duration step = std::max(absl::Microseconds(options_.step_us), kJudgedStepMin);
   return kLeadSteps + 2 * sender_.delay() / step;
 }
 
-// A machine with fewer batches in an epoch waits in the script's next collective. A machine may
-// also leave a barrier out, while its script has perturbed the weights.
+// A machine with fewer batches in an epoch is not behind if it waits in the script's next
+// collective. A machine may also omit a barrier while its script has perturbed the weights.
 bool LocalMember::IsBehindBarrier(const RemoteMember& other) const {
   const auto is_ahead = [this](const Wait& wait) {
     return wait.key.purpose == Purpose::kScript && wait.key.count >= position().count;
@@ -288,6 +300,7 @@ std::vector<const RemoteMember*> LocalMember::Awaited() const {
   return awaited;
 }
 
+// Announces this member's barrier at once if another waits for it, and otherwise every few steps.
 void LocalMember::ReportBarrier() {
   const uint64_t barrier = position().reached_barrier;
   const bool is_urgent = std::ranges::any_of(membership_.ranked(), [&](const auto& each) {
@@ -359,7 +372,7 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
                            " machines: start all of them with --ddp, and one as node rank 0")};
 }
 
-// The welcome is at a barrier that nobody has reached yet.
+// A late machine asks for the others' position at a barrier that nobody has reached yet.
 void LocalMember::RequestJoinState() {
   MemberPosition& own = status_.position;
   if (own.first_barrier == kNone) {
@@ -375,7 +388,7 @@ void LocalMember::RequestJoinState() {
   gathers_.Contribute(options_.key, "");
 }
 
-// Only a machine that gives its position has a value that is not empty.
+// Only the machines that supply their position contribute a value that is not empty.
 std::optional<Answer> LocalMember::TryAnswerJoin() {
   auto values = gathers_.Result(options_.key);
   if (!values.has_value()) return std::nullopt;
@@ -396,7 +409,7 @@ std::optional<Answer> LocalMember::TryAnswerJoin() {
 void LocalMember::ReportSlowest() {
   std::vector<const MemberStatus*> all = {&status_};
   for (const auto& [node_rank, other] : membership_.ranked()) {
-    if (node_rank < position().node_rank) return;  // one machine says it
+    if (node_rank < position().node_rank) return;  // only the lowest node rank reports it
     if (Trains(other->status) && other->status.step_us != 0) all.push_back(&other->status);
   }
   std::ranges::stable_sort(all, {}, &MemberStatus::step_us);
@@ -417,7 +430,7 @@ void LocalMember::ReportSlowest() {
                             "machine skips steps")});
 }
 
-// At the end, and after a average, a long wait is for a machine that saves or evaluates.
+// At the end and after an average, a long wait is normal: another machine saves or evaluates.
 void LocalMember::ReportAwaited() {
   const std::vector<const RemoteMember*> awaited = Awaited();
   if (options_.type == RequestType::kFinish || has_averaged_) return;

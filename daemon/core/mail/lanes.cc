@@ -1,4 +1,6 @@
-// The load of each lane, and which readers are slow.
+// Accounts for the datagrams in flight through each bottleneck, and moves receivers that are much
+// slower than the rest into a separate lane (lanes.h). A receiver is judged by how long its
+// datagrams wait beyond the round trip, compared with the other receivers in its locality.
 #include "daemon/core/mail/lanes.h"
 
 #include <algorithm>
@@ -6,13 +8,15 @@
 namespace weightmesh {
 namespace {
 
+// How many recent delays define "normal". Fewer would be dominated by one receiver's burst.
 constexpr size_t kLaneWaitsMax = 32;
-// A reader is slow after so many more long waits than usual ones. A lost packet causes fewer.
+// A reader is slow after this many more long delays than normal ones. One lost packet causes fewer.
 constexpr int kSlownessOfSlow = 6;
 constexpr int kSlownessMax = 2 * kSlownessOfSlow;
-// A busy processor alone causes such waits.
+// A busy processor alone causes delays of this size, so they never count as long.
 constexpr absl::Duration kLaneJitter = absl::Milliseconds(15);
-// The longest delay fades over so many datagrams. Its limit keeps a pause from hiding later deaths.
+// The longest delay fades over this many datagrams. Failure detection waits for it, so it is
+// capped: otherwise one pause would hide later deaths.
 constexpr int kLongestDelayDatagrams = 64;
 constexpr absl::Duration kLongestDelayMax = absl::Seconds(2);
 
@@ -43,7 +47,8 @@ void Lanes::BeginTurn(absl::Time now) {
   }
 }
 
-// A datagram that is held up leaves the window, and its reader gets no more meanwhile.
+// A datagram that is stuck at its reader no longer fills the window. That reader gets no more
+// meanwhile.
 void Lanes::Count(Reader* reader, uint64_t bytes, absl::Time sent_at) {
   Lane& lane = LaneOf(*reader);
   if (now_ > sent_at + lane.window.HeldUpAfter(reader->round_trip)) {
@@ -73,7 +78,8 @@ void Lanes::Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::
   ClassifySpeed(reader, std::max(now - sent_at - reader->round_trip, absl::ZeroDuration()));
 }
 
-// The usual wait is below the median, because half of the readers may be in a site without a name.
+// The normal delay is the lowest third's, not the median, because half of the readers may be in
+// another site that has no name.
 void Lanes::ClassifySpeed(Reader* reader, absl::Duration wait) {
   std::deque<absl::Duration>& waits = waits_[reader->locality];
   if (waits.size() == kLaneWaitsMax) waits.pop_front();

@@ -1,8 +1,9 @@
-// Lanes: which datagrams of a mailbox may leave now. Pure.
+// Lanes: congestion control for the datagrams of a global model. It decides which of a mailbox's
+// datagrams may leave now. It has no clock or I/O.
 //
-// A *lane* is a SendWindow for the readers behind one bottleneck. Readers on this machine, in this
-// site and in other sites each have one, and a second one for those that are much slower than the
-// rest. So a full lane holds up no other.
+// A *lane* is a SendWindow for the receivers ("readers") behind one bottleneck. This machine, this
+// site and the other sites each have one lane, plus a second for readers that are much slower than
+// the rest. So a full lane delays no other.
 #pragma once
 
 #include <array>
@@ -21,17 +22,18 @@ class Lanes {
   struct Reader {
     Locality locality = kThisSite;
     absl::Duration round_trip;
-    int slowness = 0;
+    int slowness = 0;  // rises with long delays, and falls with normal ones
     bool is_slow = false;
-    uint64_t held_up_in = 0;  // a turn
+    uint64_t held_up_in = 0;  // the last turn in which a datagram to it was stuck
   };
 
-  // How many replicas of the run each place has, with the own one.
+  // How many replicas of the run are in each locality, including this one.
   void SetReplicas(const std::array<uint32_t, kLocalities>& replicas);
   // As in SendWindow.
   void SetShared(bool is_shared);
 
-  // A *turn*: Count each datagram that is on its way, then Admit those that wait.
+  // Each *turn* of sending calls BeginTurn, then Count for every datagram in flight, and then Admit
+  // for those that wait.
   void BeginTurn(absl::Time now);
   void Count(Reader* reader, uint64_t bytes, absl::Time sent_at);
   bool Admit(Reader* reader, uint64_t bytes);
@@ -39,7 +41,7 @@ class Lanes {
   void Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now);
   // The size of datagrams that suits the reader.
   uint64_t DatagramBytes(const Reader& reader) { return LaneOf(reader).window.bytes() / 4; }
-  // Of the recent datagrams.
+  // The longest delay of the recent datagrams.
   absl::Duration longest_delay() const { return longest_delay_; }
 
  private:

@@ -1,4 +1,6 @@
-// The pulls and sends of a mailbox.
+// Carries the datagrams of a global model over the daemon's pull transports (mailbox.h). It keeps
+// pull requests open at each peer, answers the peers' requests with the trainer's queued datagrams
+// as the send windows allow, and cuts links on which a transfer hangs.
 #include "daemon/core/mail/mailbox.h"
 
 #include <algorithm>
@@ -13,18 +15,24 @@
 namespace weightmesh {
 namespace {
 
-constexpr uint32_t kMailPullsMax = 16;  // at one replica
-// A pull is made anew after this time, because its source may have lost it, or its path changed.
+// The most open pulls at one replica, which bounds the requests that a peer must hold.
+constexpr uint32_t kMailPullsMax = 16;
+// An idle pull is renewed after this time, because its source may have lost it, or its path
+// changed.
 constexpr absl::Duration kMailPullTime = absl::Seconds(30);
-// After a pull that has brought nothing. A request from the other side ends the pause.
+// The pause after a refused pull, which prevents a busy loop. A request from the other side ends
+// it.
 constexpr absl::Duration kMailPause = absl::Seconds(1);
-// A datagram hangs if it takes this much longer than at the least rate, in bytes a second.
+// A transfer hangs if it takes this much longer than at kDatagramRateMin bytes per second. Its link
+// is then cut, so both values are generous enough for any link that can train at all.
 constexpr absl::Duration kDatagramHangTime = absl::Seconds(15);
 constexpr double kDatagramRateMin = 4000;
 
-// The first pulls are spread over at most this time, for which the trainers' patience suffices.
+// Under overload the first pulls are spread over at most this time, which the trainers' timeouts
+// allow for.
 constexpr absl::Duration kFirstPullsSpread = absl::Seconds(64);
 
+// Rounds down to 125 ms times a power of two, so that the reported value changes rarely.
 uint32_t BacklogToReport(absl::Duration backlog) {
   constexpr uint32_t kUnitMs = 125;
   return kUnitMs * std::bit_floor(static_cast<uint32_t>(backlog / absl::Milliseconds(kUnitMs)));
@@ -61,7 +69,8 @@ void Mailbox::Follow() {
   Advance();
 }
 
-// A node that is only silent stays in the membership. Otherwise each doubt would move segments.
+// A node that is merely silent stays in the membership. Otherwise every suspicion would move
+// segments.
 void Mailbox::FollowMembers() {
   std::vector<mail::Member> membership;
   std::array<uint32_t, Lanes::kLocalities> replicas = {};
@@ -97,7 +106,7 @@ void Mailbox::FollowMembers() {
     context_->Emit(ShowMembership{attach_, membership_});
 }
 
-// Its open moves no longer count for a later replica of that name.
+// The peer's open transfers must not count for a later replica with the same id.
 void Mailbox::Drop(uint64_t peer) {
   const auto dropped = peers_.extract(peer);
   for (const PullRequest& request : dropped.mapped().held) {

@@ -1,8 +1,9 @@
-// Mailbox: moves the datagrams of one local replica (proto/mail.h). Core thread.
+// Mailbox: moves the datagrams of one local replica of a global model to and from the other
+// replicas. proto/mail.h has the trainer's side. Core thread.
 //
-// It keeps a few pulls open at every other replica of the run. The other side holds these requests,
-// and answers one with each datagram. So a datagram takes half a round trip, over any path, and a
-// trainer that reads nothing gets nothing.
+// The transports only know pulls. So a mailbox keeps a few pull requests open at every other
+// replica, and the other side answers one of them with each datagram. A datagram then takes half a
+// round trip over any transport, and a trainer that reads nothing is sent nothing.
 #pragma once
 
 #include <cstdint>
@@ -22,7 +23,7 @@ class Mailbox {
   // `context` must outlive this, and `replica` the call of Close.
   Mailbox(const MailboxRequested& event, LocalReplica* replica, NodeContext* context);
 
-  // Looks at the run's members and at the time. Call it several times a second, also after Close.
+  // Updates the members and checks the timeouts. Call it several times a second, also after Close.
   void Follow();
   void SetShared(bool is_shared) { lanes_.SetShared(is_shared); }
   // Returns false if the note breaks the protocol.
@@ -48,13 +49,13 @@ class Mailbox {
 
  private:
   struct MailPeer {
-    uint32_t number = 0;  // in the run's membership
+    uint32_t number = 0;  // its index among the run's members
     NodeId node;
     SessionId session = 0;
     uint32_t pulls = 0;  // that are open
     absl::Time paused_until = absl::InfinitePast();
     absl::Time requested_at = absl::InfinitePast();  // when its last request came
-    std::deque<PullRequest> held = {};
+    std::deque<PullRequest> held = {};  // its requests, which wait for a datagram
     Lanes::Reader lane_state = {};
     uint32_t reported_round_trip_ms = 0;
     bool was_pulled = false;
@@ -72,6 +73,7 @@ class Mailbox {
   void EndHungTransfers();
   void OpenPulls(uint64_t peer, MailPeer* source);
   void SendQueued();
+  // Gives a slot for sending back to the trainer.
   void Return(mail::Note datagram);
 
   const AttachId attach_;

@@ -1,4 +1,5 @@
-// Opens and closes mailboxes, and frees their windows.
+// Opens and closes the mailboxes through which local replicas of a global model exchange datagrams
+// (mailboxes.h). A closed mailbox is freed only when no transport uses its shared memory any more.
 #include "daemon/core/mail/mailboxes.h"
 
 #include <algorithm>

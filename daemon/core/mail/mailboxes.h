@@ -1,4 +1,6 @@
-// Mailboxes: those of this daemon's replicas. Core thread.
+// Mailboxes: owns the Mailbox of each local replica with a global model, and passes the events of
+// trainers and transports to the right one. A mailbox carries datagrams between replicas
+// (proto/mail.h). Core thread.
 #pragma once
 
 #include <map>

@@ -1,7 +1,8 @@
-// SendWindow: how many bytes of datagrams may be on their way through one bottleneck. Pure.
+// SendWindow: a delay-based congestion window. It limits the bytes in flight through one
+// bottleneck.
 //
 // TCP alone would fill the link's queue until packets are lost, and the daemons' own calls would
-// wait there. So the window grows only while datagrams are confirmed quickly.
+// wait in that queue and time out. So the window grows only while messages are confirmed quickly.
 #pragma once
 
 #include <algorithm>
@@ -13,15 +14,17 @@ namespace weightmesh {
 
 class SendWindow {
  public:
-  static constexpr uint64_t kBytesMin = 16 << 10;  // of all senders together
+  // The least window of all senders together, so that even a very slow link stays busy.
+  static constexpr uint64_t kBytesMin = 16 << 10;
+  // The largest window, which bounds the memory in flight.
   static constexpr uint64_t kBytesMax = 64 << 20;
 
   // Until datagrams have shown otherwise, the link may be a slow one.
   static constexpr absl::Duration kFirstDelay = absl::Seconds(1);
 
-  // So many mailboxes send through the bottleneck.
+  // How many mailboxes send through the same bottleneck.
   void set_senders(uint32_t senders) { senders_ = std::max(senders, 1U); }
-  // A script waits for collectives that stand in the same queue, so that must be shorter.
+  // Set while a script's collectives wait in the same queue, which must then be shorter.
   void set_is_shared(bool is_shared) { is_shared_ = is_shared; }
   uint64_t bytes() const { return std::max(bytes_, kBytesMin / senders_); }
 
@@ -30,12 +33,13 @@ class SendWindow {
     return datagrams < (senders_ == 1 ? 2 : 1) || sending_bytes < bytes();
   }
 
-  // A datagram that takes longer is held up at its other end.
+  // A message that takes longer is stuck at its receiver, and not in the link.
   absl::Duration HeldUpAfter(absl::Duration round_trip) const {
     return 3 * std::max(DelayMax(round_trip), mean_delay_);
   }
 
-  // `was_full`: another datagram has waited for room meanwhile.
+  // Shrinks the window by a quarter of a late message, or grows it by a half or an eighth of a
+  // timely one. It grows only if `was_full`: another message has waited for room meanwhile.
   void Confirmed(uint64_t sent, absl::Duration delay, absl::Duration round_trip, bool was_full) {
     mean_delay_ += (std::min(delay, HeldUpAfter(round_trip)) - mean_delay_) / 8;
     if (delay > DelayMax(round_trip)) {
@@ -47,6 +51,8 @@ class SendWindow {
   }
 
  private:
+  // The target delay: 150 ms of queue and two round trips. Less would leave a jittery link idle,
+  // and more would slow the failure detector's probes.
   absl::Duration DelayMax(absl::Duration round_trip) const {
     const absl::Duration spared = std::min(round_trip, absl::Milliseconds(is_shared_ ? 100 : 0));
     return absl::Milliseconds(150) + 2 * round_trip - spared;

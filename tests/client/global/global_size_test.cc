@@ -22,7 +22,7 @@ TEST(GlobalSize, TurnsGiveWhatAScanOfAllSegmentsGives) {
   std::vector<std::pair<UpdateQueue::Rank, PeerId>> places(kCount);
   const auto place = [&](uint32_t k) {
     places[k] = {{0, random() % 20, k}, random() % 3};
-    turns.PieceRef(k, places[k].second, places[k].first);
+    turns.SetRank(k, places[k].second, places[k].first);
   };
   for (uint32_t k = 0; k < kCount; ++k) place(k);
   for (int change = 0; change < 1000; ++change) {
