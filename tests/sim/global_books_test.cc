@@ -1,4 +1,6 @@
-// Accounts for every update of a global model. WEIGHTMESH_GLOBAL_SEEDS sets the number of seeds.
+// Accounts exactly for every update of a global model: it is in the model once and with the right
+// weight, or it is reported as dropped for a reason that the test can confirm.
+// WEIGHTMESH_GLOBAL_SEEDS sets the number of random worlds.
 #include <gtest/gtest.h>
 
 #include <deque>
@@ -50,10 +52,34 @@ class Audit {
     return all_dropped;
   }
 
+  // The rest is valid after Close.
+
+  // How many steps of replica `id` the segment holds, each times its weight in the mean.
+  double WeightedSteps(uint32_t segment, PeerId id) const {
+    const uint64_t index = world_.layout.segments[segment].first + id;
+    return world_.replicas.begin()->second.x[index] - start_[index];
+  }
+  // The same for all replicas. Without faults it equals the steps of the run.
+  double WeightedSteps(uint32_t segment) const {
+    double sum = 0;
+    for (PeerId id = 0; id < kReplicasMax; ++id) sum += WeightedSteps(segment, id);
+    return sum;
+  }
+  // Checks that each exchange from that step of the run on has divided by the true number of
+  // replicas.
+  void ExpectTrueDivisorFrom(uint64_t run_step) const {
+    for (const auto& [key, step] : world_.steps) {
+      if (step.message.run_step < run_step || step.message.consensus != 0) continue;
+      EXPECT_EQ(step.replicas, world_.replicas.size()) << "at step " << step.message.run_step;
+    }
+  }
+
  private:
   struct Update {
     PeerId sender = 0;
     std::vector<float> values;  // by replica
+    bool is_merge = false;
+    uint64_t began_at = 0;
   };
   using Name = std::tuple<uint32_t, uint32_t, uint32_t>;
   static Name NameOf(uint32_t segment, const Tag& tag) { return {segment, tag.sender, tag.number}; }
@@ -72,7 +98,7 @@ class Audit {
       EXPECT_TRUE(is_merge || update->tags[0].count == 1);
       for (PeerId i = 0; !is_merge && i < kReplicasMax; ++i)
         EXPECT_NEAR(values[i], i == id ? update->local_steps : 0, 0.05) << i << " in one of " << id;
-      updates_[NameOf(k, update->tags[0])] = {id, std::move(values)};
+      updates_[NameOf(k, update->tags[0])] = {id, std::move(values), is_merge, update->began_at};
     }
   }
 
@@ -87,6 +113,7 @@ class Audit {
     std::set<Name> seen;
     std::map<PeerId, uint32_t> found;
     for (const auto& [step, replicas] : steps) {
+      EXPECT_LE(replicas, world_.last_id);
       const size_t count =
           std::max<size_t>(step.tags.size() - std::ranges::count(step.tags, 0, &Tag::count),
                            step.consensus != 0 ? 0 : replicas);
@@ -99,10 +126,56 @@ class Audit {
           sums[i] += update.values[i] / static_cast<double>(count);
       }
     }
+    CheckMissingUpdates(k, steps);
     for (const auto& [id, count] : found) (*all_found)[id] += count;
     const uint64_t offset = world_.layout.segments[k].first;
     for (PeerId i = 0; i < kReplicasMax; ++i)
       EXPECT_NEAR(first.x[offset + i] - start_[offset + i], sums[i], 0.05) << "weight " << i;
+  }
+
+  // An update may be missing from the model's `history` only if it has entered a branch that has
+  // lost, if it was a merge into such a branch, or if it was very late. And a merge may claim to
+  // bring back only updates that are missing.
+  void CheckMissingUpdates(uint32_t k, const std::deque<GlobalWorld::Step>& history) const {
+    std::set<Name> in_any_branch;
+    for (const auto& [key, step] : world_.steps) {
+      for (const Tag& tag : step.message.tags) {
+        if (key.first != k) break;
+        if (tag.count != 0) {
+          in_any_branch.insert(NameOf(k, tag));
+          continue;
+        }
+        const Update& update = updates_.at(NameOf(k, tag));
+        EXPECT_TRUE(update.is_merge ||
+                    StepsBetween(update.began_at, step.message) >= GlobalModel::kStepsRemembered)
+            << "a punctual update of replica " << update.sender << " was dropped";
+      }
+    }
+    std::set<Name> settled = in_any_branch;
+    for (const auto& [key, step] : world_.steps) {
+      for (const Tag& tag : step.message.tags) settled.insert(NameOf(key.first, tag));
+    }
+    for (const auto& [name, update] : updates_) {
+      if (std::get<0>(name) != k || !world_.replicas.contains(update.sender)) continue;
+      EXPECT_TRUE(settled.contains(name))
+          << "an update of replica " << update.sender << " has vanished";
+    }
+    for (const auto& [step, replicas] : history) {
+      for (const Tag& tag : step.tags) {
+        const auto first = in_any_branch.lower_bound({k, tag.sender, 0});
+        EXPECT_LE(tag.count, std::distance(first, in_any_branch.upper_bound(NameOf(k, tag))))
+            << "a merge claims updates that no branch has had";
+      }
+    }
+  }
+
+  // How many steps lie on the branch of `last`, between the version `training` and that step.
+  size_t StepsBetween(uint64_t training, const StepMessage& last) const {
+    size_t count = 0;
+    for (Version at = last.parent;
+         at.training > training && world_.steps.contains({last.segment, at.id}); ++count)
+      at = world_.steps.at({last.segment, at.id}).message.parent;
+    return count;
   }
 
   GlobalWorld& world_;
@@ -128,6 +201,90 @@ TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) 
     world.faults = 0;
     world.RunFor(40);
     audit.Close();
+    audit.ExpectTrueDivisorFrom(world.step - 50);
+    for (uint32_t segment = 0; segment < world.layout.count(); ++segment)
+      EXPECT_NEAR(audit.WeightedSteps(segment), world.step, world.disturbed_steps + 0.5);
+  }
+}
+
+// The expected values of the next four tests follow from the scenario alone.
+TEST(SimGlobalBooks, EachStepOfNReplicasWeighsOneNthAlthoughOneIsLate) {
+  for (const uint64_t site : {0, 1}) {
+    GlobalWorld world(6, TestSeed(), 2048, {site, 2 * site});
+    Audit audit(&world);
+    world.replicas.at(1).delay = 0.5;
+    world.RunFor(30);
+    EXPECT_EQ(audit.Close(), 0);
+    for (uint32_t k = 0; k < world.layout.count(); ++k) {
+      for (PeerId id = 1; id <= 6; ++id)
+        EXPECT_NEAR(audit.WeightedSteps(k, id), world.step / 6.0, 0.05) << id;
+    }
+  }
+}
+
+// A replica that waits for a repair may look idle to the owner, who then divides by fewer than n
+// for a few exchanges. So lost datagrams add a little weight, but must never take any away.
+TEST(SimGlobalBooks, DespiteLostDatagramsEachStepWeighsAtLeastOneNth) {
+  for (const uint64_t site : {0, 1}) {
+    GlobalWorld world(6, TestSeed(), 2048, {site, 2 * site});
+    Audit audit(&world);
+    world.faults = 0.02;
+    world.RunFor(60);
+    world.faults = 0;
+    EXPECT_EQ(audit.Close(), 0);
+    for (uint32_t k = 0; k < world.layout.count(); ++k) {
+      for (PeerId id = 1; id <= 6; ++id)
+        EXPECT_GE(audit.WeightedSteps(k, id), world.step / 6.0 - 0.05) << id;
+      EXPECT_LE(audit.WeightedSteps(k), 1.1 * world.step);
+    }
+  }
+}
+
+// A side of m replicas gives each step the weight 1/m. The merge then weighs that side by m/n.
+// One exchange of up to three steps can come between the repair and the merge. Only the winning
+// branch has it, so it loses m/n of its weight.
+TEST(SimGlobalBooks, AfterAPartitionInWhichBothSidesSyncEachStepWeighsOneNth) {
+  for (const PeerId minority : {1, 2, 3}) {
+    SCOPED_TRACE(minority);
+    GlobalWorld world(6, TestSeed(), 2048);
+    Audit audit(&world);
+    world.RunFor(5);
+    world.PartitionAtRest(minority);
+    world.RunFor(20);
+    world.PartitionAtRest(0);
+    world.RunFor(20);
+    EXPECT_EQ(audit.Close(), 0);
+    const double lost_max = 3 / 6.0 * static_cast<double>(minority) / 6;
+    for (uint32_t k = 0; k < world.layout.count(); ++k) {
+      for (PeerId id = 1; id <= 6; ++id) {
+        EXPECT_LE(audit.WeightedSteps(k, id), world.step / 6.0 + 0.05) << id;
+        EXPECT_GE(audit.WeightedSteps(k, id), world.step / 6.0 - lost_max) << id;
+      }
+    }
+  }
+}
+
+// This is how a model comes to hold more training than the run has had steps. An owner that is cut
+// off gives its own steps the weight 1. If the others make no step of that segment meanwhile, they
+// have no branch to merge. Their training of the same steps then enters on top, at 1/n each.
+TEST(SimGlobalBooks, ALoneOwnersStepsWeighFullyIfTheOthersWaitForIt) {
+  constexpr double kCutSteps = 20;  // 4 s, which is too short for the others to replace the owner
+  GlobalWorld world(4, TestSeed(), 2048);
+  Audit audit(&world);
+  world.RunFor(10);
+  const PeerId owner = world.replicas.at(1).protocol.context().membership.owners()[0];
+  GlobalWorld::Replica& lone = world.replicas.at(owner);
+  lone.side = 1;
+  world.ShowMembership(&lone);
+  world.RunFor(kCutSteps * GlobalWorld::kTicksOfStep * GlobalWorld::kTick);
+  lone.side = 0;
+  world.ShowMembership(&lone);
+  world.RunFor(20);
+  audit.Close();
+  for (PeerId id = 1; id <= 4; ++id) {
+    const double surplus = audit.WeightedSteps(0, id) - world.step / 4.0;
+    // The update that spans each end of the cut has up to three steps.
+    EXPECT_NEAR(surplus, id == owner ? 0.75 * kCutSteps : 0, id == owner ? 3 : 0.05) << id;
   }
 }
 

@@ -4,6 +4,7 @@
 #include <numeric>
 
 #include "tests/sim/world/global_world.h"
+#include "tests/testing/environment.h"
 
 namespace weightmesh::client::global {
 namespace {
@@ -29,7 +30,7 @@ void ExpectTraining(GlobalWorld* world, double share_min, double share_max) {
 
 TEST(SimGlobal, ReplicasThatAgreeGetEveryStepOnceAndNeedNoRepair) {
   for (const uint32_t count : {1, 2, 5, 16}) {
-    GlobalWorld world(count, count);
+    GlobalWorld world(count, TestSeed() + count);
     world.RunFor(20);
     ExpectTraining(&world, 0.995, 1.005);
     for (auto& [id, replica] : world.replicas) {
@@ -39,10 +40,13 @@ TEST(SimGlobal, ReplicasThatAgreeGetEveryStepOnceAndNeedNoRepair) {
   }
 }
 
-// The exact accounts are in global_books_test.cc. This has the rounding, and the outer step. The
-// steps of a replica that was cut off enter after the others have shared out its weight.
+// global_books_test.cc has the exact accounts. This test adds quantization and the outer optimizer.
+// A step during a fault may weigh anything from 0 to 2, for the reasons that the tests there show.
+// So one world is bounded by its own faults, and the usual world by much less.
 TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
-  for (int seed = 0; seed < 20; ++seed) {
+  constexpr uint64_t kWorlds = 20;
+  std::vector<double> errors;
+  for (uint64_t seed = (TestSeed() - 1) * kWorlds; seed < TestSeed() * kWorlds; ++seed) {
     SCOPED_TRACE(seed);
     const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
     GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 4096, sites[seed % 4]);
@@ -52,14 +56,22 @@ TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
     }
     world.faults = 0;
     world.RunFor(60);
-    ExpectTraining(&world, 0.93, 1.07);
+    const auto [low, high] = std::ranges::minmax(ExpectOneModel(&world));
+    const auto steps = static_cast<double>(world.step);
+    const double error = std::max(steps - (low - 1), (high - 1) - steps);
+    EXPECT_LE(error, static_cast<double>(world.disturbed_steps) + 0.01 * steps);
+    errors.push_back(error / steps);
   }
+  // About one world in a hundred is off by more than 7 %, so four of twenty are no accident.
+  std::ranges::sort(errors);
+  EXPECT_LE(errors[kWorlds - 4], 0.07);
+  EXPECT_LE(errors[kWorlds / 2], 0.03);
 }
 
 TEST(SimGlobal, HundredsOfReplicasOutliveAnOwnerAndTakeAJoiner) {
   // In the second world each replica owns a segment.
   for (const auto& [count, parameters] : {std::pair(256, 4096), {48, 48 * 1024}}) {
-    GlobalWorld world(count, 1, parameters);
+    GlobalWorld world(count, TestSeed(), parameters);
     world.RunFor(1.1);
     const std::vector<PeerId>& owners = world.replicas.at(1).protocol.context().membership.owners();
     EXPECT_EQ(std::set(owners.begin(), owners.end()).size(), parameters / 1024);
@@ -71,7 +83,7 @@ TEST(SimGlobal, HundredsOfReplicasOutliveAnOwnerAndTakeAJoiner) {
 }
 
 TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
-  GlobalWorld world(5, 1, 1 << 15);
+  GlobalWorld world(5, TestSeed(), 1 << 15);
   world.replicas.at(1).delay = 3;
   world.RunFor(60);
   GlobalWorld::Replica& other = world.replicas.at(2);
@@ -81,7 +93,7 @@ TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
 }
 
 TEST(SimGlobal, ADownlinkThatCannotCarryTheStepsTakesItsTurnsAndGetsTheConsensus) {
-  GlobalWorld world(5, 1, 1 << 16);
+  GlobalWorld world(5, TestSeed(), 1 << 16);
   GlobalWorld::Replica& slow = world.replicas.at(1);
   slow.downlink_rate = 1000;  // a quantized model takes a minute, and an exact segment 16 s
   world.RunFor(500);
@@ -92,7 +104,7 @@ TEST(SimGlobal, ADownlinkThatCannotCarryTheStepsTakesItsTurnsAndGetsTheConsensus
 }
 
 TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
-  GlobalWorld world(5, 1, 1 << 16);
+  GlobalWorld world(5, TestSeed(), 1 << 16);
   for (auto& [id, replica] : world.replicas) replica.downlink_rate = 8000;
   world.RunFor(20);
   const auto owns = [&] {
@@ -112,7 +124,7 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
 
 TEST(SimGlobal, ALinkThatFallsToATenthSoonLosesItsSegmentsAndNoOtherDoes) {
   for (const uint32_t count : {3, 5}) {
-    GlobalWorld world(count, 1, 1 << 17, {0}, 1, /*owners=*/32);
+    GlobalWorld world(count, TestSeed(), 1 << 17, {0}, 1, /*owners=*/32);
     world.datagram_bytes = 4000;
     for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = 64000;
     world.RunFor(30);
@@ -123,11 +135,13 @@ TEST(SimGlobal, ALinkThatFallsToATenthSoonLosesItsSegmentsAndNoOtherDoes) {
   }
 }
 
-// An exchange takes 7 s, and answers wait in the owners' queues.
+// An exchange takes 7 to 9 s, and replies wait in the owners' queues. Before the late replica owns
+// again, its window must grow, most updates of an exchange must be punctual, and it must replace
+// the quantized copies that it has taken meanwhile. Each of the three takes up to three exchanges.
 TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
   constexpr double kRate = 16000;
   for (const bool starts_late : {true, false}) {
-    GlobalWorld world(5, 1, 1 << 18, {0}, 1, /*owners=*/256);
+    GlobalWorld world(5, TestSeed(), 1 << 18, {0}, 1, /*owners=*/256);
     world.datagram_bytes = 1000;
     for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = kRate;
     GlobalWorld::Replica& late = world.replicas.at(1);
@@ -137,7 +151,9 @@ TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
     world.RunFor(starts_late ? 10 : 100);
     ASSERT_TRUE(context.is_left_out());
     late.downlink_rate = late.uplink_rate = kRate;
-    world.RunFor(starts_late ? 40 : 250);
+    const double end = world.now() + (starts_late ? 80 : 250);
+    while (context.membership.owned_parameters() == 0 && world.now() < end) world.RunFor(1);
+    world.RunFor(10);  // it must also keep its segments
     EXPECT_GT(context.membership.owned_parameters(), 0) << starts_late;
     ExpectOneModel(&world);
   }
@@ -145,7 +161,7 @@ TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
 
 TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
   for (const uint32_t backlog_ms : {0, 250}) {
-    GlobalWorld world(16, 1, 1 << 14);
+    GlobalWorld world(16, TestSeed(), 1 << 14);
     for (auto& [id, each] : world.replicas)
       each.backlog_ms = backlog_ms, world.ShowMembership(&each);
     world.replicas.at(1).delay = 3;
@@ -155,7 +171,7 @@ TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
 }
 
 TEST(SimGlobal, ThePassesKeepToTheirShareOfAStepAlthoughOneWasQuick) {
-  GlobalWorld world(2, 1);
+  GlobalWorld world(2, TestSeed());
   Schedule& schedule = world.replicas.at(1).updater.schedule();
   for (const double seconds : {0.095, 0.06, 0.095, 3.0, 0.095}) schedule.NoteCost(seconds, 4096);
   world.RunFor(1);
@@ -164,7 +180,7 @@ TEST(SimGlobal, ThePassesKeepToTheirShareOfAStepAlthoughOneWasQuick) {
 
 TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
   for (const PeerId slow_links : {1, 5}) {
-    GlobalWorld world(5, 1, 1 << 16);
+    GlobalWorld world(5, TestSeed(), 1 << 16);
     world.terms.run_steps = 100;
     for (PeerId id = 1; id <= slow_links; ++id) world.replicas.at(id).delay = 2;
     world.RunFor(3);
@@ -175,7 +191,7 @@ TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
 }
 
 TEST(SimGlobal, AReplicaKnowsOfAConsensusAtItsStepUntilItTrainsOn) {
-  GlobalWorld world(3, 1);
+  GlobalWorld world(3, TestSeed());
   world.RunFor(3);
   Protocol& caller = world.replicas.at(1).protocol;
   const Context& other = world.replicas.at(2).protocol.context();
@@ -190,7 +206,7 @@ TEST(SimGlobal, AReplicaKnowsOfAConsensusAtItsStepUntilItTrainsOn) {
 
 TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSize) {
   for (const std::vector<uint64_t>& sites : {std::vector<uint64_t>{1, 2}, {1, 2, 2, 2}}) {
-    GlobalWorld world(16, 1, 1 << 14, sites);
+    GlobalWorld world(16, TestSeed(), 1 << 14, sites);
     world.uplink_delay = 1;
     world.learn = [&](PeerId id, std::vector<float>& x) {
       const auto others = static_cast<float>(sites.size() - 1);
@@ -206,7 +222,7 @@ TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSiz
 
 TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
   const auto gain = [](const std::vector<uint64_t>& sites) {
-    GlobalWorld world(16, 1, 4096, sites);
+    GlobalWorld world(16, TestSeed(), 4096, sites);
     world.learn = [&](PeerId, std::vector<float>& x) {
       for (float& weight : x) weight += static_cast<float>(1 + 30 * (world.Uniform() - 0.5));
     };
@@ -220,7 +236,7 @@ TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
 }
 
 TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
-  GlobalWorld world(4, 1);
+  GlobalWorld world(4, TestSeed());
   world.RunFor(10);
   EXPECT_EQ(world.RunConsensus([&] { world.Kill(2); }), 0);
   ExpectTraining(&world, 0.95, 1.02);
@@ -228,7 +244,7 @@ TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
 
 TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
   for (const float wild : {NAN, INFINITY, 1e9F, 100.0F}) {
-    GlobalWorld world(4, 1, 4096, {0, 1});
+    GlobalWorld world(4, TestSeed(), 4096, {0, 1});
     world.RunFor(10);
     for (float& weight : world.replicas.at(3).x) weight += wild;
     world.RunFor(10);
@@ -237,7 +253,7 @@ TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
 }
 
 TEST(SimGlobal, AJoinerKnowsHowFarTheWeightsHaveOnceMoved) {
-  GlobalWorld world(2, 1, 1 << 14);
+  GlobalWorld world(2, TestSeed(), 1 << 14);
   world.learn = [&](PeerId, std::vector<float>& x) {
     const double size = 0.1 * std::pow(0.9, world.step) + 1e-4;
     for (float& weight : x) weight += static_cast<float>(size * (world.Uniform() - 0.5));

@@ -6,6 +6,7 @@
 
 #include "tests/sim/linked_mesh.h"
 #include "tests/sim/trainers/mail_trainer.h"
+#include "tests/testing/environment.h"
 
 namespace weightmesh::sim::mail_test {
 namespace {
@@ -24,6 +25,7 @@ SimOptions Machines(uint32_t count) {
   options.run.counts_steps = options.copies_first = true;
   options.run.settings = kGlobalSettings;
   options.step = absl::Seconds(1);
+  options.seed = TestSeed();
   return options;
 }
 
@@ -47,22 +49,24 @@ struct Post {
   ~Post() { EXPECT_EQ(sim.Audit(), ""); }
 
   // Returns the mean delay of a call's packet from the first node to the last.
-  absl::Duration Measure() {
+  absl::Duration Measure(int seconds = kSeconds) {
+    measured_seconds = seconds;
     for (MailTrainer& box : boxes) box.bytes_from().clear();
     absl::Duration delays;
-    for (int k = 0; k < 10 * kSeconds; ++k) {
+    for (int k = 0; k < 10 * seconds; ++k) {
       sim.RunFor(absl::Milliseconds(100));
       delays += sim.network().PacketDelay(0, sim.nodes() - 1);
     }
-    return delays / (10 * kSeconds);
+    return delays / (10 * seconds);
   }
   // Of that time, as a multiple of kRate: from one box to those from `first` to `last`.
   double Rate(size_t from, size_t first, size_t last) {
     uint64_t bytes = 0;
     for (size_t k = first; k <= last; ++k) bytes += boxes[k].bytes_from()[boxes[from].id()];
-    return static_cast<double>(bytes) / kSeconds / kRate;
+    return static_cast<double>(bytes) / measured_seconds / kRate;
   }
 
+  int measured_seconds = kSeconds;
   Warnings warnings;
   Simulator sim;
   std::deque<MailTrainer> boxes;
@@ -107,7 +111,8 @@ TEST(SimMail, ASlowLinkHoldsNoOtherUp) {
   SimOptions options = Machines(8);
   options.links[0] = LinkOf(kRate / 10);
   Post post(options);
-  post.Measure();
+  // Over 10 s a sender's rate varies by chance between 0.77 and 0.92, around a mean of 0.85.
+  post.Measure(/*seconds=*/60);
   for (size_t k = 1; k < 8; ++k) {
     EXPECT_GT(post.Rate(k, 1, 7), 0.8);
     EXPECT_GT(post.Rate(k, 0, 0), 0.05 / 7);

@@ -19,6 +19,8 @@ namespace weightmesh::client::global {
 struct GlobalWorld {
   static constexpr double kTick = 0.05;
   static constexpr uint64_t kTicksOfStep = 4;
+  // After a fault the replicas hear of it within 2 s, and give up on a missing update within 3 s.
+  static constexpr double kRecoverySeconds = 5;
 
   struct Replica {
     Replica(const Layout* layout, PeerId id, Coder* coder)
@@ -81,6 +83,16 @@ struct GlobalWorld {
     for (auto& [id, replica] : replicas)
       replica.membership_at = std::min(replica.membership_at, now() + 2 * Uniform());
   }
+  // Puts the replicas up to `last` on one side, and the rest on the other; 0 ends the partition.
+  // It pauses the training until all have noticed, so that no update is under way meanwhile.
+  void PartitionAtRest(PeerId last) {
+    trains = false;
+    RunFor(2);
+    for (auto& [id, replica] : replicas) replica.side = id <= last ? 1 : 0;
+    for (auto& [id, replica] : replicas) ShowMembership(&replica);
+    RunFor(2);
+    trains = true;
+  }
   void ShowMembership(Replica* to) {
     std::vector<mail::Member> members;
     for (const auto& [id, other] : replicas) {
@@ -96,7 +108,10 @@ struct GlobalWorld {
 
   void RunFor(double seconds) {
     for (const double end = now() + seconds; now() < end;) {
-      if (++ticks % kTicksOfStep == 0 && trains) ++step;
+      if (++ticks % kTicksOfStep == 0 && trains) {
+        ++step;
+        disturbed_steps += now() <= disturbed_until ? 1 : 0;
+      }
       for (auto& [id, replica] : replicas) {
         if (now() >= replica.hangs_until) Run(id, replica);
       }
@@ -205,20 +220,26 @@ struct GlobalWorld {
   // One fault: a death, a join, a hang, a partition, or a network that loses datagrams.
   void Disturb() {
     const PeerId victim = Anyone();
+    const auto lasts = [this](double seconds) {
+      disturbed_until = std::max(disturbed_until, now() + seconds + kRecoverySeconds);
+      return seconds;
+    };
     const auto is_in = [](const auto& each) { return !each.second.is_joining; };
     switch (random() % 5) {
       case 0:
         if (std::ranges::count_if(replicas, is_in) > 2) Kill(victim);
+        lasts(0);
         break;
       case 1:
+        lasts(0);
         return Add(/*joins=*/true);
       case 2:
-        replicas.at(victim).hangs_until = now() + 15 * Uniform();
+        replicas.at(victim).hangs_until = now() + lasts(15 * Uniform());
         break;
       case 3:
         for (auto& [id, replica] : replicas) replica.side = Uniform() < 0.4 ? 1 : 0;
         Announce();
-        RunFor(15 * Uniform());
+        RunFor(lasts(15 * Uniform()));
         for (auto& [id, replica] : replicas) replica.side = 0;
         return Announce();
       default:
@@ -268,6 +289,10 @@ struct GlobalWorld {
   PeerId last_id = 0;
   uint64_t ticks = 0;
   uint64_t step = 0;
+  // The steps during a fault of Disturb and its recovery. Only these may weigh more or less than 1
+  // in the model: a hung replica adds nothing, and both sides of a partition may add a full mean.
+  uint64_t disturbed_steps = 0;
+  double disturbed_until = 0;
   StepInputs terms = {.step_seconds = kTicksOfStep * kTick};
   bool trains = true;
   double faults = 0;  // the chance of each, for a datagram
