@@ -1,5 +1,6 @@
-// Ends the round of a fragment, with the bits of client/src/weights/host_streamer.cc. Device code
-// for kernels.cu.
+// The CUDA kernels that end the sync round of one fragment of the model: they decode the peers'
+// values, average them, and apply the outer step. client/src/weights/streamer.h has the formulas,
+// and host_streamer.cc there gives the same bits on the CPU. Included by kernels.cu.
 #pragma once
 
 #include "cuda/block_checksum.h"

@@ -1,5 +1,6 @@
-// Publishes a fragment, with the bits of client/src/weights/host_streamer.cc. Device code for
-// kernels.cu.
+// The CUDA kernels that publish one fragment of the model: they measure its ranges, and quantize
+// the weights into the snapshot that peers read. client/src/weights/host_streamer.cc gives the same
+// bits on the CPU. Included by kernels.cu.
 //
 // The host chooses the headers of the ranges between MeasurePiece and the other two kernels.
 #pragma once

@@ -1,5 +1,6 @@
-// What the kernels for a run that streams share: access to their tables, and sums over the threads
-// of a range. Device code for kernels.cu.
+// Device functions that the kernels of stream_publish.h and stream_apply.h share. They find a
+// thread's part of a fragment in the tables, and sum values over the threads of one range. Included
+// by kernels.cu.
 #pragma once
 
 #include "cuda/device_language.h"

@@ -1,5 +1,7 @@
-// The passes of proto/update_passes.h on a GPU, with the same bits. A CUDA block works on a piece,
-// and each of its warps on one block of the code at a time.
+// The CUDA kernels of the global model: one encodes the difference between the trainer's weights
+// and the global model, and one applies outer steps. They give exactly the bits of the CPU
+// reference in proto/update_passes.h. One CUDA block works on one piece of a segment, and each of
+// its warps on one quantization block at a time.
 #pragma once
 
 #include "cuda/device_language.h"

@@ -1,5 +1,6 @@
-// Census: how much of its run a model holds. JudgeModel alone decides whether that is the run's
-// model; the daemon and the library only count.
+// Census: how many of a run's replicas share a model. After a partition or a partial consensus,
+// only the model of at least half of them counts as the run's. The daemon and the library only
+// count, and JudgeModel alone decides.
 #pragma once
 
 #include <cstdint>

@@ -39,8 +39,8 @@ constexpr size_t kValueBytesMax = 17 << 20;
 constexpr size_t kGatherBytesMax = 16 * kValueBytesMax;
 
 enum class Purpose : uint64_t {
-  kAverage = 0,  // one machine wants to average the weights, and the others must take part
-  kScript = 1,  // a collective of the script, which all machines call in the same order
+  kAverage = 0,    // one machine wants to average the weights, and the others must take part
+  kScript = 1,     // a collective of the script, which all machines call in the same order
   kJoinState = 2,  // a late machine gets the others' position in the training loop
 };
 
@@ -60,14 +60,14 @@ struct Key {
 // A machine's identity, and how far its script has come. The agent keeps a copy, so that it
 // survives a restart of the daemon. Training step n begins at *barrier* n, counted from 1.
 struct MemberPosition {
-  uint64_t world = 0;        // a hash of the run's name
-  uint64_t id = 0;           // drawn by the agent; not 0
-  uint64_t connections = 0;  // how often the agent has connected to its daemon
-  uint64_t machines = 0;  // --nnodes
-  uint64_t ranks = 0;  // --nproc-per-node; 0: as on the other machines
+  uint64_t world = 0;          // a hash of the run's name
+  uint64_t id = 0;             // drawn by the agent; not 0
+  uint64_t connections = 0;    // how often the agent has connected to its daemon
+  uint64_t machines = 0;       // --nnodes
+  uint64_t ranks = 0;          // --nproc-per-node; 0: as on the other machines
   uint64_t node_rank = kNone;  // only a request while `generation` is 0
-  uint64_t generation = 0;  // the id of the machine that started this world; 0: no rank yet
-  uint64_t tenure = 0;  // if two machines have one node rank, the higher tenure keeps it
+  uint64_t generation = 0;     // the id of the machine that started this world; 0: no rank yet
+  uint64_t tenure = 0;         // if two machines have one node rank, the higher tenure keeps it
   uint64_t first_barrier = 0;  // where a late machine begins; kNone until it is ready to train
   uint64_t count = 0;          // of the script's collectives
   uint64_t step = 0;
@@ -83,12 +83,12 @@ struct MemberPosition {
 };
 
 enum class RequestType : uint64_t {
-  kEnter = 0,  // `value` is the machine's name. kGo gives a late machine the join info.
-  kBegin = 1,  // training begins. `value` is the join info; empty if nobody may join late.
+  kEnter = 0,    // `value` is the machine's name. kGo gives a late machine the join info.
+  kBegin = 1,    // training begins. `value` is the join info; empty if nobody may join late.
   kBarrier = 2,  // may the next step begin? `key` has the count and the step.
-  kGather = 3,  // kGo has the values, equal on all machines that reach each other
-  kPeek = 4,  // does not wait. The answer is kGatherFirst if another machine needs this one.
-  kJoin = 5,  // a late machine is ready. kGo has the key and the values of its kJoinState.
+  kGather = 3,   // kGo has the values, equal on all machines that reach each other
+  kPeek = 4,     // does not wait. The answer is kGatherFirst if another machine needs this one.
+  kJoin = 5,     // a late machine is ready. kGo has the key and the values of its kJoinState.
   kFinish = 6,   // the script has ended. Waits for the machines that end at the same step.
 };
 
@@ -99,14 +99,14 @@ struct RequestOptions {
   uint64_t source = kNone;  // for a broadcast: the node rank whose value is required
   uint64_t step_us = 0;     // the usual time of a step, without waits
   uint64_t timeout_ms = 0;  // how long the others wait for this script; 0: forever
-  uint64_t restarts = 0;  // for kBegin without join info; if not 0, the loop is restartable
+  uint64_t restarts = 0;    // for kBegin without join info; if not 0, the loop is restartable
   // The step of the script's last checkpoint, or 0. With kEnter: of the checkpoint on this machine.
   uint64_t saved_step = 0;
 };
 
 struct Request {
   RequestOptions options = {};
-  MemberPosition position = {};  // for kEnter: as in the last answer
+  MemberPosition position = {};        // for kEnter: as in the last answer
   std::vector<uint32_t> present = {};  // likewise
   std::string value = {};
 };
@@ -114,9 +114,9 @@ struct Request {
 enum class AnswerType : uint64_t {
   kGo = 0,
   kGatherFirst = 1,  // take part in the gather `key`, and then repeat the request
-  kNotice = 2,  // `text` is a message for the user, and the request stays open
-  kRefused = 3,  // `text` says why the request has failed
-  kExcluded = 4,  // likewise, and starting this machine again would not help
+  kNotice = 2,       // `text` is a message for the user, and the request stays open
+  kRefused = 3,      // `text` says why the request has failed
+  kExcluded = 4,     // likewise, and starting this machine again would not help
 };
 
 struct Answer {

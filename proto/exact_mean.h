@@ -1,5 +1,7 @@
-// What a trainer and its daemon tell each other about the exact mean of a consensus
-// (daemon/core/consensus/exact_agreement.h), as words of the control page.
+// How a trainer and its daemon coordinate the exact mean of a consensus
+// (daemon/core/consensus/exact_agreement.h). Each struct here is packed into one word of the
+// control page in shared memory. A *meeting* is the trainer's command kMeet, by which it asks
+// before each round whether the replicas have agreed.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,6 @@
-// How the settings of a run say that it keeps a global model. The options and the RunConfig of
-// earlier releases have no field for that.
+// Marks a run that keeps a global model (local_steps="auto"), by a fixed text at the start of its
+// settings. Daemons refuse a replica whose settings differ, so the text also keeps incompatible
+// libraries apart. A new field would not do that, since earlier releases would ignore it.
 #pragma once
 
 #include <string_view>

@@ -17,8 +17,8 @@ inline InvariantHandler invariant_handler = nullptr;
 
 }  // namespace weightmesh
 
-#define WEIGHTMESH_INVARIANT(condition)                                    \
-  do {                                                                     \
-    if (::weightmesh::invariant_handler != nullptr && !(condition))        \
-      ::weightmesh::invariant_handler(__FILE__, __LINE__, #condition);     \
+#define WEIGHTMESH_INVARIANT(condition)                                \
+  do {                                                                 \
+    if (::weightmesh::invariant_handler != nullptr && !(condition))    \
+      ::weightmesh::invariant_handler(__FILE__, __LINE__, #condition); \
   } while (false)

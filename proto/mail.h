@@ -21,6 +21,7 @@
 
 namespace weightmesh::mail {
 
+// Three slots for each of 4096 replicas. With the next limit, this bounds a mailbox's memory.
 constexpr uint32_t kSlotsMax = 3 * 4096;
 constexpr uint32_t kSlotBytesMax = 1 << 20;
 constexpr uint32_t kNotesMax = 1024;  // in one message

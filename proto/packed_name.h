@@ -9,7 +9,7 @@
 
 namespace weightmesh {
 
-constexpr size_t kPackedNameWords = 5;
+constexpr size_t kPackedNameWords = 5;  // fixed by the layout of the control page
 using PackedName = std::array<uint64_t, kPackedNameWords>;  // all 0: none
 
 // A long name loses its middle, because hosts differ at the beginning and ranks at the end.

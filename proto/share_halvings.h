@@ -1,5 +1,6 @@
-// A replica on a slow link takes part in a smaller *share* of the exchanges: one in 2^halvings.
-// Plain data.
+// A replica on a slow link takes part in only one of 2^halvings gossip exchanges, which is its
+// *share*. The daemon tells the trainer these numbers with each pull, because the mixing depends on
+// them. Plain data.
 #pragma once
 
 #include <cstdint>

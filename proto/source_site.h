@@ -1,4 +1,6 @@
-// SourceSite: where the source of a pull is, as seen from its reader; plain data.
+// SourceSite: whether a pulled segment comes from the reader's own site, the group of machines that
+// share an uplink. The trainer needs to know, because replicas in other sites drift further apart.
+// Plain data.
 #pragma once
 
 #include <cstdint>

@@ -18,6 +18,7 @@
 
 namespace weightmesh::steering {
 
+// These limits bound a trainer's report, whose texts then travel in the daemons' syncs.
 constexpr size_t kPathBytesMax = 1024;
 constexpr size_t kErrorBytesMax = 512;
 constexpr size_t kReportBytesMax = 4096;

@@ -9,7 +9,9 @@
 
 namespace weightmesh {
 
+// Higher steps from a peer are refused, so that sums and small multiples of steps cannot overflow.
 constexpr uint64_t kStepMax = uint64_t{1} << 61;
+// The number of max-registers (client/src/course/max_registers.h), fixed by the wire format.
 constexpr size_t kMarks = 6;
 // Of RunConfig.settings.
 constexpr size_t kSettingsBytesMax = 255;

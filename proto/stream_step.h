@@ -52,6 +52,8 @@ struct StreamPart {
   uint32_t first_sample;  // among those of the fragment
 };
 
+// How many values of a tensor the outer step's checks look at. They are copied from the GPU in
+// every round.
 constexpr uint32_t kPartSamplesMax = 512;
 
 WEIGHTMESH_ANYWHERE uint32_t SamplesOf(uint64_t parameters) {

@@ -26,6 +26,8 @@ namespace weightmesh::transfer {
 
 constexpr uint32_t kPartsMax = 4096;  // besides the manifest
 constexpr uint64_t kPartBytesMax = uint64_t{1} << 48;
+// A chunk is the unit of verification and repetition. Smaller ones cost more messages, and larger
+// ones lose more when a link breaks.
 constexpr uint32_t kChunkBytes = 128 << 10;
 constexpr uint32_t kChunkChecksumBytes = 8;
 constexpr uint64_t kSlotBytes = kChunkBytes + 64;

@@ -17,6 +17,8 @@
 
 namespace weightmesh::update_code {
 
+// The values that share one scale. With 2 bits, that scale adds 6 % to their size. A larger block
+// would let one outlier coarsen more values.
 constexpr uint32_t kBlock = 128;
 constexpr uint32_t kPieceMax = 1 << 16;   // values
 constexpr uint32_t kPruned = 0x80000000;  // -0

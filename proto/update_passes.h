@@ -46,6 +46,7 @@ struct EncodePass {
   uint32_t bits;
 };
 
+// The most outer steps that one pass applies. If more are pending, they are summed first.
 constexpr uint32_t kStepsAtOnce = 6;
 constexpr uint32_t kPassThreads = 128;  // of a GPU, for one piece
 

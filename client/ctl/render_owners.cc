@@ -1,4 +1,5 @@
-// Who owns how much of a global model, as text.
+// Renders weightmeshctl's table of a global model's owners: how much of the model each replica
+// owns, and how its updates fare.
 #include <functional>
 #include <string>
 

@@ -1,4 +1,5 @@
-// The progress of runs, and the traffic between daemons, as text.
+// Renders the progress of each run for weightmeshctl: a headline with the step and speed, what
+// limits the run, and a table of its machines. It also renders the traffic between daemons.
 #include <algorithm>
 #include <string>
 

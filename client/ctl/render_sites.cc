@@ -1,4 +1,5 @@
-// The sites of a topology, and the bytes between them, as text.
+// Renders weightmeshctl's table of sites, the groups of machines that share an uplink, with the
+// bytes that have crossed between them.
 #include <cstdint>
 #include <map>
 #include <set>

@@ -1,4 +1,6 @@
-// Makes the certificate of an authority whose key is given.
+// Builds a self-signed certificate authority whose Ed25519 key is a secret from a file
+// (secret_authority.h). Its name is derived from the public key, so that all machines with that
+// secret issue certificates that the others accept.
 #include "client/ctl/secret_authority.h"
 
 #include <openssl/crypto.h>

@@ -1,4 +1,5 @@
-// AuthorityOfSecret: the same authority on every machine that knows one secret.
+// Derives a TLS certificate authority from a shared secret. Every machine that knows the secret,
+// such as a job's token, gets the same authority, so no certificate has to be copied between them.
 #pragma once
 
 #include <string>

@@ -1,4 +1,5 @@
-// One call for each command, and its answer as text.
+// Implements weightmeshctl's commands checkpoint, stop, evict, admit and undrain (steer.h). Each
+// makes one gRPC call to the daemon, and renders the answer for each replica or machine as text.
 #include "client/ctl/steer.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// The AdamW step.
+// The AdamW optimizer of the example trainer (adamw.h): bias-corrected moments, with the weight
+// decay applied separately from the gradient.
 #include "client/examples/adamw.h"
 
 #include <cmath>

@@ -1,4 +1,5 @@
-// A record of a later release may be longer, so the file has it with its own size.
+// Writes and reads the example trainer's checkpoint file (checkpoint.h). The library's
+// weightmesh_record is stored with its size, because a later release may make it longer.
 #include "client/examples/checkpoint.h"
 
 #include <algorithm>

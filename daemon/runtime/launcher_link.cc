@@ -1,4 +1,6 @@
-// Packets of JSON on standard input.
+// The daemon's side of its link to `weightmesh run` (launcher_link.h). Standard input is a packet
+// socket, and each packet is one protobuf message as JSON. When the socket closes, the launcher has
+// ended and the daemon leaves.
 #include "daemon/runtime/launcher_link.h"
 
 #include <google/protobuf/util/json_util.h>
@@ -17,6 +19,7 @@
 namespace weightmesh {
 namespace {
 
+// The receive buffer for one packet, which must hold the largest job record.
 constexpr size_t kLaunchBytesMax = size_t{256} << 10;
 
 absl::StatusOr<v1::Launch> ReadLaunch() {

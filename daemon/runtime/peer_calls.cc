@@ -1,4 +1,6 @@
-// Each call goes through the router, which gives it the address to dial.
+// Turns the core's actions, such as Sync and Probe, into gRPC calls to other daemons, and feeds
+// their results back as events (peer_calls.h). Each call goes through the Router, which supplies
+// the address to dial.
 #include "daemon/runtime/peer_calls.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// The counterpart of received_frame.cc.
+// Builds the wire frames (proto/wire.h) of a pull's request and answer from the core's types, for
+// all transports. received_frame.cc does the reverse.
 #include "daemon/transport/sent_frame.h"
 
 #include <algorithm>

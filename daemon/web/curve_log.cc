@@ -1,4 +1,6 @@
-// Adds samples to curves, and thins the curves.
+// Stores the curves of the daemon's live page, such as each local trainer's loss over the rounds
+// (curve_log.h). A full curve drops about half of its points, so it covers a run of any length in
+// fixed memory.
 #include "daemon/web/curve_log.h"
 
 #include <cmath>

@@ -17,7 +17,7 @@ namespace weightmesh {
 // One number of one replica, over the rounds.
 class Curve {
  public:
-  static constexpr size_t kPointsMax = 256;
+  static constexpr size_t kPointsMax = 256;  // enough for a smooth chart
 
   struct Point {
     uint64_t round = 0;

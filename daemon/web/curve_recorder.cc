@@ -1,4 +1,6 @@
-// Samples enter the log in the source's callbacks, so they keep the order in which they were taken.
+// Samples the trainers' statistics for the curves of the live page, and serves them as JSON
+// (curve_recorder.h). Samples are added within the source's callbacks, so they keep the order in
+// which they were taken.
 #include "daemon/web/curve_recorder.h"
 
 #include <utility>

@@ -17,6 +17,7 @@ namespace weightmesh {
 
 class CurveRecorder {
  public:
+  // Each sample is a query to the core's thread, which fast rounds must not make in every step.
   static constexpr absl::Duration kSamplePauseMin = absl::Milliseconds(200);
 
   // `source` must outlive the recorder, and must not answer after the recorder's end.

@@ -1,4 +1,5 @@
-// Gauges of runs, and of this machine's part in them.
+// Writes the Prometheus gauges for each run's progress, and for this machine's part in it
+// (progress_metrics.h).
 #include "daemon/web/progress_metrics.h"
 
 #include <algorithm>

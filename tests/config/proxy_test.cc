@@ -1,4 +1,5 @@
-// The forms of https_proxy and no_proxy.
+// Tests how the daemon reads the variables https_proxy and no_proxy: which forms it accepts, which
+// addresses bypass the proxy, and that no error message shows a password.
 #include "daemon/control/channel/proxy.h"
 
 #include <gmock/gmock.h>

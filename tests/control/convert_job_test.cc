@@ -1,4 +1,5 @@
-// The job's record in a sync: whole if it is sound, and cut to its limits if it is not.
+// Tests the conversion of a launcher's job record to and from protobuf. A valid record must survive
+// unchanged, and an oversized one from a peer must be cut to its limits.
 #include "daemon/control/peer/convert_job.h"
 
 #include <gtest/gtest.h>

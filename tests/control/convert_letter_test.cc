@@ -1,4 +1,6 @@
-// Messages between members, as protocol buffers.
+// Tests the conversion of the messages of --ddp collectives to and from protobuf (v1::Letter, in
+// which a node rank is called a seat). Every field must survive, and impossible values from a peer
+// must be refused.
 #include "daemon/control/peer/convert_letter.h"
 
 #include <google/protobuf/text_format.h>

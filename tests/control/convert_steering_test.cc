@@ -1,4 +1,5 @@
-// A SteeringRecord on its way between daemons.
+// Tests the conversion to and from protobuf of a SteeringRecord, in which daemons pass on
+// operators' orders and evictions. It covers records from older daemons, and oversized ones.
 #include "daemon/control/peer/convert_steering.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,5 @@
-// StreamDaemon: the stream transport with the gRPC port and client that a daemon gives it.
+// StreamDaemon: a test fixture with just the parts of a daemon that the gRPC stream transport
+// needs, namely the transport, a gRPC server on a free port, and a client.
 #pragma once
 
 #include <atomic>

@@ -1,4 +1,5 @@
-// Runs the conformance suite on the stream in plaintext, and tests where its pipes go.
+// Runs the transports' conformance suite on the gRPC stream transport without TLS. Further tests
+// check that its streams reach only the intended daemon, also when the route changes.
 #include <gmock/gmock.h>
 
 #include "tests/control/stream_daemon.h"

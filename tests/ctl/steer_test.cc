@@ -1,4 +1,5 @@
-// The results of an operator's actions as text, and whether they count as complete.
+// Tests the text that weightmeshctl prints after `checkpoint`, `stop` and the commands on machines,
+// and whether each outcome counts as complete.
 #include "client/ctl/steer.h"
 
 #include <gmock/gmock.h>

@@ -1,4 +1,5 @@
-// Counts: the calls of one thread that would take time on a GPU. tests/python/gpus.py reads them.
+// Counts: how often a thread has made those calls of the mock CUDA driver that would take time on a
+// real GPU. Tests use the numbers in place of timings; tests/python/gpus.py reads them.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,5 @@
-// The Streamer for a GPU gives the bits of that for host memory: weights, s and slots.
+// Checks that the GPU kernels which publish and average a fragment of the model give exactly the
+// bits of the CPU: in the weights, in the outer optimizer's buffer, and in the published snapshot.
 #include <gtest/gtest.h>
 #include <sys/mman.h>
 #include <unistd.h>

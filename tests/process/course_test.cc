@@ -1,4 +1,6 @@
-// C++ trainers that follow a course, on one daemon. The trainers are threads of this process.
+// End-to-end tests of C++ trainers that let the library plan their syncs (weightmesh/course.h),
+// with one real daemon. They cover fixed and automatic local steps, a join and a resume. The
+// trainers are threads of this process.
 #include <gtest/gtest.h>
 
 #include <atomic>

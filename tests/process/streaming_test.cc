@@ -1,5 +1,5 @@
-// C++ trainers with fragments and every wire, on one daemon. The trainers are threads of this
-// process.
+// End-to-end tests of C++ trainers that sync their model in fragments, in every wire format, with
+// one real daemon. The trainers are threads of this process.
 #include <gtest/gtest.h>
 
 #include <atomic>

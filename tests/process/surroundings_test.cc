@@ -1,4 +1,6 @@
-// What a daemon inherits or runs out of: it works, or the trainer's message names the cause.
+// Starts real daemons in hostile surroundings, such as closed standard streams, a strict umask or
+// low resource limits. Each must either work, or fail so that the trainer's error message names the
+// cause.
 #include <arpa/inet.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>

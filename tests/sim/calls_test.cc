@@ -1,4 +1,6 @@
-// No pattern of consensuses costs training: seeded scripts in which a minority calls at random.
+// Checks in the simulator that no pattern of calls to weightmesh_consensus costs the run its
+// training. In each seeded script most replicas call it together, and a minority calls at random
+// steps.
 //
 // WEIGHTMESH_CALLS_SEEDS sets the number of scripts, and WEIGHTMESH_TEST_SEED the first seed.
 #include <gtest/gtest.h>

@@ -1,4 +1,6 @@
-// The members and collectives of `weightmesh run --ddp` in a simulated mesh.
+// Tests the daemons' side of `weightmesh run --ddp` (daemon/core/collective) in the simulator: node
+// ranks, step barriers, all-gathers and restarts. Scripted agents stand in for the machines. Those
+// that survive lost messages and deaths must get identical results.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -35,7 +37,7 @@ sim::SimOptions MeshOf(uint64_t nodes, uint64_t seed) {
   return options;
 }
 
-// Agent k wishes for member k. The last node is a spare one.
+// Agent k asks for node rank k. The last node is a spare one.
 struct Job {
   explicit Job(const Script& given, uint64_t seed = 1, uint32_t agents_of_node = 1)
       : script(given), sim(MeshOf(given.machines + 1, seed)) {
@@ -157,7 +159,7 @@ TEST(SimCollective, SurvivorsAgreeOnWhoWasAbsent) {
             seed);
     job.sim.Disorder(absl::Milliseconds(100), 0.1);
     job.RunTo(3);
-    // Each victim reaches only some machines in its last moments. Low members are the arbiters.
+    // Each victim reaches only some machines in its last moments. The low ranks are the arbiters.
     for (const uint64_t victim : {3 + random.Below(3), uint64_t{0}, uint64_t{1}}) {
       job.sim.control().Block([victim, deaf = random.Next()](uint32_t from, uint32_t to) {
         return from == victim && (deaf >> to & 1) != 0;

@@ -1,4 +1,5 @@
-// The start of a run as a copy of one founder's weights, also when founders die or data is damaged.
+// Tests in the simulator how the replicas that start a run (its *founders*) copy one founder's
+// initial weights. All must end with the same weights, also if founders die or data is damaged.
 #include <gtest/gtest.h>
 
 #include "tests/sim/linked_mesh.h"

@@ -1,4 +1,6 @@
-// A joiner of a global model trains first, and becomes exact later.
+// Tests a replica that joins a global model over a slow link, in virtual time
+// (world/global_world.h). It must start training from an 8-bit copy, become exact later, and never
+// bring its quantization error into the model.
 #include <gtest/gtest.h>
 
 #include "tests/sim/world/global_world.h"

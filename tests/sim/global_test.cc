@@ -1,4 +1,7 @@
-// The protocol of a global model on slow links, with sites, and in a consensus.
+// Tests the global model's protocol (client/src/global) in virtual time: with faults, slow links,
+// sites and consensuses. In most tests every replica adds 1 to each weight per step, so the final
+// weights show what share of the training has reached the model. world/global_world.h has the
+// simulation.
 #include <gtest/gtest.h>
 
 #include <numeric>

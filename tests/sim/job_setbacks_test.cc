@@ -1,4 +1,5 @@
-// Jobs of launchers: an operator stops one, or a machine has a mistake in its script.
+// Tests jobs of `weightmesh run` in the simulator when an operator stops them, or one machine's
+// script fails. A stop must reach every machine, and one machine's mistake must not end the others.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,5 @@
-// Jobs of launchers: machines come back, come too late, fail before the start, and begin next jobs.
+// Tests the life cycle of jobs of `weightmesh run` in the simulator: machines come back, arrive
+// after the end, fail before the start, or begin another job with the same token.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,5 @@
-// Models of any size over links of any rate and distance: the link decides, not a fixed time.
+// Checks in the simulator that models of any size train over links of any rate and latency with the
+// default settings. No fixed timeout may end a transfer that still makes progress.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

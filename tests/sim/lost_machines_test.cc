@@ -1,4 +1,5 @@
-// Machines that are gone get few calls in total, and one that comes back is still found.
+// Checks in the simulator that daemons spend only a bounded number of calls on machines that are
+// gone, and still find one that comes back.
 #include <gtest/gtest.h>
 
 #include <cstdint>

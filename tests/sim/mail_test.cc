@@ -1,4 +1,6 @@
-// Mailboxes in a simulated mesh, whose trainers send all that they can.
+// Tests in the simulator how daemons carry the datagrams of a global model (daemon/core/mail). The
+// trainers send as much as they can. The daemons must fill each link without long queues, and a
+// slow or hung receiver must not delay the others.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

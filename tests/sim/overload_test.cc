@@ -1,4 +1,5 @@
-// Daemons that get only a sliver of a processor form a mesh slowly, and hold nobody for dead.
+// Checks in the simulator that daemons with very little processor time still form a mesh, declare
+// no living node dead, and tell their own overload from a slow link.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,5 @@
-// Unequal links: a slow one takes a smaller share, the mean is kept, and nobody starves.
+// Tests gossip over unequal links in the simulator. A replica on a slow link must take part in
+// fewer exchanges (a smaller *share*), without changing the replicas' mean or being starved.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

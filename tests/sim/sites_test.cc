@@ -1,5 +1,6 @@
-// Sites behind shared uplinks: the bytes that cross them, and all that must not mistake the own
-// site for the whole run.
+// Tests gossip between sites, groups of machines behind a shared uplink, in the simulator. It
+// counts the bytes that cross the uplinks, and checks that timeouts and measurements do not mistake
+// the fast local site for the whole run.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,5 @@
-// An operator's checkpoint, stop, eviction and undrain, in virtual time.
+// Tests operators' commands in the simulator: checkpoint, stop, evict and undrain. Each must take
+// effect exactly once on every trainer, although calls between daemons are lost and repeated.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

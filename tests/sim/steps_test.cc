@@ -1,4 +1,5 @@
-// Runs that count steps: the most trained weights survive kills, restarts, partitions and pauses.
+// Checks in the simulator that a run which counts its steps keeps the most trained weights through
+// kills, restarts, partitions and pauses.
 #include <gtest/gtest.h>
 
 #include <algorithm>

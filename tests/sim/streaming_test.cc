@@ -1,4 +1,5 @@
-// Runs with fragments, over slow links and in virtual time.
+// Tests runs that sync one fragment of the model per round, over slow simulated links. Transfers
+// must overlap with the training, and every fragment must converge to the replicas' mean.
 #include <gtest/gtest.h>
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// Transfers in a simulated mesh. TransferTrainer checks every chunk and every success.
+// Tests in the simulator the exact copy of state from one trainer to others (daemon/core/transfer):
+// its speed, the bytes between sites, and its recovery from broken links. TransferTrainer verifies
+// every chunk.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,5 @@
-// Runs machine.sh.
+// Asks the script machine.sh whether this machine offers what a test needs, so that C++ and script
+// tests are skipped by the same rules (machine.h).
 #include "tests/testing/machine.h"
 
 #include <sys/wait.h>

@@ -1,4 +1,5 @@
-// StreamLinks on one thread, with pipes whose other end is the test itself.
+// A test fixture for the gRPC stream transport without gRPC. It runs StreamLinks on the test's
+// thread, with fake pipes through which the test reads and injects frames.
 #pragma once
 
 #include <deque>

@@ -1,4 +1,5 @@
-// How many pipes a reader takes on links of several kinds, in virtual time.
+// Tests in virtual time how many parallel gRPC streams (*pipes*) a daemon opens to one peer. The
+// number must grow while that raises the throughput, and stay at one on a near or slow link.
 #include "daemon/transport/stream/pipe_count.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,5 @@
-// The limits of the stream, against peers that do not read, dial too often, or send false pieces.
+// Tests the resource limits of the gRPC stream transport, against peers that do not read, open too
+// many streams, or send malformed pieces of a segment.
 #include <gtest/gtest.h>
 
 #include <algorithm>

@@ -1,4 +1,9 @@
-// The entry, a step and a consensus of a replica that follows a course.
+// Implements weightmesh_course_enter, _step and _consensus (course_calls.h), with which a C or C++
+// trainer lets the library plan its syncs.
+//
+// Each call describes what has happened as a weightmesh_event for the SyncPlanner, and runs the
+// rounds that the planner asks for. The planner's record is appended to this replica's blob, from
+// which joiners learn the run's state.
 #include "client/src/api/course_calls.h"
 
 #include <algorithm>
@@ -12,7 +17,8 @@
 namespace weightmesh::client {
 namespace {
 
-// The record in the blob is renewed at most this often. A join takes longer than that.
+// The record in the blob is renewed at most this often. A join takes longer anyway, and each
+// renewal costs a message to the daemon.
 constexpr std::chrono::milliseconds kRecordPause{500};
 
 // The end of a blob. A later release may have a longer record, so it is read from behind.

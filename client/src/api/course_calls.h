@@ -1,5 +1,7 @@
-// CourseCalls: the stages of a CourseDriver for a trainer in C or C++, on one Attachment.
-// Used by the handle's thread.
+// CourseCalls: implements the high-level calls of weightmesh/course.h for a trainer in C or C++.
+// With these the library decides by itself when to sync; that plan is called the *course*. This
+// class supplies the stages that a CourseDriver calls back, on one Attachment. Python has its own
+// stages. It runs on the trainer's thread.
 #pragma once
 
 #include <cstddef>
@@ -18,7 +20,8 @@ namespace weightmesh::client {
 Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
                    SyncPlanner* course, std::string* settings);
 
-// Cuts the record off a blob of another replica, if it has one. What is left is the trainer's.
+// A blob is the small state that a joiner gets from another replica. This cuts the planner's record
+// off its end, if it has one, and leaves the trainer's own bytes.
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes);
 
 // The methods are the functions of weightmesh/course.h that take a handle.

@@ -1,4 +1,6 @@
-// The functions of weightmesh/course.h that take no handle. No exception leaves them.
+// The C functions of weightmesh/course.h that work on a caller-owned weightmesh_course, which holds
+// a SyncPlanner: the state machine that decides when to sync. The Python package uses them. They
+// check the caller's structs, and let no exception escape.
 #include <algorithm>
 #include <array>
 #include <cstring>
@@ -20,6 +22,7 @@ namespace {
 
 // What a weightmesh_course holds.
 struct StoredCourse {
+  // Marks a weightmesh_course that weightmesh_course_init has filled.
   static constexpr uint64_t kBegun = 0x6e75676562206d77;
 
   uint64_t sign = kBegun;
@@ -95,7 +98,8 @@ Status SubmitEvent(const weightmesh_event* given, SyncPlanner* course, weightmes
   return status.ok() ? course->Handle(event, plan) : status;
 }
 
-// The stages of weightmesh_course_drive. It is in no call on the handle, so on_stage may make some.
+// Forwards the stages of weightmesh_course_drive to the caller's callback. No call on the handle is
+// in progress meanwhile, so the callback may make some.
 class StageCallbacks final : public CourseDriver::Trainer {
  public:
   StageCallbacks(SyncPlanner* course, weightmesh_plan* plan, weightmesh_drive* drive)

@@ -1,4 +1,5 @@
-// The functions that name a status and the release; any thread.
+// The C functions weightmesh_status_name and weightmesh_version, which return constant strings. Any
+// thread.
 #include "client/include/weightmesh/weightmesh.h"
 #include "client/src/base/version.h"
 

@@ -1,4 +1,7 @@
-// The functions of outer.h.
+// The C functions of weightmesh/outer.h. With fixed local steps and no fragments, Python applies
+// the outer optimizer itself. These functions give it the momentum and the limits for each tensor,
+// chosen by an OuterRule from a *sight*: a few samples of the tensor before and after the local
+// steps.
 #include <limits>
 #include <new>
 #include <string>

@@ -1,4 +1,5 @@
-// The one call on a handle that weightmesh_course_drive needs beyond those of weightmesh.h.
+// Lets weightmesh_course_drive tell a replica's handle where the training loop stands, which the
+// daemon shows to operators. The public C interface has no call for that.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,5 @@
-// The message of a call that has no handle to keep it. Any thread.
+// Error reporting for C functions that have no handle in which to store their message. It is kept
+// for the calling thread instead. Any thread.
 #pragma once
 
 #include "client/src/base/status.h"

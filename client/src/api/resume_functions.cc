@@ -1,4 +1,6 @@
-// The pure functions of weightmesh/resume.h. No exception leaves them.
+// The C functions of weightmesh/resume.h, which decide from whose checkpoint a job resumes. This
+// file only validates and copies the caller's structs; entry/start_choice.h has the rules. No
+// exception escapes.
 #include <algorithm>
 #include <new>
 #include <vector>

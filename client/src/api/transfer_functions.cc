@@ -1,4 +1,6 @@
-// The function of weightmesh/transfer.h. No exception leaves it.
+// Implements weightmesh_transfer_state (weightmesh/transfer.h), which copies exact bytes, such as
+// an optimizer's state, from one trainer to others. It validates the arguments, and runs a
+// Transfer. No exception escapes.
 #include <algorithm>
 #include <cstdio>
 #include <exception>
@@ -15,7 +17,8 @@ namespace {
 
 static_assert(WEIGHTMESH_PARTS_MAX == transfer::kPartsMax);
 
-// The others may have to prepare as many bytes before they come.
+// How long to wait for the other trainers. It grows with the size, because they may have to prepare
+// as many bytes first.
 uint64_t DefaultWaitMs(const Parts& parts) {
   const uint64_t megabytes = std::reduce(parts.sizes.begin(), parts.sizes.end()) / 1'000'000;
   return std::min(kRendezvousTimeout.count() * (1000 + megabytes) / 1000, kStartTimeoutMaxMs);

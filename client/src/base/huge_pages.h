@@ -10,7 +10,7 @@ namespace weightmesh::client {
 
 // So many zeros. Where the system has no huge pages, they are in ordinary ones.
 inline std::vector<float> ZerosInHugePages(size_t count) {
-  constexpr size_t kPageBytes = 2 << 20;
+  constexpr size_t kPageBytes = 2 << 20;  // a transparent huge page on x86-64
   std::vector<float> values;
   values.reserve(count);
   const size_t pages = count * sizeof(float) / kPageBytes;

@@ -1,4 +1,5 @@
-// Reads the affinity, and the quotas of both versions of cgroups.
+// Finds out how many background threads the trainer's process can afford (spare_cores.h), from its
+// CPU affinity and from the CPU quota of its container, in both cgroup v1 and v2.
 #include "client/src/base/spare_cores.h"
 
 #include <fcntl.h>

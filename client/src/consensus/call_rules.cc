@@ -1,4 +1,6 @@
-// The terms of a call, its result, and the words for that.
+// Turns a trainer's call of weightmesh_consensus into waiting rules for the daemon, and the
+// daemon's outcome into a status and a message for the user (call_rules.h). A consensus succeeds if
+// at least half of the run shares the resulting model.
 #include "client/src/consensus/call_rules.h"
 
 namespace weightmesh::client {

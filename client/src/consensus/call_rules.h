@@ -1,5 +1,6 @@
-// What a trainer asks of a consensus, and what the daemon's answer means for it. Pure, so the
-// simulator runs it, too.
+// The library's rules for a consensus, the call that gives all replicas one model: how long the
+// daemon should wait for the others, and what its answer means for the trainer. They have no clock
+// or I/O, so the simulator runs them, too.
 #pragma once
 
 #include <cstdint>
@@ -10,7 +11,7 @@
 
 namespace weightmesh::client {
 
-// Without a timeout a consensus ends this long after its last progress.
+// Without a timeout from the user, a consensus gives up this long after its last progress.
 inline constexpr uint64_t kConsensusIdleTimeoutMs = 60'000;
 
 struct Caller {
@@ -22,6 +23,7 @@ struct Caller {
   bool is_unchanged = false;
 };
 
+// How the daemon should wait for the other replicas on behalf of this caller.
 ConsensusWait TermsOf(const Caller& caller);
 
 // Whether the call is over, although the daemon has named no last round.

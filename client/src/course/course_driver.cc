@@ -1,4 +1,11 @@
-// The order of events and stages.
+// The order in which a replica's SyncPlanner gets its events and the trainer its callbacks
+// (course_driver.h). One round is:
+//
+//   stage PREPARE, event BEFORE_ROUND, stage EXCHANGE, event AFTER_ROUND,
+//   stage FOLLOW, event MEASURED, stage FINISH
+//
+// If the planner needs another replica's record for an event, the stage RECORD fetches it, and the
+// event is repeated.
 #include "client/src/course/course_driver.h"
 
 namespace weightmesh::client {

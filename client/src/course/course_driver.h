@@ -1,5 +1,7 @@
-// CourseDriver: gives a SyncPlanner an event, and goes through all that follows from it. C, Python
-// and the simulation differ only in what they do at each stage. It has no clock and no I/O.
+// CourseDriver: runs the loop around a SyncPlanner, which decides when a replica syncs. It gives
+// the planner one event, such as a training step, and then runs every round that is due. At each
+// *stage* of a round it calls back to the trainer's side. C, Python and the simulator differ only
+// in those callbacks. It has no clock or I/O.
 #pragma once
 
 #include "client/src/course/sync_planner.h"

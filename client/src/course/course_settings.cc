@@ -1,4 +1,5 @@
-// The checks of a course's options, and their text.
+// Validates the options for local steps and the outer optimizer (course_settings.h), and renders
+// them as a text. Daemons compare that text between replicas, and refuse one whose settings differ.
 #include "client/src/course/course_settings.h"
 
 #include <array>
@@ -12,10 +13,10 @@
 namespace weightmesh::client {
 namespace {
 
-// What "auto" gives the options that are 0. They only shape its empty rounds.
+// Defaults under local_steps="auto". They only shape the empty rounds that keep replicas in step.
 constexpr uint64_t kAutoFragments = 10;
 constexpr uint32_t kAutoPeers = 2;
-// No product of local steps overflows.
+// Small enough that products with step numbers cannot overflow.
 constexpr uint64_t kGivenLocalStepsMax = 1 << 24;
 constexpr uint64_t kCourseFragmentsMax = 256;
 

@@ -1,4 +1,5 @@
-// CourseSettings: the checked options of a course, the same on all replicas of a run. Pure.
+// CourseSettings: the validated options that decide when replicas sync, such as local_steps and the
+// outer optimizer's values. All replicas of a run must have the same.
 #pragma once
 
 #include <cstdint>

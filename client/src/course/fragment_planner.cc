@@ -1,4 +1,8 @@
-// The end of the warm-up phase, the sync interval, and the step of each round.
+// Plans the sync rounds of a run with fragments (fragment_planner.h).
+//
+// Each replica measures its *need*: how many steps one round's transfer takes. The largest need
+// sets the stride between rounds, on which all agree through an IntervalChoice. This file also
+// finds the end of the warm-up phase, from the last step at which the learning rate rose.
 #include "client/src/course/fragment_planner.h"
 
 #include <algorithm>
@@ -15,13 +19,15 @@ constexpr uint64_t kWarmUpPhaseSteps = 240;
 constexpr uint64_t kWarmUpPhaseFactor = 4;
 // A shorter step counts as this long, because its time is mostly noise.
 constexpr double kJudgedStepSeconds = 0.02;
-// The rounds of a global model only keep the replicas at one step. They are so rare that they take
-// little of the link, and that nobody waits for one.
+// The rounds of a global model carry no weights, and only keep the replicas at the same step. Their
+// stride is at least twice a round's duration, so that nobody waits for one, and at least a quarter
+// of the sync interval, so that they take little of the link.
 constexpr double kEmptyRoundRoom = 2;
 constexpr double kEmptyRoundsOfExchange = 4;
-// The first rounds of a replica are slow. The median of this many ignores one of them.
+// A need is reported only after this many measurements, whose median ignores one slow first round.
 constexpr uint64_t kNeedsMin = 3;
-// A joiner's step may jump up to its third round, and its learning rate with it.
+// A joiner's step may jump until its third round, and its learning rate with it. That is no
+// warm-up.
 constexpr uint64_t kRoundsOfJoin = 4;
 
 uint64_t DivideUp(uint64_t dividend, uint64_t divisor) {

@@ -1,4 +1,6 @@
-// FragmentPlanner: plans the next round of a run with fragments. Pure.
+// FragmentPlanner: decides the step of the next sync round in a run that sends the model in
+// fragments, one fragment per round. The *stride* is the number of steps between two rounds. It has
+// no clock or I/O. The run has two phases:
 //
 //   warm-up phase  Before WarmUpEnd(). There is no outer step, and the replicas choose their sync
 //                  interval together. Each rise of the learning rate moves the end.

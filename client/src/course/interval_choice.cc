@@ -1,4 +1,6 @@
-// The encoding of a choice, and the rule for the next one.
+// Packs the replicas' shared choice of a sync interval into one 64-bit word, and computes the next
+// interval from the slowest replica's report (interval_choice.h). Words are merged by taking the
+// maximum, so a later choice beats an earlier one, and a larger need beats a smaller one.
 #include "client/src/course/interval_choice.h"
 
 #include <algorithm>
@@ -7,27 +9,31 @@
 namespace weightmesh::client {
 namespace {
 
+// The stride before anything is measured.
 constexpr uint64_t kFirstStride = 3;
-// Time to measure three rounds.
+// A run that starts with a round in every step chooses after this many, when it has measured three.
 constexpr uint64_t kFirstMeasuringSteps = 4;
-// A choice holds for this many strides. Needs are reported in the last two before the lead.
+// A choice holds for this many strides, which must cover the reports and their Lead. Needs are
+// reported in the last kStridesOfReports before the lead.
 constexpr uint64_t kStridesHeld = 10;
 constexpr uint64_t kStridesOfReports = 2;
-// A stride grows when it has less room than the first factor, and shrinks to have the second.
+// The stride grows if it is less than the first factor times the need, and shrinks if it is more
+// than the second. The gap keeps noise from changing it at every choice.
 constexpr double kRoomMin = 1.05;
 constexpr double kRoomWanted = 1.2;
 
-// The word has the step, then twice the stride, then the report.
+// From the high bits down, the word has the step, twice the stride, and the need as a logarithmic
+// level.
 constexpr int kFieldBits = 12;
 constexpr uint64_t kFieldMax = (1 << kFieldBits) - 1;
 constexpr uint64_t kUntilMax = UINT64_MAX >> (2 * kFieldBits);
+// A need is stored as a level: 32 for each doubling, about 2 % apart, from 2^-10 steps upwards.
 constexpr uint64_t kLevelMax = 1023;
 constexpr double kNeedLevelsADoubling = 32;
 constexpr double kNeedMin = 0x1p-10;
 
-// The strides before a choice in which the needs spread. With two sources in a round, the longer
-// lead suffices for about 200 replicas. A replica that has missed a need follows when it receives
-// the choice.
+// How many strides a report needs to reach all replicas. With two sources per round, 8 suffice for
+// about 200 replicas. One that has missed a report follows when it receives the choice.
 uint64_t Lead(uint64_t replicas) { return replicas <= 4 ? 4 : 8; }
 
 }  // namespace

@@ -1,8 +1,10 @@
-// IntervalChoice: the sync interval of a run with fragments, chosen by all replicas together. Pure.
+// IntervalChoice: lets all replicas of a run with fragments agree on the *stride*, the steps
+// between two rounds, without a leader. It has no clock or I/O.
 //
-// The choice travels in one max-register: the step of the next choice, the interval that holds
-// until then, and the largest need that a replica has measured. Replicas report their needs some
-// rounds before that step. By then all have received the same, so all choose alike.
+// The choice is packed into one max-register (max_registers.h): the step of the next choice, the
+// stride until then, and the largest *need* reported so far. A need is the number of steps that a
+// replica's transfer takes. Replicas report theirs some rounds before that step. By then all have
+// the same word, so all compute the same next stride.
 #pragma once
 
 #include <cstdint>
@@ -13,7 +15,7 @@ namespace weightmesh::client {
 
 class IntervalChoice {
  public:
-  // The most steps from one round to the next.
+  // The longest stride. Steps and marks spread only with rounds, so a longer one would delay them.
   static constexpr uint64_t kStrideMax = 100;
 
   explicit IntervalChoice(uint64_t word);

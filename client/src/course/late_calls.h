@@ -1,4 +1,5 @@
-// LateCalls: recognizes a call that belongs to a consensus which the run has had already. Pure.
+// LateCalls: recognizes that a training loop calls for a consensus which the other replicas have
+// already had. A *turn* is one iteration of that loop. Pure.
 //
 // A loop with its own counter lags behind the run's step after a pause, or if it replays the epoch
 // in which it has joined. If its late call waited for the run's next consensus, the loop would stay

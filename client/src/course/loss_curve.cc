@@ -1,4 +1,6 @@
-// The rule for the end of the steep part.
+// Detects when the training loss has flattened, so that local steps can begin (loss_curve.h). It
+// compares the mean loss over the second half of all steps with that over the quarter before. When
+// the array of means is full, neighbors are merged and the window doubles.
 #include "client/src/course/loss_curve.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// LossCurve: detects from the training loss when its steep first part is over. Pure.
+// LossCurve: detects from the training loss when its steep first part is over. Local steps begin
+// only then, because replicas drift apart quickly before. It has no clock or I/O.
 #pragma once
 
 #include <array>
@@ -9,7 +10,7 @@
 
 namespace weightmesh::client {
 
-// Keeps the curve as the means of stretches of equal length.
+// Keeps the curve in bounded memory, as the means of windows of equal length.
 class LossCurve {
  public:
   // A flat loss may belong to a trained model, or to one that has not begun to learn. So it is as
@@ -33,7 +34,7 @@ class LossCurve {
   double first_ = 0;  // the mean of the first stretch
   std::array<double, WEIGHTMESH_LOSS_MEANS_MAX> means_ = {};
   size_t count_ = 0;
-  uint64_t stretch_ = 5;
+  uint64_t stretch_ = 5;  // the losses in one window
   // Of the stretch that is not full yet.
   double sum_ = 0;
   uint64_t summed_ = 0;

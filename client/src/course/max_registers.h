@@ -1,6 +1,6 @@
-// MaxRegisters: words that travel with the weights; the public interface calls them marks. Each
-// replica keeps the largest word that it has received, so the encoding decides which value wins.
-// Pure.
+// MaxRegisters: a few 64-bit words by which replicas agree on things without a leader. The words
+// travel with the weights, and each replica keeps the largest that it has received. So a word's
+// encoding decides which value wins. The public interface calls them *marks*. Pure.
 #pragma once
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// The time of a step as a level, and the search for the fastest replica.
+// Compares this replica's step time with the fastest replica's, and derives how many of the local
+// steps it should take (pace.h). A step time travels as a logarithmic level, inverted so that the
+// maximum of the replicas' words is the fastest.
 #include "client/src/course/pace.h"
 
 #include <algorithm>
@@ -14,7 +16,7 @@ constexpr double kStepSecondsMin = 0x1p-12;
 // The fastest replica may leave or slow down. So the search starts anew after this many exchanges
 // of the whole model.
 constexpr uint64_t kSearchExchanges = 8;
-// A smaller difference in speed is noise.
+// A smaller ratio of step times is noise, for which no replica should skip steps.
 constexpr double kSlowerMin = 1.2;
 
 }  // namespace

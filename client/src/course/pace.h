@@ -1,6 +1,8 @@
-// Pace: how many local steps a replica can take while the fastest replica takes all of them. Pure.
+// Pace: lets a slow replica take fewer local steps, so that the others need not wait for it. It is
+// for fixed local steps; StepPace does the same for "auto". It has no clock or I/O.
 //
-// Its max-register holds the number of a search for the fastest replica, and the best speed in it.
+// Replicas share the speed of the fastest one through a max-register (max_registers.h). The word
+// holds the number of the current *search* for the fastest replica, and the best speed in it.
 #pragma once
 
 #include <array>

@@ -1,4 +1,8 @@
-// The reasons to save, from the most urgent one down.
+// Decides at the end of a step, an epoch or a run whether the trainer averages the replicas, writes
+// a checkpoint, and then continues, exits or restarts. weightmesh/saving.h describes the inputs.
+//
+// The reasons are checked from the most urgent down: a signal, an operator's stop, Ctrl-C, the time
+// limit, a restart, an operator's checkpoint, and the periodic save.
 #include "client/src/course/save_policy.h"
 
 #include <algorithm>
@@ -11,7 +15,7 @@ namespace {
 
 using Facts = weightmesh_save_facts;
 
-// An upload shares the link with the syncs, so it may take one of this many equal parts of the
+// An upload shares the link with the syncs, so periodic writes may take at most a fifth of the
 // time.
 constexpr uint64_t kIntervalsPerWrite = 5;
 // After a failure, and before an evaluation that SIGKILL may cut short, at most this much training

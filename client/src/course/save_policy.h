@@ -1,4 +1,6 @@
-// When a trainer averages, saves and ends. Pure; weightmesh/saving.h states the rules.
+// The one policy for when a trainer averages, writes a checkpoint, and exits or restarts. It is a
+// pure function of the facts at a step's end. weightmesh/saving.h describes the facts and the
+// rules.
 #pragma once
 
 #include "client/include/weightmesh/saving.h"

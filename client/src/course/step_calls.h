@@ -1,5 +1,6 @@
-// StepCalls: with a global model every step has a call of the library, also between two rounds.
-// This is what the planner knows of those calls. Plain data.
+// StepCalls: the SyncPlanner's state for local_steps="auto". In that mode the trainer calls the
+// library after every step, to exchange segments of the global model, and only some of those calls
+// also end a round. Plain data.
 #pragma once
 
 #include <algorithm>
@@ -15,8 +16,8 @@ struct StepCalls {
     return speed * (a == 0 ? c : std::clamp(c, std::min(a, b), std::max(a, b)));
   }
 
-  bool is_due = false;
-  bool keeps_round = false;  // that call
+  bool is_due = false;       // the call of the current step has not been made yet
+  bool keeps_round = false;  // that call does not end the round
   double seconds = 0;        // of the training since the last round, before that call's step
   double speed = 1;          // the share of the run's steps that this replica takes
   uint64_t local_steps = 2;  // as measured

@@ -1,4 +1,6 @@
-// The searches for the fastest replica, and the steps that a slower one skips.
+// Measures how much slower this replica is than the fastest one, and turns that ratio into skipped
+// steps (step_pace.h). A *stride* is the number of steps between two rounds. A step time travels as
+// a logarithmic level, inverted so that the maximum of the replicas' words is the fastest.
 #include "client/src/course/step_pace.h"
 
 #include <algorithm>
@@ -14,10 +16,11 @@ namespace {
 constexpr uint64_t kStepLevels = 1024;
 constexpr double kStepLevelsADoubling = 32;
 constexpr double kShortestStepSeconds = 0x1p-12;
-// A smaller difference in speed is noise. The second holds for a replica's first steps.
+// A smaller ratio of step times is noise. Until a replica has many measurements, the second limit
+// applies.
 constexpr double kSlownessMin = 1.2;
 constexpr double kEarlySlownessMin = 2;
-// A slow replica skips a little more than it must, so that its noise holds nobody up.
+// A slow replica skips a little more than it must, so that its jitter delays nobody.
 constexpr double kSlownessMargin = 1.03;
 // A replica that has become slower waits for the next search, since the others may have, too. It
 // skips sooner if that wait would cost them more than this.
@@ -26,12 +29,12 @@ constexpr double kUnconfirmedSecondsMax = 6;
 constexpr uint64_t kSilentRoundsMax = 4;
 // The time of a shorter step is mostly noise, so it changes no stride and misses none.
 constexpr double kLongStepSeconds = 0.02;
-// The others can be two strides ahead before they wait. A longer step is put off until the stride
-// has grown, which takes at most so many rounds.
+// The others can be two strides ahead before they wait. A step that would take longer is postponed
+// until the stride has grown, but for at most kRoundsSatOutMax rounds.
 constexpr double kStridesAheadMax = 2;
 constexpr uint64_t kRoundsSatOutMax = 20;
 
-// One round to publish, and one for each doubling of the replicas that know.
+// One round to publish the word, and one for each doubling of the replicas that have it.
 uint64_t RoundsOfSearch(uint64_t replicas) {
   return std::bit_width(std::max<uint64_t>(replicas, 2));
 }

@@ -1,9 +1,10 @@
-// StepPace: for how many steps of the run a step of this replica stands, so that faster replicas
-// need not wait. It is for a global model, where each step is timed; Pace has only rounds. Pure.
+// StepPace: lets a slow replica skip steps of the run under local_steps="auto", so that faster ones
+// need not wait. If it is twice as slow, each of its steps counts as two. It has no clock or I/O.
 //
-// Its max-register holds the first step of a *search* for the fastest replica, and the best speed
-// in it. A search lasts only as many rounds as a register needs to spread. So replicas that all
-// become slower learn that before they skip.
+// Replicas share the speed of the fastest one through a max-register (max_registers.h). The word
+// holds the first step of the current *search* for the fastest replica, and the best speed in it. A
+// search lasts only as many rounds as a word needs to spread. So replicas that all slow down
+// together learn of that before any of them skips.
 #pragma once
 
 #include <cmath>

@@ -1,4 +1,5 @@
-// The estimate, and the test for a change.
+// Estimates the duration of a training step, ignoring pauses but following lasting changes of speed
+// (step_times.h). The estimate covers the steps since the last change, which FindChange detects.
 #include "client/src/course/step_times.h"
 
 #include <algorithm>
@@ -8,14 +9,16 @@
 namespace weightmesh::client {
 namespace {
 
-// The first estimate needs both of these, or kKept steps.
+// The first estimate needs this many steps and this much time, or else kKept steps. The first steps
+// of a script are slow and irregular.
 constexpr size_t kFirstEstimateSteps = 6;
 constexpr double kFirstEstimateSeconds = 0.4;
-// A change is at least so many steps in a row that all differ in one direction. Together they must
-// differ by these seconds, and by the time of as many steps.
+// A change of speed is a run of at least this many steps that are all slower, or all faster. Their
+// total difference must exceed both kChangeSeconds and the time of that many steps. Lower limits
+// would mistake an evaluation or a hiccup for a change.
 constexpr size_t kChangeSteps = 3;
 constexpr double kChangeSeconds = 2;
-// A smaller rise of the speed can wait for the estimate.
+// A speedup below this factor is not looked for. The running estimate follows it soon enough.
 constexpr double kFasterMin = 1.1;
 
 }  // namespace
@@ -41,7 +44,8 @@ double StepTimes::RecentLeast() const {
   return count_ < kChangeSteps ? 0 : std::min({seconds_[0], seconds_[1], seconds_[2]});
 }
 
-// A pause lies in only one half. One step between the halves is left out, so two in a row do, too.
+// Takes the smaller mean of two half-windows, so that a pause cannot inflate the estimate. The step
+// between the halves is left out, so two long steps in a row cannot affect both halves either.
 double StepTimes::Estimate(size_t steps) const {
   const auto mean = [this](size_t first, size_t end) {
     const double sum = std::reduce(seconds_.data() + first, seconds_.data() + end);
@@ -57,7 +61,8 @@ double StepTimes::SteadyMedian() const {
   return *middle;
 }
 
-// Some scripts take many short steps after a long one. So short steps are compared with the median.
+// Some scripts take many short steps after each long one. So a speedup is measured against the
+// median, and not against the mean.
 size_t StepTimes::FindChange() const {
   const bool may_be_faster =
       std::max({seconds_[0], seconds_[1], seconds_[2]}) * kFasterMin < usual_;

@@ -1,7 +1,8 @@
-// StepTimes: how long a replica's steps take at present, from the times of its last steps. Pure.
+// StepTimes: a robust estimate of how long a replica's training step takes, from its last steps.
 //
-// One or two long steps, such as an evaluation, are no change of speed, and neither is noise. After
-// a lasting change the earlier steps are forgotten, so the estimate follows within a few steps.
+// One or two long steps, such as an evaluation, do not change the estimate, and neither does noise.
+// After a lasting change of speed the earlier steps are forgotten, so it follows within a few
+// steps.
 #pragma once
 
 #include <array>
@@ -12,13 +13,15 @@ namespace weightmesh::client {
 
 class StepTimes {
  public:
+  // How many steps are remembered. More would average out more noise, but follow a gradual drift
+  // later.
   static constexpr size_t kKept = 60;
 
   void Add(double seconds);
 
-  // 0 until there are enough steps.
+  // The estimate in seconds, or 0 until there are enough steps.
   double Usual() const { return usual_; }
-  // The same, but a rise of the speed counts only slowly. Others measure themselves against this.
+  // Like Usual, but slow to believe a speedup. Other replicas compare themselves with this value.
   double Cautious() const;
   // The shortest of the last few steps. It follows a gradual slowdown sooner than Usual does.
   double RecentLeast() const;

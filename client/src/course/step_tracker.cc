@@ -1,4 +1,7 @@
-// How a replica follows the step of its run.
+// Updates a replica's step after each round, join and consensus (step_tracker.h). A replica that is
+// behind jumps to the run's step, but never past its loop's end or a consensus for which others
+// wait. A loop with its own counter does not see such jumps; Surplus and LateCalls compensate for
+// that.
 #include "client/src/course/step_tracker.h"
 
 #include <algorithm>
@@ -9,7 +12,7 @@ namespace weightmesh::client {
 // A joiner's first round is at most this many rounds away, whatever its daemon reports.
 constexpr uint64_t kRoundsBeforeMax = 4096;
 
-// A smaller surplus is not worth a notice.
+// The user is told about a loop's extra iterations only from this number on.
 constexpr uint64_t kToldSurplusMin = 16;
 
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {

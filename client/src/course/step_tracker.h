@@ -1,4 +1,5 @@
-// StepTracker: a replica's step, and what it knows of the run's rounds and consensuses. Pure.
+// StepTracker: keeps a replica's step counter in line with the rest of its run, across rounds,
+// joins and consensuses. It has no clock or I/O.
 //
 // A replica is in one of three states:
 //

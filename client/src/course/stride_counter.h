@@ -1,4 +1,5 @@
-// StrideCounter: counts a stride, the steps of the run from one round to the next. Pure.
+// StrideCounter: counts the steps of the run from one sync round to the next, which is a *stride*.
+// A slow replica takes only a share of them, so each of its own steps counts for several.
 #pragma once
 
 #include <algorithm>

@@ -1,10 +1,10 @@
-// Surplus: keeps a loop with its own counter from taking the step beyond the end of its run. Pure.
+// Surplus: keeps a loop such as `for i in range(400)` from running past the end of its run.
 //
 // A replica that has paused takes over the run's weights and step. Its loop does not know that, and
-// has as many more turns to go as the step has jumped: its *surplus*. Nobody has named the run's
-// length, so the replica counts on with the others until they stop. Then its step *stays* at
-// theirs, while the surplus lasts. So `for i in range(400)` ends at step 400, and a loop that reads
-// the step is not delayed.
+// still has as many extra iterations ahead as the step has jumped: the *surplus*. Nobody has
+// declared the run's length, so the replica counts on with the others until they stop. Its step
+// then stays at theirs while the surplus lasts. So that loop ends at step 400, and a loop that
+// reads the step is not delayed.
 #pragma once
 
 #include <algorithm>

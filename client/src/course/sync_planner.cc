@@ -1,4 +1,7 @@
-// Passes each event to the parts of the planner, and puts the plan together.
+// The state machine that decides when a replica syncs (sync_planner.h). Handle validates each event
+// of the training loop, passes it to the step tracker and the round planners, and returns the plan.
+// A *stride* is the number of steps between two rounds, and the *registers* are the words that
+// replicas share by taking the maximum (max_registers.h).
 #include "client/src/course/sync_planner.h"
 
 #include <algorithm>

@@ -1,9 +1,9 @@
-// SyncPlanner: when a round is due, how many steps a slow replica skips, and which outer step
-// holds. Events go in, and a plan comes out; weightmesh/course.h describes both. It has no
-// clock and no I/O, and is trivially copyable.
+// SyncPlanner: decides when a replica syncs, how many steps it skips if it is slow, and which outer
+// step applies. Events go in and a plan comes out; weightmesh/course.h describes both. It has no
+// clock or I/O, and is trivially copyable.
 //
-// StepTracker knows where the replica is. WholeModelPlanner or FragmentPlanner says how far away
-// the next round is. Each lists its states.
+// StepTracker knows the replica's step. WholeModelPlanner or FragmentPlanner computes how far away
+// the next round is.
 #pragma once
 
 #include <cstdint>

@@ -1,12 +1,14 @@
-// When local steps begin.
+// Decides when a run switches from syncing in every step to local steps (whole_model_planner.h).
+// Unless the user gives that step, each replica proposes one when its loss has flattened and its
+// learning rate has stopped rising. The earliest proposal wins.
 #include "client/src/course/whole_model_planner.h"
 
 #include <algorithm>
 
 namespace weightmesh::client {
 
-// A proposal to begin reaches twice as many replicas in each step. This is enough for the largest
-// run.
+// A proposal is for this many steps ahead. It reaches twice as many replicas in each step, so all
+// have it in time, even in the largest run.
 constexpr uint64_t kProposalLeadSteps = 24;
 
 std::optional<uint64_t> WholeModelPlanner::FirstLocalStep(const StepTracker& tracker) const {

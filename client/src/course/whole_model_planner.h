@@ -1,4 +1,5 @@
-// WholeModelPlanner: plans the next round of a run with local steps and without fragments. Pure.
+// WholeModelPlanner: decides the step of the next sync round in a run with fixed local steps that
+// sends the whole model at once. It has no clock or I/O. A run goes through these states:
 //
 //   watching  No first local step is known. Each step has a round. When the loss has flattened,
 //             the replica proposes that step.

@@ -1,5 +1,5 @@
-// CatchUp: a replica that joins pulls the newest snapshots of the others, and waits for its first
-// round. One for each try. Used by the handle's thread.
+// CatchUp: one attempt of a joining replica to copy the others' newest weights, and to wait for its
+// first round. It runs on the trainer's thread.
 #pragma once
 
 #include <cstdint>

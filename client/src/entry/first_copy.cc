@@ -1,4 +1,8 @@
-// The trainer's tasks at a start.
+// The trainer's side of equalizing the initial weights at a run's start (first_copy.h).
+//
+// The daemon assigns tasks through the control page. The winning trainer writes its weights into
+// the shared-memory arena, and the others verify and take the copy that their daemon has pulled. If
+// the arena is too small for the model, as with fragments, a Transfer moves the weights instead.
 #include "client/src/entry/first_copy.h"
 
 #include <algorithm>

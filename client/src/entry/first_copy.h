@@ -1,4 +1,5 @@
-// A founder's part in giving all founders equal weights. Used by the handle's thread.
+// Gives all replicas that start a run together (its *founders*) bitwise equal initial weights. The
+// daemons choose whose weights win; this is the trainer's side. It runs on the trainer's thread.
 #pragma once
 
 #include "client/src/link/wait_limit.h"

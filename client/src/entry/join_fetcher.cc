@@ -1,4 +1,6 @@
-// The tries of a joiner.
+// Fetches a joiner's state and exact weights by transfers from a running replica, the donor
+// (join_fetcher.h). A donor answers only at its next step and may die, so each fetch is retried
+// with the donor that the daemon names next, as retry_policy.h allows.
 #include "client/src/entry/join_fetcher.h"
 
 #include <algorithm>
@@ -11,6 +13,8 @@
 namespace weightmesh::client {
 namespace {
 
+// A state that was fetched for an interrupted join is reused for this long. An older one would no
+// longer fit the weights.
 constexpr std::chrono::seconds kStateAgeMax{60};
 
 }  // namespace

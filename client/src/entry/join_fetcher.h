@@ -1,6 +1,6 @@
-// JoinFetcher: gets from a donor what a replica that joins finds in no slot: the trainer's state,
-// and exact weights if the slots are rounded or hold a fragment. The daemon names the donor. Used
-// by the handle's thread.
+// JoinFetcher: fetches from another replica (the *donor*) what a joiner cannot get from ordinary
+// sync rounds: the trainer's state, and the exact weights if rounds carry only quantized values or
+// a fragment. The daemon names the donor. It runs on the trainer's thread.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// The tries of an entry and of a return.
+// Gets a replica into its run, and back in after it has lost its daemon (participation.h). A
+// replica either starts the run with the others (Found), or joins a running one and copies its
+// weights and state (Join). Failed attempts are repeated as retry_policy.h decides.
 #include "client/src/entry/participation.h"
 
 #include <algorithm>

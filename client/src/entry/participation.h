@@ -1,5 +1,5 @@
-// Participation: how a replica gets into its run, loses it, and gets back. retry_policy.h decides
-// when it tries. Used by the handle's thread.
+// Participation: the state machine by which a replica enters its run, loses its daemon, and
+// rejoins. retry_policy.h decides when it tries again. It runs on the trainer's thread.
 //
 //   kNew       Enter has not ended.
 //   kAttached  The session is open, and rounds() is not null. A daemon that dies or drains,

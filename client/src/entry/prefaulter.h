@@ -26,6 +26,7 @@ class Prefaulter {
   ~Prefaulter() { stops_ = true; }
 
  private:
+  // The memory is populated in pieces of this size, so that the destructor never waits long.
   static constexpr size_t kPieceBytes = 2 << 20;
   static constexpr int kPopulateWrite = 23;  // MADV_POPULATE_WRITE, which glibc 2.28 lacks
 

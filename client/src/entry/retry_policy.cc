@@ -1,4 +1,6 @@
-// The rule for each reason, and the function of retry.h.
+// Decides for each kind of failure whether a replica tries again to enter its run, and when
+// (retry_policy.h). It also exports that decision as the C function weightmesh_next_try, so that
+// Python follows the same policy.
 #include "client/src/entry/retry_policy.h"
 
 #include <algorithm>
@@ -13,8 +15,9 @@ namespace {
 using std::chrono::milliseconds;
 using std::chrono::seconds;
 
+// The pause between two quick attempts, which prevents a busy loop.
 constexpr milliseconds kShortPause{200};
-// A trainer may start a little before its daemon.
+// A trainer may start before its daemon, so it keeps trying for this long.
 constexpr seconds kDaemonTime{60};
 constexpr seconds kDaemonPause{1};
 // Within this time the daemons learn that a replica or a run of the same name is gone.
@@ -24,6 +27,8 @@ constexpr seconds kNewsTime{4};
 constexpr int kAlonePauseFactor = 10;
 constexpr seconds kAlonePauseMin{1};
 constexpr seconds kAlonePauseMax{10};
+// How often a start is repeated after losing a founder, and a join of a sharded replica whose
+// shards got weights of different steps. The limits turn a persistent fault into an error.
 constexpr uint64_t kStartsMax = 3;
 constexpr uint64_t kShardJoinsMax = 5;
 // A trainer of the Python package stores its first blob right after its entry.
@@ -31,6 +36,7 @@ constexpr seconds kBlobTime{10};
 // A donor answers in its next step, which may be long. So each try waits twice as long.
 constexpr seconds kDonorTimeoutMin{5};
 constexpr seconds kDonorTimeoutMax{120};
+// If quantized weights will do, a joiner gives up on the exact ones after this many attempts.
 constexpr uint64_t kTriesForExactMax = 2;
 
 milliseconds AlonePause(std::chrono::nanoseconds last_try) {
@@ -40,7 +46,7 @@ milliseconds AlonePause(std::chrono::nanoseconds last_try) {
 }
 
 milliseconds DonorTimeout(uint64_t failures) {
-  constexpr uint64_t kDoublingsMax = 16;
+  constexpr uint64_t kDoublingsMax = 16;  // prevents an overflow of the shift
   return std::min(kDonorTimeoutMin * (1 << std::min(failures, kDoublingsMax)), kDonorTimeoutMax);
 }
 

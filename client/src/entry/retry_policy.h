@@ -1,4 +1,5 @@
-// The one policy for all tries to get into a run: whether another one follows, and when. Pure.
+// The one policy for all attempts to enter or rejoin a run: whether to try again after a failure,
+// after what pause, and with what timeout. It is a pure function.
 #pragma once
 
 #include <chrono>

@@ -1,4 +1,7 @@
-// The choice of the job, and then of its best file.
+// Chooses the checkpoint from which a job resumes (start_choice.h). Each starting replica reports
+// what it holds, as a weightmesh_holder. ChooseStart first picks the job that the files point to,
+// or refuses if that is ambiguous. It then picks that job's most trained file, and marks the
+// replicas that must give up their own weights.
 #include "client/src/entry/start_choice.h"
 
 #include <algorithm>
@@ -10,13 +13,14 @@ namespace {
 using Holder = weightmesh_holder;
 using Holders = std::vector<const Holder*>;
 
-// A replica that was cut off steps faster, and learns less in a step. But it may also be the only
-// survivor, so its steps must count for something.
+// A replica that was cut off takes steps faster, and learns less from each. But it may also be the
+// only survivor, so its steps still count: this many of them as one that was shared with the run.
 constexpr uint64_t kLoneStepsPerSharedStep = 4;
 // The noise of 8-bit weights can exceed a whole fine-tuning. So they win only against an exact file
 // that lacks most of the training, such as that of a machine which was lost long ago.
 constexpr uint64_t kQuantizedStepsPerExactStep = 2;
 
+// The steps that count for that holder's weights.
 uint64_t Discounted(const Holder& one, uint64_t steps) {
   return one.is_quantized != 0 ? steps / kQuantizedStepsPerExactStep : steps;
 }
@@ -33,6 +37,7 @@ Holders Filter(Holders holders, Predicate holds) {
   return holders;
 }
 
+// Those that hold `what`. Weights of step 0 count as nothing.
 Holders Holding(const Holders& holders, weightmesh_holding what) {
   return Filter(holders, [what](const Holder& one) {
     return one.holds == what && (one.step > 0 || what == WEIGHTMESH_HOLDS_UNUSABLE);
@@ -43,24 +48,27 @@ Holders OfJob(const Holders& holders, uint64_t job) {
   return Filter(holders, [job](const Holder& one) { return one.job == job; });
 }
 
+// Whether one of them is on the job's first machine.
 bool HasFirst(const Holders& holders) {
   return std::ranges::any_of(holders, [](const Holder* one) { return one->is_first != 0; });
 }
 
+// Ranks the files of one job. The higher score has more training in it.
 std::pair<uint64_t, uint64_t> TrainingScore(const Holder* one) {
   const uint64_t shared = std::min(one->shared_step, one->step);
   return {Discounted(*one, kLoneStepsPerSharedStep * shared + (one->step - shared)), shared};
 }
 
-// A resume of release 0.5 or older has left no trace but a later file with a higher step.
+// Whether `files` may be earlier ones of the newest file's job. Releases up to 0.5 stored no job
+// id, so their resume has left no trace but a later file with a higher step.
 bool MayPrecede(const Holders& files, const Holder& newest) {
   return std::ranges::all_of(files, [&](const Holder* one) {
     return one->job_is_guessed != 0 && one->step < newest.step;
   });
 }
 
-// The files of the job at which all signs point; empty if there is none. REQUIRES: there are
-// `files`.
+// Returns the files of the job that has the newest file, or none if another job has more files, as
+// many, or the first machine's. REQUIRES: `files` is not empty.
 Holders Undisputed(const Holders& files, const Holders& unusable) {
   const Holder& newest = **std::ranges::max_element(files, {}, &Holder::saved_at_ms);
   Holders chosen = OfJob(files, newest.job);
@@ -76,7 +84,7 @@ Holders Undisputed(const Holders& files, const Holders& unusable) {
   return chosen;
 }
 
-// As Undisputed, but the run's own name settles a dispute.
+// As Undisputed, but files that carry this run's name settle a dispute.
 Holders FilesOfJob(const Holders& files, const Holders& unusable) {
   Holders undisputed = Undisputed(files, unusable);
   const Holders of_run = Filter(files, [](const Holder& one) { return one.is_of_run != 0; });
@@ -85,12 +93,16 @@ Holders FilesOfJob(const Holders& files, const Holders& unusable) {
   return OfJob(of_run, undisputed.front()->job).empty() ? Holders{} : undisputed;
 }
 
+// When this runs, the daemons have already given all founders the weights with the highest step,
+// `run_step`. If the choice differs from theirs, the founders must enter the run again.
 class Chooser {
  public:
   Chooser(std::span<const Holder> founders, uint64_t run_step) : run_step_(run_step) {
     for (const Holder& one : founders) all_.push_back(&one);
   }
 
+  // In order of precedence: a request to start over, weights that the script has loaded,
+  // checkpoints, damaged files, and files that the script has named.
   StartChoice Choose() const {
     const Holders asking = Filter(all_, [](const Holder& one) { return one.starts_over != 0; });
     if (!asking.empty()) return FollowRequest(asking);
@@ -123,7 +135,8 @@ class Chooser {
   }
 
  private:
-  // A request holds until a founder has a model of the job that has begun by it.
+  // --start-over holds until some founder has a model of the job that this request has begun. So
+  // repeating the same command resumes that job.
   StartChoice FollowRequest(const Holders& asking) const {
     const uint64_t request = asking.front()->starts_over;
     if (std::ranges::any_of(asking, [&](const auto* one) { return one->starts_over != request; })) {
@@ -144,6 +157,7 @@ class Chooser {
     return Filter(holders, [this](const Holder& one) { return one.entered_step == run_step_; });
   }
 
+  // Keeps the weights that the daemons have chosen.
   StartChoice FollowDaemons(const Holder* best) const {
     return Make(WEIGHTMESH_RESUME, best, [this](const Holder* one) {
       return one->holds == WEIGHTMESH_HOLDS_UNUSABLE || one->entered_step > run_step_ ||
@@ -151,6 +165,7 @@ class Chooser {
     });
   }
 
+  // Resumes from the best of `files`.
   StartChoice Resume(const Holders& files) const {
     const Holder* best = *std::ranges::max_element(files, {}, TrainingScore);
     const auto yields = [&](const Holder* one) {
@@ -163,7 +178,7 @@ class Chooser {
     return choice;
   }
 
-  // All but `givers` yield.
+  // Begins a new job from the weights of `givers`. All others give up theirs.
   StartChoice Begin(weightmesh_start_verdict verdict, const Holders& givers) const {
     StartChoice choice = Make(verdict, givers.empty() ? all_[0] : givers[0], [&](const auto* one) {
       return std::ranges::find(givers, one) == givers.end();

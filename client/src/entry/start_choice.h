@@ -1,9 +1,9 @@
-// Which job the founders of a run resume, and from whose file; pure. resume.h has the terms.
+// Decides which checkpoint a job resumes from, when the replicas that start it (its *founders*)
+// hold different files. weightmesh/resume.h defines the inputs and the verdicts.
 //
-// A wrong guess would train the wrong model, so files of several jobs are resumed only if every
-// sign points at one job. That job has the newest file, the most files, and the first machine's
-// file. Clocks of different machines are compared, but a wrong clock alone can only prevent a
-// start.
+// A wrong guess would train the wrong model. So if the files belong to several jobs, one is resumed
+// only if all signs agree: it has the newest file, the most files, and the first machine's file.
+// The clocks of different machines are compared, but a wrong clock alone can only prevent a start.
 #pragma once
 
 #include <cstddef>

@@ -62,12 +62,12 @@ class ConsensusExchange {
   std::set<uint32_t> missing_;
   std::map<uint32_t, SharedCode> results_;
   std::set<uint32_t> moved_;  // the segments that have got a new version during this consensus
-  uint64_t sum_ = 0;  // of the results' Version::id
-  uint64_t digest_ = 0;  // 0 until all results are there
+  uint64_t sum_ = 0;          // of the results' Version::id
+  uint64_t digest_ = 0;       // 0 until all results are there
   Vote earlier_;  // the vote of the previous consensus, which a member may still ask for
-  std::map<PeerId, uint64_t> votes_;  // each member's digest; 0 while it has none
+  std::map<PeerId, uint64_t> votes_;     // each member's digest; 0 while it has none
   std::map<PeerId, uint64_t> progress_;  // each member's last VoteMessage::progress
-  std::map<PeerId, Vote> early_;  // votes for a consensus that has not begun here yet
+  std::map<PeerId, Vote> early_;         // votes for a consensus that has not begun here yet
   double began_at_ = 0;
   double repeated_at_ = 0;
 };

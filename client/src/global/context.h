@@ -16,21 +16,21 @@ namespace weightmesh::client::global {
 struct TrainerState {
   uint64_t step = 0;  // of the run
   double step_seconds = 0;
-  double local_steps = 2;  // the measured number of steps between two updates of a segment
+  double local_steps = 2;      // the measured number of steps between two updates of a segment
   double momentum_steps = 60;  // how many steps the outer momentum remembers
   std::optional<GivenStep> given = {};  // the user's outer optimizer, if any
-  bool is_from_scratch = false;  // the checkpoint says that the run began with fresh weights
+  bool is_from_scratch = false;         // the checkpoint says that the run began with fresh weights
 };
 
 // Totals since the session began. Invariant: late_updates <= updates <= settled_updates.
 struct Counters {
   uint64_t settled_updates = 0;  // own updates that a step has included or dropped
-  uint64_t updates = 0;  // those that a step has included
-  uint64_t late_updates = 0;  // included ones that missed their first exchange
+  uint64_t updates = 0;          // those that a step has included
+  uint64_t late_updates = 0;     // included ones that missed their first exchange
   uint64_t dropped_updates = 0;  // own updates that the model lacks; falls when a merge adds them
-  uint64_t repairs = 0;  // segments that were copied, other than for a join
+  uint64_t repairs = 0;          // segments that were copied, other than for a join
   uint64_t adoptions = 0;  // quantized segments that were kept because the exact ones are lost
-  double adopted_at = 0;  // the time of the last adoption
+  double adopted_at = 0;   // the time of the last adoption
   uint64_t awaited_messages = 0;  // copies, and messages that show the progress of a consensus
 };
 
@@ -85,8 +85,8 @@ struct Context {
   // messages of each segment that are normally queued.
   Outbox outbox{64 + size_t{32} * model.layout().count()};
   double now = 0;
-  double latency = 1;  // the mean time from sending an update to receiving its step
-  double others_latency = 0;  // a peer's `latency`, from its last reply
+  double latency = 1;           // the mean time from sending an update to receiving its step
+  double others_latency = 0;    // a peer's `latency`, from its last reply
   double bulk_received_at = 0;  // when the last copy or values of a consensus arrived
   TrainerState trainer;
   Counters counts;

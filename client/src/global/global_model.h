@@ -22,7 +22,7 @@ namespace weightmesh::client::global {
 // What must still be applied to one segment of x: x += steps - own.
 struct Change {
   std::vector<SharedCode> steps;  // at most update_code::kStepsAtOnce
-  SharedCode own;  // this replica's settled update, or null
+  SharedCode own;                 // this replica's settled update, or null
   bool is_exact = true;  // g has changed by exactly these steps, so a GPU's copy of g can add them
   bool has_merge = false;  // x - g now holds what another branch has trained
   // By Piece::number: `spike_began_at` of the first of these steps that has kSpike in that piece.

@@ -22,8 +22,8 @@ class JoinProgress {
   enum class Stage : uint8_t {
     kDone,
     kQuantized,  // fetching the 8-bit model
-    kExact,  // waiting for the exact model
-    kBrief,  // training while the exact model arrives
+    kExact,      // waiting for the exact model
+    kBrief,      // training while the exact model arrives
   };
 
   // `context` must outlive this.

@@ -14,8 +14,8 @@
 namespace weightmesh::client::global {
 
 struct TensorShape {
-  uint64_t parameters = 0;  // 0 if the tensor is tied to an earlier one
-  uint64_t rows = 1;  // the size of its first dimension
+  uint64_t parameters = 0;    // 0 if the tensor is tied to an earlier one
+  uint64_t rows = 1;          // the size of its first dimension
   bool is_statistic = false;  // a buffer such as a running mean, which no optimizer trains
   // the rows and columns of the whole tensor, if this is a shard
   std::array<uint64_t, 2> whole = {};

@@ -21,14 +21,14 @@ namespace weightmesh::client::global {
 
 struct Peer {
   mail::Member member;
-  uint64_t step = 0;  // the step of the run by which its next update should have arrived
-  bool is_slow = false;  // as its last Datagram has said
+  uint64_t step = 0;          // the step of the run by which its next update should have arrived
+  bool is_slow = false;       // as its last Datagram has said
   bool is_quantized = false;  // likewise
-  bool is_silent = false;  // it has not replied in time
-  uint32_t sender = 0;  // Tag::sender of its updates
-  bool is_absent = false;          // it has missed an exchange here, and has sent no update since
+  bool is_silent = false;     // it has not replied in time
+  uint32_t sender = 0;        // Tag::sender of its updates
+  bool is_absent = false;     // it has missed an exchange here, and has sent no update since
   double requested_at = INFINITY;  // when the oldest unanswered request was sent to it
-  double contacted_at = 0;  // when the last datagram was sent to it
+  double contacted_at = 0;         // when the last datagram was sent to it
 
   bool trains() const { return member.is_joining == 0 && member.is_ahead == 0 && !is_silent; }
 };

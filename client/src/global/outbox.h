@@ -31,7 +31,7 @@ class Outbox {
   void Forget(PeerId peer) { queues_.erase(peer); }
 
   struct Limits {
-    size_t datagrams = 1;  // the most that may be in flight to one peer
+    size_t datagrams = 1;                 // the most that may be in flight to one peer
     std::function<size_t(PeerId)> bytes;  // the size limit of a datagram with several messages
     bool wants_full = false;  // more messages are about to come, so only full datagrams leave
   };
@@ -51,12 +51,12 @@ class Outbox {
 
  private:
   struct Queue {
-    // each with posted_bytes_ as its sequence number
+    // Each with posted_bytes_ as its sequence number.
     std::deque<std::pair<uint64_t, Message>> messages;
-    // in flight, by ticket: their values' segments
+    // In flight, by ticket: their values' segments.
     std::map<uint32_t, std::vector<uint32_t>> datagrams;
     std::map<uint32_t, uint32_t> unsent;  // by segment: what Unsent returns
-    size_t bytes = 0;                                     // BytesMax of the messages
+    size_t bytes = 0;                     // BytesMax of the messages
   };
 
   const size_t queued_max_;

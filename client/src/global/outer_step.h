@@ -38,8 +38,8 @@ struct GivenStep {
 // changes. Each vector is empty until it is needed.
 struct OuterState {
   std::vector<float> momentum;  // scaled to one local step
-  std::vector<uint16_t> owed;  // error feedback: what earlier steps have not carried, in bf16
-  std::vector<double> decays;  // by piece: the largest recent weight decay of a local step
+  std::vector<uint16_t> owed;   // error feedback: what earlier steps have not carried, in bf16
+  std::vector<double> decays;   // by piece: the largest recent weight decay of a local step
   std::vector<double> paces;    // by piece: the largest relative advance in a local step
 };
 

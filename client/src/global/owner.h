@@ -69,7 +69,7 @@ class Owner {
 
     PendingUpdates pending;
     OuterState state;
-    uint64_t reset_at = 0;  // Record::LastReset for which `state` is valid
+    uint64_t reset_at = 0;     // Record::LastReset for which `state` is valid
     std::map<bool, Sum> sums;  // by whether the sum belongs to a consensus
     // By peer: the epoch since which it has got every step, or 0 if it has missed one. A peer
     // without an entry counts from `began_in`, unless it joins, is silent or is slow.

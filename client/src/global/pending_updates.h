@@ -21,7 +21,7 @@ class PendingUpdates {
   struct Held {
     UpdateMessage update;
     std::vector<PeerId> senders;  // the replicas whose training is in it
-    double since = 0;  // when it arrived
+    double since = 0;             // when it arrived
   };
   using Choice = std::vector<const Held*>;
 

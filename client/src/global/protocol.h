@@ -10,8 +10,7 @@
 //   broadcast  The owner sends one outer step s to all. Then g += s, and x += s - u.
 //
 // Invariants, which `sim_global_books_test` checks with lost, repeated and late messages:
-// - Only an owner makes a step, and all replicas add the same decoded bits. So all reach the same
-//   g.
+// - Only an owner makes a step, and all replicas add the same decoded bits to g.
 // - Each update is in g at most once. One that is missing is counted as dropped.
 // - A replica has at most one open update of each segment.
 #pragma once

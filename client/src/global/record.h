@@ -19,7 +19,7 @@ namespace weightmesh::client::global {
 struct Version {
   uint64_t training = 0;  // 1 + the local steps of all updates in it; 0: there are no values yet
   uint64_t id = 0;        // a hash of its first values and of all steps since
-  uint64_t step = 0;  // the step of the run at its last exchange
+  uint64_t step = 0;      // the step of the run at its last exchange
 
   friend auto operator<=>(const Version&, const Version&) = default;
 };
@@ -54,14 +54,14 @@ struct Record {
   // Version::training.
   struct Sender {
     uint32_t id = 0;
-    uint32_t last = 0;  // the number of its last settled update
+    uint32_t last = 0;      // the number of its last settled update
     uint32_t included = 0;  // how many of its updates are in the values; the rest were dropped
     uint64_t seen_at = 0;
 
     friend bool operator==(const Sender&, const Sender&) = default;
   };
   struct Piece {
-    float peak = 0;  // see kTuningPeak and regime.h
+    float peak = 0;         // see kTuningPeak and regime.h
     uint64_t reset_at = 0;  // when weights were last loaded; older updates are dropped
 
     friend bool operator==(const Piece&, const Piece&) = default;
@@ -88,7 +88,7 @@ struct Record {
   uint64_t consensus = 0;  // the key of the consensus that has made this version, or 0
   std::vector<Piece> pieces = {};
   std::vector<Sender> senders = {};  // sorted by id
-  uint32_t fullest_step = 0;  // the most updates that one step has had
+  uint32_t fullest_step = 0;         // the most updates that one step has had
   uint64_t forgotten_at = 0;         // senders that were last seen up to then may be missing
 };
 

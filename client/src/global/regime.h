@@ -13,9 +13,9 @@
 namespace weightmesh::client::global {
 
 enum class Regime : uint8_t {
-  kAdaptive,  // each matrix is judged by how far it moves; see outer_step.h
-  kPretraining,  // detected from the initial weights, or taken from the checkpoint
-  kFineTuning,  // taken from the checkpoint
+  kAdaptive,          // each matrix is judged by how far it moves; see outer_step.h
+  kPretraining,       // detected from the initial weights, or taken from the checkpoint
+  kFineTuning,        // taken from the checkpoint
   kGivenPretraining,  // the user has asked for one of these two
   kGivenFineTuning,
 };

@@ -39,8 +39,8 @@ class Repair {
 
   // Whether this replica accepts quantized values.
   enum class Precision : uint8_t {
-    kExact,  // a quantized segment sends no updates until it is exact
-    kRefining,  // it trains on, while a few segments at a time become exact
+    kExact,      // a quantized segment sends no updates until it is exact
+    kRefining,   // it trains on, while a few segments at a time become exact
     kQuantized,  // quantized values will do, also in new copies
   };
   void SetPrecision(Precision precision);
@@ -65,9 +65,9 @@ class Repair {
 
  private:
   struct Gap {
-    PeerId source = 0;  // the peer to ask
+    PeerId source = 0;     // the peer to ask
     Version version = {};  // the newest version that is known to exist
-    uint32_t tries = 0;  // how many sources have failed
+    uint32_t tries = 0;    // how many sources have failed
   };
 
   bool accepts_quantized() const { return precision_ == Precision::kQuantized; }
@@ -95,7 +95,7 @@ class Repair {
   RoundRobin round_robin_;
   RoundRobin request_round_robin_;
   size_t requests_max_ = 4;  // the adaptive part of the window
-  double full_until_ = 0;  // the downlink counts as full until then; 0 after a fast reply
+  double full_until_ = 0;    // the downlink counts as full until then; 0 after a fast reply
   uint32_t last_requested_ = 0;
   uint32_t last_refined_ = 0;
   Precision precision_ = Precision::kExact;

@@ -1,4 +1,6 @@
-// The CPU and the GPU exchange the same sample, with every kind of tile and of code.
+// Tests the GPU kernels of the global model at startup (coder_trial.h). The CPU and the GPU encode
+// and apply the same small sample, with every kind of tile and bit width. If any bit differs, the
+// replica warns and falls back to the CPU, because all replicas must compute identical values.
 #include "client/src/gpu/coder_trial.h"
 
 #include <algorithm>
@@ -10,6 +12,7 @@
 namespace weightmesh::client {
 namespace {
 
+// Enough for every kind of tile, and quick to run at each start.
 constexpr size_t kSampleValues = 4096;
 constexpr uint8_t kSampleBits[] = {2, 4, 8, 32};
 

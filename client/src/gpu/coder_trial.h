@@ -1,5 +1,5 @@
-// Tries the kernels of a global model before they get the trainer's weights. Used by the handle's
-// thread.
+// A self-test of the GPU kernels that encode and apply the global model's updates. It runs once,
+// before they touch the trainer's weights, on the trainer's thread.
 #pragma once
 
 #include "client/src/gpu/gpu_coder.h"

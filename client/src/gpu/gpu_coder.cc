@@ -21,6 +21,8 @@ using update_code::ApplyPass;
 using update_code::EncodePass;
 using update_code::Measure;
 
+// Bounds the buffers of a batch on the GPU and in page-locked memory. A smaller batch would make a
+// step wait for the GPU more often.
 constexpr size_t kBatchBytesMax = 64 << 20;
 constexpr size_t kBatchAlignment = 16;
 // What a pass takes beside its codes and g: its rows in the tables, and all gaps for alignment.

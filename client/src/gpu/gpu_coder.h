@@ -1,4 +1,5 @@
-// The Coder for weights on a GPU.
+// Creates the Coder (weights/coder.h) for a trainer whose weights are on a GPU. It encodes the
+// global model's updates and applies its steps with CUDA kernels.
 #pragma once
 
 #include <memory>

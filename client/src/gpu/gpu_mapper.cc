@@ -1,4 +1,5 @@
-// The staging buffer, and the warning that it is in use.
+// The fallback of a GpuMapper for host memory that the driver refuses to page-lock: it reserves a
+// staging buffer through which the data is copied instead, and warns the user about that.
 #include "client/src/gpu/gpu_mapper.h"
 
 #include <algorithm>

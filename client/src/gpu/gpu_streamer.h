@@ -1,5 +1,6 @@
-// The Streamer for weights on a GPU. It keeps y and its tables there, and s in page-locked host
-// memory.
+// Creates the Streamer (weights/streamer.h) for weights on a GPU, which publishes and averages one
+// fragment of the model per round. It keeps the published fragment and its tables on the GPU, and
+// the outer optimizer's buffer in page-locked host memory.
 #pragma once
 
 #include <memory>

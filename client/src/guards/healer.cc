@@ -1,4 +1,5 @@
-// Goes through the segments of one mix.
+// Repairs a replica whose weights hold NaN or infinity during a consensus (healer.h). Averaging
+// would keep those values, so each affected segment is replaced by a peer's finite one.
 #include "client/src/guards/healer.h"
 
 #include <limits>

@@ -24,6 +24,8 @@ enum class Anomaly : uint8_t { kNone, kNotFinite, kJumped, kOtherIsFar };
 
 class JumpGuard {
  public:
+  // A far segment is left out for this many rounds, in which the replica that has jumped can heal
+  // itself. With more, a real distance, as after a partition, would be mixed later.
   static constexpr uint32_t kRoundsKeptOut = 2;
 
   // A round is published `stride` steps after the one before. More steps lead further apart.
@@ -92,8 +94,13 @@ class JumpGuard {
   bool is_quarantined() const { return quarantine_rounds_ > 0; }
 
  private:
+  // A distance is far if it is 100 times the usual one. The factor is high because a false alarm
+  // discards a replica's training.
   static constexpr double kFactorSquared = 100.0 * 100.0;
+  // The usual squared distance fades by this factor in each round, so that it follows a falling
+  // learning rate.
   static constexpr double kDecay = 0.99;
+  // Nothing is judged before this many rounds, because a run's first distances are untypical.
   static constexpr uint32_t kRoundsSeenMin = 3;
   // A source that has jumped itself looks alike until it is withheld.
   static constexpr uint32_t kAlikeRoundsMin = 4;

@@ -1,4 +1,7 @@
-// The votes of the tensors, and the verdict of the looks.
+// The statistical tests that detect replicas which train on identical batches; same_data_watch.h
+// explains them. Each sampled tensor casts a *vote*: the distance between the replicas, divided by
+// the new part of its last change. A *look* collects votes until enough weights have moved, and
+// several looks in a row with a small ratio are a finding. A *turn* is one exchange of a weight.
 #include "client/src/guards/same_data_watch.h"
 
 #include <algorithm>
@@ -11,6 +14,8 @@
 namespace weightmesh::client {
 namespace {
 
+// A tensor votes once this many of its sampled weights have moved, and a look ends after
+// kLookMovesMin in all. With fewer, the ratios would be mostly chance.
 constexpr uint32_t kVoteMovesMin = 32;
 constexpr uint32_t kLookMovesMin = 256;
 constexpr double kInnovationShareMin = 1e-4;  // of a move; for steps that never change
@@ -29,13 +34,14 @@ constexpr double kShareMin = 0.6;
 constexpr double kEvidenceMin = 4;
 constexpr double kLocalStepsEvidenceMin = 6;  // the common path bends more within a long turn
 constexpr double kSwingingOwnFactor = 3;      // see VoteOnNoise
-constexpr double kMeanShareRate = 0.1;
-constexpr uint32_t kShareMovesMin = 16;
+constexpr double kMeanShareRate = 0.1;        // the weight of one estimate in mean_share_
+constexpr uint32_t kShareMovesMin = 16;       // as kVoteMovesMin, for the test of shared noise
 
 // The looks of a session without a suspicion, and the turns that it allows for each.
 constexpr uint64_t kFirstLooks = 64;
 constexpr uint64_t kLaterLooks = 8;
 constexpr uint64_t kLookTurnsMax = 8;
+// Ends a session even with a suspicion, to bound the cost.
 constexpr uint64_t kSessionTurnsMax = 512;
 // A pause is the age of the watch divided by the first number.
 constexpr uint64_t kAgePerPause = 4;

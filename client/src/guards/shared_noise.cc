@@ -1,4 +1,6 @@
-// The fit goes by modified Gram-Schmidt.
+// Estimates how much of the gradient noise a replica shares with its peers, which is nearly all if
+// they train on the same batches (shared_noise.h). The least-squares fit that separates the noise
+// from the trend uses modified Gram-Schmidt.
 #include "client/src/guards/shared_noise.h"
 
 #include <algorithm>
@@ -8,6 +10,7 @@
 namespace weightmesh::client {
 namespace {
 
+// With fewer weights, the fit would explain much of the noise by chance.
 constexpr size_t kFittedWeightsMin = 64;
 // Below this share of a squared length, a residual is rounding.
 constexpr float kResidualShareMin = 1e-4f;

@@ -36,6 +36,8 @@ class SharedNoise {
   void Forget() { turns_ = 0; }
 
  private:
+  // How many earlier exchanges the fit uses. More would explain more of the momentum, but cost time
+  // and memory for each sampled weight.
   static constexpr size_t kFittedTurns = 4;
 
   // Of each turn its moves and then its pulls; the newest comes first.

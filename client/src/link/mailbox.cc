@@ -1,4 +1,6 @@
-// The messages of a mailbox.
+// The trainer's side of the mailbox protocol (proto/mail.h), by which a global model's datagrams
+// pass through the daemon. It opens the connection, maps the shared memory, and validates the
+// daemon's notes.
 #include "client/src/link/mailbox.h"
 
 #include <poll.h>
@@ -11,6 +13,8 @@
 namespace weightmesh::client {
 namespace {
 
+// How long the daemon may take to open the mailbox. Registering its memory with a transport can
+// take seconds.
 constexpr std::chrono::seconds kMailAnswerTime{30};
 
 }  // namespace

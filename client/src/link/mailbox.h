@@ -1,4 +1,6 @@
-// Mailbox: the trainer's end of proto/mail.h. Used by one thread at a time.
+// Mailbox: the trainer's connection to its daemon for the datagrams of a global model. The bytes
+// lie in slots of shared memory, and short notes on a socket pass the slots back and forth
+// (proto/mail.h). One thread at a time may use it.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// Examines the socket, its folders, the kernel's list of sockets, and the daemon's failure note.
+// Explains why a trainer cannot connect to its daemon's Unix socket, with advice for the user
+// (socket_trouble.h). It examines the socket file, the permissions of its folders, the kernel's
+// list of listening sockets, and the note that a failed daemon leaves behind.
 #include "client/src/link/socket_trouble.h"
 
 #include <fcntl.h>

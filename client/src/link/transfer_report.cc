@@ -1,4 +1,5 @@
-// The rate between two looks at the control page, and its words.
+// Builds the progress text of a waiting call, such as "12 of 100 MB, 95 Mbit/s, 7.4 s left", from
+// the byte counts that the daemon writes into the control page (transfer_report.h).
 #include "client/src/link/transfer_report.h"
 
 #include <chrono>

@@ -1,4 +1,6 @@
-// Finds the tensors of a range.
+// Reads and writes ranges of the flattened model (flat_weights.h), by splitting each range among
+// the tensors that it covers. Before any access it calls the trainer's `touch` callback, which lets
+// Python refresh its float32 copies of half-precision weights.
 #include "client/src/model/flat_weights.h"
 
 #include <algorithm>

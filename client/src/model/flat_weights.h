@@ -1,5 +1,5 @@
-// FlatWeights: the trainer's tensors as one row of parameters, wherever they are. Used by the
-// handle's thread.
+// FlatWeights: presents the trainer's tensors as one flat array of parameters, on the CPU or a GPU,
+// and copies ranges of it to and from host memory. It runs on the trainer's thread.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// The turns of the fragments, and the guard against unusable weights.
+// Publishes one fragment of the model per round, and applies the peers' average with an outer step
+// when the round ends (fragment_stream.h). If a fragment is not finite or has jumped, all weights
+// first return to the *outer buffer*, which holds the model as of the last outer step.
 #include "client/src/model/fragment_stream.h"
 
 #include <algorithm>

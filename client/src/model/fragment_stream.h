@@ -1,6 +1,7 @@
-// FragmentStream: which fragment of a replica is in flight, how its round ends, and whether its
-// weights are fit to be published. It outlives the replica's attachments. Used by the handle's
-// thread.
+// FragmentStream: the trainer's side of a run that syncs one fragment of the model per round, as in
+// streaming DiLoCo. It tracks the fragment in flight, applies the outer step when its round ends,
+// and keeps NaN and jumps from being published. It runs on the trainer's thread, and survives a
+// reconnection to the daemon.
 #pragma once
 
 #include <cstdint>

@@ -120,7 +120,7 @@ class GlobalStream {
   // The time of all steps, as the course has measured it, and as this clock has.
   double course_seconds_ = 0;
   double real_seconds_ = 0;
-  double spare_seconds_ = 0;  // the saved-up allowance for waits
+  double spare_seconds_ = 0;            // the saved-up allowance for waits
   uint64_t timed_out_at_ = UINT64_MAX;  // Counters::settled_updates when a wait last timed out
   std::unique_ptr<GlobalWorker> worker_;
 };

@@ -1,4 +1,6 @@
-// The layouts of a model, and its processor.
+// Prepares a LocalModel when a trainer attaches (local_model.h): it validates the tensors, computes
+// their layout in shared memory, and creates the CPU or GPU processor, with the fragment stream or
+// global model that the options ask for.
 #include "client/src/model/local_model.h"
 
 #include <numeric>

@@ -1,5 +1,8 @@
-// StepKeeper: the step, max-registers and generation of a replica's weights, in a run that counts
-// steps. It outlives the replica's attachments. Used by the handle's thread.
+// StepKeeper: the version of a replica's weights, in a run that counts steps. It keeps the step,
+// the shared max-registers (course/max_registers.h), and the *generation*, an id of the weights
+// that were trained together. From these it derives whether the replica is cut off from most of its
+// run (*apart*), and how its checkpoints rank. It runs on the trainer's thread, and survives a
+// reconnection to the daemon.
 #pragma once
 
 #include <algorithm>

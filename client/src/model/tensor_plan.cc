@@ -1,4 +1,6 @@
-// Checks names and shapes.
+// Validates the names, shapes and kinds of the tensors that a trainer describes when it attaches,
+// and enters them in the AttachPlan (tensor_plan.h). Each error message names the tensor and the
+// fix.
 #include "client/src/model/tensor_plan.h"
 
 #include <cstring>

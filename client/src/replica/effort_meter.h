@@ -1,4 +1,6 @@
-// EffortMeter: counts a trainer's steps, and times its calls. Used by the handle's thread.
+// EffortMeter: counts a trainer's steps, and splits the time in the library's calls into waiting,
+// encoding and collectives. The daemon names a run's bottleneck from these numbers. It runs on the
+// trainer's thread.
 #pragma once
 
 #include <chrono>

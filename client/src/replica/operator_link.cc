@@ -1,4 +1,6 @@
-// When a report is due, and which request is still open.
+// The trainer's side of `weightmesh stop`, `checkpoint` and `status` (operator_link.h). It reads
+// operators' requests from the control page, and sends the daemon a report with the last checkpoint
+// and the trainer's timings whenever that changes.
 #include "client/src/replica/operator_link.h"
 
 #include <algorithm>

@@ -1,5 +1,6 @@
-// OperatorLink: reads an operator's requests from the control page, and keeps the daemon informed
-// of the trainer's checkpoints, plan and effort. Used by the handle's thread.
+// OperatorLink: the trainer's side of `weightmesh stop`, `checkpoint` and `status`. It reads
+// operators' requests from the control page, and reports the trainer's checkpoints, progress and
+// timings to the daemon. It runs on the trainer's thread.
 #pragma once
 
 #include <cstdint>

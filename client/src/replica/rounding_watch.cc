@@ -1,4 +1,6 @@
-// Compares moves and rounding, both as a root mean square.
+// Warns if the int8 wire format rounds the weights by more than training changes them between two
+// exchanges, so that the rounding drowns the training (rounding_watch.h). It compares the two as
+// root mean squares, on a few sampled ranges of the model.
 #include "client/src/replica/rounding_watch.h"
 
 #include <algorithm>
@@ -11,6 +13,7 @@
 namespace weightmesh::client {
 namespace {
 
+// How many ranges of the model are sampled. Each costs a copy from the GPU.
 constexpr uint32_t kRanges = 8;
 // In a warm-up the moves double from one look to the next, and will soon be large enough.
 constexpr double kGrowthMax = 1.5;

@@ -1,4 +1,6 @@
-// A sample is a range in the middle of a tensor, so a GPU gives it in one copy.
+// Samples the weights around each sync round, for the detection of identical batches
+// (turn_sampler.h). Each sample is one contiguous range in the middle of a tensor, so that a GPU
+// delivers it in a single copy.
 #include "client/src/replica/turn_sampler.h"
 
 #include <algorithm>
@@ -7,6 +9,7 @@
 namespace weightmesh::client {
 namespace {
 
+// How many tensors are sampled, and how many values of each. Each tensor costs a copy from the GPU.
 constexpr size_t kPlacesMax = 16;
 constexpr uint64_t kPlaceParametersMax = 512;
 

@@ -1,5 +1,6 @@
-// TurnSampler: reads a few weights around the rounds of a run without fragments, for a
-// SameDataWatch. Used by the handle's thread.
+// TurnSampler: samples a few weights before and after each sync round, and passes them to a
+// SameDataWatch, which detects replicas that train on identical batches. It is for runs without
+// fragments, and runs on the trainer's thread.
 #pragma once
 
 #include <cstddef>

@@ -1,4 +1,5 @@
-// Which warning a round gets, and its words.
+// Runs a replica's health checks around each sync, and words their warnings (watches.h). A call can
+// return only one warning, so further ones are queued for the following calls.
 #include "client/src/replica/watches.h"
 
 #include <algorithm>
@@ -8,6 +9,7 @@
 namespace weightmesh::client {
 namespace {
 
+// Further warnings are dropped, so that the queue cannot grow without bound.
 constexpr size_t kQueuedWarningsMax = 8;
 // An anomaly that comes back sooner gets no second warning.
 constexpr std::chrono::seconds kAnomalyQuiet{10};

@@ -1,5 +1,6 @@
-// Watches: looks for trouble around each publish and mix, and sets weightmesh_round.warning. Used
-// by the handle's thread.
+// Watches: runs the checks that warn a user about a run's health, such as NaN, jumps, identical
+// batches and weights that fail to arrive. It is called around each publish and mix, and sets
+// weightmesh_round.warning. It runs on the trainer's thread.
 #pragma once
 
 #include <optional>

@@ -1,4 +1,7 @@
-// Finds out whose weights have jumped.
+// Keeps a replica whose weights have jumped or become NaN from spoiling the others in a gossip
+// round (round_guard.h). A large distance does not show which side has jumped. So the guard
+// measures each side's own change: the replica that explains the distance takes the others'
+// weights, and the others leave its segments out.
 #include "client/src/round/round_guard.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// Attaches, and waits for the daemon.
+// Opens a replica's connection to its daemon, maps the shared-memory arena, and implements the
+// waits for the daemon's answers (session.h). Every wait also ends if the daemon dies or the
+// trainer interrupts it.
 #include "client/src/round/session.h"
 
 namespace weightmesh::client {

@@ -1,4 +1,6 @@
-// The thread frees its memory itself, because the trainer's next call may be far away.
+// Sends a copy of this replica's weights or state to a joiner, on a background thread (donor.h).
+// The thread frees the copy itself, because the trainer's next call of the library may be a long
+// time away.
 #include "client/src/transfer/donor.h"
 
 #include <pthread.h>

@@ -1,4 +1,7 @@
-// Each chunk has a checksum for the network, and each part one from the winner to its last reader.
+// A trainer's side of an exact copy of bytes between trainers (transfer.h, proto/transfer.h). It
+// does the daemon's tasks of reading, verifying and writing chunks in shared memory. Each chunk has
+// a checksum against damage on one hop, and each part has one from its first sender to its last
+// receiver.
 #include "client/src/transfer/transfer.h"
 
 #include <algorithm>
@@ -14,7 +17,9 @@ namespace {
 
 using transfer::Report;
 
+// The daemon sends heartbeats, so one that says nothing for this long hangs.
 constexpr std::chrono::seconds kDaemonAnswerTime{60};
+// Damaged chunks are fetched again. After this many in a row, the damage is no accident.
 constexpr int kDamagedInARowMax = 32;
 
 uint64_t ChunkChecksum(const transfer::Task& task, std::span<const std::byte> chunk) {

@@ -164,7 +164,7 @@ void Schedule::Follow(Protocol& protocol, uint32_t segment) {
   // busy.
   const double own_order = !context.is_left_out() ? 0 : is_open ? -1 : timing.sent_at;
   queue_.SetRank(segment, context.membership.owners()[segment],
-                  {own_order, context.model.VersionOf(segment).step, segment});
+                 {own_order, context.model.VersionOf(segment).step, segment});
   if (!timing.is_open || is_open) return;
   const double free_at = std::min(now_ - 1, timing.sent_at + steps_max_ - interval_);
   queue_.Set(segment, {timing.sent_at, std::max(timing.sent_at, free_at), false, false});

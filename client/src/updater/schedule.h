@@ -20,11 +20,11 @@ namespace weightmesh::client::global {
 // What the trainer reports with each step.
 struct StepInputs {
   uint64_t step = 0;        // of the run
-  uint64_t run_steps = 0;  // the length of the run; 0: unknown
+  uint64_t run_steps = 0;   // the length of the run; 0: unknown
   double step_seconds = 0;  // of a step of the run, as the trainer has measured it
-  double link_rate = 0;  // the measured bytes per second; 0: unknown
-  double rate_max = 0;  // the user's limit in bytes per second; 0: none
-  uint32_t bits = 0;  // the bits per value that the user has asked for; 0: automatic
+  double link_rate = 0;     // the measured bytes per second; 0: unknown
+  double rate_max = 0;      // the user's limit in bytes per second; 0: none
+  uint32_t bits = 0;        // the bits per value that the user has asked for; 0: automatic
   std::optional<GivenStep> given = {};
   bool is_from_scratch = false;
   double learning_rate = 0;  // 0: unknown

@@ -120,7 +120,7 @@ Status SyncMonitor::BeforeChanges(GlobalModel& model, const Weights& weights,
   if (Status status = Sample(due, passes); !status.ok()) return status;
   for (Probe& probe : probes_) {
     if (probe.samples.size() == kSamplesPerCheck) Judge(&probe);
-    // a second outer step would spoil the check
+    // A second outer step would spoil the check.
     if (probe.samples.size() > 1 && changes(probe)) probe.samples.clear();
   }
   return {};

@@ -62,7 +62,7 @@ class SyncMonitor {
   double interval_ = 0;
   Moment followed_at_;  // when the last update was settled
   Counters counts_;     // at the last step
-  double drops_ = 0;  // a leaky count of dropped updates
+  double drops_ = 0;    // a leaky count of dropped updates
   std::vector<Probe> probes_;
   bool has_probes_ = false;
   bool has_reported_no_steps_ = false;

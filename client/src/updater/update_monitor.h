@@ -22,8 +22,8 @@ class UpdateMonitor {
   enum class Magnitude : uint8_t {
     kUsual,
     kUnusual,  // large for this piece
-    kLarge,  // larger than the normal moves of any piece
-    kFar,  // over 100 times that, and larger than was ever normal
+    kLarge,    // larger than the normal moves of any piece
+    kFar,      // over 100 times that, and larger than was ever normal
   };
 
   // The training behind an update.
@@ -81,7 +81,7 @@ class UpdateMonitor {
     uint32_t seen = 0;
   };
   struct History {
-    Envelope length;  // of the root mean square
+    Envelope length;   // of the root mean square
     Envelope largest;  // of the largest single value
     double typical = 0;
     double typical_steps = 1;

@@ -23,7 +23,7 @@ namespace weightmesh::client::global {
 // What one or more calls of Advance have done.
 struct Progress {
   uint64_t parameters = 0;  // the parameters that were encoded, plus those that got a step
-  bool has_news = false;  // the protocol's other threads have new work
+  bool has_news = false;    // the protocol's other threads have new work
   // Set if x was unusable, as after a NaN, and was replaced by g.
   Anomaly anomaly = Anomaly::kNone;
   SyncProblem problem = SyncProblem::kNone;
@@ -65,10 +65,10 @@ class Updater {
   // The state of one segment of x.
   struct Local {
     UpdateMonitor::Span taken = {};  // taken_ at its last update
-    uint64_t since = 0;  // UpdateMessage::began_at of its next update
-    bool has_reset = false;  // its last update was a reset, whose step x has not received yet
-    uint32_t far_updates = 0;  // how many updates in a row were jumps
-    bool has_merge = false;  // x holds the training of a branch that has lost
+    uint64_t since = 0;              // UpdateMessage::began_at of its next update
+    bool has_reset = false;        // its last update was a reset, whose step x has not received yet
+    uint32_t far_updates = 0;      // how many updates in a row were jumps
+    bool has_merge = false;        // x holds the training of a branch that has lost
     bool has_contributed = false;  // it has sent its update for the current consensus
   };
   // An update that is being prepared.

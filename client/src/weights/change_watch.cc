@@ -1,4 +1,6 @@
-// The signs of a jump, of a clamp, and of a tensor that stands still.
+// Tells changes that a script makes to a tensor from those of its optimizer (change_watch.h), so
+// that the outer step does not amplify them. From samples of the values it detects a jump, a clamp
+// to fixed bounds, and a tensor that is not trained at all.
 #include "client/src/weights/change_watch.h"
 
 #include <algorithm>

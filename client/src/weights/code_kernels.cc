@@ -1,4 +1,5 @@
-// The loops for the baseline, and the choice of a CPU target.
+// Compiles the global model's CPU loops (code_kernels.h) for the baseline instruction set, and
+// picks the best variant that this processor supports at run time.
 #include "client/src/weights/code_kernels.h"
 
 #include "client/src/weights/code_loops.h"

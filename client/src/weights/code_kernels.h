@@ -1,4 +1,5 @@
-// CodeKernels: the loops of a global model over one piece, for one CPU target. Any thread.
+// CodeKernels: the table of CPU loops with which the global model quantizes, decodes and combines
+// the values of one piece of a segment. There is one table for each instruction set. Any thread.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// The functions of code_kernels.h, for the CPU target of the including file.
+// The portable implementation of the global model's CPU loops (code_kernels.h). Each of
+// code_kernels.cc, _avx2.cc and _avx512.cc includes this file, so the compiler vectorizes the same
+// source for each instruction set.
 #pragma once
 
 #include "client/src/weights/code_kernels.h"

@@ -1,4 +1,6 @@
-// The two passes of proto/update_passes.h in AVX2, with the same bits.
+// Hand-vectorized AVX2 versions of the two passes that the global model makes over the trainer's
+// weights: encoding an update, and applying steps. They give exactly the bits of the reference in
+// proto/update_passes.h.
 //
 // Only the *usual* block is written here: it is whole, has 2 or 4 bits, and its weights are finite
 // and not 0. Every other block goes to the general functions.
@@ -18,6 +20,7 @@ using update_code::Measure;
 using update_code::Tile;
 
 constexpr size_t kVectors = kBlock / 8;
+// How far ahead the weights are prefetched. The passes are bound by memory, not by arithmetic.
 constexpr uint32_t kBlocksAhead = 10;
 
 // A whole block of a band.

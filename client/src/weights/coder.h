@@ -1,8 +1,10 @@
-// Coder: the passes of proto/update_passes.h over the trainer's weights, on the CPU or on a GPU.
-// Used by the handle's thread. Calls return and fail as those of Processor.
+// Coder: the interface for the global model's two passes over the trainer's weights, on the CPU or
+// on a GPU. One encodes the difference from the global model g, and the other applies outer steps
+// (proto/update_passes.h). It runs on the trainer's thread, and fails as a Processor does.
 //
-// In the passes, only the tiles are where the weights are. Codes and g are in host memory, and g
-// has had all steps. `moves_global` says that a coder's own copy of g can follow by them.
+// Only the tiles of weights are on the trainer's device. The codes and g are in host memory, and g
+// already contains all steps. `moves_global` says that a coder's cached copy of g may add them,
+// too.
 #pragma once
 
 #include <span>

@@ -1,4 +1,6 @@
-// Builds the plans in one pass over the tensors and the blocks.
+// Builds the tables that map each fragment of a model to its tensors and to the blocks of the
+// snapshot (fragment_plan.h). One cursor walks through the tensors while the blocks are filled in
+// order.
 #include "client/src/weights/fragment_plan.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// FragmentPlan: the blocks, ranges and pieces that make up a fragment. Pure; immutable.
+// FragmentPlan: the immutable tables that say which parts of which tensors make up one fragment of
+// the model, and where their quantized values lie in the snapshot. The CPU and GPU loops read the
+// same tables.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,5 @@
-// HostCoder: the Coder for weights in host memory. Its threads share the passes.
+// HostCoder: the Coder (coder.h) for weights in host memory. It encodes the global model's updates
+// and applies its steps with the CPU kernels, divided among the threads of a pool.
 #pragma once
 
 #include <algorithm>

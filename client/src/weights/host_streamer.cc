@@ -1,5 +1,6 @@
-// HostStreamer: the passes over a fragment, block by block and range by range, so that each range
-// is still in cache for its next loop.
+// HostStreamer: publishes and applies a fragment of the model on the CPU; streamer.h has the
+// formulas. It works block by block and range by range, so that each range is still in the cache
+// for its next loop.
 #include "client/src/weights/host_streamer.h"
 
 #include <sys/mman.h>

@@ -1,5 +1,6 @@
-// The Streamer for weights in host memory. The threads of a pool share the blocks of a fragment,
-// and the results do not depend on their number.
+// Creates the Streamer (streamer.h) for weights in host memory, which publishes and averages one
+// fragment of the model per round. The threads of a pool share the fragment's blocks, and the
+// result does not depend on their number.
 #pragma once
 
 #include <memory>

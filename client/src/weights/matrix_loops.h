@@ -1,4 +1,5 @@
-// CodeKernels::filter_spectrum, for the CPU target of the including file.
+// The matrix arithmetic behind the outer step's orthogonalization (CodeKernels::filter_spectrum),
+// compiled for the instruction set of the including file.
 //
 // The Gram matrix, its Cholesky factor and both triangular solves are sums of the same form, over
 // one block of registers. A tile fits the second cache, so it is packed only once. General

@@ -1,4 +1,7 @@
-// The numbers of the outer step, its limits, and the warnings.
+// Chooses the outer optimizer's rate, momentum and bounds for each tensor under fixed local steps
+// (outer_rule.h). It starts from the user's values or from the number of local steps, weakens the
+// step where it overshoots or where the script has edited the weights, and words the warnings about
+// that.
 #include "client/src/weights/outer_rule.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// The sums over a window, and the strength that follows from them.
+// Detects that the outer step is too strong for a tensor, from samples of its successive changes
+// (overshoot_watch.h). Each of the two signs is averaged over windows of local steps, and gives a
+// strength between 0 and 1 by which OuterRule scales the step.
 #include "client/src/weights/overshoot_watch.h"
 
 #include <algorithm>

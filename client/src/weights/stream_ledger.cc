@@ -1,4 +1,6 @@
-// The loops over the tables of a fragment.
+// The device-independent decisions when a fragment of the model is published and applied
+// (stream_ledger.h): the quantization header of each range from its measured values, the mixing
+// factors of the peers that have arrived, and the statistics of the round.
 #include "client/src/weights/stream_ledger.h"
 
 #include <algorithm>

@@ -1,5 +1,6 @@
-// StreamLedger: all that a Streamer decides and counts, apart from the passes over the weights. The
-// passes run on the CPU or on a GPU and fill its tables. Used by the handle's thread.
+// StreamLedger: the bookkeeping that the CPU and GPU versions of a Streamer (streamer.h) share.
+// They make the passes over a fragment's weights and fill this class's tables. It then chooses each
+// range's quantization, and counts the results. It runs on the trainer's thread.
 #pragma once
 
 #include <cstddef>

@@ -1,5 +1,6 @@
-// Streamer: the arithmetic of a run that streams (proto/arena_layout.h), on the CPU or on a GPU.
-// Used by the handle's thread. Calls return and fail as those of Processor.
+// Streamer: the interface for the arithmetic of a run that *streams*, which means that it syncs one
+// fragment of the model per round (proto/arena_layout.h). There is one for the CPU and one for
+// GPUs. It runs on the trainer's thread, and fails as a Processor does.
 //
 // It keeps two buffers in fp32: y, the fragment as it was published, and s, the outer buffer of the
 // whole model. With x the trainer's weights and Q the wire's rounding, a round computes

@@ -1,4 +1,7 @@
-// StretchReach: the reach of one stretch, by the rule in proto/modulo_wire.h. Pure.
+// StretchReach: chooses the range of the modulo quantization (wire formats mod8 and mod4) for one
+// *stretch*, the part of a tensor in a segment. Those formats send only a weight's low bits, so a
+// peer can decode it only if its own value is within the *reach*. proto/modulo_wire.h gives the
+// rule.
 #pragma once
 
 #include <algorithm>

@@ -1,5 +1,6 @@
-// Reads the variables. gRPC's own reading differs between its releases, ignores capitals, and fails
-// on a password with "@".
+// Reads the HTTP proxy from https_proxy and no_proxy, and decides which addresses go through it
+// (proxy.h). gRPC can read these variables itself, but its releases differ, it ignores the
+// upper-case names, and it fails on a password with "@".
 #include "daemon/control/channel/proxy.h"
 
 #include <arpa/inet.h>

@@ -1,4 +1,5 @@
-// Converts the progress of runs, and the traffic between daemons.
+// Converts a run's progress (core/messages/progress.h), and the traffic between daemons, to the
+// protobuf messages that the operators' gRPC service returns.
 #include "daemon/control/mesh/convert_mesh.h"
 
 namespace weightmesh {

@@ -1,4 +1,5 @@
-// ControlTraffic: counts this process's calls to and from other daemons, but no pipes. Any thread.
+// ControlTraffic: counts this daemon's gRPC calls to and from other daemons, and their bytes, for
+// the metrics. The streams that carry weights are not counted. Any thread.
 #pragma once
 
 #include <atomic>

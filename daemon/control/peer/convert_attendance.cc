@@ -1,4 +1,5 @@
-// Attendance as protobuf, and back with every field checked.
+// Converts a replica's Attendance, which says where it stands in a consensus, to and from protobuf
+// for the syncs between daemons. Every field from a peer is validated.
 #include <algorithm>
 #include <utility>
 

@@ -1,4 +1,5 @@
-// Converts what a trainer reports of the global model. It is only shown, so any value is valid.
+// Converts a trainer's statistics about the global model (mail::Report) to and from protobuf for
+// the syncs between daemons. They are only shown to operators, so any value is accepted.
 #include "daemon/control/peer/convert_peer.h"
 
 namespace weightmesh {

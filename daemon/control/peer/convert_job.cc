@@ -1,4 +1,6 @@
-// Field by field.
+// Converts the records of a launcher's job (core/messages/job_record.h) to and from protobuf. What
+// comes from a peer or a launcher is not trusted: lists are cut to their limits, and texts are
+// cleaned.
 #include "daemon/control/peer/convert_job.h"
 
 #include <algorithm>

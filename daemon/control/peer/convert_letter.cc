@@ -1,4 +1,8 @@
-// Field by field.
+// Converts the messages of --ddp collectives to and from protobuf, and validates those from peers.
+//
+// The wire has older names: a MemberMessage is a Letter, a node rank is a seat, a barrier is a
+// gate, a Decision is a verdict, and the join info is a memo. A number that can be kNone is sent
+// plus one, so that kNone is 0.
 #include "daemon/control/peer/convert_letter.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// Converts the messages between members. Pure, any thread.
+// Converts the messages of --ddp collectives (core/messages/member_message.h) to and from their
+// protobuf form, v1::Letter. Pure, any thread.
 #pragma once
 
 #include <memory>

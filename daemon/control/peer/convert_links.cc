@@ -1,4 +1,6 @@
-// Link offers, hellos and tickets.
+// Converts to and from protobuf the messages with which two daemons set up their data link: each
+// side's offer of transports, the hello that opens a gRPC pipe, and the tickets for tunnels.
+// Addresses and sizes from a peer are validated.
 #include "daemon/control/peer/convert_links.h"
 
 #include <string>

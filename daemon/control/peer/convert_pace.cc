@@ -1,4 +1,6 @@
-// Converts a replica's Pace. It is only shown, so a value beyond its range is clamped.
+// Converts a replica's Pace, its speed and where its time goes, to and from protobuf for the syncs
+// between daemons. It is only shown to operators, so a value out of range is clamped and not
+// refused.
 #include <cmath>
 
 #include "daemon/control/peer/convert_peer.h"

@@ -1,4 +1,6 @@
-// Field by field.
+// Converts operators' orders and evictions, and the trainers' answers (core/messages/steering.h),
+// to and from protobuf. What comes from a peer is not trusted: lists are cut to their limits, texts
+// are cleaned, and unreadable rows are left out.
 #include "daemon/control/peer/convert_steering.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// Field by field.
+// Converts the members of exact state transfers (core/messages/transfer_member.h) to and from
+// protobuf. Daemons report them in each sync, which is how the trainers of one transfer find each
+// other. Impossible members from a peer are left out.
 #include "daemon/control/peer/convert_transfer.h"
 
 #include <utility>

@@ -1,4 +1,5 @@
-// Members of transfers, to and from protobuf. Pure, any thread.
+// Converts the members of exact state transfers (core/messages/transfer_member.h) to and from
+// protobuf, for the syncs between daemons. Pure, any thread.
 #pragma once
 
 #include <vector>

@@ -1,4 +1,6 @@
-// The client's reactor of a pipe.
+// The calling side of a pipe, the bidirectional gRPC stream between two daemons (dialed_pipe.h). It
+// connects gRPC's client reactor to PipeCall, and checks in the other side's hello that the
+// intended daemon has answered.
 #include "daemon/control/peer/dialed_pipe.h"
 
 #include <grpcpp/generic/generic_stub.h>

@@ -1,4 +1,5 @@
-// The caller's side of PeerService.OpenPipe. Any thread.
+// Opens a Pipe to another daemon. A pipe is a bidirectional gRPC stream (PeerService.OpenPipe) that
+// carries weights or a tunnel. Any thread.
 //
 // Includes gRPC, so only .cc files may include it.
 #pragma once

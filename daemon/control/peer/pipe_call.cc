@@ -1,4 +1,7 @@
-// Each change of state ends in Pump, which starts the operations that have become possible.
+// The state machine of a pipe, the bidirectional gRPC stream of frames between two daemons
+// (pipe_call.h). gRPC allows one read and one write at a time, and calls back on any thread. So
+// each method changes the state under the lock, and then calls Pump, which starts the operations
+// that have become possible without holding the lock.
 #include "daemon/control/peer/pipe_call.h"
 
 #include <utility>

@@ -1,4 +1,6 @@
-// PipeHandler: the interface by which PeerService, on gRPC's threads, hands over pipes and waits.
+// PipeHandler: the interface through which the gRPC service hands the daemon incoming pipes
+// (bidirectional streams from other daemons), and the long-polling calls of daemons that cannot be
+// dialed and wait here for tunnel requests. It is called on gRPC's threads.
 #pragma once
 
 #include <cstddef>
@@ -36,6 +38,8 @@ struct TunnelTickets {
   bool needless = false;
 };
 
+// The most tickets in one reply, which bounds the connections that a peer can make this daemon
+// open.
 constexpr size_t kTicketsMax = 256;
 // How long AwaitTunnels waits at most.
 constexpr absl::Duration kTunnelWait = absl::Seconds(20);

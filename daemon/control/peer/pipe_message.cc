@@ -1,5 +1,7 @@
-// A message that has only frames, as daemons write them, is read in place. The generated parser
-// reads all others, and so it alone decides what is malformed.
+// Serializes and parses a PipeMessage by hand, to avoid the copies that generated protobuf code
+// makes of the weights in it (pipe_message.h). A message that has only frames, as daemons write
+// them, is read in place. Any other goes to the generated parser, which alone decides what is
+// malformed.
 #include "daemon/control/peer/pipe_message.h"
 
 #include <google/protobuf/io/coded_stream.h>

@@ -1,4 +1,6 @@
-// The server's reactor of a pipe.
+// The accepting side of a pipe, the bidirectional gRPC stream between two daemons (served_pipes.h).
+// It connects gRPC's server reactor to PipeCall, checks the caller's hello, and hands the pipe to
+// the PipeHandler.
 #include "daemon/control/peer/served_pipes.h"
 
 #include <grpcpp/grpcpp.h>

@@ -1,4 +1,5 @@
-// ServedPipes: the callee's side of PeerService.OpenPipe. Thread-safe.
+// ServedPipes: accepts the pipes that other daemons open to this one. A pipe is a bidirectional
+// gRPC stream (PeerService.OpenPipe) that carries weights or a tunnel. Thread-safe.
 #pragma once
 
 #include <functional>

@@ -1,4 +1,6 @@
-// The sums of a RateMeter, and the formulas for windows and waits.
+// Measures a link's throughput as the bytes delivered per second of busy time, with older transfers
+// counting less (rate_meter.h). From that rate follow the window of bytes in flight, and how long a
+// message may queue behind them.
 #include "daemon/core/base/rate_meter.h"
 
 #include <algorithm>

@@ -11,6 +11,7 @@ namespace weightmesh {
 // before the first call.
 class RoundTrip {
  public:
+  // The limit of timeout(). Without it, one stalled call could hide a death for minutes.
   static constexpr absl::Duration kTimeoutMax = absl::Seconds(20);
 
   // A call was answered after `time`.

@@ -66,11 +66,11 @@ class AllGathers {
   };
   enum class Part : uint8_t { kOwed, kGiven, kSkipped };
   struct Gather {
-    uint64_t age = 0;
+    uint64_t age = 0;  // its key in by_age_
     uint64_t bytes = 0;
     Part own = Part::kOwed;
-    std::map<uint32_t, PartialValue> parts;
-    std::set<uint32_t> whole;  // the node ranks whose values are complete
+    std::map<uint32_t, PartialValue> parts;       // by node rank
+    std::set<uint32_t> whole;                     // the node ranks whose values are complete
     std::optional<std::vector<uint32_t>> result;  // the node ranks whose values count
     // By MemberPosition::id.
     std::set<uint64_t> skippers;
@@ -82,6 +82,7 @@ class AllGathers {
     }
   };
 
+  // Finds or creates the gather.
   Gather& Open(const Key& key);
   void ForgetOld();
   void Store(const Piece& piece);

@@ -88,12 +88,12 @@ class LocalMember {
   AllGathers gathers_{&status_, &membership_, &sender_};
 
   RequestOptions options_;  // of the last request
-  bool is_open_ = true;  // a request waits for its answer
+  bool is_open_ = true;     // a request waits for its answer
   absl::Time requested_at_ = context_->now();
   absl::Time waits_since_ = requested_at_;  // a series of peeks is one wait
   absl::Time answered_at_ = requested_at_;
   absl::Time others_ran_at_ =  // the start does not time out while the others' scripts run
-      requested_at_;  // a wait for a member has no limit while their scripts run
+      requested_at_;
   absl::Duration waited_;
   absl::Duration waited_until_barrier_;
   bool has_reported_awaited_ = false;

@@ -57,7 +57,7 @@ class RankAssignment {
     uint64_t missing = 0;  // ranks for which there is no machine
     bool is_rank_0_held = false;
     const MemberStatus* first = nullptr;  // the candidate with the best claim to rank 0
-    uint64_t saved_step = 0;  // the newest checkpoint of any holder
+    uint64_t saved_step = 0;              // the newest checkpoint of any holder
   };
 
   // Counts only the machines that fit `host`.
@@ -76,8 +76,8 @@ class RankAssignment {
   MemberStatus& own_;
   RemoteMembers& membership_;
   ReliableSender* const sender_;
-  std::map<uint64_t, Offer>
-      offers_;  // by MemberPosition::id, until that machine says that it has the member
+  // By MemberPosition::id, until that machine has taken the rank.
+  std::map<uint64_t, Offer> offers_;
 
   // Of a candidate.
   const absl::Time entered_at_;

@@ -1,4 +1,7 @@
-// Step 1 of an exact agreement: the wait for the others, and the plan of the tree.
+// The first phase of ExactAgreement (exact_agreement.h), which gives replicas their exact mean in a
+// consensus. This file waits until the other replicas have called the consensus, too, or until
+// core/run/consensus_decision.h gives up on some. It then plans the reduction tree among the
+// members.
 #include <algorithm>
 #include <utility>
 
@@ -9,16 +12,16 @@
 namespace weightmesh {
 namespace {
 
-// A caller that waits looks at the time this often.
+// A waiting caller checks its timeouts this often.
 constexpr absl::Duration kConsensusPollInterval = absl::Milliseconds(100);
-// How far beyond the newest round a tree of all replicas may begin. One that has just joined is
-// ahead.
+// How far beyond the newest round a tree of all replicas may begin. A replica that has just joined
+// announces a later round.
 constexpr uint64_t kFirstRoundAheadMax = 8;
 
 }  // namespace
 
-// A record may still be that of the last consensus. In a barrier, the first news of a replica may
-// already be its vote.
+// Whether that replica has called this consensus. Its report may still be of the previous one. Or
+// it may already be its vote, if the consensus is only a barrier.
 bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
   const ConsensusCall& theirs = info.attendance.call;
   if (theirs.state == ConsensusCall::State::kNone || theirs.tree_key == 0) {
@@ -30,6 +33,7 @@ bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
          (AwaitsTree(info) || info.record.round <= Value(info.tree_ended_at));
 }
 
+// The first round that this replica can still publish for the tree.
 Round ExactAgreement::Unpublished() const {
   return std::max(own().info.ready_from, Next(own().info.published_round));
 }
@@ -39,8 +43,9 @@ void ExactAgreement::AnnounceRound() {
   context_->TellHosts();
 }
 
-// A replica follows only rounds that another one has published before it was ready. So no replica
-// publishes the first round of the tree too early.
+// Plans the tree if the wait is over. Until then this replica follows the rounds of those who still
+// train, but only rounds that they published before they called. So nobody publishes the tree's
+// first round too early.
 void ExactAgreement::AwaitOthers() {
   looks_at_ = context_->now() + kConsensusPollInterval;
   Round first = Unpublished();
@@ -84,6 +89,7 @@ Round ExactAgreement::FirstRoundOf(absl::Span<const uint32_t> members) {
   return std::max(first, Unpublished());
 }
 
+// For runs with an older daemon or library, in which a consensus needs every replica.
 void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
   const Round first = FirstRoundOf(numbers);
   if (numbers.size() < 2) return Withdraw("");
@@ -99,6 +105,7 @@ void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
   BeginTree(first, receivers, /*is_barrier=*/way_ == ConsensusWay::kBarrier);
 }
 
+// Acts on DecideConsensus: keeps waiting, closes the call, ends it, or plans the tree.
 void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
                                    absl::Span<const uint32_t> numbers) {
   for (const Attendee& each : attendees) {
@@ -110,15 +117,15 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
   const auto place =
       static_cast<uint32_t>(std::ranges::find(numbers, own().number) - numbers.begin());
   const ConsensusTimes times = {patience_, now - ready_since_, now - std::min(now, half_since_)};
-  ConsensusDecision meeting = DecideConsensus(attendees, place, times);
-  half_since_ = meeting.has_half ? std::min(now, half_since_) : absl::InfiniteFuture();
-  if (*meeting.reason != '\0') Inform(absl::StrCat("waits no longer: ", meeting.reason));
-  if (meeting.next == ConsensusDecision::Next::kClose) {
+  ConsensusDecision decision = DecideConsensus(attendees, place, times);
+  half_since_ = decision.has_half ? std::min(now, half_since_) : absl::InfiniteFuture();
+  if (*decision.reason != '\0') Inform(absl::StrCat("waits no longer: ", decision.reason));
+  if (decision.next == ConsensusDecision::Next::kClose) {
     call().state = ConsensusCall::State::kClosed;
     AnnounceRound();
-    meeting = DecideConsensus(attendees, place, times);
+    decision = DecideConsensus(attendees, place, times);
   }
-  switch (meeting.next) {
+  switch (decision.next) {
     case ConsensusDecision::Next::kWait:
     case ConsensusDecision::Next::kClose:
       if (!call().is_repeat || !HasRunGoneOn(attendees, own().info)) return;
@@ -129,7 +136,7 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
     case ConsensusDecision::Next::kUnchanged:
       return EndWithoutMean(ConsensusState::kUnchanged);
     case ConsensusDecision::Next::kAverage:
-      return PlanTree(std::move(meeting), numbers);
+      return PlanTree(std::move(decision), numbers);
   }
 }
 
@@ -138,27 +145,28 @@ void ExactAgreement::EndWithoutMean(ConsensusState state) {
   ended_as_ = state;
 }
 
-void ExactAgreement::PlanTree(ConsensusDecision meeting, absl::Span<const uint32_t> numbers) {
+void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint32_t> numbers) {
   if (numbers.size() == 1) return Withdraw("");
-  if (meeting.members.size() == 1) {
+  if (decision.members.size() == 1) {
     EndWithoutMean(ConsensusState::kNobodyCame);
-    meeting_ = std::move(meeting);
+    meeting_ = std::move(decision);
     return;
   }
   members_.clear();
   absent_.clear();
   for (uint32_t k = 0; k < numbers.size(); ++k) {
-    (std::ranges::binary_search(meeting.members, k) ? members_ : absent_).push_back(numbers[k]);
+    (std::ranges::binary_search(decision.members, k) ? members_ : absent_).push_back(numbers[k]);
   }
   // A barrier takes a whole cycle of round numbers, so that no fragment loses its turn.
   const uint64_t skipped = run_->config().counts_steps ? run_->config().cycle_rounds() - 1 : 0;
   const Round first{Value(FirstRoundOf(members_)) + skipped};
   if (!run_->IsPlausible(context_->now(), first)) return Withdraw("a caller's round is impossible");
-  uint64_t key = Hash64({Value(first), call().attempt, meeting.step, meeting.are_equal});
+  uint64_t key = Hash64({Value(first), call().attempt, decision.step, decision.are_equal});
   for (uint32_t number : members_) key = Hash64({key, run_->MemberAt(number).info.replica_id.low});
-  for (uint32_t receiver : meeting.receivers) key = Hash64({key, receiver});
+  for (uint32_t receiver : decision.receivers) key = Hash64({key, receiver});
   key |= 1;
-  // Members begin again when they hear of the next attempt. If this replica is none, it waits.
+  // `key` identifies the plan. If a member follows another plan, a new attempt makes all of them
+  // plan again. A replica that is no member of that attempt goes on waiting.
   for (uint32_t number : members_) {
     const uint64_t theirs = run_->MemberAt(number).info.attendance.call.tree_key;
     if (theirs == 0 || theirs == key) continue;
@@ -167,8 +175,8 @@ void ExactAgreement::PlanTree(ConsensusDecision meeting, absl::Span<const uint32
   }
   call().tree_key = key;
   if (!absent_.empty() || tries_ > 0) context_->TellHosts();
-  BeginTree(first, meeting.receivers, way_ == ConsensusWay::kBarrier || meeting.are_equal);
-  meeting_ = std::move(meeting);
+  BeginTree(first, decision.receivers, way_ == ConsensusWay::kBarrier || decision.are_equal);
+  meeting_ = std::move(decision);
 }
 
 }  // namespace weightmesh

@@ -1,4 +1,6 @@
-// When a replica becomes new or ahead, and when that ends.
+// Detects a replica that trains on while most of its run waits in a consensus, and marks it as
+// *ahead*, so that the others neither read its weights nor jump to its step. head_start.h lists how
+// that state begins and ends.
 #include "daemon/core/consensus/head_start.h"
 
 #include <algorithm>
@@ -10,10 +12,12 @@
 namespace weightmesh {
 namespace {
 
-// In lockstep, replicas that train together are fewer rounds apart.
+// A joiner is ahead once it leads by this many rounds. In lockstep, replicas that train together
+// are always fewer rounds apart.
 constexpr uint64_t kRoundsOfHeadStart = 4;
 
-// The record of a caller may be newer than the news of its call.
+// Whether the replica waits in a consensus. Its step may be newer than the news of its call, and
+// then shows that it has trained on.
 bool WaitsInCall(const ReplicaInfo& info) {
   const ConsensusCall& call = info.attendance.call;
   return call.is_running() && AwaitsTree(info) && info.record.step <= call.step;
@@ -62,6 +66,7 @@ void HeadStart::Update() {
   FollowRoundsOfOthers();
 }
 
+// The step at which most of the run waits in a consensus, if it does.
 std::optional<uint64_t> HeadStart::FindWaitingRun() const {
   const auto waits = [](const auto& entry) {
     return IsPresent(entry.second) && WaitsInCall(entry.second.info);
@@ -76,8 +81,9 @@ std::optional<uint64_t> HeadStart::FindWaitingRun() const {
   return StepOfWaitingRun(attendees);
 }
 
-// A replica that returns may just be much faster than the others, and would join again and again.
-// So it gets ahead only of a run that rests.
+// Compares a new or ahead replica with those that hold the run's model, and updates both marks. One
+// that rejoins may just be much faster than the others, and would have to join again and again. So
+// it counts as ahead only if the others have not trained since their last consensus.
 void HeadStart::CompareWithRun() {
   ReplicaInfo& info = own();
   std::vector<uint64_t> steps;  // of the replicas that hold the run's model
@@ -114,6 +120,7 @@ void HeadStart::CompareWithRun() {
   }
 }
 
+// When the replicas that were ahead stop training, the run continues from their round number.
 void HeadStart::FollowRoundsOfOthers() {
   const bool train = std::ranges::any_of(run_->members(), [](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;

@@ -1,5 +1,6 @@
-// HeadStart: keeps a minority that trains while its run waits from taking the run's steps and
-// weights. Core thread.
+// HeadStart: handles a minority of replicas that trains on while the rest of the run waits in a
+// consensus. Their higher step must not make the others skip steps or take their weights. Core
+// thread.
 //
 // A joiner is *new* until an older replica has trained beside it. A replica is *ahead* if it has
 // passed the step at which the run waits in a consensus, or if it is new and has left the older
@@ -23,6 +24,8 @@
 
 namespace weightmesh {
 
+// Long enough for the waiting replicas to save or evaluate. A run that stands still for longer
+// probably hangs, and must not hold back those that train.
 inline constexpr absl::Duration kHeadStartMax = absl::Minutes(10);
 
 class HeadStart {

@@ -1,4 +1,6 @@
-// Finds the consensus with which a run has ended.
+// Detects a replica whose loop trains on after the rest of the run has finished, because the loop's
+// own counter has missed steps that the replica skipped. Its weights must not replace the final
+// model. overrun.h lists the conditions.
 #include "daemon/core/consensus/overrun.h"
 
 #include <algorithm>
@@ -10,6 +12,7 @@
 namespace weightmesh {
 namespace {
 
+// Whether the replica has not trained since its last consensus.
 bool RestsAfterConsensus(const ReplicaInfo& info) {
   const Attendance& attendance = info.attendance;
   return attendance.agreed_round != kNoRound && attendance.agreed_round >= info.published_round &&
@@ -25,7 +28,8 @@ void Overrun::Trained(uint64_t stop) {
   if (counts_itself_ && skipped_steps_ != 0 && !was_off_step_) was_off_step_ = KeepsRunWaiting();
 }
 
-// A library that knows of its loop's lag trains on at the very step at which the others wait.
+// Whether half of the run waits in a consensus at a step that this replica has passed. A library
+// that knows its loop to be late trains on at the very step at which the others wait.
 bool Overrun::KeepsRunWaiting() const {
   const StepRecord& record = own().record;
   const uint64_t passed = record.step > record.previous_step ? record.step - 1 : record.step;
@@ -53,6 +57,7 @@ void Overrun::Agreed(Round last, uint64_t step) {
   left_ = {};
 }
 
+// The consensus after which the most other replicas have stopped training.
 Overrun::End Overrun::FindEnd(Round before) const {
   std::map<Round, End> ends;
   End largest = left_;
@@ -69,6 +74,7 @@ Overrun::End Overrun::FindEnd(Round before) const {
   return largest;
 }
 
+// Whether the run continues after that consensus, so that it was not the end.
 bool Overrun::GoesOnAfter(const End& end) const {
   uint32_t training = 1;
   for (const auto& [replica, member] : run_->members()) {

@@ -1,4 +1,5 @@
-// Overrun: notices a loop that trains on after its run has ended. Core thread.
+// Overrun: notices a training loop that goes on after the rest of its run has finished, so that its
+// weights do not replace the final model. Core thread.
 //
 // A loop that names no stop may still count steps which its replica has skipped, by a join or in a
 // consensus. It then has turns left when the others end. The replica *overruns* its run while all

@@ -1,4 +1,6 @@
-// Compares the step that a replica has received with those that the others have reached.
+// Decides whether a local replica's weights are outdated, or apart from its run
+// (staleness_tracker.h). It compares the step whose training the replica has received with the
+// steps that the others have reached, including replicas that are gone.
 #include "daemon/core/consensus/staleness_tracker.h"
 
 #include <algorithm>
@@ -9,7 +11,8 @@
 namespace weightmesh {
 namespace {
 
-// Whether `gone` has ended with a consensus in which none of the remaining replicas was.
+// Whether the replica `gone` ended with a consensus in which none of the remaining replicas took
+// part. They then lack the run's final model.
 bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
   const bool knew_members = gone.attendance.call.tree_key != 0;
   if (knew_members && gone.attendance.call.state == ConsensusCall::State::kOver &&
@@ -60,8 +63,9 @@ void StalenessTracker::BeginConsensus(uint64_t step, bool is_outdated) {
   own().is_outdated |= is_outdated;
 }
 
-// A trainer that calls early within its loop may do so again and again. Each time its weights would
-// hold the mean back, so they count only if they are nearly new.
+// The step from which this replica's weights are too old to enter a mean. A trainer that calls
+// early within its loop may do so again and again, and would hold the mean back each time. So its
+// weights count only if they are nearly current.
 uint64_t StalenessTracker::OutdatedAt(bool is_within_loop) const {
   if (!knows_step_) return UINT64_MAX;
   const uint64_t step = head_start_.is_ahead() ? head_start_.run_step() : standstill_->step();
@@ -73,18 +77,18 @@ void StalenessTracker::Averages(uint64_t step) {
   head_start_.Averages(step);
 }
 
-void StalenessTracker::Agreed(Round last, const std::optional<ConsensusDecision>& meeting) {
+void StalenessTracker::Agreed(Round last, const std::optional<ConsensusDecision>& decision) {
   ReplicaInfo& info = own();
   const bool was_outdated = std::exchange(info.is_outdated, false);
-  if (meeting.has_value()) {
-    standstill_->SetStep(meeting->step);
-    if (JudgeModel(meeting->census) == ModelOf::kMinority) return StayedAlone();
+  if (decision.has_value()) {
+    standstill_->SetStep(decision->step);
+    if (JudgeModel(decision->census) == ModelOf::kMinority) return StayedAlone();
     standstill_->ForgetPause();
   } else if (was_outdated) {
     standstill_->StepReached(context_->LeadOf(*run_).step);
   }
   info.attendance.agreed_round = last;
-  info.attendance.agreed_step = meeting.has_value() ? meeting->step : info.attendance.call.step;
+  info.attendance.agreed_step = decision.has_value() ? decision->step : info.attendance.call.step;
   overrun_.Agreed(last, info.attendance.agreed_step);
 }
 

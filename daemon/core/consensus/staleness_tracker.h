@@ -1,5 +1,5 @@
-// StalenessTracker: whether a local replica's weights still hold the training of its run. Core
-// thread.
+// StalenessTracker: decides whether a local replica's weights still contain the training of its
+// run, so that stale weights are neither averaged in nor saved as the run's model. Core thread.
 //
 // The weights are *outdated* if the replica waits in a consensus, and others have trained on for as
 // long as a standstill lasts (core/run/standstill_watch.h), unless most have stayed with it.
@@ -48,8 +48,8 @@ class StalenessTracker {
   uint64_t OutdatedAt(bool is_within_loop = false) const;
   // The replica follows a tree whose mean has `step`.
   void Averages(uint64_t step);
-  // A consensus has given the replica the common weights. Without a `meeting` it was one of all.
-  void Agreed(Round last, const std::optional<ConsensusDecision>& meeting);
+  // A consensus has given the replica the common weights. Without a `decision` it was one of all.
+  void Agreed(Round last, const std::optional<ConsensusDecision>& decision);
   // Nobody has come to its consensus.
   void StayedAlone();
   void NoteMissedStep(uint64_t step) { missed_step_ = step; }

@@ -1,4 +1,6 @@
-// The job's record: what this daemon learns of it, and what it sends to peers and launcher.
+// Keeps the record of the job that `weightmesh run` has started on this machine (job.h): its
+// identity, its runs, and whether it has finished or failed. The record is merged with those in
+// other daemons' syncs, and each change is reported to the launcher.
 #include "daemon/core/job/job.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// Job: who may found a run, and when waiting for that is in vain.
+// The rules by which a launcher's Job (job.h) lets trainers start ("found") a run: how many must be
+// there, whose settings count, and when waiting for the missing ones is hopeless. It also words
+// those reasons for the user.
 #include <algorithm>
 
 #include "absl/strings/str_cat.h"

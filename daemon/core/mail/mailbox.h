@@ -55,7 +55,7 @@ class Mailbox {
     uint32_t pulls = 0;  // that are open
     absl::Time paused_until = absl::InfinitePast();
     absl::Time requested_at = absl::InfinitePast();  // when its last request came
-    std::deque<PullRequest> held = {};  // its requests, which wait for a datagram
+    std::deque<PullRequest> held = {};               // its requests, which wait for a datagram
     Lanes::Reader lane_state = {};
     uint32_t reported_round_trip_ms = 0;
     bool was_pulled = false;

@@ -1,4 +1,6 @@
-// Lateness: how long this process usually waits for a processor, as its timers show; pure.
+// Lateness: estimates how overloaded this daemon's processor is, from how late its timers fire. The
+// failure detector adds the result to its timeouts, so that a busy machine does not take its peers
+// for dead. Pure.
 #pragma once
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// Membership: lost nodes, which share a fixed rate of syncs.
+// The part of Membership (membership.h) that retries *lost* nodes, which are dead or have left and
+// have been silent for a while. They share one fixed rate of syncs, so that many lost nodes cost no
+// more than one, and the halves of a partition still find each other again.
 #include <algorithm>
 #include <string>
 #include <utility>

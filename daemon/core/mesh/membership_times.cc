@@ -1,4 +1,6 @@
-// Membership: how long calls take and may take, and how far syncs are apart.
+// The part of Membership (membership.h) that derives times from measurements: the timeout of a call
+// to each daemon, the *backlog* by which overload delays all calls, and the spacing of the periodic
+// syncs, which grows with the mesh and with that backlog.
 #include <algorithm>
 
 #include "daemon/core/mesh/membership.h"

@@ -1,5 +1,6 @@
-// Attendance: what the others must know of a replica to plan a consensus
-// (core/run/consensus_decision.h), as in peer.proto. Plain data.
+// Attendance: what the other daemons must know about a replica to plan a consensus, the call that
+// gives all replicas one model. It travels in each sync, and core/run/consensus_decision.h
+// evaluates it. Plain data.
 #pragma once
 
 #include <cstdint>

@@ -14,6 +14,8 @@ namespace weightmesh {
 
 using MachineId = uint64_t;
 
+// A record travels in every sync, so these limits bound the size of syncs, and what a peer can make
+// this daemon store.
 constexpr size_t kJobRunsMax = 256;
 constexpr size_t kFinishedMachinesMax = 4096;
 constexpr size_t kFailureBytesMax = 512;

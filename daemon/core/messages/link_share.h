@@ -1,4 +1,6 @@
-// LinkShare: in how many of a run's exchanges a replica takes part, and why; plain data.
+// LinkShare: how often a replica on a slow link takes part in gossip exchanges, and the measured
+// rates that justify it. It takes part in one of 2^halvings, from the round `from` on.
+// core/run/share_rule.h chooses it. Plain data.
 #pragma once
 
 #include <cstdint>

@@ -44,14 +44,13 @@ struct MemberStatus {
   Loop loop = Loop::kNotBegun;
   uint64_t step_us = 0;
   uint64_t awaited_barrier = 0;  // it waits until the others have reached this one; 0: none
-  bool hangs = false;  // its script has made the others wait beyond its own timeout
+  bool hangs = false;            // its script has made the others wait beyond its own timeout
   bool has_finished = false;
   bool has_left = false;
   std::vector<Wait> waits = {};
   uint64_t saved_step = 0;  // as in RequestOptions
   // It asked for no node rank, and now offers to take rank 0, because no other machine does.
-  bool volunteers =
-      false;  // it has entered without a wish, and wishes for node rank 0 as nobody else does
+  bool volunteers = false;
 };
 
 // A part of one member's value in an all-gather.
@@ -88,7 +87,7 @@ using Note = std::variant<Piece, Skip, Decision, Grant>;
 struct MemberMessage {
   NodeInfo self;
   NodeId meant_for;  // the receiving daemon
-  uint64_t to = 0;  // a MemberPosition::id; 0: all members of the world on that daemon
+  uint64_t to = 0;   // a MemberPosition::id; 0: all members of the world on that daemon
   MemberStatus status;
   std::vector<Note> notes = {};
 };

@@ -8,6 +8,7 @@
 
 namespace weightmesh {
 
+// Bounds the length of Pace::sources, which travels in every sync.
 constexpr size_t kPaceSourcesMax = 128;
 
 // The values and fields are those of proto/weightmesh/v1/pace.proto, but shares are from 0 to 1.
@@ -65,6 +66,7 @@ struct Pace {
 constexpr float UpTo(double most, double number) {
   return static_cast<float>(number > most ? most : number > 0 ? number : 0);
 }
+// Beyond any real rate or count, and far from overflowing a float.
 constexpr double kPaceNumberMax = 1e15;
 
 }  // namespace weightmesh

@@ -1,4 +1,5 @@
-// The numbers that trainers report (weightmesh_report), and their means over a run; plain data.
+// Scalars are the named numbers that trainers report with weightmesh_report, such as the loss. This
+// file has their types, and validates those that come from trainers and peers.
 #pragma once
 
 #include <algorithm>

@@ -14,6 +14,7 @@
 
 namespace weightmesh {
 
+// Orders and evictions travel in every sync, so these limits bound the size of syncs.
 constexpr size_t kOrdersMax = 32;
 constexpr size_t kEvictionsMax = 256;
 constexpr size_t kHostNameBytesMax = 255;

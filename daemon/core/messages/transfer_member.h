@@ -1,4 +1,5 @@
-// TransferMember: one trainer's part in a transfer, as its daemon reports it; plain data.
+// TransferMember: one trainer's part in a transfer, the exact copy of state from one trainer to
+// others. Its daemon reports it in each sync. Plain data.
 #pragma once
 
 #include <cstdint>

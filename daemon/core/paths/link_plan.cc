@@ -1,4 +1,6 @@
-// This daemon's own reason comes first, because its operator can act on it.
+// Compares two daemons' offers of transports (RDMA, TCP, the gRPC stream), and says for each why it
+// cannot be used (link_plan.h). If both sides have a problem, this daemon's is named, because its
+// operator can act on it.
 #include "daemon/core/paths/link_plan.h"
 
 #include "absl/strings/str_cat.h"

@@ -1,4 +1,5 @@
-// Which paths a link may take, by what its two daemons offer. Pure, any thread.
+// Decides which transports (*paths*: RDMA, TCP or the gRPC stream) the link between two daemons may
+// use, from what each of them offers. Pure, any thread.
 #pragma once
 
 #include <string>

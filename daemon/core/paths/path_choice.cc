@@ -1,4 +1,6 @@
-// The states of a link's paths.
+// Chooses the transport (*path*) for the link to one daemon, and schedules trials of better ones
+// (path_choice.h). A path that breaks or stops answering is given up for the next best, and is
+// tried again after a pause that doubles.
 #include "daemon/core/paths/path_choice.h"
 
 #include <algorithm>
@@ -34,7 +36,7 @@ void PathChoice::Asked(absl::Time now) {
 void PathChoice::Answered(absl::Time now, DataPath path) {
   State& state = states_[path];
   state.unanswered_since = absl::InfiniteFuture();
-  if (state.give_up_at != absl::InfiniteFuture()) state.give_up_at = now + state.patience;
+  if (state.give_up_at != absl::InfiniteFuture()) state.give_up_at = now + state.timeout;
 }
 
 // The first break is often the end of a connection, not of the path. So a trial follows at once.
@@ -56,9 +58,9 @@ void PathChoice::Fail(absl::Time now, State* state) {
   state->next_trial = now + state->pause;
 }
 
-void PathChoice::TrialPulls(absl::Time now, DataPath path, absl::Duration patience) {
-  states_[path].patience = patience;
-  states_[path].give_up_at = now + patience;
+void PathChoice::TrialPulls(absl::Time now, DataPath path, absl::Duration timeout) {
+  states_[path].timeout = timeout;
+  states_[path].give_up_at = now + timeout;
 }
 
 void PathChoice::TrialEnded(absl::Time now, DataPath path, Outcome outcome) {

@@ -1,4 +1,5 @@
-// PathChoice: which path the pulls from one daemon take, and when a path is tried. Pure.
+// PathChoice: chooses the transport (*path*: RDMA, TCP or the gRPC stream) for the pulls from one
+// daemon, and decides when to test a better one. Pure.
 //
 // Pulls take the best path that has passed a trial. The last allowed path needs none, since nothing
 // is left to fall back on. A trial has two parts: a check by calls, which also shows that the
@@ -47,9 +48,9 @@ class PathChoice {
   // The link over `path` broke, or was cut.
   void Broke(absl::Time now, DataPath path);
 
-  // The trial's check has passed, and its pull begins. The pull may take `patience`, counted from
+  // The trial's check has passed, and its pull begins. The pull may take `timeout`, counted from
   // the last answer over that path: it may have to wait behind segments.
-  void TrialPulls(absl::Time now, DataPath path, absl::Duration patience);
+  void TrialPulls(absl::Time now, DataPath path, absl::Duration timeout);
   void TrialEnded(absl::Time now, DataPath path, Outcome outcome);
 
   // Call it until it returns nothing. Each step must lead to one call of TrialEnded.
@@ -67,7 +68,7 @@ class PathChoice {
     absl::Time works_since;
     absl::Time unanswered_since = absl::InfiniteFuture();
     absl::Time give_up_at = absl::InfiniteFuture();  // of the trial's pull
-    absl::Duration patience;
+    absl::Duration timeout;
   };
 
   absl::Time TrialDueAt(DataPath path) const;

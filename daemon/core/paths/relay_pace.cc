@@ -1,4 +1,6 @@
-// One virtual clock for all flows.
+// Limits the total rate of the tunnels that this daemon relays for others (relay_pace.h). All flows
+// advance one virtual clock by the time that their bytes take at that rate, and a flow pauses until
+// the clock has caught up, or until its equal share is paid for.
 #include "daemon/core/paths/relay_pace.h"
 
 #include <algorithm>

@@ -1,5 +1,6 @@
-// A search probes all routes that may help at once, and takes the first that answers. A better one
-// replaces it when it answers, too.
+// Finds a route for the calls to each other daemon: direct, through a proxy, over a connection that
+// the other side opens, or through a relay (routes.h). After a failed call, a *search* probes all
+// promising routes at once, and takes the first that answers. A better one replaces it later.
 #include "daemon/core/paths/routes.h"
 
 #include <algorithm>
@@ -16,8 +17,11 @@ constexpr absl::Duration kSearchDelay = absl::Milliseconds(200);
 // While a detour works, better routes are tried again after a pause that doubles.
 constexpr absl::Duration kDetourPauseMin = absl::Seconds(1);
 constexpr absl::Duration kDetourPauseMax = absl::Seconds(60);
+// Each relay that is tried costs a tunnel and a TLS handshake. Later searches try others.
 constexpr size_t kRelaysPerSearch = 3;
+// While all calls are slow, only this many tunnels are tried at once, lest they add to the load.
 constexpr size_t kSlowTunnelTrialsMax = 2;
+// How often unused routes are looked for. That is coarse enough beside kUnusedRouteKept.
 constexpr absl::Duration kRouteSweepInterval = absl::Minutes(1);
 
 }  // namespace

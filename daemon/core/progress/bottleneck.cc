@@ -1,4 +1,7 @@
-// One rule for each kind. The first that applies gives the main finding.
+// Finds out what limits a run, and words the finding and the advice for the user (bottleneck.h).
+// There is one rule for each kind of bottleneck, such as a stalled machine, a slow trainer or a
+// slow link. Each compares the replicas' reported Pace, and the first rule that applies gives the
+// main finding.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <algorithm>
@@ -18,14 +21,17 @@ namespace {
 using PacedReplicas = std::vector<PacedReplica>;
 using Finding = std::optional<Bottleneck>;
 
-// Smaller losses of time are not worth a cure: as a share of a step, and in seconds.
+// A loss of time is reported only above both this share of a step and these seconds per step.
+// Smaller ones are not worth the user's attention.
 constexpr double kLostShareMin = 0.1;
 constexpr double kLostSecondsMin = 0.002;
-// A machine stands out if it needs so many times as long as the median.
+// A machine is blamed if it needs this many times as long as the median. Measured link rates vary
+// more than step times, so they have a higher factor.
 constexpr double kStandsOut = 1.3;
 constexpr double kLinkStandsOut = 2;
-// More frequent exchanges hardly lower the loss.
+// Syncing more often than this hardly lowers the loss, so such an interval is no bottleneck.
 constexpr double kHarmlessLocalSteps = 4;
+// An owner whose reducer threads are busy for this share of the time limits the syncs.
 constexpr double kBusyOwnerShare = 0.7;
 // Links that are busy for less of the time do not explain rare syncs.
 constexpr double kBusyLinkShare = 0.25;
@@ -38,11 +44,12 @@ constexpr char kCollectivesCure[] = "Log, evaluate or save less often";
 
 LinkLoad LinkLoadOf(const Pace& pace) { return pace.link_load.value_or(LinkLoad{}); }
 double IdleShare(const Pace& pace) { return pace.wait_share + pace.collective_share; }
+// The time of a step without its waits for other machines.
 double OwnStepSeconds(const Pace& pace) {
   return std::max(0.0, 1 - IdleShare(pace)) / pace.steps_per_second;
 }
 
-// The lower one of two.
+// The lower median, if the count is even.
 template <typename Measure>
 double MedianOf(const PacedReplicas& replicas, Measure measure) {
   std::vector<double> values;
@@ -59,7 +66,7 @@ const PacedReplica& WithMost(const PacedReplicas& replicas, Measure measure) {
       replicas, {}, [&](const PacedReplica& each) { return std::invoke(measure, each.pace); });
 }
 
-// Null if none stands out.
+// The replica whose `measure` exceeds `factor` times the median, or null.
 template <typename Measure>
 const PacedReplica* Outlier(const PacedReplicas& replicas, Measure measure,
                             double factor = kStandsOut) {
@@ -193,12 +200,13 @@ std::string CompareSteps(const PacedReplicas& replicas, const PacedReplica& slow
                       " ms instead of ", std::lround(1e3 * MedianOf(replicas, OwnStepSeconds)));
 }
 
-// The higher one of two, because the slowest trainer waits least.
+// The upper median, because the slowest trainer waits least.
 double UsualIdleShare(const PacedReplicas& replicas) {
   return 1 - MedianOf(replicas, [](const Pace& pace) { return 1 - IdleShare(pace); });
 }
 
-// What the slowest trainer waits as well has another cause. A busy owner holds its trainer up.
+// Rule: the others wait for one slow trainer. Time that this trainer waits, too, has another cause.
+// It is not blamed if its processor is busy with outer steps.
 Finding AwaitedTrainer(const PacedReplicas& replicas) {
   const bool is_noisy = MedianOf(replicas, &Pace::is_starved) > 0;
   const PacedReplica* slowest = SlowestTrainer(replicas, is_noisy ? kStandsOut : 1 + kLostShareMin);
@@ -217,6 +225,7 @@ Finding AwaitedTrainer(const PacedReplicas& replicas) {
                                        "mesh.until lets it skip steps"));
 }
 
+// Rule: the script's collectives and global averages take a large share of the time.
 Finding CostlyCollectives(const PacedReplicas& replicas) {
   // If the others wait for a slow trainer, only its own waits are the cost of the collectives.
   const double share = AwaitedTrainer(replicas).has_value()
@@ -232,8 +241,8 @@ Finding CostlyCollectives(const PacedReplicas& replicas) {
                "they take " + time, kCollectivesCure);
 }
 
-// The figure grows with the steps until the first sync is over. In a large run most replicas may
-// not have told theirs since its beginning.
+// The run's sync interval. A replica's figure grows until its first sync is over, and in a large
+// run most reports may still date from then. The newest one is used in that case.
 double LocalStepsOf(const PacedReplicas& replicas) {
   const Pace& newest = WithMost(replicas, &Pace::run_step).pace;
   const auto step = [](const Pace& pace) { return static_cast<double>(pace.run_step); };
@@ -241,7 +250,9 @@ double LocalStepsOf(const PacedReplicas& replicas) {
   return are_outdated ? newest.local_steps : MedianOf(replicas, &Pace::local_steps);
 }
 
-// A global model syncs more rarely instead of waiting, unless the run is short.
+// Rule: a global model syncs rarely. It does that instead of waiting, unless the run is short. The
+// cause is the bandwidth limit, the encoding, an owner's processor or a link, checked in this
+// order.
 Finding RareSyncs(const PacedReplicas& replicas) {
   const double steps = LocalStepsOf(replicas);
   const double wait = MedianOf(replicas, &Pace::wait_share);
@@ -286,6 +297,7 @@ Finding RareSyncs(const PacedReplicas& replicas) {
   return Bottleneck{.finding = evidence + ", though no link or processor is busy"};
 }
 
+// Rule: without a global model, waiting for weights or mixing them takes a large share of the time.
 Finding CostlyGossip(const PacedReplicas& replicas) {
   const double wait = MedianOf(replicas, &Pace::wait_share);
   const double passes = MedianOf(replicas, &Pace::encoding_share);
@@ -309,6 +321,7 @@ bool HasRunGoneOn(const PacedReplicas& replicas, const Pace& idle) {
                                         double{lead.steps_per_second} * idle.idle_seconds / 4);
 }
 
+// Rule: one trainer is slower than the rest, although nobody may wait for it.
 Finding WeakTrainer(const PacedReplicas& replicas) {
   const PacedReplica* slowest = SlowestTrainer(replicas);
   if (slowest == nullptr) return std::nullopt;
@@ -318,6 +331,7 @@ Finding WeakTrainer(const PacedReplicas& replicas) {
                       "Look at its GPU and its data loader");
 }
 
+// Rule: a replica is left out of most exchanges for its slow link.
 Finding WeakLink(const PacedReplicas& replicas) {
   const auto left_out = std::ranges::find_if(replicas, &PacedReplica::is_left_out);
   if (left_out == replicas.end()) return std::nullopt;
@@ -374,6 +388,7 @@ std::vector<Bottleneck> ExplainLongWait(const PacedReplicas& replicas) {
                 kCollectivesCure)};
 }
 
+// Rule: a trainer has stopped making steps.
 Finding IdleTrainer(const PacedReplicas& replicas) {
   const PacedReplica& idle = WithMost(replicas, &Pace::idle_seconds);
   if (idle.pace.idle_seconds == 0) return std::nullopt;

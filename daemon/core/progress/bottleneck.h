@@ -1,4 +1,5 @@
-// Names what limits a run. Pure. Every view shows this answer.
+// Finds out what limits a run's speed, from the timings that its replicas report. `weightmesh
+// status`, the live page and the metrics all show this one answer. Pure.
 //
 // What costs steps comes first: a stall, a trainer for which others wait, then collectives. Next
 // comes what makes exchanges rare, and last a machine that merely adds little.

@@ -1,4 +1,5 @@
-// Findings of one kind about one machine are one incident, however often they come and go.
+// Accumulates a run's bottlenecks over time, for the summary at its end (incident_log.h). Findings
+// of one kind about one machine count as one incident, however often they come and go.
 #include "daemon/core/progress/incident_log.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// IncidentLog: remembers what has limited one run, and for how long. Pure.
+// IncidentLog: remembers which bottlenecks have limited a run, and for how long, for the summary
+// that the user sees at its end. Pure.
 #pragma once
 
 #include <array>
@@ -10,6 +11,8 @@
 
 namespace weightmesh {
 
+// How many incidents the user is shown, and how many are remembered. Those that are not shown yet
+// may still become the longest.
 constexpr size_t kIncidentsListedMax = 8;
 constexpr size_t kIncidentsKeptMax = 256;
 

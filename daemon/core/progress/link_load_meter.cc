@@ -1,4 +1,6 @@
-// The sums of a wait fade only during later waits, so they outlast the time between evaluations.
+// Samples which links are busy while a trainer waits for other machines, to find the slow link
+// behind a wait (link_load_meter.h). The sums of one wait decay only during later waits, so they
+// survive the long stretches of training between two evaluations.
 #include "daemon/core/progress/link_load_meter.h"
 
 #include <algorithm>

@@ -12,6 +12,7 @@ namespace weightmesh {
 // Each point is the mean of equally many samples, so the curve gets smoother as it grows.
 class LossHistory {
  public:
+  // Enough for a smooth chart, and small enough for each status reply.
   static constexpr size_t kPointsMax = 256;
 
   // Ignores a loss that is not finite, and a step that is no later than the last.

@@ -1,4 +1,6 @@
-// Under --ddp each replica counts as a machine. Otherwise a machine is lost with its last replica.
+// Records which machines a run has lost, at which step and why, and whether they came back
+// (lost_machine_log.h). Under --ddp each replica counts as a machine. Otherwise a machine is lost
+// with its last replica.
 #include "daemon/core/progress/lost_machine_log.h"
 
 #include <algorithm>
@@ -11,12 +13,12 @@
 namespace weightmesh {
 namespace {
 
-// A trainer that fails so few steps before the run's end has done its part.
+// A trainer that fails this close to the run's end has done its part, and is not reported.
 constexpr uint64_t kMissedStepsMax = 2;
-// Shards may be uneven, so a script may end in order so many steps before the others.
+// Data shards may be uneven, so a --ddp script may end normally this many steps before the others.
 constexpr uint64_t kUnevenStepsMax = 16;
 
-// A replica with the same role replaces a lost one.
+// The machine, or under --ddp the first rank. A replica with the same role replaces a lost one.
 using ReplicaRole = std::pair<NodeId, uint32_t>;
 ReplicaRole RoleOf(const ReplicaFate& replica) {
   return {replica.ranks.count != 0 ? NodeId{} : replica.node, replica.ranks.first};

@@ -1,4 +1,5 @@
-// LostMachineLog: remembers the machines without which one run has gone on. Pure.
+// LostMachineLog: remembers the machines that a run has lost, and whether they came back, for
+// `weightmesh status` and the final summary. Pure.
 #pragma once
 
 #include <cstddef>
@@ -11,7 +12,7 @@
 
 namespace weightmesh {
 
-constexpr size_t kLostMachinesMax = 64;
+constexpr size_t kLostMachinesMax = 64;  // bounds the memory of a long run on spot machines
 
 // What has become of a replica that has been in the run.
 struct ReplicaFate {

@@ -1,4 +1,6 @@
-// Differences between the oldest and the newest sample of a window.
+// Turns a trainer's cumulative counters into its recent Pace (pace_meter.h): steps per second, and
+// the shares of time spent waiting and encoding. Each rate is the difference between the oldest and
+// the newest sample in a sliding window.
 #include "daemon/core/progress/pace_meter.h"
 
 #include <algorithm>
@@ -10,6 +12,7 @@ namespace {
 // The window has at least this time and these steps, unless that takes too many samples.
 constexpr absl::Duration kPaceWindow = absl::Seconds(10);
 constexpr uint64_t kPaceStepsMin = 4;
+// Bounds the window's memory if a trainer reports often.
 constexpr size_t kPaceSamplesMax = 64;
 // A trainer is idle after the longer of these.
 constexpr double kIdleSecondsMin = 10;

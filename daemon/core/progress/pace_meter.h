@@ -1,4 +1,5 @@
-// PaceMeter: the recent Pace of one local replica, from its trainer's totals. Pure.
+// PaceMeter: computes a local replica's recent speed, and where its time goes, from the cumulative
+// counters that its trainer reports. Pure.
 #pragma once
 
 #include <cstdint>
@@ -32,7 +33,7 @@ class PaceMeter {
     uint64_t bytes_sent = 0;
     uint64_t bytes_received = 0;
     absl::Duration script_waited = {};
-    std::vector<uint64_t> from = {};  // by number in the run's roster
+    std::vector<uint64_t> from = {};  // by number in the run's list of members
   };
 
   Pace ReadSteps(absl::Time now, const RoundView& view) const;

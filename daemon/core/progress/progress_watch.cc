@@ -1,4 +1,6 @@
-// ProgressWatch: what it measures and remembers.
+// The measuring half of ProgressWatch (progress_watch.h). It computes each local replica's Pace,
+// which syncs then spread to the other daemons, and records each run's loss, bottlenecks and lost
+// machines. progress_watch_views.cc presents the results.
 #include "daemon/core/progress/progress_watch.h"
 
 #include <algorithm>
@@ -8,6 +10,7 @@
 namespace weightmesh {
 namespace {
 
+// Trainers report about once a second, so a shorter interval would show nothing new.
 constexpr absl::Duration kProgressInterval = absl::Seconds(1);
 // A link is slow if the next slowest is so many times as fast.
 constexpr double kSlowLinkFactor = 2;

@@ -1,5 +1,6 @@
-// ProgressWatch: measures the local replicas, and follows the progress of all runs. Core thread.
-// Nothing here influences a run.
+// ProgressWatch: measures the speed of the local replicas, and follows the progress and bottlenecks
+// of all runs, for `weightmesh status`, the live page and the metrics. It only observes, and never
+// influences a run. Core thread.
 #pragma once
 
 #include <map>

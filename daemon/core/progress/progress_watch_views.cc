@@ -1,4 +1,6 @@
-// ProgressWatch: what operators are shown.
+// The presenting half of ProgressWatch (progress_watch.h). From the paces that all replicas report,
+// it assembles a run's RunProgress for operators: its phase, step and loss, each machine's share,
+// and what limits it.
 #include <algorithm>
 #include <set>
 

@@ -1,4 +1,6 @@
-// The steps of the copy, and the requests of the other founders.
+// The daemon's side of giving all replicas that start a run (its *founders*) the same initial
+// weights. first_copy.h lists the steps and states. This file pulls the winning weights, hands them
+// to the local trainer, and serves them to other founders.
 #include "daemon/core/replica/first_copy.h"
 
 #include <algorithm>

@@ -1,4 +1,7 @@
-// A local replica in a consensus: the trainer's meetings, and what their end means for its weights.
+// The part of LocalReplica (local_replica.h) that handles a consensus, the call that gives all
+// replicas one model. Before each of its rounds the trainer asks whether the replicas have agreed,
+// which is called a *meeting*. This file answers, and records what the outcome means for the
+// replica's weights.
 #include <algorithm>
 #include <utility>
 

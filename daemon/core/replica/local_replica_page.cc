@@ -1,4 +1,6 @@
-// What a local replica writes to its trainer's control page.
+// The part of LocalReplica (local_replica.h) that informs the trainer through the control page in
+// shared memory: the state of its run, invitations to send its state to a joiner, operators'
+// requests, and warnings about weights that fail to arrive.
 #include <algorithm>
 #include <tuple>
 
@@ -102,7 +104,7 @@ void LocalReplica::SetAgreement(UpdatePage* page) const {
                        ": the consensus distance is ", end->distance)});
 }
 
-// Shows a trainer that waits long that its daemon works, and how far it has come.
+// Sends a heartbeat with the transfer's progress to a trainer that has been waiting for a while.
 void LocalReplica::Pulse() {
   const bool works = copy_ != nullptr || sink_->pulled_round() != kNoRound || WorksForMeeting() ||
                      (leaving_ && TakesPart(state_));

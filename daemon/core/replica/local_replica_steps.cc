@@ -1,4 +1,6 @@
-// A local replica in a run that counts steps: its record, and when it must give up its weights.
+// The part of LocalReplica (local_replica.h) for runs that count training steps. It records the
+// replica's step and the *lineage* of its weights. If another lineage leads, or the replica is too
+// far behind or ahead, it cuts the trainer off, which then rejoins and takes the run's weights.
 #include <algorithm>
 #include <utility>
 
@@ -32,6 +34,7 @@ uint32_t LocalReplica::CountReplicas() const {
   });
 }
 
+// Cuts the trainer off if the weights that lead the run are no longer those that it has or copies.
 void LocalReplica::FollowLead() {
   if (TakesPart(state_) && started() && !gone_) UpdateStaleness();
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
@@ -51,7 +54,8 @@ void LocalReplica::FollowLead() {
   }
 }
 
-// A majority that pauses keeps its weights until it trains again, because it may call a consensus.
+// Cuts off a trainer that has paused while the run went on. If most replicas have paused with it,
+// they keep their weights until they train again, because they may be about to call a consensus.
 bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   if (!standstill_.HasPaused(context_->now())) return false;
   const bool calls = run_->MemberAt(own_).info.attendance.call.is_running();
@@ -76,7 +80,7 @@ bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   return true;
 }
 
-// The trainer has given up a consensus, and trains again.
+// Cuts off a trainer that has given up a consensus, and would train on from outdated weights.
 bool LocalReplica::CutOffIfOutdated(Round round) {
   if (!page_.is_outdated || agreement_.Covers(round)) return false;
   CutOff(absl::StrCat("replica ", run_->MemberAt(own_).info.name, " of run ", run_->run_id(),
@@ -85,6 +89,7 @@ bool LocalReplica::CutOffIfOutdated(Round round) {
   return true;
 }
 
+// Cuts off a trainer that has trained ahead of a waiting run, once that run trains again.
 bool LocalReplica::CutOffIfAhead(Round round) {
   HeadStart& head_start = staleness_.head_start();
   if (!head_start.is_ahead() || agreement_.Covers(round)) return false;
@@ -96,7 +101,8 @@ bool LocalReplica::CutOffIfAhead(Round round) {
   return true;
 }
 
-// A first step may take minutes, for a compiler or the data. The others do not wait this long.
+// Cuts off a trainer whose first step has taken so long, as for a compiler or its data, that the
+// others have gone on without it.
 bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
   if (!counts_steps() || has_published()) return false;
   const uint64_t newest = context_->LeadOf(*run_).step;
@@ -110,6 +116,7 @@ bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
   return true;
 }
 
+// Records the step that the trainer has just published.
 void LocalReplica::NoteStep(const Published& event) {
   ReplicaInfo& own = run_->MemberAt(own_).info;
   const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
@@ -136,6 +143,7 @@ void LocalReplica::NoteStep(const Published& event) {
                        ": it takes theirs, and nobody gets its own until they are calm")});
 }
 
+// The step and marks of the run, as the trainer is to be told them.
 StepRecord LocalReplica::ReceivedRecord() {
   if (exact_.end().has_value()) {  // a barrier has no data, but each vote brings a record
     StepRecord received = sink_->heard();

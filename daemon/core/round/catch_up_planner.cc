@@ -1,4 +1,6 @@
-// The donors of a joining replica.
+// Chooses the replicas (*donors*) from which a joiner copies the run's weights and state
+// (catch_up_planner.h). It prefers those with the newest weights and those in the joiner's own
+// site, and spreads the segments over them so that none is slowed down.
 #include "daemon/core/round/catch_up_planner.h"
 
 #include <algorithm>
@@ -12,9 +14,10 @@
 namespace weightmesh {
 namespace {
 
-// A replica that joins gets another donor this often, so one that does not answer is passed over.
+// A joiner gets another donor this often, so that one which does not answer is passed over.
 constexpr absl::Duration kDonorTime = absl::Seconds(5);
-// A donor at the own site is not preferred if it is so far behind the run, and two rounds more.
+// A donor in the joiner's site is preferred only if it lags the run by less than this plus two
+// rounds.
 constexpr absl::Duration kDonorLagMax = absl::Seconds(15);
 
 }  // namespace

@@ -1,5 +1,5 @@
-// CatchUpPlanner: from whom a joining replica takes the run's weights and state, as the run is now.
-// Core thread.
+// CatchUpPlanner: chooses the replicas (*donors*) from which a joining replica copies the run's
+// current weights and state. Core thread.
 #pragma once
 
 #include <cstdint>
@@ -26,7 +26,7 @@ class CatchUpPlanner {
   uint64_t ChooseDonor(AttachId attach, absl::Time waits_since) const;
 
  private:
-  // Donors are numbers in the run's roster.
+  // Donors are numbers in the run's list of members.
   std::vector<uint32_t> NewestOf(std::vector<uint32_t> donors) const;
   std::vector<uint32_t> DonorsAtOwnSite() const;
 

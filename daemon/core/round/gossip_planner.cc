@@ -1,4 +1,6 @@
-// Partners, sites and shares.
+// Plans a replica's gossip round (gossip_planner.h): from which peer it pulls each segment, and
+// with what mixing weight. It also logs whether the schedule follows the sites, and reduces the
+// replica's participation if its link is slow.
 #include "daemon/core/round/gossip_planner.h"
 
 #include <algorithm>

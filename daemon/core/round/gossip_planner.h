@@ -1,5 +1,5 @@
-// GossipPlanner: a local replica's partners in the rounds that follow the run's schedule, and its
-// share of them. Core thread.
+// GossipPlanner: chooses from which peers a local replica pulls each segment in a gossip round, and
+// lets it sit out some exchanges if its link is slow. Core thread.
 #pragma once
 
 #include <cstdint>
@@ -11,7 +11,8 @@ namespace weightmesh {
 
 class GossipPlanner {
  public:
-  // `run` and `context` must outlive this; `own` is the replica's number in the roster.
+  // `run` and `context` must outlive this; `own` is the replica's number in the run's list of
+  // members.
   GossipPlanner(uint32_t own, size_t segments, Run* run, StepContext* context)
       : own_(own), segments_(segments), run_(run), context_(context) {}
 

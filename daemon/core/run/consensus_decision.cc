@@ -1,4 +1,7 @@
-// The rules of a meeting, one function each.
+// The rules by which a replica that has called a consensus waits for others, closes the call, or
+// averages with those present (consensus_decision.h). Each rule is one function over the
+// *attendees*, the run's live replicas. All daemons with the same information reach the same
+// decision.
 #include "daemon/core/run/consensus_decision.h"
 
 #include <algorithm>
@@ -28,8 +31,8 @@ std::vector<Attendee> SelectAttendees(Attendees attendees, const Test& test) {
   return selected;
 }
 
-// The highest step that half of the callers have reached. Callers that are outdated at that step
-// have no vote, and neither have newcomers. REQUIRES: there is a caller.
+// The step of the mean: the highest that half of the callers have reached. Callers whose weights
+// are outdated at that step have no vote, and neither have joiners. REQUIRES: there is a caller.
 uint64_t CommonStep(std::vector<Attendee> callers) {
   if (!std::ranges::all_of(callers, IsNewcomer)) std::erase_if(callers, IsNewcomer);
   std::ranges::sort(callers, {}, [](const Attendee& each) { return CallOf(each).step; });
@@ -42,20 +45,22 @@ uint64_t CommonStep(std::vector<Attendee> callers) {
   }
 }
 
-// Newcomers count only as callers, so a join never takes the majority from a run.
+// Counts the callers against the size of the run. A joiner counts only if it calls, so a join never
+// costs the run its majority.
 Census CountCallers(Attendees attendees, Attendees callers) {
   const auto size = static_cast<uint32_t>(attendees.size());
   return {static_cast<uint32_t>(callers.size()),
           size - CountAttendees(attendees, IsNewcomer) + CountAttendees(callers, IsNewcomer)};
 }
 
-// A newcomer that calls at a later stop has begun its loop after the stop at `step`.
+// Whether a joiner has begun its loop after the consensus at `step`, and so waits for a later one.
 bool AwaitsLaterStop(const Attendee& each, uint64_t step) {
   return each.calls && IsNewcomer(each) && CallOf(each).is_at_stop && CallOf(each).step > step;
 }
 
-// A caller that has passed the step of its result waits longer. If the others train on, they will
-// call again at its stop.
+// Whether the caller's last consensus is still valid, because no weights have changed since. A
+// caller that is past the step of that result waits longer: if the others train on, they will call
+// again at the end of its loop.
 bool StillHolds(Attendees attendees, const Attendee& own, absl::Duration waited) {
   if (!CallOf(own).is_repeat) return false;
   const bool was_early = CallOf(own).step > AttendanceOf(own).agreed_step;
@@ -68,7 +73,8 @@ bool StillHolds(Attendees attendees, const Attendee& own, absl::Duration waited)
   return waited >= (was_early ? kPassedWait : kRepeatWait);
 }
 
-// A call that names no stop is content with the next consensus, if that has begun.
+// Whether the others have already had the consensus that the caller means. A call from a loop
+// without a declared end accepts the next consensus instead, if that has begun.
 bool HasMissed(Attendees attendees, const Attendee& own) {
   const ConsensusCall& call = CallOf(own);
   return call.step != 0 && std::ranges::any_of(attendees, [&](const Attendee& other) {
@@ -79,42 +85,44 @@ bool HasMissed(Attendees attendees, const Attendee& own) {
          });
 }
 
-// Whether half of the run, which calls at `step`, may go on without `other`.
+// Whether the half of the run that calls at `step` may average without `other`. It may if that
+// replica has just joined, or has passed the step and will not call before the timeout.
 bool IsExcused(const Attendee& other, uint64_t step, const ConsensusTimes& times) {
   if (other.calls) return true;
   if (times.waited_as_half < kPassedWait) return false;
   if (IsNewcomer(other)) return true;
   return StepOf(*other.info) > step &&
-         times.waited_as_half + AttendanceOf(other).time_to_stop > times.patience;
+         times.waited_as_half + AttendanceOf(other).time_to_stop > times.timeout;
 }
 
-// The members are those that pass `is_member`.
+// Plans the average among the attendees that pass `is_member`. If at least as many others have
+// trained far beyond them, their mean is not the run's model.
 template <typename Test>
-ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, ConsensusDecision meeting) {
+ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, ConsensusDecision decision) {
   const std::vector<Attendee> members = SelectAttendees(attendees, is_member);
-  meeting.next = ConsensusDecision::Next::kAverage;
-  meeting.step = CommonStep(members);
-  meeting.are_equal = true;
+  decision.next = ConsensusDecision::Next::kAverage;
+  decision.step = CommonStep(members);
+  decision.are_equal = true;
   uint64_t outdated_at = 0;
   for (uint32_t k = 0; k < attendees.size(); ++k) {
     if (!is_member(attendees[k])) continue;
     const Attendance& member = AttendanceOf(attendees[k]);
-    if (member.call.outdated_at <= meeting.step)
-      meeting.receivers.push_back(meeting.members.size());
-    meeting.members.push_back(k);
-    meeting.are_equal &=
+    if (member.call.outdated_at <= decision.step)
+      decision.receivers.push_back(decision.members.size());
+    decision.members.push_back(k);
+    decision.are_equal &=
         member.call.is_repeat && member.agreed_round == AttendanceOf(members[0]).agreed_round;
     outdated_at = std::max(outdated_at, member.call.outdated_at);
   }
-  meeting.census = CountCallers(attendees, members);
+  decision.census = CountCallers(attendees, members);
   const uint32_t gone_on = CountAttendees(attendees, [&](const Attendee& each) {
     return !is_member(each) && !IsNewcomer(each) && !AttendanceOf(each).is_ahead &&
            StepOf(*each.info) >= outdated_at;
   });
-  if (gone_on != 0 && gone_on >= members.size() - meeting.receivers.size()) {
-    meeting.census.holders = 0;
+  if (gone_on != 0 && gone_on >= members.size() - decision.receivers.size()) {
+    decision.census.holders = 0;
   }
-  return meeting;
+  return decision;
 }
 
 }  // namespace
@@ -162,16 +170,17 @@ ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const Conse
     return each.calls && AwaitsLaterStop(each, step) == is_for_later;
   };
   const std::vector<Attendee> callers = SelectAttendees(attendees, is_caller);
-  ConsensusDecision meeting;
-  meeting.has_half =
+  ConsensusDecision decision;
+  decision.has_half =
       !is_for_later && JudgeModel(CountCallers(attendees, callers)) != ModelOf::kMinority;
 
-  // The end of one caller's wait ends that of its whole step. Half of the run closes together.
+  // When one caller stops waiting, so do all callers at the same step. If half of the run calls,
+  // all callers stop together.
   std::vector<uint64_t> closed_steps;
   bool all_close = callers.size() == attendees.size();
   for (const Attendee& each : SelectAttendees(callers, HasClosed)) {
     closed_steps.push_back(CallOf(each).step);
-    all_close |= meeting.has_half && !each.info->is_outdated;
+    all_close |= decision.has_half && !each.info->is_outdated;
   }
   std::ranges::sort(closed_steps);
   const auto is_member = [&](const Attendee& each) {
@@ -185,20 +194,20 @@ ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const Conse
   const auto is_excused = [&](const Attendee& each) { return IsExcused(each, step, times); };
 
   if (callers.size() == attendees.size() || HasClosed(self)) {
-    if (!std::ranges::all_of(attendees, has_settled)) return meeting;
-    return PlanMean(attendees, is_member, meeting);
+    if (!std::ranges::all_of(attendees, has_settled)) return decision;
+    return PlanMean(attendees, is_member, decision);
   }
   if (is_member(self)) {
-    meeting.reason = "another caller has ended the wait";
-  } else if (times.waited >= times.patience) {
-    meeting.reason = "the others have not come in time";
-  } else if (meeting.has_half && std::ranges::all_of(attendees, is_excused)) {
-    meeting.reason = "the others have passed its step, or have just joined";
+    decision.reason = "another caller has ended the wait";
+  } else if (times.waited >= times.timeout) {
+    decision.reason = "the others have not come in time";
+  } else if (decision.has_half && std::ranges::all_of(attendees, is_excused)) {
+    decision.reason = "the others have passed its step, or have just joined";
   } else {
-    return meeting;
+    return decision;
   }
-  meeting.next = ConsensusDecision::Next::kClose;
-  return meeting;
+  decision.next = ConsensusDecision::Next::kClose;
+  return decision;
 }
 
 }  // namespace weightmesh

@@ -1,9 +1,10 @@
-// Who takes part in a consensus, at which step, and how long its callers wait; pure.
+// Decides who takes part in a consensus, at which step, and how long its callers wait. A consensus
+// is the call that gives the replicas one averaged model. Pure.
 //
-// The mean of any replicas keeps the mean of the run, so a consensus never needs all of them. The
-// callers wait for the others as long as these are likely to come. Then they *close* the meeting,
-// and those who are there average. Closing is a step of its own, because a caller follows the
-// rounds of those who still train until then.
+// Averaging any subset of the replicas preserves the run's mean, so a consensus never needs all of
+// them. The callers wait for the others as long as those are likely to come. Then they *close* the
+// call, and those who are present average. Closing is a separate step, because until then a caller
+// keeps following the rounds of the replicas that still train.
 #pragma once
 
 #include <cstdint>
@@ -29,7 +30,7 @@ struct Attendee {
 };
 
 struct ConsensusTimes {
-  absl::Duration patience;
+  absl::Duration timeout;
   absl::Duration waited;
   absl::Duration waited_as_half;  // since ConsensusDecision::has_half is true
 };

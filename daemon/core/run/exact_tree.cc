@@ -1,4 +1,6 @@
-// Halves the replicas, and chooses the holders so that all replicas send equally much.
+// Plans the reduction tree by which replicas compute their exact mean (exact_tree.h). It halves the
+// set of replicas recursively, and chooses who holds each segment at each level, so that all
+// replicas send about the same number of bytes.
 #include "daemon/core/run/exact_tree.h"
 
 #include <algorithm>
@@ -33,7 +35,8 @@ std::vector<uint32_t> RowOfReplicas(absl::Span<const uint64_t> sites,
   return SortedIndexes(keys.size(), [&](uint32_t a, uint32_t b) { return keys[a] < keys[b]; });
 }
 
-// The halving of the replicas, which stand in a row site by site, and what each has to send.
+// Splits the row of replicas into halves, and tracks how many bytes each must send. A *place* is an
+// index into that row.
 class Halving {
  public:
   // A stretch of places in the row.

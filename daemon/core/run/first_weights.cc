@@ -1,4 +1,6 @@
-// The choice of the winner, and the tree along which its weights spread.
+// Chooses whose initial weights a new run takes, and from whom each other replica pulls each
+// segment of them (first_weights.h). Replicas that lack the weights pass segments on to each other,
+// so no link carries more than one model.
 #include "daemon/core/run/first_weights.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// Whose initial weights the founders of a run take, and from whom each pulls them; pure.
+// Chooses whose initial weights the replicas that start a run (its *founders*) take, and from whom
+// each pulls them. Pure.
 //
 // The founder with the highest step wins, and among equals the one with the lowest name. Names,
 // unlike replica ids, have the same order in every run, so the shards of one model choose the same
@@ -12,7 +13,8 @@
 
 namespace weightmesh {
 
-// What follows for one founder from the others' reports. Replicas are numbers in the run's roster.
+// What follows for one founder from the others' reports. Replicas are numbers in the run's list of
+// members.
 struct FirstWeights {
   enum class Action : uint8_t {
     kCopy,   // some founders lack the weights `tag`

@@ -1,4 +1,6 @@
-// Compares steps and lineages.
+// Decides whose weights count when the replicas of a run disagree, as after a restart (lead.h). A
+// *lineage* identifies weights that were trained together. The lineage with the highest step leads,
+// and a newcomer replaces it only if it has really trained more.
 #include "daemon/core/run/lead.h"
 
 #include <algorithm>
@@ -8,6 +10,7 @@
 namespace weightmesh {
 namespace {
 
+// Whether the member takes part in the run, can be reached, and has weights of it.
 bool Holds(const Member& member, IsReachableMember is_reachable) {
   return member.info.record.lineage != 0 && TakesPart(member.info.state) && is_reachable(member);
 }

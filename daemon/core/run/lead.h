@@ -1,4 +1,5 @@
-// Lead: whose weights count in a run that counts steps; pure.
+// Lead: decides whose weights count when the replicas of a run have different histories, as after a
+// restart. A *lineage* is the id of weights that were trained together. Pure.
 //
 // A *holder* is a replica that takes part and has weights of the run. The holder with the highest
 // step leads, unless it is ahead of a run that waits (core/consensus/head_start.h). Replicas of

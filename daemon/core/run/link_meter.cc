@@ -1,4 +1,5 @@
-// The busy time of a round's transfers, and the rates that follow from it.
+// Computes the mean and the peak rate of this machine's link in each gossip round, from the times
+// of its transfers (link_meter.h). Only time in which some transfer was under way counts.
 #include "daemon/core/run/link_meter.h"
 
 #include <algorithm>
@@ -9,7 +10,9 @@
 namespace weightmesh {
 namespace {
 
+// The peak rate must cover this share of a round's bytes. A smaller part could be one lucky burst.
 constexpr double kPeakPartMin = 1.0 / 3;
+// Prevents a division by zero.
 constexpr absl::Duration kBusyTimeMin = absl::Microseconds(1);
 // A reader may ask for any round. Its transfers must not fill the meter for ever.
 constexpr uint64_t kRoundsKeptMax = 16;

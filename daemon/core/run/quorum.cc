@@ -1,4 +1,6 @@
-// Counts the members on both sides of each loss.
+// Counts how much of its run this node can still reach after machines were lost (quorum.h). For
+// each group that was lost together, it compares the survivors with the lost members, who may train
+// on behind a partition. A minority's model is not the run's.
 #include "daemon/core/run/quorum.h"
 
 #include <algorithm>
@@ -15,7 +17,8 @@ Round LastKnownRound(const ReplicaInfo& info) {
   return std::max({info.active_from, info.published_round, Round{info.record.round}});
 }
 
-// The members that have outlasted `lost`, beside those that were lost with it.
+// Counts the members that have outlasted `lost` as holders, and those lost with it as the other
+// side.
 Census CountSides(const Run& run, const Member& lost) {
   const Round last = LastKnownRound(lost.info);
   Census census = {0, 0};

@@ -1,4 +1,5 @@
-// How much of its run this node can reach; pure.
+// Counts how much of its run this node can reach, to tell whether it is in the majority after a
+// partition. Pure.
 //
 // A member is *lost* if its daemon is gone and nobody has reported its end. Its machine may have
 // died, or may train on behind a partition, and no node can tell which. So the members that were

@@ -1,4 +1,7 @@
-// The usual link, and the loads at which a share falls and rises.
+// Adapts how often a machine on a slow link takes part in gossip exchanges, which is its *share*
+// (share_rule.h). It compares the machine's link with the usual link of the others. The share is
+// halved while the machine would delay the rounds, and doubled after probe rounds that its link has
+// kept up with.
 #include "daemon/core/run/share_rule.h"
 
 #include <utility>
@@ -8,31 +11,36 @@
 namespace weightmesh {
 namespace {
 
-// A whole share falls above the first load, and a smaller one above the second.
+// The *load* is the time that this link needs for its share, divided by the time that the usual
+// link needs for a whole round. Full participation is reduced above the first load, and an already
+// reduced one above the second. The first is higher, so that ordinary jitter excludes nobody.
 constexpr double kWholeLoadMax = 2.5;
 constexpr double kLoadMax = 1.6;
-// A new share has at most the first load. An equal link has a load near 1, so the whole share comes
-// back at the second.
+// A new share is chosen to have at most the first load. An equal link has a load near 1, so full
+// participation returns below the second. Both are below the limits above, to prevent oscillation.
 constexpr double kLoadWanted = 1.1;
 constexpr double kWholeLoadWanted = 1.5;
 // The usual link counts as needing at least this time, and this part of a round's time. Shorter
 // times are the noise of busy machines, and cost the run little.
 constexpr absl::Duration kUsualTimeMin = absl::Milliseconds(25);
 constexpr double kUsualPartMin = 0.02;
-// The time of a smaller round shows the delays of a machine, and not the rate of its link.
+// Smaller rounds are not judged. Their time shows a machine's delays, and not its link's rate.
 constexpr uint64_t kJudgedBytesMin = 64 << 10;
 // The smallest share is too slow only if it takes this part of a round's time.
 constexpr double kTooSlowPart = 0.5;
-// A rise has not lasted if the share falls within this many rounds.
+// A rise has failed if the share falls again within this many rounds. The next rise then needs
+// kProbesFactor times as many probes.
 constexpr uint64_t kLastingRounds = 256;
 constexpr uint32_t kProbesFactor = 4;
+// The wait before a rise grows after each failed one, but only up to this many probes, so that a
+// repaired link is noticed in the end.
 constexpr uint32_t kProbesMax = 128;
 // So many rates are sorted without an allocation.
 constexpr size_t kInlinedRates = 512;
 
 using RateField = double RoundRates::*;
 
-// The rate above the part `quantile` of the rounds; 0 without rounds.
+// That quantile of the rounds' rates, or 0 without rounds.
 double RateAt(double quantile, const std::vector<RoundRates>& rounds, RateField field) {
   if (rounds.empty()) return 0;
   absl::InlinedVector<double, kInlinedRates> rates;
@@ -91,7 +99,8 @@ void ShareRule::Judge(const ShareWindow& window) {
   }
 }
 
-// All links may have become slow together. So the others' rates must be as new as the own.
+// All links may have become slow together. So the share falls only if the others' measurements are
+// as recent as this machine's.
 bool ShareRule::JudgeLoad(const ShareWindow& window) {
   const double best = SlowerRateAt(1, window, &RoundRates::peak);
   const double best_before = std::exchange(best_rate_, best);
@@ -115,6 +124,8 @@ bool ShareRule::JudgeLoad(const ShareWindow& window) {
   return true;
 }
 
+// Halves the share until its load is acceptable. If it cannot get smaller, the link may be too
+// slow.
 void ShareRule::Lower(const ShareWindow& window, double usual_rate) {
   const double rate = SlowerRateAt(0.5, window, &RoundRates::mean);
   uint32_t halvings = share_.halvings;
@@ -137,8 +148,8 @@ void ShareRule::Lower(const ShareWindow& window, double usual_rate) {
   share_.usual_rate = static_cast<uint64_t>(usual_rate);
 }
 
-// A router lets a short burst pass at any rate. So only whole rounds count, and a probe proves no
-// more than the next share.
+// Doubles the share after enough good probe rounds. A router lets a short burst pass at any rate,
+// so only whole rounds count, and a probe proves only the next larger share.
 void ShareRule::JudgeProbes(const ShareWindow& window) {
   ShareWindow probes = window;
   for (std::vector<RoundRates>* rounds : {&probes.received, &probes.sent}) {

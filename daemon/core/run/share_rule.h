@@ -1,4 +1,5 @@
-// ShareRule: chooses the share of one machine in one run, from the rates of its link. Pure.
+// ShareRule: chooses in what share of the gossip exchanges this machine takes part, so that its
+// slow link does not delay the others. Pure.
 //
 // The *load* of a share is the time that it needs on this link, against a whole round on the usual
 // link. The share falls if even the best rounds of two windows in a row had a high load.
@@ -44,6 +45,7 @@ class ShareRule {
   void Judge(const ShareWindow& window);
 
  private:
+  // A share rises only after this many good probes, because one may be luck.
   static constexpr uint32_t kProbesMin = 2;
 
   // Returns whether the load was high.

@@ -1,4 +1,6 @@
-// The turns of a smaller share, and what the rule gets to see of a run.
+// Applies the reduced participation (*shares*) of replicas on slow links to the gossip schedule
+// (shares.h): in which rounds and segments such a replica has its turn. It also collects the link
+// measurements from which ShareRule chooses this machine's share.
 #include "daemon/core/run/shares.h"
 
 #include <algorithm>
@@ -11,7 +13,8 @@
 namespace weightmesh {
 namespace {
 
-// A window has at least this many rounds, and this time.
+// The link is judged over windows of at least this many rounds and this time. Shorter ones would
+// react to single bursts.
 constexpr uint64_t kShareWindowRounds = 2;
 constexpr absl::Duration kShareWindowTime = absl::Seconds(1);
 
@@ -48,9 +51,9 @@ std::vector<uint8_t> SharesToFollow(const Run& run, absl::Span<const uint32_t> n
   return halvings;
 }
 
-// The turns move on by one segment with each exchange of the model. So all rounds have the same
-// load, and all segments the same pauses. The replicas of a site share their turns, so that the
-// other segments stay off its uplink.
+// The turns shift by one segment with each exchange of the model. So all rounds have the same load,
+// and all segments the same gaps. The replicas of a site have the same turns, which keeps the other
+// segments off their uplink.
 bool HasTurn(const Run& run, const View& view, Round round, SegmentId segment, uint32_t rank) {
   const uint32_t halvings = view.HalvingsOf(rank);
   if (halvings == 0) return true;
@@ -71,7 +74,8 @@ std::vector<uint32_t> PreferFast(const Run& run, std::vector<uint32_t> numbers) 
   return numbers;
 }
 
-// Both ends of a link between two sites measure the same rate. It is the small site that gives way.
+// Both ends of a link between two sites measure the same rate. Only the small site takes it for its
+// own, so that only that one reduces its share.
 void MeterTransfer(const Run& run, uint32_t own, uint32_t peer, MeteredTransfer transfer,
                    LinkMeter* meter) {
   if (run.MemberAt(own).node == run.MemberAt(peer).node) return;

@@ -1,4 +1,5 @@
-// Shares: a replica on a slow link is in only some of the cycles of each segment. Pure.
+// Lets a replica on a slow link take part in only some gossip exchanges, which is its *share*. In
+// each round, the replicas pull each segment from each other along a cycle. Pure.
 //
 // Each cycle closes over the replicas that sit out, so it is still a permutation, and the mean
 // stays exact. A machine chooses its own share (share_rule.h), and announces the round from which

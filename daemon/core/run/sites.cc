@@ -1,4 +1,6 @@
-// What keeps a run from following its sites.
+// Decides whether a run's gossip schedule can follow its sites, the groups of machines that share
+// an uplink, and explains why if it cannot (sites.h). It also counts the bytes that cross between
+// sites.
 #include "daemon/core/run/sites.h"
 
 #include <set>

@@ -1,4 +1,6 @@
-// Counts pulls by the cause of their loss, and judges each span.
+// Detects that few of a replica's pulls of weights arrive, for a warning to the user
+// (arrival_watch.h). It counts the failed pulls by their cause, and reports the most frequent cause
+// at the end of each span of time.
 #include "daemon/core/sink/arrival_watch.h"
 
 #include <algorithm>

@@ -1,5 +1,5 @@
-// ArrivalWatch: notices that little of a replica's pulls arrives, and finds the most frequent
-// cause. Core thread.
+// ArrivalWatch: notices that few of the weights that a replica pulls from its peers arrive, and
+// finds the most frequent cause, for a warning to the user. Core thread.
 #pragma once
 
 #include <array>

@@ -1,4 +1,6 @@
-// Which pulls a sweep still needs.
+// Collects one measurement of the distance to a peer for every segment, while replicas gossip
+// towards one model (distance_sweep.h). Pulls that were late are repeated from the same source, so
+// that the sum is not biased towards the fast ones.
 #include "daemon/core/sink/distance_sweep.h"
 
 #include <algorithm>

@@ -15,7 +15,7 @@
 
 namespace weightmesh {
 
-// Rows are those of RoundPlan, and sources are numbers in the run's roster.
+// Rows are those of RoundPlan, and sources are numbers in the run's list of members.
 class DistanceSweep {
  public:
   // Forgets what was measured.

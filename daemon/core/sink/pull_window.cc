@@ -1,4 +1,6 @@
-// The order of a round, the queues of its sources, and when there is room for a pull.
+// Flow control for a replica's pulls of weights in one round (pull_window.h). Each source has a
+// queue of pulls. A pull starts when both the shared window and that source's link have room, in
+// the order of the round.
 #include "daemon/core/sink/pull_window.h"
 
 #include <algorithm>

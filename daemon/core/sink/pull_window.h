@@ -22,7 +22,7 @@ namespace weightmesh {
 // segment has its turn equally often.
 uint32_t FirstSegmentOf(Round round, uint32_t segments);
 
-// Rows are those of RoundPlan, and sources are numbers in the run's roster.
+// Rows are those of RoundPlan, and sources are numbers in the run's list of members.
 class PullWindow {
  public:
   // What a pull takes of the window.

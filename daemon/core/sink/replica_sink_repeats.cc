@@ -1,4 +1,5 @@
-// The pulls of the exact tree. No other source has their data, so a pull that fails is repeated.
+// The part of ReplicaSink (replica_sink.h) that pulls segments for an exact mean along a reduction
+// tree. Unlike in gossip, no other source has the same data, so a failed pull is repeated.
 //
 // A source may publish long after it was asked, because it waits for transfers of others. So these
 // rounds have no deadline, and only ExactAgreement ends a wait for a source.

@@ -1,4 +1,6 @@
-// What sets the kinds of round apart.
+// The differences between the kinds of round in which a replica pulls weights (round_rules.h):
+// training, the empty rounds of a global model, agreement by gossip, and a joiner's catch-up. Each
+// says which sources are skipped, how long pulls are awaited, and what is recorded afterwards.
 #include "daemon/core/sink/round_rules.h"
 
 #include <algorithm>

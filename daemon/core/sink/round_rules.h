@@ -1,5 +1,6 @@
-// RoundRules: how one kind of round is pulled. A ReplicaSink has an object of each kind, which
-// keeps what that kind remembers between its rounds. Core thread.
+// RoundRules: the strategy by which a replica pulls weights in one kind of round, such as training,
+// a consensus or a joiner's catch-up. It says which sources are asked, how long they are awaited,
+// and what happens if one fails. A ReplicaSink has one object of each kind. Core thread.
 #pragma once
 
 #include <cstdint>
@@ -15,7 +16,7 @@
 
 namespace weightmesh {
 
-// Rows are those of RoundPlan, and sources are numbers in the run's roster.
+// Rows are those of RoundPlan, and sources are numbers in the run's list of members.
 class RoundRules {
  public:
   // The pointers must outlive the rules.

@@ -1,4 +1,5 @@
-// SegmentPull: one pull of a round, from the first source that is asked to its outcome. Plain data.
+// SegmentPull: the state of one request for a segment of a peer's weights, from the first source
+// that is asked until its outcome. Plain data.
 #pragma once
 
 #include <cstdint>
@@ -24,7 +25,7 @@ enum class PullState : uint8_t {
 };
 struct SegmentPull {
   PullState state = PullState::kNone;
-  uint32_t source = 0;  // its number in the roster
+  uint32_t source = 0;  // its number in the run's list of members
   uint32_t hops = 0;    // redirects or repeats so far
   uint32_t buffer = 0;  // 0 or 1, among those of its row
   RequestId request{};

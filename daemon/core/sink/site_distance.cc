@@ -1,4 +1,6 @@
-// The consensus distance is the mean over all replicas i of (1/2n)·Σⱼ‖xᵢ − xⱼ‖².
+// Estimates how far the replicas' weights are apart when gossip prefers peers in the same site
+// (site_distance.h). That *consensus distance* is the mean over all replicas i of (1/2n)·Σⱼ‖xᵢ −
+// xⱼ‖². The own site and the other sites are sampled separately, and weighted by their sizes.
 #include "daemon/core/sink/site_distance.h"
 
 namespace weightmesh {

@@ -11,7 +11,7 @@
 
 namespace weightmesh {
 
-// Replicas are numbers in the run's roster. REQUIRES: `view` has sites, and contains them.
+// Replicas are numbers in the run's list of members. REQUIRES: `view` has sites, and contains them.
 class SiteDistance {
  public:
   // A pull of `bytes` was mixed.

@@ -1,4 +1,6 @@
-// The merge of two tables, row by row.
+// The replicated table of machines that operators have evicted or readmitted (evictions.h). Rows
+// from other daemons are merged one by one, and the higher version wins, so the order of messages
+// does not matter.
 #include "daemon/core/steering/evictions.h"
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// Which names fit a daemon, and the messages for those that do not.
+// Resolves the name that an operator gives to `evict`, `admit` or `undrain` to the daemons of one
+// machine (machine_names.h). If no machine or several fit, the error lists the candidates.
 #include "daemon/core/steering/machine_names.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// How long orders are kept, and which one makes room.
+// The table of operators' recent orders to checkpoint, stop or undrain, which daemons pass on in
+// their syncs (orders.h). An order expires by its age, and the oldest is dropped when the table is
+// full.
 #include "daemon/core/steering/orders.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// The open calls, and the actions on runs: checkpoint and stop.
+// Handles an operator's gRPC calls to checkpoint or stop a run (steer_calls.h). It checks that the
+// trainers can obey, gives the order, and keeps the call open until each replica has answered or
+// the caller's time is over. steer_calls_machines.cc has the calls about machines.
 #include "daemon/core/steering/steer_calls.h"
 
 #include <algorithm>

@@ -1,5 +1,6 @@
-// SteerCalls: checks an operator's call, starts its action, and answers when that is complete or
-// the caller's time is over; core thread.
+// SteerCalls: serves an operator's gRPC calls to checkpoint, stop, evict, admit or undrain. It
+// validates the call, starts the action, and answers when that is complete or the caller's time is
+// over. Core thread.
 //
 // An action that some daemon or trainer could not carry out is refused as a whole, except for a
 // checkpoint, which is useful even if only one trainer writes it.

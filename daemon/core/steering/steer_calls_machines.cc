@@ -1,4 +1,6 @@
-// The actions on machines: evict, admit and undrain.
+// Handles an operator's gRPC calls to evict a machine from the mesh, admit it again, or end its
+// drain (steer_calls.h). Each call finds the machine's daemons by name, records the action for the
+// syncs to spread, and waits until those daemons confirm it.
 #include <map>
 #include <utility>
 

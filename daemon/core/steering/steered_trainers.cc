@@ -1,4 +1,6 @@
-// Tickets for orders, and the answers to them.
+// Passes operators' orders to checkpoint or stop to this daemon's trainers, and records their
+// answers (steered_trainers.h). Each order becomes a request with a rising ticket number in the
+// trainer's control page, and the trainer's report names the ticket that it has served.
 #include "daemon/core/steering/steered_trainers.h"
 
 #include <algorithm>

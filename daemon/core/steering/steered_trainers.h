@@ -1,5 +1,5 @@
-// SteeredTrainers: passes orders to this daemon's trainers, and keeps what they report; core
-// thread.
+// SteeredTrainers: passes operators' orders to checkpoint or stop to this daemon's trainers, and
+// keeps their answers. Core thread.
 //
 // A trainer sees only its newest request, which has a ticket. Its answer to a ticket is also one
 // to all earlier tickets. A stop holds until the trainer fails to save for it; it then trains on.

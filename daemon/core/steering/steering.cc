@@ -1,4 +1,6 @@
-// The record of a sync, and what follows from it on this daemon.
+// Spreads operators' orders and evictions through the syncs between daemons, and acts on those that
+// concern this daemon (steering.h): it passes checkpoints and stops to the trainers, and drains the
+// daemon if it is evicted.
 #include "daemon/core/steering/steering.h"
 
 #include <algorithm>

@@ -1,5 +1,5 @@
-// Steering: spreads the orders and evictions of operators to all daemons, and carries out those
-// that concern this one; core thread.
+// Steering: spreads what operators ask for (checkpoint, stop, evict, undrain) to all daemons, and
+// carries out what concerns this one. Core thread.
 //
 // Everything travels in syncs, so it takes the same routes as they do, and needs no call of its
 // own. Each daemon also tells how far it has come. SteerCalls answers the operator from that.

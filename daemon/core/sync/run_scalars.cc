@@ -1,4 +1,5 @@
-// Which reported numbers count, and their means.
+// Averages the numbers that trainers report, such as the loss, over the live and reachable replicas
+// of a run, and passes those means back to the local trainers (run_scalars.h).
 #include "daemon/core/sync/run_scalars.h"
 
 #include <algorithm>

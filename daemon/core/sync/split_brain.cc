@@ -1,4 +1,6 @@
-// Which of two runs yields, and what happens to its replicas.
+// Resolves two runs with the same name that were started separately, as after daemons have
+// restarted (split_brain.h). The one with fewer replicas yields: its trainers are cut off, and then
+// join the other.
 #include "daemon/core/sync/split_brain.h"
 
 #include <algorithm>

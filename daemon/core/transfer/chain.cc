@@ -1,4 +1,6 @@
-// The order of a chain.
+// Finds a member's predecessor and successor in the chain along which one part of a state transfer
+// is copied (chain.h). Every daemon sorts the members in the same way, so they agree on the chain
+// without messages.
 #include "daemon/core/transfer/chain.h"
 
 #include <tuple>

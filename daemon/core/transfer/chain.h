@@ -1,4 +1,5 @@
-// The way of each part of a transfer from member to member; pure.
+// Orders the trainers of a transfer, the exact copy of state from one (the *winner*) to the others,
+// into a chain for each part of the data. Pure.
 //
 // The members that hold or want a part form a chain, and each one that wants it reads from the one
 // before it. So nobody sends or receives a part twice, and all links work at once. The chain begins

@@ -1,4 +1,6 @@
-// The pulls, sends and tasks of a window.
+// Moves the chunks of a state transfer through one trainer's shared-memory window (chunk_window.h,
+// which lists a chunk's states). It pulls each chunk from the previous member of the chain, has the
+// trainer verify it, and serves it to the next member.
 #include "daemon/core/transfer/chunk_window.h"
 
 #include <algorithm>
@@ -11,6 +13,7 @@ namespace {
 // one that does not shows a link that hangs.
 constexpr absl::Duration kHoldTime = absl::Seconds(2);
 constexpr absl::Duration kHangTime = absl::Seconds(7);
+// Bounds the early requests that a peer can park here. An honest one has at most a window of them.
 constexpr size_t kHeldRequestsMax = size_t{4} * transfer::kWindowSlots;
 
 Round PositionOf(const transfer::Task& task) {

@@ -1,5 +1,6 @@
-// ChunkWindow: moves the chunks of one member of a transfer through the slots of its window. Core
-// thread.
+// ChunkWindow: the sliding window of one trainer in a transfer, the exact copy of state along a
+// chain of trainers. It pulls chunks from the previous member into slots of shared memory, and
+// serves them to the next. Core thread.
 //
 // Chunks enter and leave in the order of part and offset. That order is the same on all members, so
 // their waits cannot form a cycle. A chunk has one of these states:

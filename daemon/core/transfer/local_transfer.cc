@@ -1,4 +1,6 @@
-// The stages of a member.
+// Takes one local trainer through the stages of a state transfer (local_transfer.h): finding the
+// other members, comparing its parts with the sender's manifest, and moving the parts that differ.
+// It ends the transfer if a needed member is lost.
 #include "daemon/core/transfer/local_transfer.h"
 
 #include <algorithm>

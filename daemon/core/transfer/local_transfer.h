@@ -1,4 +1,5 @@
-// LocalTransfer: the part of one local trainer in a transfer. Core thread.
+// LocalTransfer: the state machine of one local trainer in a transfer, the exact copy of state from
+// one trainer (the *winner*) to others. Core thread.
 //
 // Syncs carry the stage of each member, which only rises:
 //

@@ -1,4 +1,6 @@
-// Passes events and news to the local members, and frees their windows.
+// Keeps the members of all state transfers, both the local trainers and those that other daemons
+// report (transfer_table.h). It passes events to the local ones, and frees a member's shared memory
+// once it has ended and no transport uses it.
 #include "daemon/core/transfer/transfer_table.h"
 
 #include <set>

@@ -1,4 +1,6 @@
-// The messages of transfers, mailboxes and seats, each of which has a connection of its own.
+// The part of AttachServer (attach_server.h) that serves the attach socket's other kinds of
+// connection: state transfers, the mailboxes of global models, and the agents of --ddp. It decodes
+// and validates their messages, and passes them to the handler.
 #include <utility>
 
 #include "daemon/runtime/attach/attach_server.h"
@@ -47,9 +49,10 @@ void AttachServer::OnAgentMessage(AttachId id, Connection* connection, const std
   if (!collective::Decode(payload, &request) ||
       (connection->stage == Stage::kHello) !=
           (request.options.type == collective::RequestType::kEnter)) {
-    return Refuse(id, connection, ReplyCode::kInvalid,
-                  "the request of a seat cannot be decoded; install the same release of the daemon "
-                  "and the package");
+    return Refuse(
+        id, connection, ReplyCode::kInvalid,
+        "the request of a --ddp agent cannot be decoded; install the same release of the daemon "
+        "and the package");
   }
   connection->stage = Stage::kAgent;
   connection->deadline = absl::InfiniteFuture();

@@ -1,4 +1,6 @@
-// A window counts against the budget of the arenas.
+// Allocates the shared memory of a state transfer or a mailbox, and registers it with the
+// transports (transfer_windows.h). It counts against the same memory budget as the trainers'
+// arenas.
 #include "daemon/runtime/attach/transfer_windows.h"
 
 #include <algorithm>

@@ -1,5 +1,5 @@
-// TransferWindows: the shared memory of transfers and mailboxes (proto/transfer.h, mail.h).
-// Executor's thread.
+// TransferWindows: owns the *windows* of shared memory through which trainers pass state transfers
+// and datagrams to the daemon (proto/transfer.h, proto/mail.h). Executor's thread.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// Every change of a link ends in Advance, which does what its PathChoice asks for.
+// Tests whether each transport (*path*) to another daemon really carries data, before weights are
+// sent over it (path_trials.h). A trial first checks the path by calls, and then pulls a small
+// buffer. Every change of a link ends in Advance, which does what the link's PathChoice asks for.
 #include "daemon/runtime/loop/path_trials.h"
 
 #include <algorithm>
@@ -64,12 +66,12 @@ void PathTrials::Remove(NodeId peer) {
   for (auto& done : removed.mapped().settled) executor_->Post(std::move(done));
 }
 
-void PathTrials::Settle(NodeId peer, absl::Duration patience, std::function<void()> done) {
+void PathTrials::Settle(NodeId peer, absl::Duration timeout, std::function<void()> done) {
   Link* link = Find(peer);
   if (link == nullptr) return done();
   link->choice.Wanted();
   link->settled.push_back(std::move(done));
-  link->settle_until = std::min(link->settle_until, Executor::Now() + patience);
+  link->settle_until = std::min(link->settle_until, Executor::Now() + timeout);
   Advance(peer);
 }
 
@@ -143,7 +145,7 @@ void PathTrials::Begin(Link* link, DataPath path) {
   });
 }
 
-void PathTrials::Pull(Link* link, DataPath path, absl::Duration patience) {
+void PathTrials::Pull(Link* link, DataPath path, absl::Duration timeout) {
   PullRequest request;
   request.peer = link->theirs.self.node_id;
   request.request_id = link->pulls[path] = RequestId{++last_id_};
@@ -152,7 +154,7 @@ void PathTrials::Pull(Link* link, DataPath path, absl::Duration patience) {
   request.round = kTrialRound;
   request.takes_push = true;
   pulls_[request.request_id] = Trial{request.peer, path};
-  link->choice.TrialPulls(Executor::Now(), path, patience);
+  link->choice.TrialPulls(Executor::Now(), path, timeout);
   options_.transports[path]->Pull(
       request, PartOf(memory(), static_cast<uint64_t>(path) * kTrialBytes, kTrialBytes));
 }

@@ -1,5 +1,6 @@
-// PathTrials: runs the trials that core/paths/path_choice.h asks for, and answers those of other
-// daemons. Used on the executor's thread.
+// PathTrials: tests each transport (*path*) to other daemons with a small pull, when
+// core/paths/path_choice.h asks for that, and answers such tests of other daemons. Executor's
+// thread.
 //
 // A trial pulls some packets' worth of zeros, of a run that cannot exist.
 #pragma once
@@ -59,8 +60,8 @@ class PathTrials {
   // `problems` as PlanLink gives them. Replaces the peer's earlier link. REQUIRES: one is empty.
   void Add(const LinkOffer& theirs, const ByPath<std::string>& problems);
   void Remove(NodeId peer);
-  // Begins the trials of a link, and calls `done` when its best path is known, or after `patience`.
-  void Settle(NodeId peer, absl::Duration patience, std::function<void()> done);
+  // Begins the trials of a link, and calls `done` when its best path is known, or after `timeout`.
+  void Settle(NodeId peer, absl::Duration timeout, std::function<void()> done);
 
   // The path for a pull that begins now; none if the peer has no link.
   std::optional<DataPath> Ask(NodeId peer, bool expects_answer = true);
@@ -97,7 +98,7 @@ class PathTrials {
   Link* Find(NodeId peer);
   void Advance(NodeId peer);
   void Begin(Link* link, DataPath path);
-  void Pull(Link* link, DataPath path, absl::Duration patience);
+  void Pull(Link* link, DataPath path, absl::Duration timeout);
   void End(Link* link, DataPath path, std::string problem);
   void OnPullEnded(const PullEnded& event);
   void Serve(DataPath path, const PullRequest& request);

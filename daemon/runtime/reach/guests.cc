@@ -1,4 +1,5 @@
-// Times are looked at once a second, as long as there is a guest.
+// Keeps the long-polling calls of daemons that cannot be dialed, and the tunnels that wait for them
+// to dial in (guests.h). Timeouts are checked once a second, and only while there is such a guest.
 #include "daemon/runtime/reach/guests.h"
 
 #include <algorithm>

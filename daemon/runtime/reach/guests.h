@@ -1,5 +1,6 @@
-// Guests: the open calls of the daemons that wait here, and the tunnels that wait for them to dial.
-// Used on the executor's thread.
+// Guests: serves the daemons that cannot be dialed, as behind NAT. Such a *guest* keeps a
+// long-polling call open here. When a tunnel to it is needed, that call returns a ticket, and the
+// guest dials in with it. Executor's thread.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// Each size has a connection of its own, since TCP sends nothing past a packet that is lost.
+// Diagnoses a network that silently drops large packets (lost_packets.h). It sends packets of
+// several sizes to a daemon's port, and asks the kernel which were acknowledged. Each size has its
+// own connection, because TCP delivers nothing after a lost packet.
 #include "daemon/runtime/reach/lost_packets.h"
 
 #include <linux/sockios.h>
@@ -24,6 +26,7 @@ namespace {
 // With the headers of IP and TCP: the MTUs of common tunnels and networks.
 constexpr int kPacketSizes[] = {576,  1000, 1200, 1280, 1340, 1380, 1400,
                                 1420, 1450, 1480, 1500, 4000, 9000};
+// How long a connection may take. It allows for one repeated SYN, which Linux sends after a second.
 constexpr absl::Duration kPortTimeout = absl::Milliseconds(1500);
 // TCP repeats a packet three times within this time and this many round trips.
 constexpr absl::Duration kPacketTimeout = absl::Milliseconds(1500);

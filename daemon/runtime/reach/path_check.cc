@@ -1,4 +1,6 @@
-// Three questions in turn: does the daemon answer, is an address translated, is its data port open?
+// Checks whether a UCX transport to another daemon can work, before it is tried (path_check.h). It
+// asks three questions in turn: does the daemon answer, is an address translated on the way, and is
+// its data port open?
 #include "daemon/runtime/reach/path_check.h"
 
 #include <utility>

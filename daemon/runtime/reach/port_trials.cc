@@ -1,4 +1,5 @@
-// Opens connections without blocking.
+// Finds out whether any of some TCP ports accepts a connection, by non-blocking connects that the
+// event loop watches (port_trials.h). It tells a data port behind a firewall from other failures.
 #include "daemon/runtime/reach/port_trials.h"
 
 #include <netdb.h>

@@ -1,4 +1,6 @@
-// Router: calls, and the search for their routes.
+// Makes calls to other daemons over the route that Routes chooses (router.h). If a call does not
+// arrive, it is held while other routes are probed, and is repeated over the one that works.
+// router_tunnels.cc builds the tunnels that some routes need.
 #include "daemon/runtime/reach/router.h"
 
 #include <algorithm>
@@ -12,6 +14,7 @@
 namespace weightmesh {
 namespace {
 
+// Bounds how often one call is repeated while routes keep changing.
 constexpr int kAttemptsPerCallMax = 4;
 constexpr absl::Duration kChannelSweepInterval = absl::Milliseconds(500);
 // How long a channel without a connection outlives its last call. The first is longer than the

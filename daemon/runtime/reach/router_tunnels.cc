@@ -1,4 +1,6 @@
-// Router: the three places of a tunnel: its entrance, a relay, and the port at its far end.
+// The part of Router (router.h) that builds tunnels, which carry a gRPC connection to a daemon that
+// cannot be dialed. A daemon can have three roles in a tunnel: it opens the local entrance, it
+// relays between two others, or it connects the far end to its own control port.
 #include "absl/strings/str_cat.h"
 #include "absl/strings/strip.h"
 #include "daemon/control/base/address.h"

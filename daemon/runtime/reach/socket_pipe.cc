@@ -1,4 +1,5 @@
-// Reads and writes until the socket would block, and is woken by its edges.
+// A Pipe over a non-blocking stream socket, used at the ends of tunnels (socket_pipe.h). It reads
+// and writes until the socket would block, and the event loop wakes it on the next edge.
 #include "daemon/runtime/reach/socket_pipe.h"
 
 #include <sys/epoll.h>
@@ -14,6 +15,7 @@
 namespace weightmesh {
 namespace {
 
+// The buffer for one read, which lies on the stack.
 constexpr size_t kSocketReadBytes = size_t{64} << 10;
 
 class SocketPipe final : public Pipe {

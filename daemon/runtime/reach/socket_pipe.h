@@ -1,4 +1,6 @@
-// A Pipe over a stream socket. Its frames have no heads, and their sizes mean nothing.
+// Wraps a stream socket as a Pipe (transport/stream/pipe.h), so that a tunnel can splice it to a
+// gRPC stream. Its frames are just the socket's bytes: they have no heads, and their sizes mean
+// nothing.
 #pragma once
 
 #include <memory>

@@ -1,4 +1,6 @@
-// An end is read only while the other has room, so the slowest part of a tunnel sets its pace.
+// Copies data in both directions between the two pipes of each tunnel, on its own thread
+// (splicer.h). An end is read only while the other has room, so the slowest part of a tunnel sets
+// its pace, and no queue grows.
 #include "daemon/runtime/reach/splicer.h"
 
 #include <system_error>
@@ -9,6 +11,8 @@
 namespace weightmesh {
 namespace {
 
+// How much may wait at one end. More would take memory for each of thousands of tunnels, and delay
+// the calls within it.
 constexpr size_t kTunnelQueueBytes = size_t{256} << 10;
 // After this many frames of one tunnel the others get their turn.
 constexpr int kFramesPerPass = 16;

@@ -1,4 +1,6 @@
-// An entrance is a Unix socket in the abstract namespace, so it leaves no file behind.
+// Opens the local sockets at both ends of a tunnel between daemons (tunnel_sockets.h). The entrance
+// is a Unix socket in the abstract namespace, so it leaves no file behind. Such a socket has no
+// permissions, so connections from other processes are closed.
 #include "daemon/runtime/reach/tunnel_sockets.h"
 
 #include <netdb.h>

@@ -1,4 +1,6 @@
-// Writes the last line and the failure note. What a signal handler calls allocates nothing.
+// Reports why the daemon has failed or crashed, in its last log line and in a note beside the
+// attach socket, from which trainers quote (failure.h). If a resource limit is the cause, it names
+// the limit. The code that signal handlers call allocates no memory.
 #include "daemon/runtime/surroundings/failure.h"
 
 #include <fcntl.h>

@@ -1,4 +1,5 @@
-// One function for each thing that a process inherits.
+// Resets what the daemon inherits from its parent process and that could break it, such as a low
+// limit of open files or gRPC's tuning variables (inherited.h).
 #include "daemon/runtime/surroundings/inherited.h"
 
 #include <malloc.h>

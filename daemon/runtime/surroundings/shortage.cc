@@ -1,4 +1,6 @@
-// Tries mappings and descriptors, and reads the counts of threads in /proc and /sys.
+// Finds out whether this process has run out of memory, descriptors or threads, and which limit is
+// to blame (shortage.h). It tries to map memory and to open descriptors, and reads the thread
+// counts from /proc and /sys.
 #include "daemon/runtime/surroundings/shortage.h"
 
 #include <fcntl.h>

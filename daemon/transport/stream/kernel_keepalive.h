@@ -22,6 +22,7 @@ constexpr int kCallAckTimeoutMs = 5'000;
 // kCallPingTimeoutMs.
 inline void LetKernelWatch(int socket) {
   constexpr int kYes = 1;
+  // A probe after 5 idle seconds, and then every 2, leaves several tries within kPipeTimeoutMs.
   constexpr int kIdleSeconds = 5;
   constexpr int kRepeatSeconds = 2;
   int timeout_ms = 0;

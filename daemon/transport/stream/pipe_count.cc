@@ -1,4 +1,6 @@
-// Measures the rate in periods of busy time, and decides at the end of each.
+// Chooses how many parallel gRPC streams (*pipes*) carry the weights from one daemon
+// (pipe_count.h). It measures the rate over periods in which the link is busy. If one connection
+// may be the limit, it doubles the number for a trial, and keeps that only if the rate rises.
 #include "daemon/transport/stream/pipe_count.h"
 
 #include <algorithm>

@@ -13,6 +13,7 @@
 
 namespace weightmesh {
 
+// The most connections to one peer. Each costs a descriptor and a TLS handshake on both sides.
 constexpr size_t kPipesOfLinkMax = 8;
 
 class PipeCount {

@@ -1,4 +1,6 @@
-// The length of the pause, and the sleep.
+// Makes gRPC's polling threads sleep briefly between two calls of epoll_wait, so that they read
+// several packets per wake-up and use less processor time (poll_pause.h). The pause is short enough
+// not to slow the pulls that are open.
 #include "daemon/transport/stream/poll_pause.h"
 
 #include <pthread.h>

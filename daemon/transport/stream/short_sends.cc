@@ -1,4 +1,5 @@
-// Which writes are shortened, and by how much.
+// Shortens gRPC's writes of TLS data to below 64 KiB, because the kernel is slow to split larger
+// packets on a rate-limited link. short_sends.h has the details.
 #include "daemon/transport/stream/short_sends.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// StreamLinks: links, and the pipes that they use.
+// The half of StreamLinks (stream_links.h) that manages connections. For each peer it dials, reuses
+// and closes the gRPC streams (*pipes*) over which the stream transport moves weights, within
+// limits on their number. stream_links_frames.cc handles what they carry.
 #include "daemon/transport/stream/stream_links.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// StreamLinks: sends and receives frames, and ends their pulls and sends.
+// The half of StreamLinks (stream_links.h) that moves weights over gRPC streams. It writes and
+// reads the frames of proto/wire.h, cuts a segment into pieces that it sends as the stream has
+// room, and reports the end of each pull and send exactly once.
 #include <algorithm>
 #include <cstring>
 #include <variant>
@@ -11,7 +13,10 @@
 namespace weightmesh {
 namespace {
 
+// A segment is sent in pieces of this size. Smaller ones cost more gRPC messages, and larger ones
+// delay the frames behind them.
 constexpr uint64_t kStreamPieceBytes = uint64_t{192} << 10;
+// A link's first segment is announced ahead of its data if it is at least this large; see Send.
 constexpr uint64_t kAnnouncedBytesMin = uint64_t{32} << 10;
 
 // How much of the `sending` bytes may be queued in a pipe, and so leave as one message. Large

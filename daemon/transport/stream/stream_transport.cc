@@ -1,4 +1,5 @@
-// The thread of the stream transport, and its mailbox.
+// The transport that moves weights over gRPC streams (stream_transport.h). Its one thread owns all
+// state, in a StreamLinks. The Transport methods only queue commands for that thread, and wake it.
 #include "daemon/transport/stream/stream_transport.h"
 
 #include <atomic>

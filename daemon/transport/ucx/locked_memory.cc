@@ -1,4 +1,6 @@
-// Reads the limit and the capabilities of this process.
+// Checks before UCX starts that this process may lock enough memory for RDMA (locked_memory.h). It
+// reads RLIMIT_MEMLOCK and the capability CAP_IPC_LOCK, which lifts that limit, but only outside a
+// user namespace.
 #include "daemon/transport/ucx/locked_memory.h"
 
 #include <sys/resource.h>
@@ -17,7 +19,7 @@ constexpr uint64_t kMebibyte = uint64_t{1} << 20;
 // Whether this process may lock any amount of memory. CAP_IPC_LOCK allows that, but not inside a
 // user namespace, as some containers have one. The first user namespace contains all users.
 bool MayLockAll() {
-  constexpr uint64_t kIpcLock = uint64_t{1} << 14;
+  constexpr uint64_t kIpcLock = uint64_t{1} << 14;  // the bit of CAP_IPC_LOCK
   uint64_t first = 1, outside = 0, users = 0, capabilities = 0;
   std::ifstream("/proc/self/uid_map") >> first >> outside >> users;
   std::ifstream status("/proc/self/status");

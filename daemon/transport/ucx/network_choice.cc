@@ -1,4 +1,5 @@
-// Filters the lists of UCX_NET_DEVICES and UCX_TLS.
+// The daemon runs separate UCX workers for RDMA and for TCP. This file filters the user's
+// UCX_NET_DEVICES and UCX_TLS down to the entries that belong to one of the two (network_choice.h).
 #include "daemon/transport/ucx/network_choice.h"
 
 #include <utility>

@@ -1,4 +1,5 @@
-// UcxDataThread: pushes segments over TCP, and receives them (proto/wire.h).
+// The part of UcxDataThread that sends segments of weights over TCP in pieces ("pushes"), and
+// receives them. proto/wire.h has the frames.
 //
 // UCX gets one piece of an endpoint at a time. So requests and answers overtake the segments that
 // wait here, and a push that its reader has cancelled stops. The reader copies each piece out of

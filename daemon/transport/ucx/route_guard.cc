@@ -1,4 +1,6 @@
-// Replaces the function by which UCX judges a route: UCX finds the program's own first.
+// Works around UCX 1.20 and newer, which refuse peers that the kernel can reach (route_guard.h).
+// The daemon defines UCX's function ucs_netlink_is_best_route itself, and the dynamic linker
+// prefers that definition to the library's.
 #include "daemon/transport/ucx/route_guard.h"
 
 #include <dlfcn.h>

@@ -1,4 +1,5 @@
-// Writes, reads and compares UcxTraits.
+// Formats, parses and compares the properties of a UCX worker that two daemons exchange before they
+// connect (traits.h). If they do not fit, the link uses another transport instead of crashing UCX.
 #include "daemon/transport/ucx/traits.h"
 
 #include <optional>

@@ -1,4 +1,5 @@
-// Each of our settings of UCX, with its reason.
+// The UCX settings that the daemon uses unless the user has set them, each with its reason
+// (ucx_defaults.h). They depend on UCX's version, and on whether the worker is for TCP or for RDMA.
 #include "daemon/transport/ucx/ucx_defaults.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// Replaces the function by which UCX discards a waiting message: UCX finds the program's own first.
+// Works around an assertion in UCX 1.13 that ends the process if an endpoint fails before it is
+// connected (wireup_guard.h). The daemon defines UCX's function ucp_ep_err_pending_purge itself,
+// and the dynamic linker prefers that definition to the library's.
 #include "daemon/transport/ucx/wireup_guard.h"
 
 #include <dlfcn.h>

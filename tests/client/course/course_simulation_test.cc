@@ -1,5 +1,6 @@
-// The courses of a run's replicas under changing links, slow replicas, joins, resumes and lost
-// daemons.
+// Tests the sync planner (client/src/course) in a simulated run, with changing links, slow
+// replicas, joins, resumes and lost daemons. All replicas must switch their sync interval at the
+// same step, and none may wait forever. course_world.h has the simulation.
 #include <gtest/gtest.h>
 
 #include "tests/client/course/course_world.h"

@@ -1,4 +1,6 @@
-// One course, through the functions of weightmesh/course.h that take no handle.
+// Tests the sync planner of a single replica through the C functions of weightmesh/course.h. Each
+// test feeds it the events of a training loop, and checks the plan: when a round is due, which
+// steps are skipped, and what the user is told.
 #include "client/include/weightmesh/course.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,6 @@
-// The rounds of a CourseWorld, what disturbs them, and the promises that it checks.
+// Implements CourseWorld (course_world.h), the simulated run in which the sync planner is tested.
+// It plays the rounds, injects disturbances such as joins and lost daemons, and checks the
+// planner's invariants as it goes.
 #include "tests/client/course/course_world.h"
 
 #include <algorithm>

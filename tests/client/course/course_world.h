@@ -1,5 +1,6 @@
-// CourseWorld: a run of replicas that follow real drivers, with rounds in lockstep, simulated time
-// and one seed. It stands for the daemons and for the library's rounds.
+// CourseWorld: a simulated run for testing the sync planner (client/src/course). Each replica has a
+// real CourseDriver. The daemons and the exchange of weights are replaced by rounds in lockstep, in
+// virtual time and from one seed.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,6 @@
-// The parts of a course: the choice of a sync interval, the pace of a replica, and the loss's
-// curve.
+// Unit tests for three parts of the sync planner in client/src/course: the replicas' joint choice
+// of a sync interval, the share of steps that a slow replica takes, and the detection of a
+// flattening loss.
 #include "client/src/course/interval_choice.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,6 @@
-// The rules of weightmesh/saving.h, for all combinations of flags and over a simulated day.
+// Tests the policy that decides when a trainer averages, saves and exits
+// (client/src/course/save_policy.h). It checks the rules of weightmesh/saving.h for all
+// combinations of flags, and counts the writes over a simulated day.
 #include "client/src/course/save_policy.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,5 @@
-// What replicas that change their speed in mid-run cost a run of "auto", in simulated time.
+// Measures in virtual time how much a run with local_steps="auto" loses when replicas become slower
+// in mid-run. The slow ones must soon skip steps, so that the others do not wait for them.
 #include <gtest/gtest.h>
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// A loop with its own counter, whose replica has paused and has taken over the run's step.
+// Tests a training loop with its own counter, such as `for i in range(400)`, whose replica has
+// paused and then jumped to the run's step. The loop has extra iterations left, which must not take
+// the step beyond the run's end (client/src/course/surplus.h).
 #include <gtest/gtest.h>
 
 #include <algorithm>

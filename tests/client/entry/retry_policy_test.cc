@@ -1,4 +1,5 @@
-// When a replica tries again to get into its run, as retry.h tells it.
+// Tests weightmesh_next_try (weightmesh/retry.h), which says for each kind of failure whether and
+// when a replica tries again to enter its run.
 #include <gtest/gtest.h>
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// How a job ends, what each disk holds afterwards, and what the next start does with that.
+// Tests which checkpoint a job resumes from (client/src/entry/start_choice.h). Each row of a table
+// describes how a job ended and which file each machine then holds, and gives the choice that the
+// next start must make.
 #include "client/src/entry/start_choice.h"
 
 #include <gtest/gtest.h>

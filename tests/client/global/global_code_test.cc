@@ -1,4 +1,6 @@
-// The code, the datagrams, the layout and the orthogonalization of a global model.
+// Unit tests for the building blocks of the global model (client/src/global): the quantization of
+// values, which must give equal bits on every CPU, the validation of datagrams, the cutting of a
+// model into segments, and the outer step's orthogonalization.
 #include <gtest/gtest.h>
 
 #define XXH_INLINE_ALL

@@ -1,4 +1,5 @@
-// The parts that keep a large global model quick and small.
+// Unit tests for the data structures that keep a large global model fast and small. Each must give
+// the same result as a plain scan of all segments, or stay within its memory limit.
 #include <gtest/gtest.h>
 
 #include <numeric>
@@ -15,22 +16,22 @@
 namespace weightmesh::client::global::size_test {
 namespace {
 
-TEST(GlobalSize, TurnsGiveWhatAScanOfAllSegmentsGives) {
+TEST(GlobalSize, TheUpdateQueueGivesWhatAScanOfAllSegmentsGives) {
   constexpr uint32_t kCount = 40;
   std::mt19937 random(1);
-  UpdateQueue turns(kCount);
+  UpdateQueue queue(kCount);
   std::vector<std::pair<UpdateQueue::Rank, PeerId>> places(kCount);
   const auto place = [&](uint32_t k) {
     places[k] = {{0, random() % 20, k}, random() % 3};
-    turns.SetRank(k, places[k].second, places[k].first);
+    queue.SetRank(k, places[k].second, places[k].first);
   };
   for (uint32_t k = 0; k < kCount; ++k) place(k);
   for (int change = 0; change < 1000; ++change) {
     const auto time = [&] { return static_cast<double>(random() % 10); };
     place(random() % kCount);
-    turns.Set(random() % kCount, {time(), time(), random() % 2 == 0, false});
+    queue.Set(random() % kCount, {time(), time(), random() % 2 == 0, false});
     const size_t window = 1 + random() % 12;
-    turns.Fit(window);
+    queue.Fit(window);
     const double now = time();
     std::map<PeerId, size_t> seen;
     std::set<PeerId> waiting;
@@ -38,19 +39,19 @@ TEST(GlobalSize, TurnsGiveWhatAScanOfAllSegmentsGives) {
     bool is_late = false;
     for (const auto& [rank, owner] : std::map(places.begin(), places.end())) {
       const uint32_t k = std::get<2>(rank);
-      const SegmentTiming& timing = turns.Of(k);
+      const SegmentTiming& timing = queue.Of(k);
       const double due_at = timing.is_first ? 1 + std::floor(3.0 * k / kCount) : timing.free_at + 3;
       if (++seen[owner] <= window && !timing.is_open && due_at <= now) due.push_back(k);
       is_late |= (timing.is_open ? timing.sent_at : due_at) < now;
       if (timing.sent_at <= now) waiting.insert(owner);
     }
-    ASSERT_EQ(turns.Due(now, 3), due);
-    ASSERT_EQ(turns.IsAnyLate(now, 3), is_late);
-    ASSERT_EQ(turns.HaveMostOwnersWaitedSince(now), 2 * waiting.size() >= seen.size());
+    ASSERT_EQ(queue.Due(now, 3), due);
+    ASSERT_EQ(queue.IsAnyLate(now, 3), is_late);
+    ASSERT_EQ(queue.HaveMostOwnersWaitedSince(now), 2 * waiting.size() >= seen.size());
   }
 }
 
-TEST(GlobalSize, ARotaGivesEachSegmentItsLookAndASumForgetsAHugeValue) {
+TEST(GlobalSize, ARoundRobinVisitsEachSegmentAndASumForgetsAHugeValue) {
   std::set<uint32_t> segments;
   SumTree<double> tree(3 * RoundRobin::kBatchMax);
   for (uint32_t k = 0; k < 3 * RoundRobin::kBatchMax; ++k)

@@ -1,4 +1,5 @@
-// CoderTwins: gives the same random passes to a coder for a GPU and to that of the CPU.
+// CoderTwins: runs the same random passes of the global model (encode an update, apply steps) on a
+// GPU's Coder and on the CPU's, so that a test can compare their bits.
 #pragma once
 
 #include <gtest/gtest.h>

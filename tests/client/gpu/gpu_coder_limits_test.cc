@@ -1,4 +1,5 @@
-// The coder on a GPU that has little memory, locks none, or computes wrongly.
+// Tests the fallbacks of the global model's GPU coder, on the mock CUDA driver: a GPU with little
+// memory, a driver that cannot page-lock host memory, and a kernel that computes wrong values.
 #include <gmock/gmock.h>
 
 #include "tests/client/gpu/coder_twins.h"

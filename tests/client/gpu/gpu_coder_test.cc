@@ -1,4 +1,5 @@
-// The kernels of a global model give the bits of the CPU.
+// Checks that the GPU kernels which encode the global model's updates and apply its steps give
+// exactly the bits of the CPU. Otherwise replicas on different devices would drift apart.
 #include "client/src/gpu/gpu_coder.h"
 
 #include <gtest/gtest.h>

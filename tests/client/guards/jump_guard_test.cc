@@ -1,4 +1,6 @@
-// JumpGuard keeps a jump out, and no distance that has become usual.
+// Tests JumpGuard, which keeps a replica's weights out of the average if they have suddenly moved
+// far, as after a bad batch. It must catch such jumps while the sync interval changes, and accept
+// distances that have become normal.
 #include "client/src/guards/jump_guard.h"
 
 #include <gtest/gtest.h>

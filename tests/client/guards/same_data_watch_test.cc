@@ -1,4 +1,6 @@
-// SameDataWatch on two simulated replicas.
+// Tests SameDataWatch, which warns if replicas train on identical batches. Two simulated replicas
+// train with the same or with different noise, under each wire format, and only the first case may
+// cause a finding.
 #include "client/src/guards/same_data_watch.h"
 
 #include <gtest/gtest.h>

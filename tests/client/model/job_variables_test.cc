@@ -1,4 +1,5 @@
-// The variables of `weightmesh run` as defaults of an attach, in C and in C++.
+// Checks that a C or C++ trainer takes its defaults from the environment variables that `weightmesh
+// run` sets, and that explicit options override them.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,6 @@
-// The wires mod8 and mod4: their bytes, their units, and the check that finds a miss.
+// Tests the wire formats mod8 and mod4 (proto/modulo_wire.h), which send only the low bits of each
+// weight: their bytes, their quantization units, and the checksum that shows when a peer is too far
+// away to decode them.
 #include "proto/modulo_wire.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,6 @@
-// The rule of the outer step, in seeded runs of one tensor; and its functions for C.
+// Tests OuterRule, which chooses the outer optimizer's step for each tensor under fixed local
+// steps. Seeded runs of one tensor check that it backs off when it overshoots, and leaves a
+// script's edits alone. The C functions of weightmesh/outer.h are tested, too.
 #include "client/src/weights/outer_rule.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,6 @@
-// The reach of mod4, and the outer step, between a replica with a smaller share and the others.
+// Tests a replica on a slow link, which takes part in only some exchanges and so drifts further
+// from the others. The mod4 wire format must widen its decodable range (its *reach*) for that
+// replica, and the outer step must not amplify the large correction.
 #include <gtest/gtest.h>
 
 #include <cmath>

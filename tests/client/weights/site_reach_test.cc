@@ -1,4 +1,5 @@
-// The reach of mod8 and mod4 between two sites whose data pull them apart.
+// Tests the wire formats mod8 and mod4 between two sites whose data pull their weights apart. The
+// decodable range (the *reach*) must grow enough to keep the sites about as close as fp32 does.
 #include <gtest/gtest.h>
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// The rule for the reach of mod8 and mod4, with replicas whose weights walk at random.
+// Tests how the wire formats mod8 and mod4 adapt their *reach*, the distance within which a peer
+// can decode a weight from its low bits (proto/modulo_wire.h). The replicas' weights follow random
+// walks.
 #include <gtest/gtest.h>
 
 #include <algorithm>

@@ -1,4 +1,5 @@
-// Replicas that stream in one process, without a daemon: weights, a Streamer and a slot for each.
+// Test replicas that sync fragments of a model within one process, without a daemon. Each has
+// weights, a Streamer, and a buffer in place of its shared-memory slot.
 #pragma once
 
 #include <gtest/gtest.h>

@@ -1,4 +1,6 @@
-// The Streamer for host memory, with every wire: its formulas, and what it never mixes.
+// Tests the CPU's Streamer, which publishes and averages one fragment of a model. For every wire
+// format it must follow the formulas of client/src/weights/streamer.h, give equal bits on all
+// instruction sets, and never mix damaged data.
 #include <gtest/gtest.h>
 
 #include <algorithm>

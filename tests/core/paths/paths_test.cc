@@ -1,4 +1,5 @@
-// The choice of a link's path, the pace of a relay, and nodes with the same private address.
+// Unit tests for daemon/core/paths: how a link chooses and retries its transports, how a relay
+// limits its rate, and how routes tell apart two daemons with the same private address.
 #include <gtest/gtest.h>
 
 #include <vector>

@@ -1,4 +1,6 @@
-// Which bottleneck the replicas' figures show, and how a loss curve is kept.
+// Tests FindBottlenecks, which names what limits a run. Each test describes the timings that the
+// replicas report, and checks which machine and cause are blamed. The bounded history of the loss
+// is tested, too.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <gmock/gmock.h>

@@ -1,4 +1,6 @@
-// The meters and logs behind a run's findings.
+// Unit tests for the meters and logs from which a daemon reports a run's bottlenecks
+// (daemon/core/progress): the load of links during a wait, a trainer's pace, lasting incidents, and
+// lost machines.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

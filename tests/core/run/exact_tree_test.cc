@@ -1,4 +1,5 @@
-// The tree of an exact mean: its result, its load, and what crosses between sites.
+// Tests the reduction tree of an exact mean (daemon/core/run/exact_tree.h) by executing its plan on
+// numbers. It checks the result, the bytes that each replica sends, and what crosses between sites.
 #include "daemon/core/run/exact_tree.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,5 @@
-// The rates of a round, and the share that follows from them.
+// Tests how a machine measures its link in each gossip round, and how it then takes part in fewer
+// or more exchanges (daemon/core/run/link_meter.h and share_rule.h).
 #include "daemon/core/run/share_rule.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,5 @@
-// The tables of orders and evictions, and the names of machines.
+// Unit tests for the tables behind operators' commands (daemon/core/steering): how orders expire,
+// how evictions merge in any order, and how a name is resolved to a machine.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

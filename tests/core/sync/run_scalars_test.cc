@@ -1,4 +1,5 @@
-// The means of what the trainers of a run report.
+// Tests how a daemon averages the numbers that trainers report with weightmesh_report, such as the
+// loss, over the live replicas of a run.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,5 @@
-// The size and the description of a call of the mock NCCL.
+// Computes the input size of a collective in the mock NCCL, and describes the call in words for the
+// error that ranks get if their calls differ (nccl_call.h).
 #include "tests/gpu_double/nccl/nccl_call.h"
 
 #include <array>

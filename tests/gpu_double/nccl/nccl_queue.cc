@@ -1,4 +1,5 @@
-// The thread that runs collectives, and the waits for it.
+// The background thread that runs the mock NCCL's collectives in order (nccl_queue.h). As on a GPU,
+// a collective ends after its call has returned, so streams and events can wait for it here.
 #include "tests/gpu_double/nccl/nccl_queue.h"
 
 #include <algorithm>

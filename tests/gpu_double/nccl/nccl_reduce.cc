@@ -1,4 +1,5 @@
-// Reductions for each of NCCL's data types.
+// The element-wise reductions of the mock NCCL, such as the sum for an all-reduce, computed on the
+// CPU for each of NCCL's data types.
 #include "tests/gpu_double/nccl/nccl_reduce.h"
 
 #include <cuda_bf16.h>

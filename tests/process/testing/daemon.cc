@@ -1,4 +1,5 @@
-// Starts one daemon and reads its log.
+// Implements Daemon (daemon.h), through which tests start a real weightmeshd as a child process,
+// wait for lines in its log, and notice if it ends unexpectedly.
 #include "tests/process/testing/daemon.h"
 
 #include <gtest/gtest.h>

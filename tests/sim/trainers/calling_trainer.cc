@@ -1,4 +1,6 @@
-// The script, and the rounds of a call as in client/src/consensus/consensus.cc.
+// Implements CallingTrainer (calling_trainer.h), a simulated trainer that trains in loops and calls
+// consensuses between them. It goes through the rounds of a call as
+// client/src/consensus/consensus.cc does.
 #include "tests/sim/trainers/calling_trainer.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// The phases of a StepTrainer.
+// Implements StepTrainer (step_trainer.h), a simulated trainer for runs that count steps. Each call
+// of Poll advances its state machine, which attaches or joins, exchanges rounds, and trains on
+// alone if the daemon is lost.
 #include "tests/sim/trainers/step_trainer.h"
 
 #include <algorithm>

@@ -1,5 +1,5 @@
-// StepTrainer: a simulated trainer that counts steps, trains on without its daemon, and comes back
-// as client/src/attachment_entry.cc does. It has no tasks of its own: the test polls it.
+// StepTrainer: a simulated trainer that counts steps, trains on without its daemon, and rejoins as
+// client/src/entry/participation.cc does. It has no timers of its own: the test polls it.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,6 @@
-// The calls are those of weightmesh_step with fragments, without an outer step.
+// Implements StreamingTrainer (streaming_trainer.h), a simulated trainer that keeps one fragment of
+// the model in flight while it computes. It gives its daemon the commands of weightmesh_step, but
+// applies no outer step.
 #include "tests/sim/trainers/streaming_trainer.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,5 @@
-// A founder's tasks in the copy of the first weights, as in client/src/round_first_copy.cc.
+// The part of the simulated trainer that takes part in equalizing the initial weights at a run's
+// start. It offers or takes the weights as its daemon asks, like client/src/entry/first_copy.cc.
 #include <bit>
 #include <utility>
 

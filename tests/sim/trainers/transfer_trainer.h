@@ -1,4 +1,6 @@
-// TransferTrainer: a trainer in a transfer. A part is its size and one number for its content.
+// TransferTrainer: a simulated trainer that sends or receives an exact copy of state, and verifies
+// each chunk. A part of the state is modeled by its size and one number that stands for its
+// content.
 #pragma once
 
 #include <cstdint>

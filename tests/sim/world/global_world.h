@@ -1,6 +1,7 @@
-// GlobalWorld: replicas of a global model in virtual time, with the library's real protocol and
-// arithmetic. The network loses, repeats and reorders datagrams, and each replica hears late of the
-// others' coming and going.
+// GlobalWorld: simulates the replicas of a global model in virtual time, with the library's real
+// protocol and arithmetic but no daemons. The network can lose, repeat and reorder datagrams, and
+// replicas learn of joins and deaths with a delay. One tick is 0.05 s, and a training step takes
+// four ticks.
 #pragma once
 
 #include <array>
@@ -74,7 +75,7 @@ struct GlobalWorld {
       added.downlink_rate = joiners_rate, added.protocol.BeginQuantizedJoin();
     joins ? Announce() : (void)added.updater.Found(added.weights(), 0);
   }
-  // Its datagrams that are on their way are lost, so a gather may reach only some.
+  // Its datagrams that are on their way are lost, so a broadcast may reach only some.
   void Kill(PeerId id) {
     replicas.erase(id);
     Announce();

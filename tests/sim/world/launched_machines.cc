@@ -1,4 +1,5 @@
-// What client/python/weightmesh/launcher does with the state of its job.
+// Simulates `weightmesh run` on each machine (launched_machines.h): it starts a daemon and a
+// trainer, and reacts to the job's state as client/python/weightmesh/launcher does.
 #include "tests/sim/world/launched_machines.h"
 
 #include <algorithm>

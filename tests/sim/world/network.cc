@@ -1,4 +1,6 @@
-// Streams as fluids: their rates change only when a stream begins or ends.
+// The simulator's network (network.h). It models each stream as a fluid, whose rate is its fair
+// share of the links on its way. Rates are recomputed only when a stream begins or ends, so a large
+// transfer costs few events.
 #include "tests/sim/world/network.h"
 
 #include <algorithm>

@@ -1,4 +1,6 @@
-// ScriptedAgent: a machine of `weightmesh run --ddp`, as its daemon sees it.
+// ScriptedAgent: stands in for one machine of `weightmesh run --ddp` in the simulator. It sends its
+// daemon the requests (proto/collective.h) of a training script with barriers, all-gathers and
+// averages, and records the answers for the test to compare.
 #pragma once
 
 #include <functional>
@@ -23,7 +25,7 @@ struct Script {
   uint64_t gathers_every = 1;  // steps; 0: never
   uint64_t barriers_every = 1;
   uint64_t averages_every = 0;          // and at the end
-  absl::Duration evaluation_time = {};  // after each of its own meetings
+  absl::Duration evaluation_time = {};  // after each of its own averages
   absl::Duration load_time = {};
   size_t padding_bytes = 0;
   uint64_t source = kNone;
@@ -191,8 +193,9 @@ class ScriptedAgent {
   AttachId attach_{};
   uint64_t count_ = 0;
   bool is_entering_ = false;
-  Then then_;                                   // after the entry or a sleep
-  std::vector<std::pair<Request, Then>> open_;  // a summons lies on the request that it has cut
+  Then then_;  // after the entry or a sleep
+  std::vector<std::pair<Request, Then>>
+      open_;  // an owed gather lies on top of the request that it has interrupted
 };
 
 }  // namespace weightmesh::collective
