@@ -2,6 +2,7 @@
 #include "daemon/runtime/remote_transport.h"
 
 #include <spdlog/spdlog.h>
+#include <unistd.h>
 
 #include <string>
 #include <utility>
@@ -37,6 +38,10 @@ UcxOptions UcxOptionsOf(const v1::DaemonConfig& config, const std::string& data_
 std::string WhyExcluded(const v1::DaemonConfig& config, DataPath path) {
   const v1::TransportConfig& transport = config.transport();
   if (!transport.paths().empty() && !absl::c_linear_search(transport.paths(), PathName(path))) {
+    // `weightmesh run` passes --paths itself on such a machine, so that is not the user's cause.
+    if (path == DataPath::kRdma && access("/dev/infiniband", F_OK) != 0) {
+      return "there is no /dev/infiniband, and transport.paths (--paths) leaves it out";
+    }
     return "transport.paths (--paths) leaves it out";
   }
   if (transport.require_encryption() && path != DataPath::kStream) {
