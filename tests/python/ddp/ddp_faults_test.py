@@ -4,7 +4,9 @@ import os
 import signal
 import unittest
 
+import torch
 from ddp.ddp_jobs import PLAIN, RESCUED, DdpTest
+from ddp.plain_scripts import new_net
 from launcher.jobs import JOB_IS_OVER
 from launcher.launches import eventually
 
@@ -18,11 +20,15 @@ class Faults(DdpTest):
 
     def assert_saves_and_fails(self, words, error):
         first, second = (self.machine(k, *words, count=2) for k in range(2))
-        self.await_note(second, 1, "sum")
+        self.await_note(second, 1, "sum", count=20)  # after 100 steps
         first.process.terminate()
         self.assertEqual((first.wait(), second.wait()), (128 + signal.SIGTERM, 1))
         self.assertRegex(second.errors(), error)
-        self.assertNotEqual(self.saved(f"disk1/{RESCUED}"), self.notes(1, "begun")[0])
+        # Only rank 0 has seen the first input, so the file must hold the lost machine's training.
+        net = new_net(ranks=2)
+        net.load_state_dict(torch.load(self.folder / "disk1" / RESCUED))
+        outputs = net(3 * torch.eye(2)).flatten()
+        torch.testing.assert_close(outputs, torch.tensor([1.0, -1.0]), atol=0.1, rtol=0)
 
     def test_a_broadcast_has_no_estimate(self):
         self.assert_saves_and_fails([PLAIN, "broadcasts"], "from rank 0 at .* cannot be estimated")

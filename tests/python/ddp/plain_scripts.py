@@ -28,12 +28,16 @@ def digest(tensors):
     return sum(float(each.detach().cpu().double().square().sum()) for each in tensors)
 
 
+def new_net(ranks):
+    return nn.Sequential(nn.Linear(ranks, 16), nn.Tanh(), nn.Linear(16, 1))
+
+
 class Learner:
     """Each rank sees only its own input, so only a shared model knows all of them."""
 
     def __init__(self, wrap=DistributedDataParallel):
         torch.manual_seed(RANK)
-        self.net = nn.Sequential(nn.Linear(SIZE, 16), nn.Tanh(), nn.Linear(16, 1)).to(DEVICE)
+        self.net = new_net(SIZE).to(DEVICE)
         self.model = wrap(self.net)
         self.optimizer = torch.optim.SGD(self.net.parameters(), 0.02)
 
