@@ -74,11 +74,21 @@ struct Post {
   std::deque<MailTrainer> boxes;
 };
 
+// A sender's rate swings as its congestion control probes the link: over ten seconds, by 0.1 of the
+// link either way, and by more with large datagrams. So the share is required of the mean of all
+// senders over a minute, and a single sender may fall 0.1 short of it.
 TEST(SimMail, FillsTheLinkAndKeepsItsQueueShort) {
   for (const auto& [bytes, share] : {std::pair(5000U, 0.8), std::pair(64000U, 0.6)}) {
     Post post(Machines(12), bytes);
-    EXPECT_LT(post.Measure(), absl::Seconds(0.15 + 3 * bytes / kRate));
-    EXPECT_GT(post.Rate(0, 1, 11), share);
+    EXPECT_LT(post.Measure(/*seconds=*/60), absl::Seconds(0.15 + 3 * bytes / kRate));
+    double sum = 0;
+    for (size_t sender = 0; sender < 12; ++sender) {
+      const double rate = post.Rate(sender, 0, 11);
+      EXPECT_GT(rate, share - 0.1) << "sender " << sender;
+      sum += rate;
+    }
+    EXPECT_GT(sum / 12, share);
+
     EXPECT_THAT(post.warnings.lines(), IsEmpty());
   }
 }
