@@ -358,7 +358,7 @@ unthreaded_tests='^(house_.*|(core_.*|mem_(arena.*|attach_fields|founding|host_d
 unthreaded_tests+='|control_convert_.*|runtime_(attach_sequences|doctor|journal)|client_(abi|int8|jump_guard|kernels|modulo_wire|piece_map)'
 unthreaded_tests+='|client_(calls_staged|course_simulation|release|same_data_watch|share_reach|snapshot_format|stream_reach))_test)$'
 # The tests that take a seed from WEIGHTMESH_TEST_SEED.
-seeded_tests='^(sim_(calls|collective|global_books|global_join|swarm)|python_(ddp_differential|ddp_differential_sweep|launcher_supervisor)|client_handle|control_(bad_input|event_log))_test$'
+seeded_tests='^(sim_(calls|collective|global|global_books|global_join|mail|swarm)|python_(ddp_differential|ddp_differential_sweep|launcher_supervisor)|client_handle|control_(bad_input|event_log))_test$'
 
 # Most tests wait for timers and sockets. So the linters begin beside them, and get only the processor time that they
 # leave idle. The step lint does the rest, and reports what fails.

@@ -14,7 +14,7 @@ add_library(weightmesh_core STATIC
   collective/reliable_sender.cc
   collective/all_gathers.cc
   collective/remote_members.cc
-  collective/seat.cc
+  collective/local_member.cc
   collective/rank_assignment.cc
   collective/local_members.cc
   consensus/exact_agreement.cc

@@ -1,5 +1,5 @@
 # Tests of the Python package, most with a real daemon.
-weightmesh_python_tests(QUICK curves ddp_rules folder launched_example library)
+weightmesh_python_tests(QUICK curves ddp_rules folder launched_example library pages)
 weightmesh_python_tests(
   QUICK checkpoint_file counting course epochs exact_mean global_model keeper local_steps mesh own_checkpoint
         progress recorded reports restart steering streaming transfer trees writes
@@ -12,7 +12,7 @@ weightmesh_python_tests(
   CI checkpoint_module ddp_edits ddp_scripts edits encoding getting_started global_step global_torch group keeper_torch
      loops master_weights module order outer_step_torch outside pitfalls readme regime replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
-  LONG chaos ddp_faults examples launcher_findings launcher_torchrun undoing
+  LONG chaos ddp_faults examples launcher_findings launcher_torchrun tutorial undoing
   ALL chaos_accuracy libtorch
   NEEDS module:numpy module:torch)
 weightmesh_python_tests(CI check ddp_commands ddp_differential ddp_lost_machine LONG ddp_unusual ALL ddp_differential_sweep
@@ -55,10 +55,13 @@ if(WEIGHTMESH_TEST_ON_GPU OR has_cuda_13)
   set(nccl ${options} COMMAND ${nccl_python} -B ddp/${stem}_test.py --verbose)
   weightmesh_script_test(NAME python_${stem}_test TIER CI ${nccl} TwoRanks)
   weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${nccl} EightRanks Torchrun Generated)
+  set(stem examples_gpu)
+  weightmesh_script_test(NAME python_${stem}_test TIER LONG ${options} COMMAND ${nccl_python} -B examples/${stem}_test.py --verbose)
   if(ucx_with_cuda AND NOT WEIGHTMESH_TEST_ON_GPU)
-    set(check ${options} COMMAND env LD_LIBRARY_PATH=${ucx_with_cuda} ${nccl_python} -B check/check_gpu_test.py --verbose)
-    weightmesh_script_test(NAME python_check_gpu_test TIER CI ${check} Healthy)
-    weightmesh_script_test(NAME python_check_gpu_long_test TIER LONG ${check} Broken BrokenKernels)
+    set(stem check_gpu)
+    set(check ${options} COMMAND env LD_LIBRARY_PATH=${ucx_with_cuda} ${nccl_python} -B check/${stem}_test.py --verbose)
+    weightmesh_script_test(NAME python_${stem}_test TIER CI ${check} Healthy)
+    weightmesh_script_test(NAME python_${stem}_long_test TIER LONG ${check} Broken BrokenKernels)
   endif()
   weightmesh_script_test(NAME bench_host_copies_smoke TIER ALL ${common}
     ${CMAKE_SOURCE_DIR}/tests/bench/pytorch/host_copies.py --smoke)
