@@ -34,6 +34,9 @@ class _Report(NamedTuple):
     insists: bool
     expects_resume: bool
 
+    def has_same_save(self, other: _Report) -> bool:
+        return (self.job, self.position) == (other.job, other.position)
+
 
 class CheckpointCopy:
     """It lives as long as the agent. poll() raises if the agent is to end."""
@@ -89,11 +92,12 @@ class CheckpointCopy:
         offer, saves = gather(self._make_offer(record, insists) if is_source else None)[source]
         chosen = [ScriptSave(*each) for each in saves]
         # Some scripts save on each machine, which then keeps its own optimizer state.
-        has_own = last is not None and reports[node_rank][:2] == reports[source][:2]
-        kept = {x for x in last.files if x not in record.received} if last and has_own else set()
-        differing = [
-            x for x in offer if _describe(x) != offer[x] and not (x in kept and stamp_of(x))
-        ]
+        own_files: set[str] = set()
+        if last is not None and reports[node_rank].has_same_save(reports[source]):
+            own_files = {x for x in last.files if x not in record.received and stamp_of(x)}
+        # This machine needs `differing`, and some machine needs `lacking`. Of those, only the files
+        # of the chosen saves are `copied`.
+        differing = [x for x in offer if x not in own_files and _describe(x) != offer[x]]
         by_node = gather(differing)
         lacking = {name for each in by_node for name in each}
         copied = lacking.intersection(name for each in chosen for name in each.files)
@@ -127,7 +131,7 @@ class CheckpointCopy:
         words = {recorded_name(x.rpartition("=")[2] or ".", self._folder) for x in arguments}
         chosen = list(filter(None, map(record.find, self._needed | words)))
         for word in words - {"."}:  # a folder that holds one checkpoint
-            inside = [x for x in record.saves if word in map(os.path.dirname, x.files[:1])]
+            inside = [x for x in record.saves if x.files and os.path.dirname(x.files[0]) == word]
             chosen += inside if len(inside) == 1 else []
         if is_likely:
             chosen += filter(None, [record.last_checkpoint()])
@@ -196,7 +200,8 @@ def _record_path(command: Sequence[str]) -> str:
 
     A resume may have other arguments, so only the script's name counts.
     """
-    script = next((x for x in command if x.endswith(".py")), command[2 * ("-m" in command[1:2])])
+    program = command[2] if "-m" in command[1:2] else command[0]  # python -m MODULE
+    script = next((x for x in command if x.endswith(".py")), program)
     folders, key = local_folders(), os.path.basename(script)
     if not os.access(folders[0], os.W_OK):
         key = f"{folders.pop(0)} {key}"

@@ -193,7 +193,11 @@ class Rank:
             self.loop.join_at_start(self._join_run)
 
     def on_access(self, access: Access) -> None:
-        """The script is about to read its weights, so the machines may have to average them."""
+        """The script is about to read its weights, so the machines may have to average them.
+
+        An evaluation or a save always asks for that. A *hint*, such as `state_dict()` or a barrier,
+        does so only if it does not recur every few steps.
+        """
         if self.run is not None and self.is_in_script() and not guards.is_capturing():
             with self.passes.internal():
                 self.run.averager.on_access(access)
@@ -201,7 +205,7 @@ class Rank:
     def before_forward(self, wrapper: Wrapper) -> bool:
         """Returns whether all ranks make this pass, because it is a part of the training."""
         passes, is_training = self.passes, wrapper.module.training
-        passes.hooked.discard(id(wrapper))
+        passes.hooked.discard(id(wrapper))  # `after_forward` hooks this pass's outputs anew
         if not torch.is_grad_enabled():
             self.on_access(Access.HINT if is_training else Access.EVALUATION)
             return False
@@ -317,7 +321,10 @@ class Rank:
         config, info = run.replica.config, b""
         if config.is_joinable:
             info = join_state.write_run_info(config, self._collectives.recording, self.files.info)
-        self._begin_training(info, may_restart and not info and (is_first or not loop.is_framework))
+        # A lost machine returns by a restart of all only if it cannot simply join. A framework's
+        # checkpoint would not bring the script back to a later run than its first.
+        can_resume = is_first or not loop.is_framework
+        self._begin_training(info, may_restart and not config.is_joinable and can_resume)
         return run
 
     def _resumed_step(self, point: ResumePoint) -> int:
@@ -388,6 +395,7 @@ class Rank:
                 self._rescue.save_before_error()
                 self.agent.request(Op.LOCAL_BARRIER)
             elif os.path.exists(os.path.join(self.agent.folder, SAVE_MARK)):
+                # The agent is ending this healthy script, which may never reach its own save.
                 self._rescue.save_before_error()
             self._rescue.stand_in_for_rank_0()
             self.run.ending.at_run_end()
