@@ -109,7 +109,7 @@ class GlobalSubject {
   std::vector<float*> tensors_;
   client::Weights weights_;
   global::GlobalModel model_{&layout_};
-  const global::MoveWatch watch_{layout_.pieces};
+  const global::UpdateMonitor watch_{layout_.pieces};
   client::MixPool pool_{1};
   client::HostCoder coder_{&pool_};
   const global::Access access_ = {&coder_};

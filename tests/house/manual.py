@@ -14,7 +14,12 @@ from pathlib import Path
 PACKAGE = "client/python/weightmesh"
 REFERENCE = "client/docs/reference.md"
 WARNINGS = "client/docs/warnings.md"
-SOURCES = f"{PACKAGE}/**/*.py", "client/src/**/*.cc", "proto/shortfall.h", "daemon/**/local_member.cc"
+SOURCES = (
+    f"{PACKAGE}/**/*.py",
+    "client/src/**/*.cc",
+    "proto/shortfall.h",
+    "daemon/**/local_member.cc",
+)
 
 
 def rows(text: str) -> list[list[str]]:

@@ -17,7 +17,7 @@ namespace {
 // Updates with each number of bits, and steps that are the updates of the exchange before.
 std::vector<Code> ExchangeAlone(GlobalModel* model, Coder* coder, const Weights& weights) {
   const Access access = {coder};
-  const MoveWatch watch(model->layout().pieces);
+  const UpdateMonitor watch(model->layout().pieces);
   Passes passes(model, &access, &weights);
   std::vector<Code> codes;
   for (uint32_t k = 0; k < model->layout().count(); ++k) {
