@@ -30,7 +30,8 @@ std::vector<Code> ExchangeAlone(GlobalModel* model, Coder* coder, const Weights&
       EXPECT_TRUE(passes.Run().ok());
       codes.push_back(*update);
       if (last == nullptr) last = update;
-      model->AddStep({.segment = k, .code = last}, /*is_owner=*/false);
+      model->AddStep({.segment = k, .parent = model->VersionOf(k), .code = last},
+                     /*is_owner=*/false);
       passes.Apply(k, {{std::exchange(last, update)}, update}, watch);
     }
   }

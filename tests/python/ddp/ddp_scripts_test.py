@@ -120,7 +120,7 @@ class Starts(DdpTest):
         script = self.folder / "train.py"
         script.write_text("import sys  # init_process_group\nprint(sys.meta_path, sys.path)")
         launch = self.launch(script)
-        self.assert_ends(launch, 0, "share nothing. A torchrun script runs unchanged with")
+        self.assert_ends(launch, 0, "trains alone. A torchrun script runs unchanged with")
         self.assertNotRegex(launch.output(), "sitecustomize|boot")
 
     def test_wrong_usage(self):
