@@ -161,7 +161,7 @@ class EitherKind:
         self.assertFalse(draft.exists())
 
     def test_a_paused_writer_or_a_disk_without_locks_stops_nobody(self):
-        with _draft.turn(self.path), mock.patch.object(_draft, "_TURN_WAIT_SECONDS_MAX", 0):
+        with _draft.writer_lock(self.path), mock.patch.object(_draft, "_LOCK_WAIT_SECONDS_MAX", 0):
             self.assertTrue(self.write(1))
         with mock.patch("fcntl.flock", side_effect=OSError(errno.ENOLCK, "")):
             self.assertTrue(self.write(2))

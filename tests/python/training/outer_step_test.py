@@ -214,7 +214,8 @@ class Header(unittest.TestCase):
             "const float*": ctypes.c_void_p,
         }
         for kind in outer.TensorSummary, outer.Step:
-            body = text.split(f"struct {kind.__doc__} {{")[1].split("}")[0]
+            struct = re.search(r"weightmesh_\w+", kind.__doc__)[0]
+            body = text.split(f"struct {struct} {{")[1].split("}")[0]
             fields = [(name, types[type_]) for type_, name in re.findall(r"(\w.*) (\w+);", body)]
             self.assertEqual(fields, kind.__base__._fields_ + kind._fields_)
 
