@@ -3,13 +3,14 @@
 //
 // Each request, message from another machine, and timer tick updates the state and calls Advance.
 // That checks whether the open request can be answered now, and sends the member's status.
+#include "daemon/core/collective/local_member.h"
+
 #include <algorithm>
 #include <utility>
 
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_format.h"
 #include "daemon/core/base/clean_text.h"
-#include "daemon/core/collective/local_member.h"
 #include "proto/invariant.h"
 
 namespace weightmesh::collective {
