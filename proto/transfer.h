@@ -1,5 +1,9 @@
-// The messages of a transfer between a trainer and its daemon. A transfer has a connection of its
-// own to the attach socket (attach.h).
+// A transfer copies any bytes exactly from one replica to others, such as the optimizer's state for
+// a joiner. Each replica bids a priority. The highest is the *winner*, and the others get its
+// bytes.
+//
+// These are the messages between one trainer and its daemon, on a connection of their own to the
+// attach socket (attach.h).
 //
 //   trainer -> daemon   kTransferRequest
 //   daemon  -> trainer  kArena             the window: its size, and one descriptor
@@ -50,8 +54,8 @@ struct Request {
   uint64_t transfer_id = 0;
   uint32_t replicas = 2;
   uint32_t parts = 1;
-  uint64_t rank = 0;
-  uint64_t patience_ms = 0;
+  uint64_t rank = 0;         // the priority, and no process rank
+  uint64_t patience_ms = 0;  // how long to wait for the other replicas
   // The low half of the id of a replica that is asked to take part; 0: none. It finds `transfer_id`
   // in its control page: as weights_invitation if `is_for_weights`, otherwise as invitation.
   uint64_t invitee = 0;
@@ -74,7 +78,7 @@ static_assert(sizeof(Task) == 32);
 // The parts in which a replica differs from the winner, in ascending order. It holds all others.
 struct Differences {
   std::vector<uint32_t> wanted;
-  std::vector<uint32_t> ignored;
+  std::vector<uint32_t> ignored;  // the trainer has declined these
 
   bool Wants(uint32_t part) const { return std::ranges::binary_search(wanted, part); }
   bool Ignores(uint32_t part) const { return std::ranges::binary_search(ignored, part); }

@@ -1,7 +1,9 @@
 // CourseCalls: implements the high-level calls of weightmesh/course.h for a trainer in C or C++.
-// With these the library decides by itself when to sync; that plan is called the *course*. This
-// class supplies the stages that a CourseDriver calls back, on one Attachment. Python has its own
-// stages. It runs on the trainer's thread.
+// With these the library decides by itself when to sync; that plan is called the *course*.
+//
+// A CourseDriver makes those decisions, and calls back at each *stage* where there is work to do,
+// such as a round or a warning. This class does that work through the Attachment, which is the
+// replica's connection to its run. Python has its own stages. It runs on the trainer's thread.
 #pragma once
 
 #include <cstddef>
@@ -34,6 +36,7 @@ class CourseCalls final : private CourseDriver::Trainer {
   Status Enter(const weightmesh_course_options* given, const weightmesh_options* options,
                const weightmesh_tensor* tensors, const weightmesh_weights* weights,
                weightmesh_joined* joined);
+  // `stop` is the step at which the trainer's loop ends, or 0.
   Status Step(const weightmesh_weights* weights, uint64_t stop, weightmesh_round* result);
   Status Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                    uint64_t timeout_ms, weightmesh_agreement* result);
@@ -47,7 +50,8 @@ class CourseCalls final : private CourseDriver::Trainer {
   Status ConsensusOnce(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                        uint64_t timeout_ms, weightmesh_agreement* result);
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
-  // Drives `event`. `sum` gets the rounds.
+  // Lets the CourseDriver handle `event`. The results of the rounds that it runs are added to
+  // `sum`.
   Status Drive(const weightmesh_event& event, const weightmesh_weights* weights,
                weightmesh_round* sum);
   Status Exchange(weightmesh_event* event);
