@@ -39,8 +39,10 @@ class GpuTest(CheckTest):
 
 
 class Healthy(GpuTest):
+    # The mock is slow on busy cores. The command's own deadline comes first, and names a hang.
+    @mock.patch("launcher.launches.PATIENCE_SECONDS", 540)
     def test_all_that_one_machine_has_passes(self):
-        launch = self.start("machine kernels memory ddp", seconds=600, CUDA_VISIBLE_DEVICES="0,1")
+        launch = self.start("machine kernels memory ddp", seconds=500, CUDA_VISIBLE_DEVICES="0,1")
         rows = self.rows(launch, 0)
         self.assertRegex(rows["GPU kernels"], r"^ok: .* on 2 GPUs; a round of \d+ MB takes")
         self.assertRegex(rows["shared GPU memory"], "^ok: exact mean")
