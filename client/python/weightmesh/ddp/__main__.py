@@ -1,6 +1,8 @@
-"""The entry point of the agent, which replaces torchrun on one machine under `--ddp`.
+"""The entry point of the agent, the process that replaces torchrun on one machine.
 
-The launcher passes the user's options as a Plan in JSON, followed by the script's command line.
+`weightmesh run --ddp` starts it as `python -m weightmesh.ddp PLAN COMMAND...`. PLAN is a JSON list
+with the user's options, such as --nproc-per-node. COMMAND starts one rank of the training script.
+The agent runs all ranks of this machine, and its exit code says how they have ended.
 """
 
 import json
@@ -10,4 +12,5 @@ from ..launcher.main import exit_code_of
 from .agent import Agent
 from .plan import Plan
 
+# exit_code_of prints the launcher's errors as messages, and turns them into exit codes.
 sys.exit(exit_code_of(lambda: Agent(Plan(*json.loads(sys.argv[1])), sys.argv[2:]).run()))

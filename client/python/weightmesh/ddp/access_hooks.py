@@ -1,8 +1,12 @@
 """Replaces methods of torch.nn.Module, to notice when a script reads or evaluates its model.
 
-Under `--ddp` the machines have different weights between syncs. So `eval()`, `state_dict()` and the
-like are reported to the Rank, which may average the weights first. access_patterns.py decides which
-of these accesses are worth that.
+Under `weightmesh run --ddp` each machine trains its own copy of the model, and the copies differ
+between background syncs. So `eval()`, `state_dict()` and the like are reported to the Rank, the
+object with this process's state. It may then average the weights of all machines first.
+
+An access is reported as Access.EVALUATION, which needs that average, or as Access.HINT, which may
+need it: the Rank ignores a hint that recurs every few steps. In each hook, `inner` is the method
+that the hook replaces.
 """
 
 from __future__ import annotations
@@ -23,49 +27,55 @@ from .rank import Rank
 
 def install(rank: Rank) -> None:
     """Hooks `train(False)`, `state_dict`, copying, pickling and moving for all modules."""
-    on_access, is_nested = untraced(rank.on_access), False
+    on_access = untraced(rank.on_access)  # torch.compile must not trace it
+    is_nested = False  # an outer call of a hooked method is still running
 
-    def call(
+    def report_and_call(
         access: Access, inner: Function, module: Module, /, *arguments: object, **named: object
     ) -> object:
         """Reports the access, and then calls the original method `inner`.
 
-        These methods recurse into submodules, and only the outermost call is reported.
+        These methods recurse into submodules, and only the outermost report_and_call is reported.
         """
         nonlocal is_nested
         if is_compiling() or is_nested or id(module) not in rank.models.module_ids:
             return inner(module, *arguments, **named)
         is_nested = True
         try:
-            # A script may keep single layers in eval mode while it trains.
+            # A script may keep single layers in eval mode while it trains. So an access to a
+            # submodule is only a hint.
             on_access(access if id(module) in rank.models.root_ids else Access.HINT)
             return inner(module, *arguments, **named)
         finally:
             is_nested = False
 
-    # To pickle or copy a module reduces it, and `cpu` or `half` apply a function.
+    # Pickling and copy.deepcopy call __reduce_ex__. Methods such as `cpu` and `half` call
+    # Module._apply, which is MODULE_APPLY.
     for name in "state_dict", "__reduce_ex__":
-        around(Module, name)(functools.partial(call, Access.HINT))
-    internals.MODULE_APPLY.around(functools.partial(call, Access.HINT))
+        around(Module, name)(functools.partial(report_and_call, Access.HINT))
+    internals.MODULE_APPLY.around(functools.partial(report_and_call, Access.HINT))
 
-    # The script may go on to call submodules, or methods such as `encode`, which have no hook.
+    # `eval()` calls train(False). The average must happen here and not at the next forward pass,
+    # because the script may call submodules, or methods such as `encode`, which have no hook.
     @around(Module, "train")
     def train(inner: Function, module: Module, mode: bool = True) -> object:
-        return inner(module, mode) if mode else call(Access.EVALUATION, inner, module, mode)
+        if mode:
+            return inner(module, mode)
+        return report_and_call(Access.EVALUATION, inner, module, mode)
 
 
 def watch_calls(wrapper: DistributedDataParallel, rank: Rank) -> None:
     """Reports the evaluations that call `wrapper.module` directly, and so bypass DDP's forward."""
-    on_access, model = untraced(rank.on_access), id(wrapper)
+    on_access, model_id = untraced(rank.on_access), id(wrapper)
 
     def before_call(module: Module, inputs: object) -> None:
         if is_compiling():
             return
-        if not torch.is_grad_enabled() or rank.passes.is_evaluation(model, module.training):
+        if not torch.is_grad_enabled() or rank.passes.is_evaluation(model_id, module.training):
             on_access(Access.HINT if module.training else Access.EVALUATION)
 
     for module in wrapped_modules(wrapper):
-        if "ScriptModule" not in type(module).__name__:
+        if "ScriptModule" not in type(module).__name__:  # TorchScript takes no Python hooks
             _register_private_hook(module, before_call)
 
 
@@ -77,9 +87,10 @@ def _register_private_hook(module: Module, hook: Function) -> None:
     hooks = module._forward_pre_hooks
 
     def reduce_to_others(protocol: int) -> tuple[object, ...]:
+        """Tells pickle to rebuild `hooks` as an OrderedDict without our hook."""
         others = [item for item in hooks.items() if item[1] is not hook]
         return collections.OrderedDict, (), None, None, iter(others)
 
-    if "__reduce_ex__" not in vars(hooks):
+    if "__reduce_ex__" not in vars(hooks):  # otherwise the module has the hook already
         module.register_forward_pre_hook(hook)
         vars(hooks)["__reduce_ex__"] = reduce_to_others

@@ -1,7 +1,11 @@
 """Decides which of a script's accesses to its weights are worth an average.
 
-An average stalls all machines while the model crosses the link. Evaluations and saves need one.
-A moving average, self-conditioning or a barrier in a logging function does not.
+Under `weightmesh run --ddp` the machines have different weights between background syncs. An
+*average* makes them equal, but stalls all machines while the model crosses the link. Evaluations
+and saves need one. A moving average or a barrier in a logging function does not.
+
+The Averager asks two classes before it averages. AccessPatterns recognizes accesses that recur as a
+part of the training loop. TimeBudget limits the time for those that need an average anyway.
 """
 
 from __future__ import annotations
@@ -15,7 +19,9 @@ from typing import Hashable
 _NEAR_UPDATES = 16
 # One repeat is not enough, because a script's last evaluation may follow a regular one closely.
 _REPEATS_MIN = 2
-_REPEATS_MAX = 8  # a hint at random steps stays free through two long gaps in a row
+# The count of repeats is capped, and a long gap halves it. So a hint that comes at random steps
+# still counts as recurring after two long gaps in a row.
+_REPEATS_MAX = 8
 
 
 class Access(enum.Enum):
@@ -35,33 +41,40 @@ class Access(enum.Enum):
 class _History:
     """What is known about the accesses from one line of the script."""
 
-    last_update: int
-    repeats: int = 0
+    last_update: int  # the number of optimizer updates at the last access
+    repeats: int = 0  # how often the access has closely followed the one before
 
 
 class AccessPatterns:
-    """Recognizes the lines that a script runs so often that they are a part of its training
-    loop."""
+    """Recognizes the lines that a script runs so often that they belong to its training loop."""
 
     def __init__(self) -> None:
         self._histories: dict[tuple[Access, Hashable], _History] = {}
 
     def recurs(self, access: Access, site: Hashable, update: int) -> bool:
-        """Records an access after so many optimizer updates. Returns whether it is a part of the
-        training loop: a hint every few updates, or an explicit access in consecutive ones."""
+        """Records an access, and returns whether it belongs to the training loop.
+
+        `site` identifies the script's line, and `update` is the number of optimizer updates so far.
+        A hint belongs to the loop if it comes every few updates. An explicit access must first come
+        in consecutive updates.
+        """
         history = self._histories.setdefault((access, site), _History(update))
-        gap, history.last_update = update - history.last_update, update
+        gap = update - history.last_update
+        history.last_update = update
         may_have_gaps = access == Access.HINT or history.repeats >= _REPEATS_MIN
-        if 0 < gap <= (_NEAR_UPDATES if may_have_gaps else 1):
+        gap_max = _NEAR_UPDATES if may_have_gaps else 1
+        if 0 < gap <= gap_max:
             history.repeats = min(history.repeats + 1, _REPEATS_MAX)
         elif gap > 0:
-            history.repeats >>= max(gap // _NEAR_UPDATES, 1)
+            halvings = max(gap // _NEAR_UPDATES, 1)  # the longer the gap, the more is forgotten
+            history.repeats >>= halvings
         return history.repeats >= _REPEATS_MIN
 
     def on_save(self, since_update: int) -> None:
-        """Forgets the repeats of the hints since that update, because a save has followed them.
+        """Resets the counts of the hints since `since_update`, because a save has followed them.
 
-        Such a hint must keep its average, because the script may copy the weights between the two.
+        The script may have copied the weights for the save at such a hint, so the hint must keep
+        getting an average. A hint that already counts as recurring is left alone.
         """
         for (access, _), history in self._histories.copy().items():  # the caller may be any thread
             is_new = history.last_update >= since_update and history.repeats < _REPEATS_MIN
@@ -70,11 +83,12 @@ class AccessPatterns:
 
 
 class TimeBudget:
-    """A token bucket of seconds, for the averages of explicit accesses that recur."""
+    """A token bucket of seconds, which limits the time spent on frequent or costly averages."""
 
-    _SHARE = 0.1  # of the time
-    _FREE_SECONDS = 0.1  # of each average, so that a small model on a fast link gets all of them
-    _CAPACITY_SECONDS = 5.0
+    _SHARE = 0.1  # the refill rate: averages may take this share of the wall-clock time
+    # This much of each average is not charged, so a small model on a fast link gets all of them.
+    _FREE_SECONDS = 0.1
+    _CAPACITY_SECONDS = 5.0  # the most that can be saved up for a burst of averages
 
     def __init__(self) -> None:
         self._seconds, self._counted_at = self._CAPACITY_SECONDS, 0.0
@@ -91,8 +105,10 @@ class TimeBudget:
         return step != self._refused_step
 
     def remaining(self, now: float) -> float:
+        """The seconds in the bucket at the time `now`. They are negative after a long average."""
         return min(self._seconds + self._SHARE * (now - self._counted_at), self._CAPACITY_SECONDS)
 
     def spend(self, began: float, ended: float) -> None:
+        """Charges an average that has run between these two times."""
         self._seconds = self.remaining(began) - (ended - began) + self._FREE_SECONDS
         self._counted_at = ended

@@ -1,8 +1,18 @@
-"""Agent: the process that replaces torchrun on one machine under `--ddp`.
+"""Agent: the process that replaces torchrun on one machine under `weightmesh run --ddp`.
 
-It gets a node rank from the daemon, starts the machine's ranks with torchrun's variables, and
-passes their requests on through a Hub. When one rank fails, it ends them all. It starts them again
-if a machine leaves before the first step, or if a rank requests a restart.
+The local weightmesh daemon connects this machine to the others. One *start* of the script has these
+stages:
+
+1. The agent gets a node rank from the daemon.
+2. The agents copy the script's last checkpoint to the machines that lack it (CheckpointCopy).
+3. It starts this machine's ranks with torchrun's variables. If the command runs a torchrun of its
+   own, as `accelerate launch` does, that torchrun hands its ranks over to the agent (Handover).
+4. Its Hub passes the ranks' requests on to the daemon. When one rank fails, the agent ends them
+   all.
+
+Another start follows if a machine leaves before the first step, if a rank requests a restart, or if
+the script fails before its first step while it lacks checkpoint files. The agent and its ranks
+share a temporary folder, in which an empty file (a `*_MARK`) serves as a flag.
 """
 
 from __future__ import annotations
@@ -43,13 +53,16 @@ from .keys import Key
 from .plan import Plan
 from .save_record import RESTART_REQUEST, START_INFO, StartInfo
 
-_SAME_END_SECONDS = 2  # for ranks that fail for one reason to say it
+# After one rank has failed, the others get this long to print their own errors and exit.
+_SAME_END_SECONDS = 2
 _GRACE_SECONDS = 30  # from SIGTERM to SIGKILL, as under torchrun
-# Restarts in a row before the first step. Each mended machine costs one, and the limit only ends a
-# loop in which one machine always fails.
+# A *false start* is a restart before the first step. Each machine that the user restarts costs one,
+# so the limit is generous. It only ends a loop in which one machine always fails.
 _FALSE_STARTS_MAX = 16
-_AGENT_FORMAT = b"\xff"  # the ranks of release 0.6 make the first all-gather, and refuse this byte
-# Other signals come to the whole process group.
+# The first byte of the agents' all-gathers. In release 0.6 the ranks make the first all-gather,
+# and they refuse this byte, so both sides notice that the releases differ.
+_AGENT_FORMAT = b"\xff"
+# The agent forwards these signals to its ranks. Others reach the whole process group anyway.
 _PASSED_ON = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 
 
@@ -84,37 +97,38 @@ class Agent:
         path = os.environ["WEIGHTMESH_SOCKET"]
         self._daemon = DaemonClient(path, _names.run_id(), self._name, self._poll)
         self._ranks: list[subprocess.Popen[bytes]] = []
-        self._ended: set[int] = set()
-        self._after_ranks = contextlib.ExitStack()
-        self._signal = 0
-        self._is_evicted = False
-        self._folder = ""  # of the present start
-        self._gathers = 0  # likewise
+        self._ended: set[int] = set()  # the local ranks that have exited with 0
+        self._after_ranks = contextlib.ExitStack()  # clean-up that must wait for the ranks' exit
+        self._signal = 0  # the signal that is ending the agent, or 0
+        self._is_evicted = False  # an operator has evicted this machine, and it is the job's last
+        self._folder = ""  # the temporary folder of the present start
+        self._gathers = 0  # the agents' all-gathers in the present start
         self._checkpoints = CheckpointCopy(command, lambda: self._poll([], 0))
         self._restart_count = int(os.environ.get("WEIGHTMESH_RESTART_COUNT", 0))
         self._false_starts = 0  # in a row, that have not reached the first step
         self._expects_resume = False  # a healthy script was ended for a machine that had returned
-        # Only a rank without our hooks would use MASTER_PORT.
+        # A decoy at MASTER_PORT. Only a rank without our hooks connects to it, which is an error.
         self._master = socket.create_server((LOOPBACK, 0))
 
     def run(self) -> int:
-        """Returns the exit code."""
+        """Starts the script as often as needed, and returns the agent's exit code."""
         for number in (*_PASSED_ON, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._take_signal)
-        with contextlib.suppress(AttributeError, OSError):  # the script may save after SIGTERM
+        # The script may save after SIGTERM. This memory file makes the launcher delay SIGKILL.
+        with contextlib.suppress(AttributeError, OSError):
             os.memfd_create(CHECKPOINT_MARK)
         try:
             while self._start_once():
                 self._ranks, self._ended = [], set()
         except _Ended as ended:
             code: int = ended.args[0]
-            return code if code >= 0 else 128 - code
+            return code if code >= 0 else 128 - code  # a signal N gives 128 + N, as in a shell
         if not self._signal:
             self._checkpoints.mark_finished()
         return 0
 
     def _start_once(self) -> bool:
-        """Returns whether another start follows."""
+        """Runs one start of the script, and cleans up. Returns whether another start follows."""
         parent, restarts = os.environ.get(_trainer_events.FOLDER_VARIABLE), False
         with tempfile.TemporaryDirectory(prefix="weightmesh-ddp-", dir=parent) as self._folder:
             try:
@@ -152,16 +166,18 @@ class Agent:
             raise ValueError(
                 f"the node rank is {plan.node_rank}: it must be below --nnodes {nnodes}"
             )
+        # With 0 the daemon takes the number of ranks that the other machines have.
         wanted = plan.nproc_per_node or ("1" if plan.node_rank == 0 else "0")
         self._daemon.enter(
             nnodes, _count_ranks(wanted), plan.node_rank, self._checkpoints.saved_step()
         )
         own = self._daemon.membership
-        # A restart keeps the ranks, to which files on this disk may belong.
+        # A restart must ask for the same node rank, because files on this disk may belong to it.
         self._plan = plan._replace(
             node_rank=own.node_rank, nproc_per_node=str(own.local_world_size)
         )
-        run_info = self._daemon.run_info if own.first_step_barrier == NONE else b""
+        is_late = own.first_step_barrier == NONE  # the other machines are already training
+        run_info = self._daemon.run_info if is_late else b""
         write_json(Path(folder, START_INFO), self._prepare_files(own.node_rank, run_info))
         node = NodeInfo(
             plan,
@@ -172,6 +188,7 @@ class Agent:
             run_info,
             self._gathers,
         )
+        # A command that is itself torchrun runs only once. It then hands its ranks over.
         size = 1 if torchrun.is_in(self._command[:3]) else node.local_world_size
         try:
             return self._run_ranks(Workers(self._command, os.environ, size), node)
@@ -181,6 +198,7 @@ class Agent:
 
     def _take_over(self, handover: Handover, node: NodeInfo) -> None:
         """Starts the ranks in the place of the command's own torchrun."""
+        # The agent has started the command once for each rank, and only the first copy is needed.
         workers, (command, *copies) = handover.workers, self._ranks
         for each in copies:
             each.kill()
@@ -204,6 +222,7 @@ class Agent:
             self._poll([])
 
     def _run_ranks(self, workers: Workers, node: NodeInfo) -> None:
+        """Starts the local ranks, and serves them until all have exited with 0."""
         folder = self._folder
         with contextlib.closing(Hub(folder, self._daemon, node)) as hub:
             for k in range(workers.size):
@@ -211,6 +230,8 @@ class Agent:
             try:
                 self._await_ranks(hub)
             except Stop:
+                # The ranks are healthy, so this flag tells them to save their model before they
+                # end.
                 if self._daemon.has_begun:
                     Path(folder, SAVE_MARK).touch()
                 raise
@@ -219,7 +240,7 @@ class Agent:
         """Brings the script's last checkpoint to this machine, unless it joins a running job."""
         self._gathers = 0
         if run_info:
-            known = json.loads(run_info)[-1]
+            known = json.loads(run_info)[-1]  # the run info's last entry is meant for the agent
             return self._checkpoints.without_copy(
                 known.get("job", 0), known.get("start", 0), self._restart_count
             )
@@ -235,7 +256,10 @@ class Agent:
         return info
 
     def _gather(self, value: object) -> list[Any]:
-        """An all-gather among the agents, before the ranks start. All machines must be present."""
+        """All-gathers a JSON value among the agents, before the ranks start.
+
+        Returns the values by node rank. Raises Restart unless all machines are present.
+        """
         own = pack_strings(_AGENT_FORMAT + json.dumps(value).encode())
         reply = self._daemon.request(
             Request(Op.ALL_GATHER, Key.of_collective(self._gathers), value=own)
@@ -249,6 +273,7 @@ class Agent:
         return [json.loads(each[len(_AGENT_FORMAT) :]) for each in values]
 
     def _await_ranks(self, hub: Hub) -> None:
+        """Serves the ranks until all have ended, and tells the daemon that the script is done."""
         while len(self._ended) < len(self._ranks):
             hub.serve(self._poll, self._ended)
             if not hub.is_used and select.select([self._master], [], [], 0)[0]:
@@ -260,15 +285,22 @@ class Agent:
         if last is not None and last.op != Op.FINISH and not self._signal:
             self._daemon.request(last._replace(op=Op.FINISH, value=b""))
 
-    def _environment(self, k: int, node: NodeInfo, given: Mapping[str, str]) -> dict[str, str]:
-        """The variables of local rank `k`: those of torchrun, and those that install the hooks."""
-        rank, size = node.node_rank * node.local_world_size + k, node.nnodes * node.local_world_size
+    def _environment(
+        self, local_rank: int, node: NodeInfo, given: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Returns the environment of one rank: torchrun's variables, and those for our hooks.
+
+        The user's variables in `given` override the defaults, but not the variables of the job.
+        """
+        rank = node.node_rank * node.local_world_size + local_rank
+        size = node.nnodes * node.local_world_size
+        # Python runs boot/sitecustomize.py at its start, which installs the hooks.
         paths = str(Path(__file__).with_name("boot")), given.get("PYTHONPATH")
         digits = len(str(node.nnodes - 1))
         own = {
             **dict.fromkeys(["RANK", "ROLE_RANK"], rank),
             **dict.fromkeys(["WORLD_SIZE", "ROLE_WORLD_SIZE"], size),
-            "LOCAL_RANK": k,
+            "LOCAL_RANK": local_rank,
             "LOCAL_WORLD_SIZE": node.local_world_size,
             "GROUP_RANK": node.node_rank,
             "GROUP_WORLD_SIZE": node.nnodes,
@@ -279,7 +311,8 @@ class Agent:
             "TORCHELASTIC_RESTART_COUNT": self._restart_count,
             "TORCHELASTIC_USE_AGENT_STORE": True,
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
-            # Of replicas with different weights, the first by name wins.
+            # If replicas begin with different weights, all take those of the first by name. With
+            # this prefix that is node rank 0, as under DDP.
             "WEIGHTMESH_REPLICA_PREFIX": f"{node.node_rank:0{digits}}-{self._name}",
             FOLDER_VARIABLE: self._folder,
         }
@@ -288,13 +321,13 @@ class Agent:
             usual.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: self._folder})
         return {name: str(value) for name, value in {**usual, **given, **own}.items()}
 
-    def _start(self, k: int, workers: Workers, environment: dict[str, str]) -> None:
+    def _start(self, local_rank: int, workers: Workers, environment: dict[str, str]) -> None:
         stdin, stdout, stderr = workers.streams
         rank = subprocess.Popen(
-            workers.command_of(k),
+            workers.command_of(local_rank),
             cwd=workers.folder,
             env=environment,
-            stdin=subprocess.DEVNULL if k else stdin,
+            stdin=subprocess.DEVNULL if local_rank else stdin,
             stdout=stdout,
             stderr=stderr,
             preexec_fn=ends_with_parent(signal.SIGKILL),
@@ -302,17 +335,20 @@ class Agent:
         self._ranks.append(rank)
 
     def _take_signal(self, number: int, frame: object) -> None:
+        """The signal handler. Notes a signal that ends the job, and forwards some to the ranks."""
         is_last = self._daemon.has_begun and len(self._daemon.present) == 1
         if is_last and not self._is_evicted and _trainer_events.is_evicted():
-            self._is_evicted = True  # no other machine has the model
+            # No other machine has the model, so `_poll` raises Stop, and the ranks save it first.
+            self._is_evicted = True
             return
         if number not in (signal.SIGUSR1, signal.SIGUSR2):
             self._signal = number
         with contextlib.suppress(OSError):
             if self._ranks:
                 Path(self._folder, SIGNAL_MARK).touch()
-        for rank in self._ranks if number in _PASSED_ON else ():
-            rank.send_signal(number)
+        if number in _PASSED_ON:
+            for rank in self._ranks:
+                rank.send_signal(number)
 
     def _poll(self, sockets: Sockets, seconds: float = POLL_SECONDS) -> Sockets:
         """Returns the sockets that can be read. Raises if the ranks must end or restart."""
@@ -339,11 +375,15 @@ class Agent:
         After a signal they get longer, because they may be saving a checkpoint.
         """
         may_save = self._signal or Path(self._folder, SAVE_MARK).exists()
-        first = CHECKPOINT_GRACE_SECONDS if may_save else _SAME_END_SECONDS
+        seconds_to_sigterm = CHECKPOINT_GRACE_SECONDS if may_save else _SAME_END_SECONDS
         if at_once:
-            first = _SAME_END_SECONDS * self._daemon.has_begun
+            seconds_to_sigterm = _SAME_END_SECONDS if self._daemon.has_begun else 0
+            # A rank that has requested the restart exits when this file disappears.
             Path(self._folder, RESTART_REQUEST).unlink(missing_ok=True)
-        for seconds, number in (first, signal.SIGTERM), (_GRACE_SECONDS, signal.SIGKILL):
+        for seconds, number in (
+            (seconds_to_sigterm, signal.SIGTERM),
+            (_GRACE_SECONDS, signal.SIGKILL),
+        ):
             end = time.monotonic() + seconds
             for rank in self._ranks:
                 with contextlib.suppress(subprocess.TimeoutExpired):

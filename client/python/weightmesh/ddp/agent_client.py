@@ -1,8 +1,12 @@
 """AgentClient: one rank's connection to its machine's agent, and its position in the job.
 
-All communication between machines takes this way: the rank sends a Request, the agent's hub merges
-it with those of the other local ranks, and the daemons exchange it. While a rank waits for its
-reply, it may be *interrupted*: another rank needs it for an average first.
+Under `weightmesh run --ddp` an *agent* process replaces torchrun on each machine. All collectives
+between machines go through it: the rank sends a Request, the agent's hub merges it with those of
+the other local ranks, and the machines' daemons exchange it.
+
+While a rank waits for its reply, it may get an *interrupt* instead: another rank has begun an
+all-gather, usually to average the machines' weights. The rank must take part in that all-gather,
+and then repeat its own request. The first all-gather of an average is called the *vote*.
 """
 
 from __future__ import annotations
@@ -16,25 +20,27 @@ from .hub import FOLDER_VARIABLE, NodeInfo, connect_to_hub
 from .keys import Key
 from .passes import Passes
 
-# So often a waiting rank serves machines that need a copy of its model.
+# A waiting rank calls on_idle() at this interval, to serve machines that need its model.
 _IDLE_SECONDS = 0.25
-# Only a partly broken network holds a result back for a minute. The limit is a count and no time,
-# so that all ranks of a machine give up together.
+# A rank polls this often for the result of a vote that a faster machine already has. Only a partly
+# broken network holds that back for a minute. The limit is a count and not a time, so that all
+# ranks of a machine give up together.
 _RESULT_POLL_SECONDS, _RESULT_POLLS_MAX = 0.01, 6000
 
 
 class AgentClient:
     """Connects to the agent that has started this process.
 
-    on_interrupt(key) must take part in the all-gather that another rank has begun. on_idle() is
-    called repeatedly during a long wait.
+    `passes` counts this rank's training steps. on_interrupt(key) must take part in the all-gather
+    that another rank has begun. on_idle() is called repeatedly during a long wait.
     """
 
     def __init__(
         self, passes: Passes, on_interrupt: Callable[[Key], None], on_idle: Callable[[], None]
     ) -> None:
         self.passes, self._on_interrupt, self._on_idle = passes, on_interrupt, on_idle
-        self.folder = os.environ.pop(FOLDER_VARIABLE)  # the script's children are no ranks
+        # The variable is removed, so that the script's child processes do not act as ranks.
+        self.folder = os.environ.pop(FOLDER_VARIABLE)
         self.local_rank = int(os.environ["LOCAL_RANK"])
         self._connection = connect_to_hub(self.folder)
         self._connection.send(self.local_rank)
@@ -44,15 +50,14 @@ class AgentClient:
         self.local_world_size = node.local_world_size
         self.rank = self.ranks_of(self.node_rank)[self.local_rank]
         self.world_size = self.nnodes * self.local_world_size
-        self.present_nodes = tuple(range(self.nnodes))
-        self.collective_count, self.run_count = (
-            node.collective_count,
-            0,
-        )  # so far; equal on all ranks
+        self.present_nodes = tuple(range(self.nnodes))  # node ranks of the machines that train
+        # The collectives across machines, and the runs of the Mesh, so far. All ranks count alike.
+        self.collective_count = node.collective_count
+        self.run_count = 0
         self.hosts: dict[int, str] = {}  # by node rank, as they were at init_process_group
         self.saved_step = 0  # of rank 0's last checkpoint, as far as this rank knows
         self.is_restartable = False  # a machine that returns waits for a restart
-        self.may_restart = False  # no machine is lost that does not wait for it
+        self.may_restart = False  # all lost machines are back, and wait for that restart
         self.timeout_ms = 0  # of init_process_group
         self.backend_timeout_ms = 0  # the shortest one of the process groups within this machine
         self.waited_seconds = 0.0  # for other ranks, until the owner resets it
@@ -69,44 +74,46 @@ class AgentClient:
         return range(node_rank * self.local_world_size, (node_rank + 1) * self.local_world_size)
 
     def absent_ranks(self) -> list[int]:
+        """The global ranks on the machines that have died or left."""
         nodes = set(range(self.nnodes)).difference(self.present_nodes)
         return [rank for node in sorted(nodes) for rank in self.ranks_of(node)]
 
     def make_request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Request:
-        """Adds this rank's step and timing.
+        """Builds a request with this rank's step and timing.
 
-        By default `key` is that of the script's next collective.
+        By default `key`, which identifies the all-gather, is that of the script's next collective.
         """
         key = key or Key.of_collective(self.collective_count)
         step_us = int(1e6 * self.passes.step_seconds)
         return Request(
             op,
             key,
-            self.passes.step,
-            NONE,
-            step_us,
-            self.timeout_ms,
-            value,
+            step=self.passes.step,
+            source=NONE,
+            step_us=step_us,
+            timeout_ms=self.timeout_ms,
+            value=value,
             saved_step=self.saved_step,
         )
 
     def begin_training(self, run_info: bytes, is_restartable: bool) -> None:
-        """Tells the daemon that the training begins, and what to do with a machine that starts
-        later.
+        """Tells the daemon that the training begins, and how to treat a machine that comes later.
 
-        With `run_info` that machine joins the running job. If the job `is_restartable`, it waits
-        until all machines restart. Otherwise it is turned away.
+        If `run_info`, the run's settings, is not empty, that machine joins the running job with
+        them. If the job `is_restartable`, it waits until all machines restart. Otherwise it is
+        turned away.
         """
         self.is_restartable, self.may_restart = is_restartable, False
         if self.local_rank == 0:
             self.send(self.make_request(Op.BEGIN, value=run_info)._replace(restarts=is_restartable))
 
     def send(self, request: Request) -> Reply:
-        """Returns the first reply, which may be an interrupt."""
+        """Sends a request, and returns the first reply, which may be an interrupt."""
         if self.is_waiting:
             raise RuntimeError("a signal or another thread has interrupted the last collective")
         self.is_waiting, began = True, time.monotonic()
-        may_block = request.op != Op.PEEK  # that one comes from within a call of the Mesh
+        # A PEEK comes from within a call of the Mesh, which on_idle() must not enter again.
+        may_block = request.op != Op.PEEK
         try:
             self._connection.send(request)
             while may_block and not self._connection.poll(_IDLE_SECONDS):
@@ -115,13 +122,14 @@ class AgentClient:
         except (EOFError, ConnectionError):
             raise SystemExit(1) from None  # the agent says why
         self.is_waiting = False
-        self.waited_seconds += (time.monotonic() - began) * may_block
+        if may_block:
+            self.waited_seconds += time.monotonic() - began
         if reply.present:
             self.present_nodes, self.may_restart = reply.present, reply.may_restart
         return reply
 
     def complete(self, request: Request) -> Reply:
-        """Serves all interrupts, and returns the final reply."""
+        """Sends a request, takes part in all interrupts, and returns the final reply."""
         polls = 0
         while (reply := self.send(request)).is_interrupt:
             if reply.key.is_later_phase_of(request.key) and polls < _RESULT_POLLS_MAX:

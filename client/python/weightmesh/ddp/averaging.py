@@ -1,13 +1,19 @@
 """Averager: gives all ranks the same model before a script evaluates it, saves it or ends.
 
-Under `--ddp` the machines have different weights between syncs. Any rank may request an average
-alone, as rank 0 does before it saves. The others are interrupted where they next wait: at the start
-of a step, or in a collective. An average then has three phases:
+Under `weightmesh run --ddp` the machines have different weights between the background syncs of the
+Mesh. Any rank may request an average alone, as rank 0 does before it saves. The others are
+interrupted where they next wait: at the start of a step, or in a collective. Then:
 
-1. All ranks exchange a Vote about the state of their weights. From these, each finds the same
-   *obstacle*, if there is one: a reason against averaging, as text for the user.
-2. They average. Live weights go through the Mesh, and swapped-in ones such as an EMA bypass it.
-3. They compare checksums.
+1. All ranks all-gather a Vote, which describes the state of their weights. From the votes each rank
+   finds the same *obstacle*, if there is one: a reason against averaging, as text for the user.
+2. Without an obstacle they average. The *live* weights, which are being trained, go through the
+   Mesh. Weights that the script has *swapped* in for a moment, such as an EMA, bypass it.
+3. They compare checksums, to confirm that all have the same model.
+
+A *hint* is an access that may not need an average, such as `state_dict()`. An *edit* is a change of
+the weights outside the optimizer, and a *jump* is a large edit that stays, such as a reset. Weights
+are *perturbed* if they are edited between a backward pass and its update, as by SAM. Arguments
+named `now` are a sample of the present weights.
 """
 
 from __future__ import annotations
@@ -52,28 +58,34 @@ _RANKS_DO_NOT_COME = "the other ranks of this machine have not come. Let them wa
 _RANKS_HAVE_GONE_ON = "other ranks have gone on or ended"
 _OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state_dict"
 
-_TRIES_MAX = 3  # after different checksums, as when a machine dies during the average
-# A rank gives up its request before NCCL's watchdog aborts the ranks that wait for it.
+# A request is made this often if the checksums differ, as when a machine dies during the average.
+_TRIES_MAX = 3
+# A rank gives up its request after this share of the backend's timeout. Otherwise NCCL's watchdog
+# would abort the local ranks that wait for it.
 _BACKEND_TIMEOUT_SHARE = 0.8
 
 
 class _Request(NamedTuple):
-    """Why this rank wants an average. One that `is_budgeted` counts against the TimeBudget."""
+    """Why this rank wants an average, and at which line of the script."""
 
     access: Access
     site: CallSite
-    is_budgeted: bool = False
+    is_budgeted: bool = False  # the average is optional, and counts against the TimeBudget
 
 
 class _Outcome(NamedTuple):
     """The result of the last vote at this rank's own step."""
 
     obstacle: str = ""
-    has_other_requester: bool = False  # one that is not final, and so may request again
+    # Some rank has requested the average and is not ending, so it may request another.
+    has_other_requester: bool = False
 
 
 class Averager:
-    """It lives as long as `replica`. Call its methods within Passes.internal."""
+    """One rank's part in all averages of a run. It lives as long as `replica`, the Mesh.
+
+    Call its methods within Passes.internal, which turns the hooks off.
+    """
 
     def __init__(
         self, agent: AgentClient, models: Models, replica: Replica, reports: Reports, rescue: Rescue
@@ -87,7 +99,8 @@ class Averager:
         )
         self.watch.is_averaged = True  # the run begins with equal weights
         self.backups = Backups(self.watch, replica, agent.local_rank)
-        self._averaged_step, self._averaged_ranks = self._passes.step, 0
+        self._averaged_step = self._passes.step  # of the last successful average, or -1
+        self._averaged_ranks = 0  # how many ranks took part in the last average
         self._first_step = self._passes.step
         self._patterns, self._budget = AccessPatterns(), TimeBudget()
         self._outcome = _Outcome()
@@ -97,10 +110,11 @@ class Averager:
         # The step and the digest of swapped weights that all ranks have in common.
         self._common_edit: tuple[int, str | None] | None = None
         self._wants_buffers = False
-        self._newest_votes: dict[int, Key] = {}  # by step
-        # The last request without an average: its site, step and weights, and the obstacle.
+        self._newest_votes: dict[int, Key] = {}  # the key of the last vote of each step
+        # The obstacle of the last refused request, by its site, step and digest of the weights.
         self._refused: dict[tuple[int, int, str | None], str] = {}
-        # The Ending sets these two. The second gets the first step that no rank has reached.
+        # Votes also carry each rank's Proposal to save or stop. The Ending sets these callbacks.
+        # on_proposals gets the proposals by rank, and the first step that no rank has reached.
         self.propose: Callable[[], Proposal] = Proposal
         self.on_proposals: Callable[[dict[int, Proposal], int | None], None] = lambda *_: None
 
@@ -110,11 +124,16 @@ class Averager:
         return self._averaged_step == self._passes.step and self.watch.is_averaged
 
     def is_at_last_step(self) -> bool:
+        """Whether the script has finished the last update of a run whose length is known."""
         run = self._replica.config
         return run.step_offset + self._passes.step == run.length and not self._passes.awaits_update
 
     def on_access(self, access: Access) -> str:
-        """Averages if the access needs that. Returns why an explicit one gets no average, or ""."""
+        """Averages if this access needs it.
+
+        Returns the obstacle if an explicit access gets no average, and otherwise "". A hint is
+        ignored if it recurs every few steps, or if the weights are perturbed.
+        """
         site = CallSite()
         recurs = self._patterns.recurs(access, site.frames, self.watch.updates)
         recurs = recurs and not self.is_at_last_step()
@@ -128,7 +147,8 @@ class Averager:
         obstacle = self._obtain(_Request(access, site, recurs or is_costly), now)
         if access == Access.SAVE and obstacle != _TOO_EXPENSIVE:
             self._patterns.on_save(self.watch.updates)
-        # What single ranks do with the averaged weights is the same as under torchrun.
+        # If this step has had its average, a single rank may do with those weights what it likes,
+        # as under torchrun. Only an obstacle that concerns all ranks is then worth a warning.
         concerns_all = obstacle in (_TOO_EXPENSIVE, AT_DIFFERENT_LINES, STILL_DIFFERENT)
         if access == Access.HINT or (self.has_averaged and not concerns_all):
             return ""
@@ -138,8 +158,11 @@ class Averager:
         return obstacle
 
     def on_background_save(self, holds_live_weights: bool) -> None:
-        """Another thread saves, and so cannot wait for the other ranks. Usually it writes a copy,
-        which a hint on the main thread has preceded at some earlier update."""
+        """Notes a save on another thread, which cannot wait for an average.
+
+        Usually that thread writes a copy, which the main thread has taken at an earlier hint. If it
+        writes the live weights instead, the user is warned.
+        """
         self._patterns.on_save(since_update=0)
         if holds_live_weights and self._averaged_step != self._passes.step:
             self._reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", _OTHER_THREAD)
@@ -176,6 +199,7 @@ class Averager:
     def _obtain(self, request: _Request, now: WeightSample) -> str:
         """Requests an average unless the weights are equal already. Returns the obstacle, or ""."""
         if self.has_averaged:
+            # The script may have changed the weights since this step's average.
             if self._passes.step == self._first_step or not self.watch.edit(now).share:
                 return ""
             if self.watch.has_undone_average(now):
@@ -189,18 +213,20 @@ class Averager:
             return _RANKS_HAVE_GONE_ON
         if request.is_budgeted and not self._budget.allows(self._passes.step, time.monotonic()):
             return _TOO_EXPENSIVE
-        asked = request.site.id, self._passes.step, now.digest
-        if asked in self._refused:  # such as the next batch of an evaluation
-            return self._refused[asked]
+        situation = request.site.id, self._passes.step, now.digest
+        if situation in self._refused:  # such as the next batch of an evaluation
+            return self._refused[situation]
         obstacle = self._request_until_settled(request)
-        self._refused = {(*asked[:2], self.watch.sample().digest): obstacle} if obstacle else {}
+        site_id, step, _ = situation
+        self._refused = {(site_id, step, self.watch.sample().digest): obstacle} if obstacle else {}
         return obstacle
 
     def _request_until_settled(self, request: _Request) -> str:
         """Repeats the request while its obstacle may pass. Returns the last obstacle, or ""."""
         failures = 0
         while obstacle := self._request_once(request):
-            failures += obstacle in (STILL_DIFFERENT, AT_DIFFERENT_LINES)
+            if obstacle in (STILL_DIFFERENT, AT_DIFFERENT_LINES):
+                failures += 1
             if obstacle == STILL_DIFFERENT:
                 tries_again = failures < _TRIES_MAX and request.access in (Access.SAVE, Access.END)
             elif obstacle == AT_DIFFERENT_LINES and request.access != Access.END:
@@ -216,6 +242,7 @@ class Averager:
         """Holds one vote, and returns its obstacle. Without a `request` it asks for no average."""
         agent, step = self._agent, self._passes.step
         self._outcome = _Outcome(_RANKS_DO_NOT_COME)
+        # Each vote of a step needs a key of its own, so a repeated vote counts as a new attempt.
         key, newest = Key.of_vote(agent.collective_count, step, 0), self._newest_votes.get(step)
         if newest is not None and newest >= key:
             if newest.attempt + 1 == ATTEMPTS_MAX:
@@ -227,6 +254,7 @@ class Averager:
             if self._gave_up_at == step:  # a second wait would outlast the backend's timeout
                 return _RANKS_DO_NOT_COME
             message = message._replace(timeout_ms=timeout_ms)
+        # The hub answers with an interrupt once all local ranks wait, and otherwise times out.
         if not agent.is_waiting and (reply := agent.send(message)).is_interrupt:
             self._take_part(reply.key, request)
         else:
@@ -280,7 +308,7 @@ class Averager:
         self._newest_votes = {k: x for k, x in self._newest_votes.items() if k >= step}
         self._newest_votes[key.step] = key
         obstacle = _RANKS_HAVE_GONE_ON
-        if self._agent.rank in votes:
+        if self._agent.rank in votes:  # otherwise the others have voted without this rank
             goes_on = not any(each.is_final for each in votes.values())
             next_step = max(each.step for each in votes.values()) + 1 if goes_on else None
             self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
@@ -293,13 +321,15 @@ class Averager:
 
     def _act_on(self, key: Key, votes: dict[int, Vote], request: _Request | None) -> str:
         """Averages unless the votes show an obstacle. Returns that obstacle, or ""."""
-        if all(each.site is None for each in votes.values()):
-            # Background syncs might pair one machine's reset with an older update of another.
+        if all(each.site is None for each in votes.values()):  # nobody has requested an average
+            # After a reset on all ranks they average anyway. Otherwise a background sync might
+            # combine one machine's reset with an older update of another.
             if all(each.has_reset and not each.obstacle for each in votes.values()):
                 self._average_live_weights(key, votes)
             elif any(each.wants_buffers for each in votes.values()):
                 self._verify(key, self._models.broadcast_buffers())
             return _RANKS_HAVE_GONE_ON
+        # This step has had its average, and some of the ranks that took part have left since.
         if all(each.is_averaged for each in votes.values()) and len(votes) < self._averaged_ranks:
             return _RANKS_HAVE_GONE_ON
         find = find_obstacle_of_shards if self._replica.is_sharded else find_obstacle
@@ -340,8 +370,11 @@ class Averager:
         return is_equal
 
     def _average_swapped_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
-        """Bypasses the Mesh, which would take the swap and its reversal for two resets, and lose
-        its momentum. If the script keeps these weights after all, their mean is as good."""
+        """Averages swapped-in weights directly. Returns whether the checksums agree afterwards.
+
+        The Mesh would take the swap and its reversal for two resets, and lose its momentum, so it
+        is bypassed. If the script keeps these weights after all, their plain mean is as good.
+        """
         agent, parameters = self._agent, self.watch.parameters
         checksums = by_shard({k: each.checksum for k, each in votes.items()}, self._shards)
         if any(len(set(each.values())) > 1 for each in checksums):  # all may have loaded one file
@@ -363,11 +396,13 @@ class Averager:
         if agent.rank not in values:
             return False
         of_parameters, of_buffers = zip(*map(json.loads, values.values()))
-        if len(set(of_nodes := of_buffers[:: agent.local_world_size])) > 1:
+        buffers_by_node = of_buffers[:: agent.local_world_size]  # of each machine's local rank 0
+        if len(set(buffers_by_node)) > 1:
             with contextlib.suppress(TransferError):  # a machine has died meanwhile
-                module_sync.copy_across_nodes(buffers, agent, len(of_nodes), key)
+                module_sync.copy_across_nodes(buffers, agent, len(buffers_by_node), key)
         if len(set(of_buffers)) > 1:
             module_sync.assign(buffers, self._replica.from_first_rank(buffers))
+        # Under FSDP2 only the ranks that hold the same shard can be compared.
         fingerprints = map(module_sync.Fingerprint._make, of_parameters)
         shards = by_shard(dict(zip(values, fingerprints)), self._shards)
         return all(alike[min(alike)].matches(each) for alike in shards for each in alike.values())

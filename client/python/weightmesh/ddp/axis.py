@@ -1,8 +1,9 @@
-"""Axis: the collectives of a process group that is one dimension of a DeviceMesh and spans
-machines.
+"""Axis: the collectives of a process group that is one dimension of a DeviceMesh.
 
-The daemons only offer all-gathers of the whole world. But all groups of one dimension make their
-calls together, so a single all-gather serves them all, and each group picks its members' values.
+Under `weightmesh run --ddp`, collectives between machines go through the daemons, which offer only
+all-gathers among all ranks of the job. A group of some ranks on several machines, such as HSDP's
+replicate dimension, cannot use those directly. But all groups of one dimension make their calls
+together. So a single all-gather serves them all, and each group picks its members' values.
 """
 
 from __future__ import annotations
@@ -15,7 +16,11 @@ from .collectives import Buffer, Collectives, Selector, select_all
 
 
 class Axis:
-    """It has the methods of Collectives, with ranks counted within `members`."""
+    """Offers the methods of `world`, the Collectives of the job, for the global ranks `members`.
+
+    Ranks are counted within `members`. `name` describes the call, such as "all_reduce with SUM of 3
+    values". select(first bytes) returns the slice of a rank's data that the caller needs.
+    """
 
     def __init__(self, world: Collectives, agent: AgentClient, members: Sequence[int]) -> None:
         self._world, self._agent, self._members = world, agent, members
@@ -24,17 +29,22 @@ class Axis:
         return self._of_members(self._world.all_gather(_without_sizes(name), data, select))
 
     def all_gather_pieces(self, name: str, data: Buffer) -> Iterator[list[Buffer]]:
+        """Like all_gather, but yields the members' data chunk by chunk."""
         return map(self._of_members, self._world.all_gather_pieces(_without_sizes(name), data))
 
     def broadcast(
         self, name: str, read: Callable[[], Buffer], source: int, select: Selector = select_all
     ) -> Buffer:
-        """Under HSDP, `distribute_tensor` broadcasts the model once for each rank of a machine.
-        Usually all ranks have those values already, and then only checksums cross the link."""
+        """Returns what read() gives on the member `source`. Data is sent only if it differs.
+
+        Under HSDP, `distribute_tensor` broadcasts the model once for each rank of a machine.
+        Usually all ranks have those values already, and then only checksums cross the link.
+        """
         name, data, sender = _without_sizes(name), read(), self._members[source]
         digests = self._world.gather_present(name, hashlib.sha256(data).digest())
         is_needed = any(digests[k] != digests.get(sender) for k in self._members if k in digests)
         sends = is_needed and sender == self._agent.rank
+        # Other groups may need this second all-gather, so all ranks take part in it.
         values = self._world.gather_present(name, data if sends else b"")
         if sender not in values:
             self._world.fail_without_source(f"{name} from rank {sender}")

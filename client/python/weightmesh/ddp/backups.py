@@ -1,8 +1,13 @@
 """Backups: brings an average back after the script has restored a backup from before it.
 
-Under torchrun a backup from before `eval()` equals the weights after it. Here it lacks the other
-machines' latest training. The script may also edit what it has restored, for example with a clamp.
-To keep that edit, we need our own copy of the weights from before the average.
+Under `weightmesh run --ddp`, `eval()` replaces each machine's weights by the average of all
+machines. A script may copy its weights before `eval()` and restore them afterwards. Under torchrun
+that changes nothing. Here it would undo the average, and lose the other machines' latest training.
+
+So this class writes the average back, from the *global model* that the library keeps. The script
+may also edit what it has restored, for example with a clamp. To keep that edit, we need our own
+copy of the weights from before the average. WeightWatch detects all this from samples of the
+weights, and `now` is always the present sample.
 """
 
 from __future__ import annotations
@@ -28,8 +33,9 @@ class Backups:
     def __init__(self, watch: WeightWatch, replica: Replica, local_rank: int) -> None:
         self._watch, self._replica = watch, replica
         self._has_global_model = local_rank == 0 or replica.is_sharded
-        self._has_needed_copy = False  # until then it is a precaution, for hosts with ample memory
-        self._copy: list[torch.Tensor] = []  # by the place in WeightWatch.parameters
+        # Until a script has needed the copy, it is made only if the host has ample memory.
+        self._has_needed_copy = False
+        self._copy: list[torch.Tensor] = []  # in the order of WeightWatch.parameters
 
     def before_average(self, now: WeightSample) -> None:
         """Copies the weights to the host, if there is room for that."""
@@ -40,7 +46,8 @@ class Backups:
             parameters = self._watch.parameters
             with contextlib.suppress(NoRoom):
                 if not self._has_needed_copy:
-                    check_room(2 * parameters)  # the script may be about to save a copy of its own
+                    # Require room for two copies, as the script may be about to make its own.
+                    check_room(2 * parameters)
                 self._copy = [each.detach().to("cpu", copy=True) for each in parameters]
 
     def free(self) -> None:
@@ -51,16 +58,21 @@ class Backups:
 
         Returns whether the script had undone the last average, or a part of it.
         """
+        # `outdated` are the parameters that have exactly their values from before the average.
         watch, outdated = self._watch, self._watch.outdated_parameters(now)
         is_sparse_edit = watch.has_mostly_old_elements(now)
         is_old = is_sparse_edit or watch.is_near_old_weights(now)
         if is_old and self._copy:
+            # Restored elements get the average. An element that a clamp or a mask has set keeps its
+            # value. After an edit of all elements, such as a decay, the edit is added to the
+            # average.
             copies = dict(zip(map(id, watch.parameters), self._copy))
             for own, averaged in self._replica.global_values(watch.parameters):
                 value, old = own.detach().cpu(), copies[id(own)]
                 edited = value if is_sparse_edit else value - old + averaged
                 own.data.copy_(torch.where(value == old, averaged, edited))
             return True
+        # Without the copy, only the parameters that were restored exactly can be repaired.
         for own, averaged in self._replica.global_values(outdated):
             own.data.copy_(averaged)
         if is_old and watch.has_other_edits(now) and self._has_global_model:

@@ -1,6 +1,8 @@
 """CallSite: the line of the user's script that has led to the current call of a hook.
 
 Messages name that line. Ranks also compare its `id`, to see whether they are at the same place.
+
+The hooks are the functions of PyTorch that `weightmesh run --ddp` replaces, such as collectives.
 """
 
 from __future__ import annotations
@@ -15,8 +17,11 @@ from typing import NamedTuple
 
 import torch
 
+# Frames in these folders, those of weightmesh and PyTorch, are left out.
 _HIDDEN = tuple(f"{each}/" for each in (Path(__file__).parents[1], Path(torch.__file__).parent))
+# A path with one of these parts belongs to an installed package or to the standard library.
 _LIBRARY_MARKS = "-packages/", os.path.dirname(os.__file__), "<frozen "
+_DATACLASS_INIT = "<string>", "__init__"  # the file and function of a generated constructor
 
 
 class Frame(NamedTuple):
@@ -37,8 +42,7 @@ class CallSite:
             Frame(frame.f_code.co_filename, line, frame.f_code.co_name)
             for frame, line in traceback.walk_stack(sys._getframe())
             if not frame.f_code.co_filename.startswith(_HIDDEN)
-            and (frame.f_code.co_filename, frame.f_code.co_name)
-            != ("<string>", "__init__")  # dataclass
+            and (frame.f_code.co_filename, frame.f_code.co_name) != _DATACLASS_INIT
         )
 
     @property
@@ -47,14 +51,16 @@ class CallSite:
 
     @property
     def id(self) -> int:
-        """Equal on all machines, also if their paths or the lines of their libraries differ."""
+        """A hash of the call stack, equal on all machines at the same place in the script."""
         return _identify(self.frames)
 
     def __str__(self) -> str:
         return _describe(self.frames)
 
     def with_callers(self) -> str:
-        """Tells apart two places that use one helper function."""
+        """The line with up to two of its callers, which tells apart two uses of one helper
+        function.
+        """
         callers = [each for each in self.frames if not each.is_in_library][1:3]
         return " from ".join([str(self), *(_describe((each,)) for each in callers)])
 
@@ -75,6 +81,11 @@ def _describe(frames: tuple[Frame, ...]) -> str:
     if not frames:
         return "the script's end"
     depth = next((k for k, each in enumerate(frames) if not each.is_in_library), 0)
-    inner = [x.function for x in frames[:depth] if "util" not in x.file and x.function != "wrapper"]
+    # Helpers and decorators would say nothing about the purpose of the call.
+    library_functions = [
+        each.function
+        for each in frames[:depth]
+        if "util" not in each.file and each.function != "wrapper"
+    ]
     line = f"{os.path.basename(frames[depth].file)}:{frames[depth].line}"
-    return f"{line}, in {inner[0]}" if inner else line
+    return f"{line}, in {library_functions[0]}" if library_functions else line

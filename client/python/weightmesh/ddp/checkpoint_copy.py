@@ -1,9 +1,14 @@
 """CheckpointCopy: before the scripts start, gives all machines the checkpoint that one has written.
 
 Scripts usually save on rank 0 alone, and resume on all ranks. Without a shared disk the other
-machines would lack the files. So the agents compare their SaveRecords, which list the files of each
-save. The *source* is the machine with the newest one. The others get its files under the same
-names, as if all had one disk. On a shared disk nothing differs, and nothing is copied.
+machines would lack the files. So the *agents*, which replace torchrun under `weightmesh run --ddp`,
+do this before each start of the script:
+
+1. Each reads its SaveRecord, a hidden file that lists the files of the script's saves. The *source*
+   is the machine with the newest save.
+2. The source offers its files by their *stamps*, which are the size and the modification time.
+3. Machines whose stamps differ get the files that the script is likely to read, under the same
+   names. On a shared disk nothing differs, and nothing is copied.
 """
 
 from __future__ import annotations
@@ -28,11 +33,12 @@ _Offer = Dict[str, Union[List[int], str]]
 class _Report(NamedTuple):
     """What each agent tells the others about the checkpoints on its disk."""
 
-    job: int
-    position: list[int]  # the start and the step of the last checkpoint; empty without a record
+    job: int  # a random number that identifies the job across its starts
+    # Which start of the job wrote the last checkpoint, and at which step. Empty without a record.
+    position: list[int]
     restart_count: int
-    insists: bool
-    expects_resume: bool
+    insists: bool  # see CheckpointCopy.insist
+    expects_resume: bool  # we have restarted a healthy script, so it should resume
 
     def has_same_save(self, other: _Report) -> bool:
         return (self.job, self.position) == (other.job, other.position)
@@ -47,11 +53,10 @@ class CheckpointCopy:
         self._record_path = _record_path(command)
         self._insists = False  # a copy is needed, although the last start has finished
         self._needed: set[str] = set()  # files that the script has tried to read
-        self.lacks_files = False  # of the last checkpoint, which seemed unneeded
+        self.lacks_files = False  # the last checkpoint seemed unneeded, so it was not copied here
 
     def insist(self, needed: str = "") -> None:
-        """Makes the next start copy the last checkpoint, and also the save with the file
-        `needed`."""
+        """Makes the next start copy the last checkpoint, and the save with the file `needed`."""
         self._insists, self.lacks_files = True, False
         self._needed.add(needed)
 
@@ -61,11 +66,13 @@ class CheckpointCopy:
         return save.step if save and (not save.files or any(map(stamp_of, save.files))) else 0
 
     def mark_finished(self) -> None:
+        """Notes that the script has ended well, so that its next start is taken for a new job."""
         if (record := SaveRecord.read(self._record_path)).saves:
             record.is_finished = True
             record.write(self._record_path)
 
     def without_copy(self, job: int, start: int, restart_count: int) -> StartInfo:
+        """What the ranks must know if no checkpoint is copied."""
         return StartInfo(self._record_path, self._folder, job, start, restart_count)
 
     def run(
@@ -80,6 +87,7 @@ class CheckpointCopy:
         position = [last.start, last.step] if last else []
         own = record.job or secrets.randbits(63), position, restart_count, self._insists
         reports = [_Report(*each) for each in gather([*own, expects_resume])]
+        # The job is that of the lowest machine with a checkpoint. Saves of other jobs do not count.
         job = next((each for each in reports if each.position), reports[0]).job
         source = max(
             range(len(reports)), key=lambda k: (reports[k].job == job, reports[k].position)
@@ -106,15 +114,16 @@ class CheckpointCopy:
         files = {name: offer[name] for name in sorted(copied)}
         nodes = {source, *(k for k, each in enumerate(by_node) if copied.intersection(each))}
         if files:
-            meeting = gather(secrets.randbits(63) + 1)[source]
+            transfer_id = gather(secrets.randbits(63) + 1)[source]
             if node_rank in nodes:
-                self._copy(files, set(differing), record, (meeting, len(nodes)), chosen[-1].step)
+                participants = transfer_id, len(nodes)
+                self._copy(files, set(differing), record, participants, chosen[-1].step)
         if not is_source and (files or record.received):
             self._update_record(record, job, chosen, offer)
         start, step = reports[source].position
         return info._replace(
             start=start + 1,
-            expected_step=step * any(each.expects_resume for each in reports),
+            expected_step=step if any(each.expects_resume for each in reports) else 0,
             uncopied=sorted(lacking - copied) if is_source else [],
         )
 
@@ -122,18 +131,21 @@ class CheckpointCopy:
         """Returns all recorded files of the source, and the saves that the script is likely to
         read.
 
-        Only those saves are copied. If the guess is wrong, the machines restart when the script
-        opens another one.
+        Only those saves are copied. They are the last checkpoint and any save that the command line
+        names, if the script is likely to resume at all. If the guess is wrong, the machines restart
+        when the script opens another save.
         """
         names = {name for save in record.saves for name in save.files}
-        is_likely = insists or not record.is_finished or "resume" in " ".join(self._command)
-        arguments = self._command if is_likely else ()
-        words = {recorded_name(x.rpartition("=")[2] or ".", self._folder) for x in arguments}
-        chosen = list(filter(None, map(record.find, self._needed | words)))
-        for word in words - {"."}:  # a folder that holds one checkpoint
-            inside = [x for x in record.saves if x.files and os.path.dirname(x.files[0]) == word]
-            chosen += inside if len(inside) == 1 else []
-        if is_likely:
+        may_resume = insists or not record.is_finished or "resume" in " ".join(self._command)
+        arguments = self._command if may_resume else ()
+        # Each argument may be a path, also in the form --option=PATH.
+        named_paths = {recorded_name(x.rpartition("=")[2] or ".", self._folder) for x in arguments}
+        chosen = list(filter(None, map(record.find, self._needed | named_paths)))
+        for folder in named_paths - {"."}:  # an argument may name a folder with one checkpoint
+            inside = [x for x in record.saves if x.files and os.path.dirname(x.files[0]) == folder]
+            if len(inside) == 1:
+                chosen += inside
+        if may_resume:
             chosen += filter(None, [record.last_checkpoint()])
         offer = {name: found for name in sorted(names) if (found := _describe(name))}
         return offer, [each for each in record.saves if each in chosen]
@@ -143,13 +155,14 @@ class CheckpointCopy:
         files: _Offer,
         wanted: set[str],
         record: SaveRecord,
-        meeting: tuple[int, int],
+        participants: tuple[int, int],
         step: int,
     ) -> None:
-        """Sends or receives `files`. `wanted` are those that this machine lacks, none on the
-        source.
+        """Sends or receives `files`. `participants` has the transfer's id and its number of
+        machines.
 
-        A different file of the same name is moved aside, unless an earlier copy has put it there.
+        `wanted` are the files that this machine lacks, and is empty on the source. A different file
+        of the same name is moved aside, unless an earlier copy has put it there.
         """
         from .file_transfer import FileTransfer  # most starts need neither it nor the library
 
@@ -157,20 +170,29 @@ class CheckpointCopy:
         with contextlib.closing(
             FileTransfer(stamps, wanted, f"the checkpoint of step {step}")
         ) as transfer:
-            transfer.run(*meeting, self._poll)
+            transfer.run(*participants, self._poll)
             links = {k: x for k, x in files.items() if isinstance(x, str) and k in wanted}
             # Another agent with the same disk may have been faster.
-            new = [x for x in (*transfer.drafts, *links) if _describe(x) != files[x]]
-            old = [x for x in new if os.path.lexists(x) and stamp_of(x) != record.received.get(x)]
-            old += [x for x in transfer.drafts if x not in old and transfer.is_cut_short(x)]
-            if old := [x for x in old if not os.path.islink(x)]:
-                kept = keep_files(old, self._record_path, self._folder)
-                say(f"this machine's own {old[0]} has other content, and is kept in {kept}")
-            for name in new:
-                _link(name, links[name]) if name in links else transfer.commit(name)
+            to_write = [x for x in (*transfer.drafts, *links) if _describe(x) != files[x]]
+            to_keep = [
+                x for x in to_write if os.path.lexists(x) and stamp_of(x) != record.received.get(x)
+            ]
+            # A truncated file must not destroy a whole one either.
+            to_keep += [x for x in transfer.drafts if x not in to_keep and transfer.is_cut_short(x)]
+            to_keep = [x for x in to_keep if not os.path.islink(x)]
+            if to_keep:
+                kept = keep_files(to_keep, self._record_path, self._folder)
+                say(f"this machine's own {to_keep[0]} has other content, and is kept in {kept}")
+            for name in to_write:
+                if name in links:
+                    _link(name, links[name])
+                else:
+                    transfer.commit(name)
+        # With the source's time, the stamps are equal at the next start.
         for name in wanted.intersection(stamps):
             with contextlib.suppress(OSError):
-                os.utime(name, ns=(stamps[name][1],) * 2)
+                _, modified_ns = stamps[name]
+                os.utime(name, ns=(modified_ns, modified_ns))
             if name in transfer.drafts:
                 record.received[name] = stamp_of(name)
 
@@ -196,13 +218,14 @@ class CheckpointCopy:
 
 
 def _record_path(command: Sequence[str]) -> str:
-    """Where the SaveRecord lies.
+    """The path of the SaveRecord. Its name depends only on the script's name.
 
-    A resume may have other arguments, so only the script's name counts.
+    The arguments do not count, because a resume may have other ones.
     """
     program = command[2] if "-m" in command[1:2] else command[0]  # python -m MODULE
     script = next((x for x in command if x.endswith(".py")), program)
     folders, key = local_folders(), os.path.basename(script)
+    # A read-only working folder gets a record in a shared local folder, so the key must name it.
     if not os.access(folders[0], os.W_OK):
         key = f"{folders.pop(0)} {key}"
     return str(folders[0] / f".weightmesh-saves-{hashlib.sha256(os.fsencode(key)).hexdigest()[:8]}")
@@ -216,6 +239,7 @@ def _describe(name: str) -> list[int] | str:
 
 
 def _link(name: str, target: str) -> None:
+    """Atomically makes `name` a symbolic link to `target`."""
     draft = Path(f"{name}.{secrets.token_hex(6)}")
     draft.parent.mkdir(parents=True, exist_ok=True)
     draft.symlink_to(target)

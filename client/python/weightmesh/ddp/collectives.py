@@ -1,8 +1,16 @@
 """Collectives: all-gathers and broadcasts of bytes between all ranks of the job.
 
-group.py builds every collective of torch.distributed from these two. Data of any size travels in
-pieces, and each piece is one all-gather of the daemons. The first piece begins with a Header, by
-which matching.py checks that all ranks have made the same call.
+Under `weightmesh run --ddp`, every collective of torch.distributed that spans machines is built
+from these two. The machines' daemons carry the bytes, and offer only an all-gather of limited size.
+So the data travels in *pieces*, one all-gather each. The first piece begins with a Header, by which
+all ranks check that they have made the same call. There are four special cases:
+
+- A rank whose machine has died is *absent*. The lowest present rank's data stands in for it.
+- A *late* machine, which joins a running job, cannot repeat the collectives of the script's setup.
+  So their results are recorded on the other machines, and it replays them.
+- Some calls of known frameworks need no other machine, and stay within this one.
+- transformers gathers two numbers in a row for each line of its log. The second is predicted and
+  sent along with the first, which saves a round trip.
 """
 
 from __future__ import annotations
@@ -28,12 +36,14 @@ Recording = Dict[int, List[Dict[int, bytes]]]
 # From the first piece of a rank's data, the bytes of that data which the caller needs.
 Selector = Callable[[bytes], slice]
 
-# The pieces of all ranks together. The ranks, the agent and the daemon each hold a few copies of
-# them. With less, a distant link would idle for most of the time, waiting for the next piece.
+# The size of one piece of all ranks together. The ranks, the agent and the daemon each hold a few
+# copies of that much. With less, a distant link would idle most of the time between two pieces.
 _PIECES_BYTES = 8 << 20
-_ELEMENT_BYTES_MAX = 16  # no element of a tensor is split between pieces
-_RECORDED_BYTES_MAX = 32 << 10  # it must fit collective::kMemoBytesMax as base64
-# The caller whose value Loop.predict_next_gather knows. That value travels with the gather before.
+_ELEMENT_BYTES_MAX = 16  # pieces are multiples of this, so that no tensor element is split
+# As base64 the recording must fit the daemon's limit, collective::kJoinInfoBytesMax.
+_RECORDED_BYTES_MAX = 32 << 10
+_RECORDED_OVERHEAD_BYTES = 32  # what each recorded value is charged besides its own bytes
+# The function of transformers that makes the second of those two gathers.
 _PREDICTED_CALLER = "store_flos"
 
 
@@ -55,6 +65,7 @@ class _Call(NamedTuple):
 
     @property
     def place(self) -> str:
+        """The collective's name and the script's line, for messages."""
         return f"{self.description.split()[0]} at {self.site}"
 
     @property
@@ -63,8 +74,7 @@ class _Call(NamedTuple):
 
 
 class _Pieces(NamedTuple):
-    """The result of one all-gather of the daemons: the part of each rank's data from `offset`
-    on."""
+    """The result of one all-gather of the daemons: each rank's data from `offset` on."""
 
     offset: int
     sizes: Mapping[int, int]  # of each rank's whole data
@@ -72,19 +82,22 @@ class _Pieces(NamedTuple):
 
 
 class Collectives:
-    """If a rank is absent, the lowest present rank's data stands in, so that a mean stays a mean.
+    """One rank's collectives. Each call blocks until it is complete.
 
     save_model() runs on all ranks before a collective raises an error.
     """
 
     def __init__(self, agent: AgentClient, reports: Reports, save_model: Callable[[], None]):
         self._agent, self._reports, self._save_model = agent, reports, save_model
+        # The ids of the script's lines from which all ranks have once called together.
         self._common_sites: set[int] = set()
         # A late machine gets these results in place of those of its own calls.
         self.recording: Recording = {}
         self._recording_room = _RECORDED_BYTES_MAX
+        # Returns this rank's data for the gather after the one at a site; empty if it is unknown.
         self.predict_next_gather: Callable[[CallSite], bytes] = lambda site: b""
-        self._predicted: dict[tuple[int, bytes], list[Buffer]] = {}  # by number and own data
+        # The result of that next gather, by its number and by the data that this rank predicted.
+        self._predicted: dict[tuple[int, bytes], list[Buffer]] = {}
 
     def stop_recording(self) -> None:
         """Call it when the training begins.
@@ -94,7 +107,7 @@ class Collectives:
         self._recording_room = 0
 
     def all_gather(self, name: str, data: Buffer, select: Selector = select_all) -> list[Buffer]:
-        """Returns the selected bytes of each rank."""
+        """Returns the selected bytes of each rank's `data`. `name` must be equal on all ranks."""
         call = _Call(name, CallSite())
         may_estimate = self._agent.nnodes > 1 and not self._agent.plan.is_exact
         if may_estimate and known_callers.feeds_training_log(call.site):
@@ -104,15 +117,16 @@ class Collectives:
         is_predictable = _PREDICTED_CALLER in call.site.functions
         if is_predictable and (key := (self._agent.collective_count, bytes(data))) in predicted:
             return predicted[key]
-        ahead = self.predict_next_gather(call.site)
-        values = self._assemble(call, ahead + data if ahead else data, select)
+        next_data = self.predict_next_gather(call.site)
+        values = self._assemble(call, next_data + data if next_data else data, select)
         if data:
             self._report_absence(call, values)
         whole = self._with_stand_ins(call, values)
-        if not ahead:
+        if not next_data:
             return whole
-        self._predicted[self._agent.collective_count, ahead] = [x[: len(ahead)] for x in whole]
-        return [each[len(ahead) :] for each in whole]
+        next_result = [each[: len(next_data)] for each in whole]
+        self._predicted[self._agent.collective_count, next_data] = next_result
+        return [each[len(next_data) :] for each in whole]
 
     def all_gather_pieces(self, name: str, data: Buffer) -> Iterator[list[Buffer]]:
         """For data of one size on all ranks. Yields each piece of all ranks, and keeps none."""
@@ -130,6 +144,7 @@ class Collectives:
             raise ValueError(f"{call.description}: the world has {agent.world_size} ranks")
         has_any_source = source == 0 and known_callers.any_rank_can_be_source(call.site)
         if call.is_machine_local or has_any_source:
+            # This machine's local rank 0 supplies the data in place of the source.
             values = self._assemble(call, b"" if agent.local_rank else read(), select)
             return values[min(values)]
         data = read() if agent.rank == source else b""
@@ -139,6 +154,7 @@ class Collectives:
         return values[source]
 
     def fail_without_source(self, description: str) -> NoReturn:
+        """Saves the model and raises, because the source of a broadcast is absent."""
         self._fail(
             f"{description} at {CallSite()} cannot be estimated, and that rank is absent. "
             "Start all machines again, with the script's own option to resume"
@@ -170,28 +186,33 @@ class Collectives:
                     kept[rank] = wanted, bytearray(len(wanted))
                 if rank in kept:
                     wanted, buffer = kept[rank]
+                    # Copy the overlap of this piece and the wanted range to its place in the
+                    # buffer.
                     part = piece[max(wanted.start - offset, 0) : max(wanted.stop - offset, 0)]
                     start = max(offset - wanted.start, 0)
                     buffer[start : start + len(part)] = part
         whole: dict[int, Buffer] = {rank: kept[rank][1] for rank in values if rank in kept}
+        # If no rank was present throughout, this rank's own data is all there is.
         return whole or {self._agent.rank: data[select(bytes(data[:_PIECES_BYTES]))]}
 
     def _stream(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
         """As `_exchange`, but it records or replays the collectives before the training."""
-        name = zlib.crc32(" ".join([call.description, *call.site.functions]).encode())
-        if self._agent.is_joining and self.recording.get(name):
+        call_hash = zlib.crc32(" ".join([call.description, *call.site.functions]).encode())
+        if self._agent.is_joining and self.recording.get(call_hash):
             self._agent.request(Op.LOCAL_BARRIER)
-            values = self.recording[name].pop(0)
+            values = self.recording[call_hash].pop(0)
             yield _Pieces(0, {rank: len(each) for rank, each in values.items()}, values)
             return
         for pieces in self._exchange(call, data):
             yield pieces
-        if pieces.offset == 0 and self._recording_room and not self._stays_local(call):
+        is_one_piece = pieces.offset == 0
+        if is_one_piece and self._recording_room and not self._stays_local(call):
             kept = [(rank, value) for rank, value in pieces.values.items() if value]
             kept = kept[:1] if call.description.startswith("broadcast") else kept
-            if 0 < (size := sum(len(value) + 32 for _, value in kept)) <= self._recording_room:
+            size = sum(len(value) + _RECORDED_OVERHEAD_BYTES for _, value in kept)
+            if 0 < size <= self._recording_room:
                 self._recording_room -= size
-                self.recording.setdefault(name, []).append(dict(kept))
+                self.recording.setdefault(call_hash, []).append(dict(kept))
 
     def _stays_local(self, call: _Call) -> bool:
         return self._agent.is_joining or call.is_machine_local
@@ -203,9 +224,10 @@ class Collectives:
         """
         agent, began, progress = self._agent, time.monotonic(), Progress(call.place)
         op = Op.LOCAL_GATHER if self._stays_local(call) else Op.ALL_GATHER
-        # The daemons accept 1 / nnodes of their limit from a machine, also for a broadcast.
+        # The daemons accept only 1 / nnodes of their size limit from one machine, also for a
+        # broadcast. So the pieces of a broadcast must shrink in jobs of 32 or more machines.
         senders = agent.world_size if call.source is None else 1 + agent.nnodes // 32
-        step = _PIECES_BYTES // senders // _ELEMENT_BYTES_MAX * _ELEMENT_BYTES_MAX
+        piece_bytes = _PIECES_BYTES // senders // _ELEMENT_BYTES_MAX * _ELEMENT_BYTES_MAX
         source = NONE if call.source is None else call.source // agent.local_world_size
         number = agent.collective_count
 
@@ -214,18 +236,20 @@ class Collectives:
             return agent.values_by_rank(agent.complete(request._replace(source=source)))
 
         own = self._header(call, len(data))
-        first = own.encode() + data[:step]
+        first = own.encode() + data[:piece_bytes]
         received = gather(0, first) or {agent.rank: first}
-        agent.collective_count += op == Op.ALL_GATHER
+        if op == Op.ALL_GATHER:
+            agent.collective_count += 1
         headers, values = self._match(own, received)
         sizes = {rank: each.size for rank, each in headers.items()}
-        if (largest := max(sizes.values())) > PIECES_MAX * step:
-            self._fail(f"{call.place} exceeds {PIECES_MAX * step >> 20} MiB a rank. Split its data")
+        if (largest := max(sizes.values())) > PIECES_MAX * piece_bytes:
+            limit_mib = PIECES_MAX * piece_bytes >> 20
+            self._fail(f"{call.place} exceeds {limit_mib} MiB a rank. Split its data")
         yield _Pieces(0, sizes, values)
-        for offset in range(step, largest, step):
+        for offset in range(piece_bytes, largest, piece_bytes):
             progress.show(sum(min(offset, each) for each in sizes.values()), sum(sizes.values()))
-            piece = bytes(data[offset : offset + step])
-            received = gather(offset // step, piece)
+            piece = bytes(data[offset : offset + piece_bytes])
+            received = gather(offset // piece_bytes, piece)
             values = {k: x for k, x in received.items() if k in values} or {agent.rank: piece}
             yield _Pieces(offset, sizes, values)
         if op == Op.ALL_GATHER:
@@ -233,11 +257,13 @@ class Collectives:
             if len(steps) > 1 and not own.may_be_uneven:
                 self._reports.on_uneven_steps(call.place, min(steps), max(steps))
             agent.passes.on_collective(max(steps))
-        if op == Op.ALL_GATHER and len(values) == agent.world_size:  # a dead rank is no cost
+        # Report slow calls to the user. The wait for a rank that has died is not the call's fault.
+        if op == Op.ALL_GATHER and len(values) == agent.world_size:
             cost = min(each.waited_seconds for each in headers.values())
             self._reports.on_wait(call.place, time.monotonic() - began, cost)
 
     def _header(self, call: _Call, size: int) -> Header:
+        """Describes this rank's call, so that all ranks can check whether their calls match."""
         passes = self._agent.passes
         return Header(
             call.description,
@@ -263,14 +289,15 @@ class Collectives:
         for rank, value in received.items():
             headers[rank], values[rank] = Header.decode(value)
         if error := matching.find_mismatch({**headers, self._agent.rank: own}):
-            founders = {rank: each for rank, each in headers.items() if not each.is_late}
+            # Late machines are judged by the ranks that have been there from the start.
+            original = {rank: each for rank, each in headers.items() if not each.is_late}
             if self._agent.rank not in headers:
                 raise RuntimeError(error)  # the others have gone on, and keep the model
-            if not founders or matching.find_mismatch(founders):
+            if not original or matching.find_mismatch(original):
                 self._agent.passes.on_collective(max(each.step for each in headers.values()))
                 self._fail(error)
-            # A late machine that has gone astray must not end the others.
-            first = founders[min(founders)]
+            # Only late machines differ. They must not end the others, so they are left out.
+            first = original[min(original)]
             headers = {k: x for k, x in headers.items() if matching.belong_together(x, first)}
             if self._agent.rank not in headers:
                 raise RuntimeError(error)
@@ -279,13 +306,17 @@ class Collectives:
         return headers, {rank: values[rank] for rank in headers}
 
     def _with_stand_ins(self, call: _Call, values: Mapping[int, Buffer]) -> list[Buffer]:
+        """Returns one value for each rank of the job, with copies in place of the missing ones.
+
+        A copy, unlike a zero, keeps a mean at the right scale.
+        """
         if call.is_machine_local:
             return [*values.values()] * self._agent.nnodes
         stand_in = values[min(values)]
         return [values.get(rank, stand_in) for rank in range(self._agent.world_size)]
 
     def _report_absence(self, call: _Call, values: Mapping[int, Buffer]) -> None:
-        """Names a result that lacks a rank, or fails under --exact-collectives."""
+        """Tells the user that a result lacks a rank, or fails under --exact-collectives."""
         if len(values) == self._agent.world_size or call.is_machine_local:
             return
         absent = [rank for rank in range(self._agent.world_size) if rank not in values]

@@ -1,8 +1,12 @@
-"""DaemonClient: the agent's connection to its daemon, through which collectives reach other
-machines.
+"""DaemonClient: the connection through which a machine's collectives reach other machines.
 
-The agent sends one Request at a time for its whole machine, and waits for the Reply. The bytes are
-those that proto/collective.h defines for the daemon.
+Under `weightmesh run --ddp` an *agent* process replaces torchrun on each machine. It uses this
+client to talk to the local weightmesh daemon over a Unix socket: it sends one Request at a time for
+all its ranks, and waits for the Reply. The ranks send the same Request objects to the agent's
+*hub*, which merges them. proto/collective.h defines the bytes.
+
+The client keeps a copy of the machine's state in the job. So if the daemon restarts, the client
+reconnects, restores that state and repeats its request.
 """
 
 from __future__ import annotations
@@ -22,10 +26,17 @@ from typing import Callable, List, NamedTuple, Union
 from ..launcher.messages import JOB_IS_OVER, Stop, say
 from .keys import Key
 
-NONE = 2**64 - 1
+NONE = 2**64 - 1  # no node rank, or no step
+# Each message begins with a header, whose third and fourth fields are its type and payload size.
 _HEADER = struct.Struct("<IHHIHH")
-_MAGIC, _VERSION, _REQUEST, _REPLY = 0x31414D57, 4, 19, 20
-_GO, _INTERRUPT, _NOTICE, _REFUSED, _NO_PLACE = range(5)  # collective::Reply
+_MAGIC, _VERSION = 0x31414D57, 4
+_REQUEST, _REPLY = 19, 20  # the types of messages
+# The kinds of replies, as in collective::AnswerType.
+_GO = 0  # the request is done
+_INTERRUPT = 1  # another all-gather must come first
+_NOTICE = 2  # a text for the user; the request stays open
+_REFUSED = 3  # the request has failed
+_NO_PLACE = 4  # likewise, and starting this machine again would not help
 _CONNECT_SECONDS_MAX = 600  # as long as the other machines wait for this one at the start
 _QUIET_SECONDS = 5  # a daemon restarts within this time, which is not worth a message
 POLL_SECONDS = 0.1
@@ -36,7 +47,10 @@ Poll = Callable[[Sockets], Sockets]
 
 
 class Op(enum.IntEnum):
-    """The values below 100 are collective::Ask. The hub answers the others itself."""
+    """The kinds of requests. Those below 100 go to the daemon, and the hub answers the others.
+
+    An *average* gives all ranks the same weights. A *late* machine joins a job that is training.
+    """
 
     ENTER = 0  # takes a node rank
     BEGIN = 1  # the training begins
@@ -56,36 +70,38 @@ class Request(NamedTuple):
     """What a rank, or the hub for all its ranks, waits for."""
 
     op: Op
-    key: Key
-    step: int = 0
-    source: int = NONE  # the node rank without which an all-gather is useless
-    step_us: int = 0
-    timeout_ms: int = 0
+    key: Key  # identifies the all-gather
+    step: int = 0  # the training steps so far
+    source: int = NONE  # for a broadcast: the node rank whose value is required
+    step_us: int = 0  # the usual time of a step
+    timeout_ms: int = 0  # how long the other machines wait for this script; 0: forever
     value: bytes = b""
     members: tuple[int, ...] = ()  # the ranks of a LOCAL_BARRIER; empty means the whole machine
-    restarts: bool = False
-    saved_step: int = 0
+    restarts: bool = False  # for BEGIN: a machine that returns waits for a restart of all
+    saved_step: int = 0  # of the script's last checkpoint
 
 
 class Reply(NamedTuple):
+    """The answer to a Request, from the daemon or from the hub."""
+
     is_interrupt: bool = False  # take part in the all-gather `key`, and then repeat the request
     key: Key = Key()
     present: tuple[int, ...] = ()  # node ranks; empty if the hub has answered
     values: dict[int, bytes] = {}  # by node rank
-    may_restart: bool = False
+    may_restart: bool = False  # all lost machines are back, and wait for a restart
 
 
 class Membership(NamedTuple):
-    """The first fields of collective::Place."""
+    """This machine's place in the job: the first fields of collective::MemberPosition."""
 
-    world: int
-    id: int
-    connections: int
+    world: int  # a hash of the run's name
+    id: int  # drawn by the agent at each `enter`
+    connections: int  # how often the agent has connected, with this id
     nnodes: int
     local_world_size: int
     node_rank: int
-    generation: int = 0
-    tenure: int = 0
+    generation: int = 0  # identifies this start of the job; 0 until there is a node rank
+    tenure: int = 0  # if two machines have one node rank, the higher tenure keeps it
     first_step_barrier: int = 0  # NONE for a late machine that is not ready to train
 
 
@@ -93,7 +109,7 @@ _MEMBERSHIP = struct.Struct(f"<{len(Membership._fields)}Q")
 
 
 def pack_strings(*strings: bytes) -> bytes:
-    """Puts its length before each string. Reader.string undoes that."""
+    """Joins the strings, each with its length in front. Reader.string reads one of them back."""
     return b"".join(part for each in strings for part in (struct.pack("<I", len(each)), each))
 
 
@@ -108,18 +124,22 @@ class Reader(io.BytesIO):
 
 
 class DaemonClient:
-    """Reconnects when the daemon restarts. A refusal by the daemon raises Stop."""
+    """The client for the socket `path`. `name` is that of this machine.
+
+    It calls poll() during every wait, so that the agent can watch its ranks. A refusal by the
+    daemon raises Stop, which ends the agent with a message.
+    """
 
     def __init__(self, path: str, run_id: str, name: str, poll: Poll) -> None:
         self._path, self._name, self._poll = path, name, poll
         self._world = int(hashlib.sha256(run_id.encode(errors="replace")).hexdigest()[:16], 16)
-        # A new daemon learns the state of the job from these three.
-        self._membership = b""
+        # A restarted daemon learns the state of the job from these three.
+        self._membership = b""  # the daemon's bytes, which begin with a Membership
         self.present: tuple[int, ...] = ()
         self._begin: Request | None = None
         self._saved_step = 0  # of the checkpoint on this disk
         self.socket = socket.socket(socket.AF_UNIX)
-        self.run_info = b""  # for a late machine; see join_state.py
+        self.run_info = b""  # the run's settings, which the daemon gives to a late machine
 
     @property
     def membership(self) -> Membership:
@@ -141,13 +161,16 @@ class DaemonClient:
         wanted = nnodes, local_world_size, NONE if node_rank is None else node_rank
         # Free node ranks go out in the order of the ids. So each start of the same machines gives
         # them the same ranks, and they find the files that those ranks have written.
+        # The upper 23 bits of an id are therefore a hash of the host and the folder.
         order = zlib.crc32(os.fsencode(f"{socket.gethostname()} {os.getcwd()}")) >> 9
-        membership = Membership(self._world, (order << 40) + secrets.randbits(40) + 1, 0, *wanted)
+        member_id = (order << 40) + secrets.randbits(40) + 1
+        membership = Membership(self._world, member_id, 0, *wanted)
         self._membership = _MEMBERSHIP.pack(*membership)
         self.present, self._begin, self.run_info, self._saved_step = (), None, b"", saved_step
         self.connect()
 
     def request(self, request: Request) -> Reply:
+        """Sends a request and returns its reply. It reconnects as often as necessary."""
         if request.op == Op.BEGIN:
             self._begin = request
         while True:
@@ -157,6 +180,7 @@ class DaemonClient:
                 self.connect()
 
     def connect(self) -> None:
+        """Connects to the daemon, and waits for it if it is not running."""
         began, has_logged = time.monotonic(), False
         while True:
             try:
@@ -173,6 +197,7 @@ class DaemonClient:
             self._poll([])
 
     def _connect_once(self) -> None:
+        """Opens a new connection, and tells the daemon this machine's state."""
         self.socket.close()
         self.socket = socket.socket(socket.AF_UNIX)
         self.socket.connect(self._path)
@@ -192,11 +217,11 @@ class DaemonClient:
     def _exchange(self, request: Request) -> Reply:
         """Sends one request and returns its reply. Notices that come in between are printed."""
         numbers = request.step, request.source, request.step_us, request.timeout_ms
-        terms = struct.pack(
+        options = struct.pack(
             "<10Q", request.op, *request.key, *numbers, request.restarts, request.saved_step
         )
         present = struct.pack(f"<Q{len(self.present)}I", len(self.present), *self.present)
-        payload = pack_strings(terms, self._membership) + present + pack_strings(request.value)
+        payload = pack_strings(options, self._membership) + present + pack_strings(request.value)
         header = _HEADER.pack(_MAGIC, _VERSION, _REQUEST, len(payload), _VERSION, 0)
         self.socket.sendall(header + payload)
         while True:
@@ -209,22 +234,26 @@ class DaemonClient:
                 raise Stop(text.decode(errors="replace"), JOB_IS_OVER if kind == _NO_PLACE else 1)
             if kind != _NOTICE:
                 self.run_info = text or self.run_info
-                values = {reader.number(4): reader.string() for _ in range(reader.number(8))}
-                return Reply(kind == _INTERRUPT, key, self.present, values, bool(reader.number(8)))
+                count = reader.number(8)
+                values = {reader.number(4): reader.string() for _ in range(count)}  # by node rank
+                may_restart = bool(reader.number(8))
+                return Reply(kind == _INTERRUPT, key, self.present, values, may_restart)
             say(text.decode(errors="replace"))
 
     def _receive(self) -> Reader:
+        """Returns the next reply's payload. Raises Stop if the daemon rejects the connection."""
         _, _, kind, size, _, _ = _HEADER.unpack(self._read(_HEADER.size))
         reader = Reader(self._read(size))
         if kind == _REPLY:
             return reader
-        reader.number(4)  # the code of an AttachReply
+        reader.number(4)  # any other message is a rejection, with a code and a reason
         reason = reader.string().decode(errors="replace")
         if f"the type {_REQUEST}" in reason:
             reason = "its release is too old for --ddp. Update the daemons"
         raise Stop(f"the daemon at {self._path} refuses this machine: {reason}")
 
     def _read(self, size: int) -> bytearray:
+        """Reads exactly `size` bytes, and keeps calling poll() meanwhile."""
         rest = memoryview(data := bytearray(size))
         while rest:
             if self._poll([self.socket]):

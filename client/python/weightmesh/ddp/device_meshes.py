@@ -1,8 +1,13 @@
 """Keeps the shards of FSDP2 within each machine, so that no step waits for the slow link.
 
-Each machine then holds a whole model, and its gradient stands in for those of the others. A
-DeviceMesh of one dimension shrinks to the machine's ranks. An HSDP mesh keeps its shape, because it
-may be tied to other dimensions, and only the all-reduce of its gradients is replaced.
+Under `weightmesh run --ddp` each machine must hold a whole model. Gradients are averaged only
+within the machine, and the machines sync their weights in the background. The hooks of
+`fully_shard` therefore replace the script's DeviceMesh with the help of this module:
+
+- A mesh of one dimension shrinks to the machine's ranks.
+- An HSDP mesh keeps its shape, because it may be tied to other dimensions. Only the all-reduce of
+  its gradients is replaced, by one that stays within the machine.
+- A layout that needs shards on several machines is refused, which ends the script.
 """
 
 from __future__ import annotations
@@ -21,8 +26,8 @@ from .group import Tensors, completed
 from .group_hooks import is_cut_across_machines, spans_machines
 from .rank import Rank
 
-_ACROSS, _WITHIN = "across_machines", "within_machine"
-_Base: Any = ProcessGroup
+_ACROSS, _WITHIN = "across_machines", "within_machine"  # the dimensions of a split mesh
+_Base: Any = ProcessGroup  # untyped, because its signatures differ between releases of PyTorch
 
 
 class _LocalReplicas(_Base):  # type: ignore[misc]
@@ -34,7 +39,8 @@ class _LocalReplicas(_Base):  # type: ignore[misc]
 
     def __init__(self, replicas: ProcessGroup, local: ProcessGroup | None) -> None:
         super().__init__(replicas.rank(), replicas.size())
-        self._local, self._machines = local, replicas.size() // (local.size() if local else 1)
+        self._local = local
+        self._machines = replicas.size() // (local.size() if local else 1)
 
     def allreduce(self, tensors: Tensors, opts: Any) -> object:
         if self._local is not None:
@@ -45,11 +51,15 @@ class _LocalReplicas(_Base):  # type: ignore[misc]
 
 
 class DeviceMeshes:
-    """Derives this machine's meshes and groups from the script's, and caches them."""
+    """Derives this machine's meshes and groups from the script's, and caches them.
+
+    `rank` has the state of this process, including `machine_group`, the group of the local ranks.
+    """
 
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
-        # Equal meshes may belong to different calls of init_process_group.
+        # The keys include the group, because equal meshes may belong to different calls of
+        # init_process_group.
         self._shrunk: dict[tuple[DeviceMesh, ProcessGroup], DeviceMesh] = {}
         self._hybrid: dict[tuple[DeviceMesh, ProcessGroup], DeviceMesh] = {}
         self._replicas: dict[ProcessGroup, ProcessGroup] = {}
@@ -57,7 +67,7 @@ class DeviceMeshes:
     def shrink(self, mesh: DeviceMesh) -> DeviceMesh:
         """Returns the part of a one-dimensional mesh that lies on this machine.
 
-        Other meshes stay.
+        A mesh with more dimensions, or within one machine, is returned unchanged.
         """
         if mesh.ndim > 1 or not spans_machines(group := mesh.get_group()):
             return mesh
@@ -68,7 +78,8 @@ class DeviceMeshes:
     def as_hsdp(self, mesh: DeviceMesh, dims: Any) -> tuple[DeviceMesh, Any]:
         """Splits the sharded dimension into one across machines and one within them.
 
-        This is for a mesh that comes with `dp_mesh_dims`, which must keep all its ranks.
+        `dims` is the argument `dp_mesh_dims` of `fully_shard`. A mesh that comes with it must keep
+        all its ranks, so it cannot shrink. Returns the new mesh and the new `dims`.
         """
         if dims.replicate_names or not spans_machines(group := mesh.get_group(dims.shard_names[0])):
             return mesh, dims
@@ -79,7 +90,7 @@ class DeviceMeshes:
         return self._hybrid[mesh, group], type(dims)(shard=shards, replicate=_ACROSS)
 
     def local_replicas(self, replicas: ProcessGroup) -> ProcessGroup:
-        """The group in which HSDP reduces its gradients instead."""
+        """Returns the group in which HSDP reduces its gradients, in place of `replicas`."""
         if spans_machines(replicas) and replicas not in self._replicas:
             members = self._local_members(replicas)
             local: Any = self._rank.machine_group if len(members) > 1 else None
@@ -89,6 +100,7 @@ class DeviceMeshes:
         return self._replicas.get(replicas, replicas)
 
     def check_shards(self, group: ProcessGroup) -> None:
+        """Refuses a group of shards that spans machines."""
         if spans_machines(group):
             self._refuse("it shards weights across machines, and each machine needs a whole model")
 
@@ -112,6 +124,7 @@ class DeviceMeshes:
         return self._split(mesh, 0, size)[_WITHIN]
 
     def _split(self, mesh: DeviceMesh, dimension: int | str, size: int) -> DeviceMesh:
+        """Splits one dimension into _ACROSS and _WITHIN, with `size` ranks on each machine."""
         if not internals.UNFLATTEN_MESH.exists():
             self._refuse("this PyTorch cannot split its DeviceMesh by machine")
         sizes, names = (self._rank.agent.nnodes, size), (_ACROSS, _WITHIN)
@@ -119,6 +132,7 @@ class DeviceMeshes:
         return split
 
     def _local_members(self, group: ProcessGroup) -> list[int]:
+        """The group's global ranks on this machine. Refuses a group that is spread unevenly."""
         agent, ranks = self._rank.agent, dist.get_process_group_ranks(group)
         counts = collections.Counter(each // agent.local_world_size for each in ranks)
         if list(counts.values()) != [len(ranks) // agent.nnodes] * agent.nnodes:

@@ -1,5 +1,9 @@
 """Warns when a machine runs another script, other arguments or another PyTorch than the first.
 
+Under `weightmesh run --ddp` the user starts each machine by hand, and one with a wrong learning
+rate would silently harm the common model. So init_process_group calls `compare_machines`. Rank 0
+sends a Summary of its invocation, and each machine compares it with its own.
+
 Arguments may hold secrets. So only short salted hashes travel, and only names are printed.
 """
 
@@ -20,11 +24,13 @@ from .. import _once
 from .agent_client import AgentClient
 from .collectives import Collectives
 
-_ARGUMENTS_MAX = 512  # their hashes must fit into the recording for late machines
-_NAMED_MAX = 8
+# A machine that joins later gets the Summary from a small recording, so the hashes must be few.
+_ARGUMENTS_MAX = 512
+_NAMED_MAX = 8  # the most options that one warning names
+# These match a name and a value: --name, --name=value or -n, and name=value as for Hydra.
 _OPTION = re.compile(r"(--[a-z][a-z0-9_.-]{0,47}|-[a-zA-Z])(?:=(.*))?", re.DOTALL)
-_OVERRIDE = re.compile(r"(\+{0,2}[a-z][a-z0-9_.]{0,47})=([^=].*)", re.DOTALL)  # as for Hydra
-_OF_ONE_MACHINE = re.compile(r"--((node|machine|local)[-_])?rank")
+_OVERRIDE = re.compile(r"(\+{0,2}[a-z][a-z0-9_.]{0,47})=([^=].*)", re.DOTALL)
+_OF_ONE_MACHINE = re.compile(r"--((node|machine|local)[-_])?rank")  # these must differ
 
 
 class Summary(NamedTuple):
@@ -42,14 +48,18 @@ def group_arguments(words: Sequence[str]) -> dict[str, list[str]]:
     out.
     """
     groups: dict[str, list[str]] = {}
-    option, positions = "", 0
+    option = ""  # the last one so far
+    positions = 0  # the arguments before the first option
     for word in words:
-        is_value = bool(option) and not groups[option]
+        is_value = bool(option) and not groups[option]  # the last option still lacks its value
         if found := _OPTION.fullmatch(word) or (not is_value and _OVERRIDE.fullmatch(word)):
-            groups.setdefault(option := found[1], []).extend(filter(None, [found[2]]))
+            option, value = found[1], found[2]
+            groups.setdefault(option, []).extend([value] if value else [])
+        elif option:
+            groups[option].append(word)
         else:
-            positions += not option
-            groups.setdefault(option or f"argument {positions}", []).append(word)
+            positions += 1
+            groups[f"argument {positions}"] = [word]
     names = sorted(name for name in groups if not _OF_ONE_MACHINE.fullmatch(name))
     return {name: groups[name] for name in names[:_ARGUMENTS_MAX]}
 
@@ -66,13 +76,14 @@ class Invocation:
             lines = Path(argv[0]).read_bytes().splitlines()
         # The first line of an installed command has the path of its environment.
         script = digest([each for each in lines if not each.startswith(b"#!")])
+        # The name of each option, by the hash of that name and its values.
         self._names = {digest(item): item[0] for item in group_arguments(argv[1:]).items()}
         self.summary = Summary(script, pytorch.partition("+")[0], list(self._names))
 
     def differences_from(self, first: Summary) -> list[str]:
         """Describes each difference from the first machine, without any value."""
         own = self.summary
-        found = ["the text of the script"] * (own.script != first.script)
+        found = ["the text of the script"] if own.script != first.script else []
         found += [x for key, x in self._names.items() if key not in first.arguments][:_NAMED_MAX]
         if len(own.arguments) < len(first.arguments):
             found.append("arguments that it lacks")
@@ -82,7 +93,11 @@ class Invocation:
 
 
 def compare_machines(agent: AgentClient, collectives: Collectives) -> dict[int, str]:
-    """All ranks call it. Returns the host names by node rank. A late machine warns only itself."""
+    """Prints the differences, and returns the host names by node rank. All ranks call it.
+
+    The warning appears on the first machine and on the one that differs. A machine that joins a
+    running job warns only on its own output.
+    """
     own, host = Invocation(sys.argv, torch.__version__, agent.generation), socket.gethostname()
     is_reference = agent.rank == 0 and not agent.is_late
     data = json.dumps([host, *own.summary]).encode() if is_reference else b""

@@ -1,7 +1,14 @@
-"""Lets the lowest machine write a whole checkpoint of torch.distributed.checkpoint.
+"""Makes one machine write a whole checkpoint of torch.distributed.checkpoint.
 
-PyTorch takes the tensors of all ranks for equal copies, and shares the writing out among them. But
-each machine has its own optimizer state, so Adam's two moments could come from different machines.
+PyTorch assumes that all ranks have equal copies of a tensor, and divides the writing among them.
+But under `weightmesh run --ddp` each machine has its own optimizer state, so Adam's two moments
+could come from different machines. So `save` and `async_save` are replaced:
+
+- The machines first average their weights (`before_save`).
+- The lowest present rank writes everything. Under FSDP2 all ranks of its machine write together.
+- If the script has sharded tensors across machines by itself, each rank writes its own shards.
+
+In each hook, `inner` is the function that it replaces, and `given` has its arguments by name.
 """
 
 from __future__ import annotations
@@ -29,9 +36,10 @@ _Entries = Dict[_Path, object]
 
 
 def install(rank: Rank, saver: ModuleType) -> None:
-    """`saver` is torch.distributed.checkpoint.state_dict_saver."""
+    """Hooks the functions of `saver`, which is torch.distributed.checkpoint.state_dict_saver."""
     writer = _Writer(rank)
 
+    # The public functions all call this private one, except in older releases.
     private = internals.SAVE_STATE_DICT
 
     @around(saver, private.path if private.exists() else "save_state_dict")
@@ -50,6 +58,7 @@ def install(rank: Rank, saver: ModuleType) -> None:
         given.update(no_dist=group is None, process_group=group, coordinator_rank=0)
 
         def write(whole: _Tree) -> object:
+            """Writes the checkpoint, and records its files so that a restart can copy them."""
             result = inner(whole, **given)
             if (folder := getattr(given["storage_writer"], "path", None)) is not None:
                 after_save(rank, whole, os.path.join(folder, ".metadata"))
@@ -60,13 +69,14 @@ def install(rank: Rank, saver: ModuleType) -> None:
         return writer.save(given.pop("state_dict"), write, bool(shards))
 
     def async_save(inner: Function, *arguments: object, **named: object) -> object:
-        """It blocks, because collectives on another thread would have no order."""
+        """Saves synchronously, because collectives on another thread would have no fixed order."""
         given = by_name(inner, arguments, named)
         if not _is_across_machines(given):
             before_save(rank, given["state_dict"])
             return inner(**given)
         given.pop("async_checkpointer_type", None)
         stager = given.pop("async_stager", None)
+        # The caller still gets the kind of future that it expects.
         done: concurrent.futures.Future[object] = concurrent.futures.Future()
         done.set_result(saver.save(given.pop("state_dict"), **given))
         stages_later = getattr(getattr(stager, "_config", None), "use_async_staging", False)
@@ -77,8 +87,9 @@ def install(rank: Rank, saver: ModuleType) -> None:
 
 
 def install_in_loader(rank: Rank) -> None:
+    """Makes each machine load its shards by itself, so that no load plans cross the link."""
+
     def load(inner: Function, *arguments: object, **named: object) -> None:
-        """Each machine loads its shards by itself, so that no plans cross the link."""
         given = by_name(inner, arguments, named)
         if _is_across_machines(given) and rank.models.has_fsdp and _shards_in(given["state_dict"]):
             given.update(process_group=_gloo_group_of_machine(rank), coordinator_rank=0)
@@ -93,6 +104,7 @@ def _is_across_machines(given: dict[str, Any]) -> bool:
 
 
 def _gloo_group_of_machine(rank: Rank) -> object:
+    """Returns a gloo group of this machine's ranks. The first call creates it, as a collective."""
     rank.wait_for_local_ranks()
     with rank.passes.internal():
         return ProcessGroupRanks(rank.mesh_group or rank.machine_group).gloo
@@ -103,13 +115,16 @@ class _Writer:
 
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
-        # By a kind of checkpoint and by rank: the entries that not all ranks have, such as a data
-        # loader's position. A resume also needs those of a rank that is absent now.
+        # The entries that not all ranks have, such as a data loader's position, by rank. They are
+        # kept between saves, because a resume also needs those of a rank that has died since. The
+        # outer key, the hash of one common entry, tells different kinds of checkpoints apart.
         self._own_entries: dict[bytes, dict[int, _Entries]] = {}
 
     def save(self, tree: _Tree, write: Callable[[_Tree], object], is_sharded: bool) -> object:
-        """All ranks call it, and all get the result or the error of write(tree). That runs on the
-        lowest rank, or on all ranks of its machine if the tree `is_sharded`."""
+        """Merges the ranks' trees and calls write(merged). All ranks get its result or its error.
+
+        write() runs on the lowest rank, or on all ranks of its machine if the tree `is_sharded`.
+        """
         agent, entries = self._rank.agent, dict(_entries(tree))
         common = set.intersection(*self._all_gather(set(map(_hash, entries))).values())
         own = self._all_gather(
@@ -122,7 +137,9 @@ class _Writer:
             for path in of_rank.keys() - entries.keys():
                 whole = _with_entry(whole, path, of_rank[path])
         writer, result = min(own), None
-        if writer == agent.rank - is_sharded * agent.local_rank:
+        first_of_own_writers = agent.rank - agent.local_rank if is_sharded else agent.rank
+        if writer == first_of_own_writers:
+            # PyTorch's CheckpointException is not an Exception.
             failure = sys.modules["torch.distributed.checkpoint.api"].CheckpointException
             try:
                 with self._rank.passes.internal():
@@ -130,23 +147,25 @@ class _Writer:
             except (Exception, failure) as error:
                 result = error
         results = self._all_gather(result if writer == agent.rank else None)
-        if writer not in results:  # it has died
+        if writer not in results:  # it has died, so the next lowest rank writes
             return self.save(tree, write, is_sharded)
         if isinstance(result := results[writer], BaseException):
             raise result
         return result
 
     def _all_gather(self, value: T) -> dict[int, T]:
+        """Returns the values of all present ranks, by rank."""
         with self._rank.collective(self._rank.agent.world_size) as collectives:
             values = collectives.gather_present("checkpoint.save", pickle.dumps(value))
         return {rank: pickle.loads(each) for rank, each in values.items()}
 
 
 def _shards_in(tree: object) -> list[object]:
+    """The DTensors and ShardedTensors in a nested value."""
     if isinstance(tree, (Mapping, list, tuple)):
         values = tree.values() if isinstance(tree, Mapping) else tree
         return [shard for each in values for shard in _shards_in(each)]
-    return [tree] * _is_sharded(tree)
+    return [tree] if _is_sharded(tree) else []
 
 
 def _is_sharded(value: object) -> bool:

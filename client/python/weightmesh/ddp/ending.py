@@ -1,11 +1,17 @@
 """Ending: carries out `weightmesh checkpoint`, `weightmesh stop` and restarts under `--ddp`.
 
-All machines must save, stop or restart at the same step, although they may be some steps apart. So
-each rank asks its own Controller at the step barrier, which returns a SavePlan. A plan that
-concerns everybody travels as a Proposal in a vote (see averaging.py). If it needs a write, all
-ranks carry it out at the first step that none of them has reached yet.
+All machines must save, stop or restart at the same step, although they may be some steps apart:
 
-Signals remain the script's own business, as under torchrun.
+1. Before each step, each rank asks its own Controller for a SavePlan. The plan says whether to
+   `write` a checkpoint, and its `sequel` says whether to continue, stop or restart afterwards.
+2. A rank whose plan concerns all machines starts a *vote*, an all-gather for which the others are
+   interrupted. Each rank sends its plan as a Proposal, and all pick the same one.
+3. If that plan needs a write, all ranks average their weights and write at the first step that none
+   of them has reached yet. Otherwise they carry it out at once.
+
+transformers and Lightning write their own checkpoint. For any other loop the Rescue writes the
+model's state_dict. It also does that periodically while rank 0, which usually saves, is lost.
+Signals are left to the script, as under torchrun.
 """
 
 from __future__ import annotations
@@ -33,7 +39,8 @@ from .world_ranks import WorldRanks
 
 # In seconds. While rank 0 is lost, another rank saves the model this often.
 _RESCUE_INTERVAL = Interval(300)
-# After the script's own averages the rescue file is renewed sooner, within a tenth of the time.
+# Just after the script has averaged its weights, the rescue file is renewed sooner. The pause must
+# be this many times as long as a write, so that writes take at most a tenth of the time.
 _PAUSES_PER_WRITE = 10
 
 
@@ -54,13 +61,15 @@ class Ending:
         self._agent, self._collectives, self._loop = agent, collectives, loop
         self._replica, self._averager, self._rescue = replica, averager, rescue
         self._files, self._leave = files, leave
+        # Each rank decides by itself. The Controller logs only as rank 0, so once per machine.
         alone = Ranks()
-        alone.rank = agent.local_rank  # one line of the log for each machine
+        alone.rank = agent.local_rank
         self._controller = Controller(alone, replica, _RESCUE_INTERVAL)
         rescue.writes = self._controller.writes
         averager.propose, averager.on_proposals = self._propose, self._on_proposals
+        # An empty SavePlan means "nothing to do". The own plan is set only during a vote.
         self._own_plan = self._agreed_plan = SavePlan()
-        self._agreed_step = 0  # Passes.step
+        self._agreed_step = 0  # at which the agreed plan is due, counted as Passes.step
         self._signalled_step = -1  # of the last vote in which some machine had got a signal
 
     def at_step_barrier(self) -> None:
@@ -76,19 +85,24 @@ class Ending:
             self._carry_out(plan, lambda: self._save(plan))
 
     def at_run_end(self) -> None:
-        """A script may catch SIGTERM, agree on it, and end with 0 on all machines."""
+        """Tells the launcher if the script is ending because some machine got a signal.
+
+        A script may catch SIGTERM and exit with 0 on all machines, which looks like a finished job.
+        """
         if self._signalled_step == self._agent.passes.step:
             _trainer_events.publish_preemption()
 
     def close(self) -> None:
-        """Also undoes the cycles of references, so that the run's memory is freed at once."""
+        """Waits for a running write. Breaks the reference cycles, to free the memory at once."""
         self._controller.writes.wait()
         self._rescue.writes = None
         del self._averager.propose, self._averager.on_proposals
 
     def _decide(self, has_saved: bool) -> None:
-        """Proposes the Controller's plan to all ranks, or starts a write that needs no other
-        machine."""
+        """Asks the Controller for a plan. Proposes it to all ranks, or starts a rescue write alone.
+
+        `has_saved` says that the script has written a checkpoint of its own in the last step.
+        """
         agent, controller, writes = self._agent, self._controller, self._controller.writes
         script_saves = not self._loop.is_framework and agent.present_nodes[0] == 0
         is_cheap = self._averager.has_averaged and writes.age() > _PAUSES_PER_WRITE * writes.seconds
@@ -100,8 +114,8 @@ class Ending:
             script_has_saved=script_saves and has_saved and agent.rank == 0,
             may_restart=agent.may_restart and agent.is_lowest and bool(agent.absent_ranks()),
         )
-        is_asked = controller.events.checkpoint and not controller.events.stop
-        if plan.sequel or (plan.write and is_asked):
+        operator_wants_checkpoint = controller.events.checkpoint and not controller.events.stop
+        if plan.sequel or (plan.write and operator_wants_checkpoint):
             self._own_plan = plan._replace(averages=bool(plan.write))
             self._averager.hold_vote()
             self._own_plan = SavePlan()
@@ -109,6 +123,7 @@ class Ending:
             controller.write(plan, *self._rescue.prepare_in_background())
 
     def _propose(self) -> Proposal:
+        """This rank's part of a vote: its plan, and the script's last checkpoint on this rank."""
         plan, last = self._own_plan, self._files.last
         return Proposal(
             plan.sequel,
@@ -120,30 +135,35 @@ class Ending:
         )
 
     def _on_proposals(self, proposals: dict[int, Proposal], next_step: int | None) -> None:
-        """`proposals` are by rank. `next_step` is None if the script is ending anyway."""
+        """Picks the common plan from the proposals, which are by rank.
+
+        `next_step` is the first step that no rank has reached, or None if the script is ending
+        anyway.
+        """
         if any(each.has_signal for each in proposals.values()):
             self._signalled_step = self._agent.passes.step
         if 0 in proposals and proposals[0].saved_step:
             self._follow_saves(proposals)
-        first = max(proposals.values(), key=lambda x: (x.sequel == Sequel.STOP, x.sequel, x.write))
-        plan = SavePlan(bool(first.write), WriteKind(first.write), Sequel(first.sequel))
+        # A stop takes precedence over a restart, and both over a plain checkpoint.
+        chosen = max(proposals.values(), key=lambda x: (x.sequel == Sequel.STOP, x.sequel, x.write))
+        plan = SavePlan(bool(chosen.write), WriteKind(chosen.write), Sequel(chosen.sequel))
         if next_step is None or any(self._agreed_plan):
             return
         if plan.write:
             self._agreed_plan, self._agreed_step = plan, next_step
         elif plan.sequel:
-            self._carry_out(plan, lambda: Saved(first.saved_step, first.saved_path))
+            self._carry_out(plan, lambda: Saved(chosen.saved_step, chosen.saved_path))
 
     def _follow_saves(self, proposals: dict[int, Proposal]) -> None:
-        """Notes rank 0's last save, and gives up restarts if each rank saves under a name of its
-        own.
+        """Notes rank 0's last save. Turns restarts off if each rank saves under its own name.
 
-        A lost machine would then have nothing to restart from.
+        A lost machine would then have no file of its own to restart from.
         """
         agent, first = self._agent, proposals[0]
         agent.saved_step = first.saved_step
         names = [x.saved_names for x in proposals.values() if x.saved_step == first.saved_step]
-        if agent.is_restartable and any(map(set(first.saved_names).isdisjoint, names)):
+        has_own_names = any(set(first.saved_names).isdisjoint(each) for each in names)
+        if agent.is_restartable and has_own_names:
             agent.begin_training(b"", is_restartable=False)
 
     def _framework_saves(self) -> bool:
@@ -166,6 +186,7 @@ class Ending:
         return saved
 
     def _carry_out(self, plan: SavePlan, save: Callable[[], Saved]) -> None:
+        """Calls save() if the plan has a write. Then it returns, exits or restarts the script."""
         self._controller.write(plan, lambda _: save())
         self._files.end_step()
         if self._controller.conclude(plan.sequel, lambda _: self._announce(plan), self._release):
@@ -173,6 +194,7 @@ class Ending:
             self._files.restart()
 
     def _release(self) -> None:
+        """Leaves the run, and waits until the other local ranks have done so."""
         self._leave()
         self._agent.request(Op.LOCAL_BARRIER)  # the agent ends all ranks when the first has ended
 

@@ -1,4 +1,9 @@
-"""Ends a script that cannot be right under `--ddp`, with its cause, its line and the cure."""
+"""Ends a script that would give wrong results under `weightmesh run --ddp`.
+
+Some things that work under torchrun cannot work when the machines have different weights between
+syncs. A hook that detects one calls `refuse`. The message names the cause, the script's line and
+what to change.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +15,11 @@ PORT_ADVICE = "port the script as client/docs/from-ddp.md shows"
 
 
 class Refusal(SystemExit):
-    """It is no Exception, so that an `except Exception` of the script cannot hide it."""
+    """A SystemExit, so that an `except Exception` of the script cannot hide it."""
 
-    has_happened: ClassVar[bool] = False
-    save_model: ClassVar[Callable[[], None] | None] = None  # the Rank sets it
+    has_happened: ClassVar[bool] = False  # the run then ends without its final average
+    # Saves the trained model. It is set once the process has connected to its job.
+    save_model: ClassVar[Callable[[], None] | None] = None
 
 
 def refuse(cause: str, cure: str) -> NoReturn:

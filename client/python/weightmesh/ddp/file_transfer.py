@@ -1,4 +1,8 @@
-"""FileTransfer: copies checkpoint files from one agent to others, through the daemons.
+"""FileTransfer: copies checkpoint files from one machine to others, through the daemons.
+
+Under `weightmesh run --ddp` it runs before the scripts start, if some machines lack the checkpoint
+that one machine, the *source*, has written. Each file is one numbered *part* of a Transfer of the C
+library. The library streams the parts through generators that yield buffers (`Pieces`).
 
 A received file first goes into a Draft, a temporary file that replaces the target only on `commit`.
 So a copy that fails destroys nothing.
@@ -20,16 +24,17 @@ from .._options import find_names, make_options
 from ..launcher.messages import say
 from .save_record import stamp_of
 
-_PIECE_BYTES = 1 << 20
+_PIECE_BYTES = 1 << 20  # files are read and written in chunks of this size
+# A short copy prints no progress, and a long one prints a line at the second interval.
 _FIRST_PROGRESS_SECONDS, _NEXT_PROGRESS_SECONDS = 5, 30
 
 
 class FileTransfer:
-    """`stamps` has the size and time of each of the source's files, and `title` names them in
-    messages.
+    """One machine's side of a copy. Call `run`, then `commit` for each draft, and always `close`.
 
-    `wanted` are the files that this machine lacks, and is empty only on the source. The library
-    compares checksums, so a file that has the same bytes already gets no draft.
+    `stamps` has the size and the modification time of each of the source's files, and `title` names
+    them in messages. `wanted` are the files that this machine lacks, and is empty only on the
+    source. The library compares checksums, so a file that has the same bytes already gets no draft.
     """
 
     def __init__(self, stamps: Mapping[str, list[int]], wanted: set[str], title: str) -> None:
@@ -39,10 +44,10 @@ class FileTransfer:
         self._sinks: list[Pieces] = []
         self._report_at = time.monotonic() + _FIRST_PROGRESS_SECONDS
 
-    def run(self, meeting: int, machines: int, poll: Callable[[], object]) -> None:
-        """All `machines` call it with the same `meeting`, a number that identifies this transfer.
+    def run(self, transfer_id: int, machines: int, poll: Callable[[], object]) -> None:
+        """Sends or receives the files. All `machines` call it with the same `transfer_id`.
 
-        It raises TransferError, OSError, and what poll() raises.
+        It calls poll() while it waits. It raises TransferError, OSError, and what poll() raises.
         """
         if not self._names:
             return
@@ -51,34 +56,47 @@ class FileTransfer:
         say(f"this machine {way} {self._title} ({total / 1e6:.1f} MB), as not all machines have it")
         with Waiting() as waiting:
 
+            def check_signals_and_poll() -> bool:
+                waiting.deliver()
+                poll()
+                return True
+
             def show(message: bytes, _context: object) -> bool:
+                """The library's progress callback. Its message may end with "[progress]"."""
                 if time.monotonic() > self._report_at and message.endswith(b"]"):
                     self._report_at = time.monotonic() + _NEXT_PROGRESS_SECONDS
-                    say(f"copying {self._title}: {message.decode()[:-1].rpartition('[')[2]}")
-                return not waiting.guarded(lambda: (waiting.deliver(), poll()))
+                    progress = message.decode()[:-1].rpartition("[")[2]
+                    say(f"copying {self._title}: {progress}")
+                # An exception cannot unwind through C, so it is kept and True ends the transfer.
+                return not waiting.guarded(check_signals_and_poll)
 
             waiting.callback = _library.PROGRESS(show)
-            sizes = [size * (stamp_of(x)[:1] == [size]) for x, (size, _) in self._stamps.items()]
-            transfer = Transfer(meeting=meeting, replicas=machines, rank=int(not self._wanted))
+            # A local file of another size cannot be equal, so it is not even read.
+            sizes = [size if _has_size(x, size) else 0 for x, (size, _) in self._stamps.items()]
+            priority = 0 if self._wanted else 1  # the machine with the highest one sends
+            transfer = Transfer(meeting=transfer_id, replicas=machines, rank=priority)
             options = make_options(find_names({}), _library.HOST, waiting)
             transfer.run(options, Parts(sizes, self._read, self._open))
+        # An empty file looks equal to a missing one, so the library has not asked for it.
         for part, (name, (size, _)) in enumerate(self._stamps.items()):
-            if not size and stamp_of(name)[:1] != [0]:
+            if not size and not _has_size(name, 0):
                 self._open(part, 0)
         for sink in self._sinks:
-            list(sink)  # it has stopped before writing its last piece
+            list(sink)  # the generator has yet to write the last buffer that the library filled
 
     def is_cut_short(self, name: str) -> bool:
         """Whether a broken file would replace a whole one, as after a crash within torch.save."""
-        (draft := self.drafts[name]).flush()
+        draft = self.drafts[name]
+        draft.flush()
         return zipfile.is_zipfile(name) and not zipfile.is_zipfile(draft.location)
 
     def commit(self, name: str) -> None:
         """Puts the received file in place, with the time of its original."""
-        draft, stamp = self.drafts[name], self._stamps[name]
+        draft = self.drafts[name]
+        _, modified_ns = self._stamps[name]
 
         def set_time() -> bool:
-            os.utime(draft.location, ns=(stamp[1], stamp[1]))
+            os.utime(draft.location, ns=(modified_ns, modified_ns))
             return True
 
         draft.commit(set_time)
@@ -88,19 +106,30 @@ class FileTransfer:
             draft.close()
 
     def _read(self, part: int) -> Pieces:
+        """Yields a file's bytes. The library asks for more only if the file has become shorter."""
         with open(self._names[part], "rb") as file:
             while piece := file.read(_PIECE_BYTES):
                 yield memoryview(piece)
         raise OSError(f"{self._names[part]} has changed while it was being copied")
 
     def _open(self, part: int, size: int) -> Pieces | None:
+        """Called for a file that differs. Returns its sink, or None to skip it."""
         if (name := self._names[part]) not in self._wanted:
             return None
-        self._sinks.append(sink := self._write(name, size))
+        sink = self._write(name, size)
+        self._sinks.append(sink)
         return sink
 
     def _write(self, name: str, size: int) -> Pieces:
+        """Yields empty buffers for the library to fill, and appends each to the file's draft."""
         draft = self.drafts[name] = Draft(Path(name).absolute())
         for offset in range(0, size, _PIECE_BYTES):
-            yield memoryview(piece := bytearray(min(_PIECE_BYTES, size - offset)))
+            piece = bytearray(min(_PIECE_BYTES, size - offset))
+            yield memoryview(piece)
             draft.write(bytes(piece))
+
+
+def _has_size(name: str, size: int) -> bool:
+    """Whether the file exists and has that many bytes."""
+    stamp = stamp_of(name)
+    return bool(stamp) and stamp[0] == size

@@ -1,8 +1,15 @@
 """Replaces functions of FSDP2 and DTensor, from a script's first `fully_shard` on.
 
-The hooks do for a sharded model what model_hooks.py does for DistributedDataParallel: they report
-its forward passes to the Rank. They also keep the shards within each machine (device_meshes.py),
-and get an average before the script gathers its weights to save them.
+Under `weightmesh run --ddp` each machine trains a whole model, and the machines sync their weights
+in the background. For a sharded model these hooks do three things:
+
+- They keep the shards and the gradients within each machine, by replacing the DeviceMesh.
+- They report models and forward passes to the Rank, the object with this process's state.
+- They ask for an *average* of the machines' weights before the script gathers them for a save.
+
+An average needs all ranks. So before a collective on NCCL the local ranks wait for each other in
+`wait_for_local_ranks`, where they can still be interrupted. In each hook, `inner` is the function
+that it replaces. The names in `internals` stand for private functions of PyTorch.
 """
 
 from __future__ import annotations
@@ -42,11 +49,11 @@ _FUNCTIONAL_COLLECTIVES = (
 class _Unit:
     """What is known of a module that was given to `fully_shard`."""
 
-    shrink_factor: int = 1  # of its mesh
-    syncs_gradients: bool = True
+    shrink_factor: int = 1  # the script's mesh has this many times the ranks of the one in use
+    syncs_gradients: bool = True  # as set by set_requires_gradient_sync
     # These are set for the module with which the passes of a model begin.
-    wrapper: InPlaceWrapper | None = None
-    frozen: Sequence[torch.Tensor] = ()
+    wrapper: InPlaceWrapper | None = None  # represents the model, as DDP's wrapper would
+    frozen: Sequence[torch.Tensor] = ()  # shards that are not synced, but may be trained later
 
 
 def _unit(module: Module) -> _Unit:
@@ -56,15 +63,19 @@ def _unit(module: Module) -> _Unit:
 
 
 def _shards_of(module: Module) -> list[torch.Tensor]:
+    """Returns the module's sharded parameters, after freeing any gathered copies of them."""
     for part in sharded_parts(module):
         part.reshard()
     return [each for each in module.parameters() if isinstance(each, DTensor)]
 
 
 class FsdpHooks:
+    """Creating this object installs the hooks. There is one for each process."""
+
     def __init__(self, rank: Rank) -> None:
         self._rank, self._meshes = rank, DeviceMeshes(rank)
-        # Each with the default group of its time, which the script may have destroyed since.
+        # Each sharded module, with the default process group under which it was made. The script
+        # may have destroyed that group since.
         self._modules: weakref.WeakKeyDictionary[Module, object] = weakref.WeakKeyDictionary()
         self._searched_at = -1  # Models.optimizer_count at the last search for trained models
         self._gathers = False  # a forward pass needs the other ranks of the machine
@@ -83,10 +94,13 @@ class FsdpHooks:
         else:
             tensors = (x for each in modules for x in each.parameters() if isinstance(x, DTensor))
             is_in_use = any(each.device_mesh is mesh for each in tensors)
-            own, named["dp_mesh_dims"] = (
-                (mesh, dims) if is_in_use else self._meshes.as_hsdp(mesh, dims)
-            )
-        if type(size := named.get("reshard_after_forward")) is int and size > own.size():
+            if is_in_use:  # parameters already lie on this mesh, so it must stay
+                own = mesh
+            else:
+                own, named["dp_mesh_dims"] = self._meshes.as_hsdp(mesh, dims)
+        # A number here is a count of ranks, which cannot exceed that of the new mesh.
+        size = named.get("reshard_after_forward")
+        if type(size) is int and size > own.size():
             named["reshard_after_forward"] = True
         for each in modules:
             _unit(each).shrink_factor = mesh.size() // own.size()
@@ -120,6 +134,7 @@ class FsdpHooks:
 
         @around(FSDPModule, next(each for each in names if hasattr(FSDPModule, each)))
         def set_factor(inner: Function, module: Module, factor: float | None, **named: Any) -> None:
+            """Gradients are summed over fewer ranks, so their divisor must shrink likewise."""
             inner(module, factor and factor / _unit(module).shrink_factor, **named)
 
         @around(FSDPModule, "set_requires_gradient_sync")
@@ -129,13 +144,15 @@ class FsdpHooks:
             inner(module, requires_gradient_sync, **named)
             _unit(module).syncs_gradients = requires_gradient_sync
             # Unlike no_sync of DDP, this may come between the forward and the backward pass.
-            if (model := id(_unit(module).wrapper)) in (forwards := self._rank.passes.open):
+            model, forwards = id(_unit(module).wrapper), self._rank.passes.open
+            if model in forwards:
                 forwards[model] = forwards[model]._replace(syncs_gradients=requires_gradient_sync)
 
     def _hook_passes(self) -> None:
         """Reports the outermost forward pass.
 
-        No average may fall within it, as it gathers weights.
+        The pass is marked as uninterruptible: it holds gathered weights, so no average may fall in
+        it.
         """
         rank, passes = self._rank, self._rank.passes
 
@@ -156,6 +173,7 @@ class FsdpHooks:
             each.set(torch.compiler.disable(each.get()))
 
     def _before_forward(self, module: Module) -> None:
+        """Looks for newly trained models if necessary, and reports the pass to the Rank."""
         rank, unit = self._rank, _unit(module)
         if torch.is_grad_enabled():
             has_thawed = any(each.requires_grad for each in unit.frozen)
@@ -165,7 +183,8 @@ class FsdpHooks:
         if (wrapper := unit.wrapper) is not None:
             wrapper.require_backward_grad_sync = _unit(wrapper.module).syncs_gradients
             rank.before_forward(wrapper)
-        if self._gathers and rank.passes.starts == starts:  # otherwise they have just met
+        # If this pass has begun a step, the local ranks have just waited for each other.
+        if self._gathers and rank.passes.starts == starts:
             rank.wait_for_local_ranks()
 
     def _after_forward(self, module: Module, inputs: object, output: object) -> None:
@@ -174,19 +193,22 @@ class FsdpHooks:
             self._rank.after_forward(_unit(module).wrapper, output)
 
     def _find_trained_models(self, called: Module) -> None:
-        """Adopts the outermost sharded modules that an optimizer holds.
+        """Adopts each outermost sharded module that has new parameters to train.
 
         This waits for a forward pass, because only then has the script initialized or loaded them.
+        `called` is the module of that pass.
         """
         models = self._rank.models
         self._searched_at = models.optimizer_count
-        held = {id(x) for each in models.all_optimizers() for x in parameters_of(each)}
+        optimized = {id(x) for each in models.all_optimizers() for x in parameters_of(each)}
         modules = [each for each, world in self._modules.items() if world is dist.group.WORLD]
-        inner = {id(part) for each in modules for part in each.modules() if part is not each}
-        for root in [each for each in modules if id(each) not in inner]:
+        nested = {id(part) for each in modules for part in each.modules() if part is not each}
+        for root in [each for each in modules if id(each) not in nested]:
             shards, known = _shards_of(root), set(map(id, models.trained()))
             new = {id(each) for each in shards if each.requires_grad} - known
-            if new & held or (new and (_unit(root).wrapper or not held)):
+            # New parameters count if an optimizer holds them, if their model is being trained
+            # already, or if no optimizer holds anything.
+            if new & optimized or (new and (_unit(root).wrapper or not optimized)):
                 self._adopt(root, shards)
             # A GAN may freeze one model while it begins to train the other.
             unit, known = _unit(root), set(map(id, models.trained()))
@@ -195,9 +217,10 @@ class FsdpHooks:
                 _unit(called).wrapper, _unit(called).frozen = unit.wrapper, unit.frozen
 
     def _adopt(self, root: Module, shards: list[torch.Tensor]) -> None:
-        """Ends the present run, if there is one.
+        """Makes `root` one of the models that the machines sync.
 
-        The next step begins a run that includes `root`.
+        A *run* of syncs has a fixed set of parameters. So the present run ends, and the next step
+        begins a new one.
         """
         rank, unit = self._rank, _unit(root)
         self._meshes.check_model(shards, was_shrunk=unit.shrink_factor > 1)
@@ -223,9 +246,11 @@ class FsdpHooks:
             if is_between_passes() and rank.run is not None and value.shape in rank.trained_sizes:
                 if share_memory([value], rank.run.trained):
                     rank.on_access(Access.HINT)
-                # Another rank may want the average, and PyTorch copies a shard before its gather.
-                for k in (k for k, each in enumerate(value.placements) if not each.is_replicate()):
-                    _wait_for_group(rank, value.device_mesh.get_group(k))
+                # Another rank may request the average. That must happen before PyTorch copies
+                # this shard for its gather.
+                for dimension, placement in enumerate(value.placements):
+                    if not placement.is_replicate():
+                        _wait_for_group(rank, value.device_mesh.get_group(dimension))
             return inner(value, *rest, **named)
 
         @around(FSDPModule, "unshard")
@@ -240,16 +265,20 @@ class FsdpHooks:
 
 
 def _call_functional(rank: Rank, inner: Function, /, *arguments: Any, **named: Any) -> object:
-    """A rank must not block in its backend while another one needs it for an average."""
+    """Calls a functional collective, after waiting for the local ranks that take part in it.
+
+    A rank must not block in its backend while another one needs it for an average.
+    """
     if not is_compiling() and rank.is_in_script():
         for each in (*arguments, *named.values()):
+            # The group may be a process group, a DeviceMesh, or a tuple (mesh, dimension).
             mesh, *dimension = each if isinstance(each, tuple) and each else (each,)
-            _wait_for_group(
-                rank, mesh.get_group(*dimension) if isinstance(mesh, DeviceMesh) else each
-            )
+            group = mesh.get_group(*dimension) if isinstance(mesh, DeviceMesh) else each
+            _wait_for_group(rank, group)
     return inner(*arguments, **named)
 
 
 def _wait_for_group(rank: Rank, group: object) -> None:
+    """Waits for the members of `group`, if it is a process group within this machine."""
     if isinstance(group, dist.ProcessGroup) and not spans_machines(group):
         rank.wait_for_local_ranks(dist.get_process_group_ranks(group))

@@ -1,8 +1,12 @@
 """WorldGroup: the process group that a script gets if its ranks span machines.
 
-It implements PyTorch's collectives on the all-gather and broadcast of collectives.py. Each rank
-computes a result from the values of all ranks, in rank order, so all get the same bits. Every
-collective is complete when its call returns.
+Under `weightmesh run --ddp`, NCCL and gloo connect only the ranks of one machine. Between machines
+there are just two operations on bytes, an all-gather and a broadcast (Collectives), which go
+through the weightmesh daemons. This class builds all of PyTorch's collectives from them.
+
+Each rank computes a result from the values of all ranks, in rank order, so all get the same bits.
+Every collective is complete when its call returns. What cannot be offered, such as send and recv,
+ends the script through `refuse`.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ from .rank import Rank
 
 BACKEND = "weightmesh"
 Tensors = Sequence[Tensor]
-Work = Any  # internals.WORK
+Work = Any  # c10d's Work, the handle of a collective; its class is private to PyTorch
 _work_from_future = internals.WORK_FROM_FUTURE.get()
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,
@@ -48,12 +52,12 @@ class _Rooted(Protocol):
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:
-    """Makes no copy of a contiguous tensor on the CPU."""
+    """The tensor's bytes in host memory. A contiguous tensor on the CPU is not copied."""
     dense = tensor.detach().cpu().resolve_conj().contiguous()
     if not dense.numel():
         return memoryview(b"")
     memory = (ctypes.c_char * (dense.numel() * dense.element_size())).from_address(dense.data_ptr())
-    vars(memory)["owner"] = dense
+    vars(memory)["owner"] = dense  # keeps the tensor alive as long as the view
     return memoryview(memory).cast("B")
 
 
@@ -78,7 +82,7 @@ def _write(output: Tensor, parts: Tensors) -> None:
 
 
 def completed(outputs: Tensors, values: Tensors = ()) -> Work:
-    """Writes each value into its output."""
+    """Writes each value into its output, and returns a Work that is already complete."""
     for output, value in zip(outputs, values):
         _write(output, [value])
     future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
@@ -86,14 +90,15 @@ def completed(outputs: Tensors, values: Tensors = ()) -> Work:
     return _work_from_future(future)
 
 
+# FinishedWork should be a subclass of Work, but older releases cannot construct one.
 try:
     _WorkBase: Any = type(internals.WORK.get()())
-except TypeError:  # older releases have no constructor
+except TypeError:
     _WorkBase = object
 
 
 class FinishedWork(_WorkBase):  # type: ignore[misc]
-    """What a script gets for `async_op`. The result of `completed` would refuse a timeout."""
+    """What a script gets for `async_op=True`. Unlike PyTorch's own Work, `wait` takes a timeout."""
 
     def __init__(self, work: Work) -> None:
         super().__init__()
@@ -113,7 +118,10 @@ class FinishedWork(_WorkBase):  # type: ignore[misc]
 
 
 class _Backend:
-    """It has the collectives and the size of `group`, and the settings of the machine's backend."""
+    """What WorldGroup._get_backend returns, for code that uses a group's backend directly.
+
+    Collectives and the size come from `group`, and all else from the machine's real backend.
+    """
 
     def __init__(self, group: WorldGroup, of_machine: object) -> None:
         self._group, self._of_machine = group, of_machine
@@ -127,13 +135,18 @@ _Base: Any = dist.ProcessGroup  # the signatures differ between releases
 
 
 class WorldGroup(_Base):  # type: ignore[misc]
-    """Its methods are those of c10d's ProcessGroup, which PyTorch calls."""
+    """Its public methods are those of c10d's ProcessGroup, which PyTorch calls.
+
+    `owner` has the state of this process. Its `guards` refuse uses that would give wrong results.
+    """
 
     def __init__(self, owner: Rank, rank: int, size: int) -> None:
         super().__init__(rank, size)
         self._owner = owner
         self._name = ""
-        self.is_axis = False  # all other ranks make the same calls, in groups of their own
+        # True for one dimension of a DeviceMesh. The ranks outside this group then make the same
+        # calls in groups of their own, so one all-gather of the whole job can serve them all.
+        self.is_axis = False
 
     @contextlib.contextmanager
     def collective(self, outputs: Tensors = ()) -> Iterator[Collectives | Axis]:
@@ -244,6 +257,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
     def barrier(self, opts: object = None) -> Work:
         with self.collective() as collectives:
             collectives.all_gather("barrier", b"")
+        # A save often follows a barrier, so the machines may average their weights here.
         self._owner.on_access(Access.HINT)
         return completed([])
 
@@ -279,25 +293,29 @@ class WorldGroup(_Base):  # type: ignore[misc]
             refuse("it reduces a sparse tensor, or with PREMUL_SUM", "Use SUM on a dense tensor")
         call = f"{name} with {op} of {tensor.numel()} values ({tensor.dtype})"
         with self.collective([output]) as collectives:
-            rest = result = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+            result = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+            unfilled = result
+            # Reduce chunk by chunk, so that the tensors of all ranks are never held at once.
             for pieces in collectives.all_gather_pieces(call, _bytes_of(tensor)):
                 values = [_from_bytes(each, tensor.dtype) for each in pieces]
                 if tensor.is_floating_point() and tensor.element_size() < 4:
                     values = [each.float() for each in values]
                 total = functools.reduce(_REDUCTIONS[op], values)
-                rest[: len(total)] = total / self.size() if op == "AVG" else total
-                rest = rest[len(total) :]
+                unfilled[: len(total)] = total / self.size() if op == "AVG" else total
+                unfilled = unfilled[len(total) :]
         return result
 
     def _broadcast(
         self, name: str, output: Tensor, inputs: Tensors, options: _Rooted, index: int
     ) -> Tensor:
-        """Returns the source's inputs[index]."""
+        """Returns the source's inputs[index]. The source sends all inputs, as for a scatter."""
         call = f"{name} of {output.numel()} values ({output.dtype})"
         size = output.numel() * output.element_size()
-        own, read = slice(index * size, (index + 1) * size), lambda: _concatenated(inputs)
+        own = slice(index * size, (index + 1) * size)
         with self.collective([output]) as collectives:
-            data = collectives.broadcast(call, read, options.rootRank, lambda first_piece: own)
+            data = collectives.broadcast(
+                call, lambda: _concatenated(inputs), options.rootRank, lambda first_piece: own
+            )
         return _from_bytes(data, output.dtype)
 
     def _all_to_all(self, outputs: Tensors, inputs: Tensors) -> list[Tensor]:
@@ -311,7 +329,8 @@ class WorldGroup(_Base):  # type: ignore[misc]
         def select_own(first_piece: bytes) -> slice:
             if len(first_piece) < bounds.size:
                 refuse("it uses all_to_all among over 1,000 ranks", "Use all_gather")
-            return slice(*bounds.unpack_from(first_piece)[self.rank() : self.rank() + 2])
+            offsets = bounds.unpack_from(first_piece)
+            return slice(*offsets[self.rank() : self.rank() + 2])  # our part's begin and end
 
         with self.collective(outputs) as collectives:
             parts = list(map(_bytes_of, inputs))

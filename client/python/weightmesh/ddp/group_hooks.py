@@ -1,7 +1,12 @@
 """Replaces the functions of torch.distributed that create process groups and call collectives.
 
-A group that spans machines becomes a WorldGroup, whose collectives go through the daemons. A group
-within one machine is a real one, on the script's own backend.
+Under `weightmesh run --ddp`, NCCL and gloo must not connect machines, because one lost machine
+would end all others. So a group that spans machines becomes a WorldGroup, whose collectives go
+through the weightmesh daemons. A group within one machine is a real one, on the script's backend.
+
+`rank` has the state of this process, and `rank.agent` its place in the job. In each hook, `inner`
+is the function that it replaces, and `given` has its arguments by name. The names in `internals`
+stand for private names of PyTorch.
 """
 
 from __future__ import annotations
@@ -26,8 +31,9 @@ from .patching import Function, around, by_name, is_compiling, supported
 from .rank import Rank
 
 _WORK = internals.WORK.get()
-_DEFAULT_TIMEOUT = datetime.timedelta(minutes=30)
-# The collectives of objects call these, too. Each release of PyTorch lacks some of them.
+_DEFAULT_TIMEOUT = datetime.timedelta(minutes=30)  # PyTorch's default for gloo
+# The collectives that get a hook. Those for Python objects call them, too. Each release of PyTorch
+# lacks some of them.
 _COLLECTIVES = (
     *("all_reduce", "all_reduce_coalesced", "reduce", "broadcast", "scatter", "barrier"),
     *("all_gather", "all_gather_single", "all_gather_into_tensor", "all_gather_coalesced"),
@@ -54,12 +60,14 @@ def _show_backend(group: object, backend: str) -> None:
     Scripts choose their devices by it.
     """
     backends = internals.BACKENDS_OF_GROUPS.get()
-    backends[group] = dist.Backend(backend), *backends[group][1:]
+    _, *store_and_rest = backends[group]
+    backends[group] = dist.Backend(backend), *store_and_rest
     if internals.CONFIGS_OF_GROUPS.exists():
         internals.CONFIGS_OF_GROUPS.get()[group] = str(dist.BackendConfig(dist.Backend(backend)))
 
 
 def _backend_timeout_ms(given: datetime.timedelta | None, backend: str) -> int:
+    """The timeout that PyTorch uses for this backend: the script's, or else the default."""
     of_nccl = (
         None if backend == "gloo" else getattr(dist.constants, "default_pg_nccl_timeout", None)
     )
@@ -67,13 +75,15 @@ def _backend_timeout_ms(given: datetime.timedelta | None, backend: str) -> int:
 
 
 def install(rank: Rank) -> None:
+    """Registers WorldGroup as a backend, and installs all hooks of this module."""
     register = dist.Backend.register_backend
     register(
         BACKEND,
         lambda store, own, size, timeout: WorldGroup(rank, own, size),
         **supported(register, devices=["cpu", "cuda"]),
     )
-    internals.STORE_BARRIER.set(lambda *unused, **unused_too: None)  # the store is one machine's
+    # Each machine has its own store, so a barrier of all ranks in it would never end.
+    internals.STORE_BARRIER.set(lambda *unused, **unused_too: None)
     _hook_world(rank)
     _hook_timeouts(rank)
     after_import(internals.BROADCAST_TENSORS.module, _hook_state_dict_broadcast)
@@ -91,14 +101,15 @@ def install(rank: Rank) -> None:
 
 
 def _hook_world(rank: Rank) -> None:
+    """Hooks the creation and the destruction of the default process group."""
     new_group: Function = dist.new_group
-    starts = itertools.count()
+    starts = itertools.count()  # each call of init_process_group needs a new store
 
     @around(dist, "init_process_group")
     def init_process_group(inner: Function, *arguments: object, **named: object) -> None:
         given = by_name(inner, arguments, named)
         if dist.is_initialized():
-            inner(*arguments, **named)  # it raises
+            inner(*arguments, **named)  # raises PyTorch's own error for a second call
         rank.connect()
         agent, backend = rank.agent, given.get("backend") or "undefined"
         if isinstance(device := given.get("device_id"), int):
@@ -123,6 +134,8 @@ def _hook_world(rank: Rank) -> None:
             rank.meet_machines()
         except (AttributeError, TypeError, NotImplementedError) as error:
             raise internals.unfit(error) from None
+        # DDP averages gradients in `machine_group`. The background syncs get a second group of the
+        # same ranks, so that their broadcasts cannot pair up with those of DDP.
         options = {name: given.get(name) for name in ("timeout", "pg_options", "device_id")}
         ranks = list(agent.ranks_of(agent.node_rank))
         rank.machine_group = new_group(ranks, **supported(new_group, **options))
@@ -140,12 +153,15 @@ def _hook_world(rank: Rank) -> None:
 
 
 def _hook_new_groups(rank: Rank) -> None:
+    """Hooks new_group and split_group, so that a group across machines becomes a WorldGroup."""
+
     @around(dist, "new_group")
     def new_group(inner: Function, *arguments: object, **named: object) -> object:
         given = by_name(inner, arguments, named)
         backend, agent = given.get("backend") or dist.get_backend(), rank.agent
         ranks = range(agent.world_size) if given.get("ranks") is None else given["ranks"]
-        if len({int(each) // agent.local_world_size for each in ranks}) < 2:
+        machines = {int(each) // agent.local_world_size for each in ranks}
+        if len(machines) < 2:
             timeout_ms = _backend_timeout_ms(given.get("timeout"), backend)
             agent.backend_timeout_ms = min(agent.backend_timeout_ms, timeout_ms)
             rank.wait_for_local_ranks(list(map(int, ranks)))  # its members connect to each other
@@ -159,6 +175,7 @@ def _hook_new_groups(rank: Rank) -> None:
         return group
 
     def split_group(inner: Function, *arguments: object, **named: object) -> object:
+        """Emulates the split of a WorldGroup by one call of new_group for each part."""
         given = by_name(inner, arguments, named)
         if not spans_machines(parent := given.get("parent_pg")) or not given.get("split_ranks"):
             return inner(*arguments, **named)
@@ -179,14 +196,15 @@ def _hook_new_groups(rank: Rank) -> None:
 
 def _hook_timeouts(rank: Rank) -> None:
     def set_timeout(inner: Function, timeout: datetime.timedelta, group: object = None) -> None:
-        """Scripts shorten it after their first step, to a time that suits only a fast link."""
+        """Applies the timeout to this machine's backend. Across machines it can only grow.
+
+        Scripts shorten it after their first step, to a time that suits only a fast link.
+        """
         timeout_ms = int(1e3 * timeout.total_seconds())
         rank.agent.backend_timeout_ms = min(rank.agent.backend_timeout_ms, timeout_ms)
         if spans_machines(group):
-            rank.agent.timeout_ms, group = (
-                max(rank.agent.timeout_ms, timeout_ms),
-                rank.machine_group,
-            )
+            rank.agent.timeout_ms = max(rank.agent.timeout_ms, timeout_ms)
+            group = rank.machine_group
         inner(timeout, group)
 
     if hasattr(dist, "set_timeout"):
@@ -196,8 +214,13 @@ def _hook_timeouts(rank: Rank) -> None:
 
 
 def _hook_state_dict_broadcast(module: ModuleType) -> None:
+    """Lets PyTorch broadcast a state_dict in a WorldGroup, for which it needs a list of devices.
+
+    The list exists only during that call, because elsewhere PyTorch would take it for a real
+    backend.
+    """
+
     def broadcast(inner: Function, *arguments: object, **named: object) -> None:
-        """It asks the group for a device. Elsewhere PyTorch would then expect a real backend."""
         WorldGroup._device_types = [torch.device("cpu"), torch.device("cuda")]
         try:
             inner(*arguments, **named)
@@ -209,11 +232,11 @@ def _hook_state_dict_broadcast(module: ModuleType) -> None:
 
 
 def _call_collective(rank: Rank, inner: Function, /, *arguments: object, **named: object) -> object:
-    """Calls a function of torch.distributed. Within a machine, the ranks first wait for each other
-    at the hub.
+    """Calls a collective of torch.distributed. Within a machine, the ranks first wait for each
+    other.
 
-    There they can be interrupted for an average, which is impossible once they block in NCCL or
-    gloo.
+    One rank may need all others to average the machines' weights. They can be interrupted for that
+    in `wait_for_local_ranks`, but not once they block in NCCL or gloo.
     """
     if is_compiling():
         return inner(*arguments, **named)
@@ -229,6 +252,7 @@ def _call_collective(rank: Rank, inner: Function, /, *arguments: object, **named
 def _call_with_objects(
     function: Function, inner: Function, /, *arguments: object, **named: object
 ) -> None:
+    """Calls a collective of Python objects: our `function` across machines, and else PyTorch's."""
     given = by_name(inner, arguments, named)
     if not spans_machines(given.get("group")):
         inner(*arguments, **named)

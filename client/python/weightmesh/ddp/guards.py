@@ -1,7 +1,11 @@
-"""Guards: refuses the scripts that cannot be right under `--ddp`.
+"""Guards: refuses the scripts that would give wrong results under `weightmesh run --ddp`.
 
-Such scripts rely on equal weights or gradients on all machines, or bypass DistributedDataParallel.
-Each check looks at one call of the script, and ends it with the cause and the cure.
+There, gradients are averaged only within each machine, and the machines sync their weights in the
+background. So a script must not rely on equal weights or gradients on all machines, and must not
+bypass DistributedDataParallel (DDP).
+
+The hooks of optimizers and collectives call these checks. Each looks at one call of the script. If
+it finds such a pattern, `refuse` ends the script and says what to change.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from .models import Models, parameters_of, share_memory
 from .passes import Passes
 
 _WRAP = "Wrap the model in DistributedDataParallel, and let that average the gradients"
-# A smaller tensor may have the size of a model, or of one of its matrices, by chance.
+# A tensor with fewer elements may have the size of a model, or of one of its matrices, by chance.
 _WEIGHTS_MIN = 16
 
 
@@ -37,14 +41,13 @@ def check_not_capturing() -> None:
 
 
 def _stepping_optimizer() -> Optimizer | None:
-    """The optimizer whose own code has made the present call. Its closure does not count."""
+    """The optimizer whose `step` has made the present call, unless it came through the closure."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if "closure" in frame.f_code.co_name:
             break
-        if frame.f_code.co_name == "step" and isinstance(
-            x := frame.f_locals.get("self"), Optimizer
-        ):
-            return x
+        owner = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
+        if isinstance(owner, Optimizer):
+            return owner
     return None
 
 
@@ -56,9 +59,12 @@ def _has_gradients(optimizer: Optimizer) -> bool:
 
 
 class Guards:
+    """`models` has the script's DDP or FSDP2 modules, and `passes` follows its passes."""
+
     def __init__(self, models: Models, passes: Passes) -> None:
         self._models, self._passes = models, passes
-        self._spread_weights_at: int | None = None  # the count of updates at that time
+        # The number of optimizer updates when a collective last wrote what may be weights.
+        self._spread_weights_at: int | None = None
 
     def check_update(self, optimizer: Optimizer) -> None:
         """Refuses an optimizer step whose gradients DDP has not averaged.
@@ -66,6 +72,7 @@ class Guards:
         A step with no gradients, or with zeros, is allowed: scripts use it to set up the
         optimizer's state.
         """
+        # `step` counts the backward passes in which DDP has averaged gradients.
         if self._passes.step or not _has_gradients(optimizer):
             return
         if self._passes.is_in_backward and self._models.is_sharded:  # from a gradient's hook
@@ -99,7 +106,11 @@ class Guards:
 
         Some optimizers let each rank update a part of the weights, and then spread the new weights
         or their changes. Each part would learn only from the data of one machine.
+
+        `outputs` are the tensors that the collective writes, and `are_parameters` says that they
+        share memory with trained parameters. `updates` counts the optimizer updates so far.
         """
+        # Other outputs are suspect if an optimizer's step sends them, and one of its matrices fits.
         size = max(map(torch.numel, outputs))
         may_be_weights = are_parameters or (size >= _WEIGHTS_MIN and not self._passes.open)
         optimizer = _stepping_optimizer() if may_be_weights else None
@@ -107,7 +118,9 @@ class Guards:
         if not are_parameters and not any(size >= each for each in matrices):
             return
         earlier, self._spread_weights_at = self._spread_weights_at, updates or None
-        if earlier == updates - 1 or (optimizer is not None and updates == 0):
+        is_in_each_step = earlier == updates - 1
+        is_in_first_update = optimizer is not None and updates == 0
+        if is_in_each_step or is_in_first_update:
             refuse(
                 "a collective brings the updates of other ranks into trained parameters in each "
                 "step, which relies on equal gradients on all machines",
@@ -120,7 +133,7 @@ class Guards:
         groups = list(map(parameters_of, self._models.all_optimizers()))
         for parameters in groups or [self._models.trained()]:
             gradients = [local_part(each.grad) for each in parameters if each.grad is not None]
-            is_one = (
+            is_gradient = (
                 tensor.numel()
                 and not tensor.is_sparse
                 and any(
@@ -128,18 +141,19 @@ class Guards:
                     for each in gradients
                 )
             )
-            is_flat = tensor.numel() >= _WEIGHTS_MIN and tensor.is_floating_point()
-            if is_one or (is_flat and tensor.shape == (sum(map(torch.numel, gradients)),)):
+            may_be_flat = tensor.numel() >= _WEIGHTS_MIN and tensor.is_floating_point()
+            flat_shape = (sum(map(torch.numel, gradients)),)
+            if is_gradient or (may_be_flat and tensor.shape == flat_shape):
                 refuse("it reduces gradients by hand across machines", _WRAP)
 
     def check_gathered(self, tensor: torch.Tensor) -> None:
-        """Refuses a gather of FSDP2's shards, or of features within a step, as for a contrastive
-        loss."""
+        """Refuses a gather of FSDP2's shards, or of features in a step, as for contrastive loss."""
         if self._models.is_sharded and share_memory([tensor], self._models.trained()):
             refuse(
                 "it gathers shards across machines, but each machine holds a whole model",
                 "Use the parameter's full_tensor(), or the group of its own device_mesh",
             )
+        # Features are a batch of vectors, gathered while a training pass awaits its backward pass.
         has_rows = tensor.is_floating_point() and tensor.dim() > 1 and tensor.shape[-1] > 1
         training = {model for model, forward in self._passes.open.items() if forward.is_training}
         if has_rows and any(

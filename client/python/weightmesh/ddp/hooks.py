@@ -1,8 +1,11 @@
-"""Installs all hooks in a rank. boot/sitecustomize.py calls `install` when the script imports
-PyTorch.
+"""Installs all hooks of `weightmesh run --ddp` in one rank of a training script.
 
-A backend of our own would not do, because PyTorch loads only one that the script names. PyTorch
-also has no official hook for most of what a Rank must know. So its functions are replaced.
+boot/sitecustomize.py calls `install` when the script imports PyTorch. The hooks replace functions
+of PyTorch and of some frameworks, and report the script's calls to one Rank object. Optional
+packages are hooked only if the script imports them.
+
+A torch.distributed backend of our own would not do, because PyTorch loads only one that the script
+names. PyTorch also has no official hook for most of what the Rank must know.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ _RELEASE_MIN = 1, 13
 
 
 def install() -> None:
+    """Installs the hooks, or exits with a message if they do not fit this release of PyTorch."""
     if tuple(map(int, torch.__version__.split(".")[:2])) < _RELEASE_MIN:
         raise internals.unfit("it is too old")
     internals.check(internals.FOR_ALL_SCRIPTS)
@@ -33,7 +37,7 @@ def install() -> None:
 
 
 def _install_all() -> None:
-    """The imports are here because they fail with a release of PyTorch that does not fit."""
+    """Imports the hooks only here, so that `install` can report an import that fails."""
     from . import (
         access_hooks,
         group_hooks,
@@ -65,22 +69,28 @@ def _install_all() -> None:
 
 
 def _hook_torchrun(folder: str, launcher: ModuleType) -> None:
-    """Makes a torchrun within the command hand its ranks over to the agent; see inner_launch.py."""
+    """Makes a torchrun within the command, as of `accelerate launch`, start no ranks itself.
+
+    It sends their command line to the agent, our replacement for torchrun, which listens in
+    `folder`.
+    """
     from .hub import connect_to_hub
     from .inner_launch import hand_over
 
+    # With --nproc-per-node the agent has started the command several times. It needs only the first
+    # copy, and kills the others.
     is_copy = os.environ.get("LOCAL_RANK", "0") != "0"
 
     @around(launcher, "launch_agent")
     def launch_agent(
         inner: object, config: object, entrypoint: object, args: list[object], **unused: object
     ) -> dict[int, object]:
-        while is_copy:  # --nproc-per-node has started it, and the agent keeps only the first
+        while is_copy:
             signal.pause()
         hand_over(connect_to_hub(folder), config, entrypoint, args)
         return {}
 
 
 def _skip_port_check(launch: ModuleType) -> None:
-    """accelerate wants a free port for torchrun's store, but the daemon has taken its place."""
+    """Turns off accelerate's check that torchrun's port is free. Our daemon may listen on it."""
     vars(launch)["is_port_in_use"] = lambda port=None: False

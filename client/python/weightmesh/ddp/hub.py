@@ -1,9 +1,12 @@
-"""Hub: the agent's server for the ranks of its machine.
+"""Hub: the server through which the ranks of one machine reach the other machines.
 
-The daemon sees a machine as one member, so the hub waits until every local rank has sent a request,
-merges them, and forwards the result. Ranks also wait for each other here before they enter a
-collective on NCCL or gloo. Unlike those, the hub can interrupt a waiting rank when another rank
-needs it for an average.
+It runs in the *agent*, the process that replaces torchrun under `weightmesh run --ddp`. The daemon
+sees a machine as one member, so the hub waits until every local rank has sent a request, merges
+them, and forwards the result.
+
+Ranks also wait for each other here before they enter a collective on NCCL or gloo. Unlike those,
+the hub can *interrupt* a waiting rank when another rank needs it for an *average* of the machines'
+weights. `_decide` lists the rules.
 """
 
 from __future__ import annotations
@@ -22,13 +25,14 @@ from .inner_launch import Handover, Workers
 from .plan import Plan
 from .stragglers import Stragglers
 
-FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"
-SIGNAL_MARK = "signal"  # in that folder, once the agent has got a signal
-SAVE_MARK = "save"  # likewise, if the agent ends a healthy script, which must save its model first
+FOLDER_VARIABLE = "WEIGHTMESH_DDP_FOLDER"  # names the folder that the agent shares with its ranks
+# Empty files in that folder, which serve as flags.
+SIGNAL_MARK = "signal"  # the agent has got a signal
+SAVE_MARK = "save"  # the agent is ending a healthy script, which must save its model first
 _SOCKET = "hub"
 # A rank makes these requests without the others.
 _OF_ONE_RANK = Op.BEGIN, Op.PEEK, Op.FINISH
-# If all ranks wait with different requests, the first of these gets an empty reply.
+# A rank can go on without these. To end a deadlock, they get an empty reply in this order.
 _OPTIONAL = Op.AVERAGE, Op.LOCAL_STEP, Op.STEP_BARRIER, Op.LOCAL_BARRIER, Op.BEFORE_ERROR
 
 
@@ -40,8 +44,8 @@ class NodeInfo(NamedTuple):
     nnodes: int
     local_world_size: int
     generation: int  # a random number that identifies this start of the job
-    run_info: bytes  # empty unless the machine is late; see join_state.py
-    collective_count: int  # of the agents, before the script
+    run_info: bytes  # the run's settings if this machine joins a running job; otherwise empty
+    collective_count: int  # the all-gathers that the agents have made before the script started
 
 
 class Restart(Exception):
@@ -84,19 +88,21 @@ class Hub:
             self._listener.bind(address)
         self._listener.listen(node.local_world_size)
         self._connections: dict[int, Connection] = {}
-        self._requests: dict[int, Request] = {}  # that await their replies
-        self._requested_at: dict[int, float] = {}  # has each rank that has ever connected
+        self._requests: dict[int, Request] = {}  # by rank: those that await their replies
+        # The time of each rank's last request. It has every rank that has ever connected.
+        self._requested_at: dict[int, float] = {}
         self._stragglers = Stragglers(node.node_rank * node.local_world_size, say)
         self.last_forwarded: Request | None = None
 
     @property
     def is_used(self) -> bool:
+        """Whether any rank has connected."""
         return bool(self._requested_at)
 
     def serve(self, poll: Poll, ended: set[int]) -> None:
         """Polls once, and replies where it can. `ended` has the ranks that have exited with 0."""
         ready = poll([self._listener, self._daemon.socket, *self._connections.values()])
-        if self._daemon.socket in ready:  # a living daemon sends only replies
+        if self._daemon.socket in ready:  # no reply is due, so the daemon has closed the socket
             self._daemon.connect()
         if self._listener in ready:
             self._accept()
@@ -121,6 +127,11 @@ class Hub:
             connection.close()
 
     def _accept(self) -> None:
+        """Takes a new connection, whose first message is the rank's number.
+
+        A torchrun within the command sends its Workers instead. Handover then makes the agent start
+        them.
+        """
         connection = Connection(self._listener.accept()[0].detach())
         with contextlib.suppress(EOFError, OSError):
             rank = connection.recv()
@@ -135,6 +146,7 @@ class Hub:
             self._connections[rank], self._requested_at[rank] = connection, 0
 
     def _receive(self, rank: int) -> None:
+        """Reads one request, and answers it at once if it does not need all local ranks."""
         try:
             self._requests[rank] = request = self._connections[rank].recv()
         except (EOFError, OSError):
@@ -144,7 +156,7 @@ class Hub:
         self._requested_at[rank] = time.monotonic()
         if request.op in _OF_ONE_RANK:
             self._reply([rank], self._forward(request))
-        elif request.members:
+        elif request.members:  # a barrier of some ranks
             arrived = [k for k, each in self._requests.items() if each.members == request.members]
             if len(arrived) == len(request.members):
                 self._reply(arrived, Reply())
@@ -157,7 +169,8 @@ class Hub:
         self.last_forwarded = request
         reply = self._daemon.request(request)
         is_starting = not (self._daemon.has_begun or self._node.run_info)
-        if is_starting and max(len(reply.present), len(reply.values)) < self._node.nnodes:
+        has_lost_machine = max(len(reply.present), len(reply.values)) < self._node.nnodes
+        if is_starting and has_lost_machine:
             raise Restart  # the job would lack that machine for good
         if not self._has_checked_sizes and any(reply.values.values()):
             self._check_sizes(reply)
@@ -170,6 +183,7 @@ class Hub:
         """
         self._has_checked_sizes, own = True, self._node.local_world_size
         for node_rank, value in reply.values.items():
+            # A machine's value has one string for each of its ranks.
             reader, size = Reader(value), 0
             while reader.tell() < len(value):
                 reader.string()
@@ -187,32 +201,38 @@ class Hub:
                 self._connections[rank].send(reply)
 
     def _requesting(self, op: Op) -> list[int]:
+        """The ranks that wait with this kind of request."""
         return sorted(rank for rank, each in self._requests.items() if each.op == op)
 
     def _expire_requests(self) -> None:
         """Answers the requests that have timed out with an empty reply.
 
-        The other ranks may wait where no hook sees it, perhaps for this rank's file.
+        The other ranks may never come. For example, they may be polling for a file that this rank
+        writes.
         """
         for rank in self._requesting(Op.AVERAGE) + self._requesting(Op.BEFORE_ERROR):
             if time.monotonic() > self._requested_at[rank] + self._requests[rank].timeout_ms / 1e3:
                 self._reply([rank], Reply())
 
     def _decide(self) -> None:
-        """Call it when every living rank waits. At least one of them gets a reply, or it raises
-        Stop.
+        """Answers at least one rank. Call it when every living rank waits.
 
-        A request for an average interrupts all ranks. Otherwise they must all have made the same
-        request.
+        1. If a rank requests an average, all ranks are interrupted for it.
+        2. If the requests differ, or a rank has ended, an optional request gets an empty reply.
+           Without one the script is wrong, and this raises Stop.
+        3. Otherwise the ranks' values are merged. The hub answers a local request itself, and
+           forwards any other to the daemon.
         """
         ranks, averaging = sorted(self._requests), self._requesting(Op.AVERAGE)
         first, all_live = self._requests[ranks[0]], len(ranks) == self._node.local_world_size
         if averaging and all_live:
             self._stragglers.on_average()
-            return self._reply(ranks, Reply(True, self._requests[averaging[0]].key))
+            interrupt = Reply(is_interrupt=True, key=self._requests[averaging[0]].key)
+            return self._reply(ranks, interrupt)
         if not all_live or self._requesting(first.op) != ranks:
-            for some in filter(None, map(self._requesting, _OPTIONAL)):
-                return self._reply(some, Reply())
+            for op in _OPTIONAL:
+                if waiting := self._requesting(op):
+                    return self._reply(waiting, Reply())
             raise Stop(
                 "some ranks of this machine call a collective, and the others have ended or call "
                 "another one. All ranks must make the same calls, as under torchrun"
@@ -220,6 +240,6 @@ class Hub:
         self._stragglers.on_arrivals(self._requested_at, first.op == Op.LOCAL_STEP)
         values = [self._requests[rank].value for rank in ranks]
         value = pack_strings(*values) if any(values) else b""
-        if first.op >= Op.LOCAL_STEP:
+        if first.op >= Op.LOCAL_STEP:  # from this one on, requests stay within the machine
             return self._reply(ranks, Reply(values={self._node.node_rank: value}))
         self._reply(ranks, self._forward(first._replace(value=value)))

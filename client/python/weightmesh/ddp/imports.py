@@ -1,7 +1,8 @@
 """Runs a function right after the script has imported a module, so that the module can be patched.
 
-Importing PyTorch or a framework ourselves would be slow, and too early for a script that sets
-variables first. `boot` loads this file without its package, so it has no relative imports.
+`weightmesh run --ddp` patches PyTorch and some frameworks in this way. Importing them ourselves
+would be slow, and too early for a script that sets environment variables first.
+boot/sitecustomize.py loads this file without its package, so it must have no relative imports.
 """
 
 from __future__ import annotations
@@ -25,9 +26,8 @@ class _Finder:
 
     def __init__(self, name: str, act: Callable[[ModuleType], None]) -> None:
         self._name, self._act = name, act
-        self._is_searching = (
-            False  # Another import hook may ask all finders again, as this one does.
-        )
+        # Prevents a recursion: we ask all finders, and another import hook may do the same.
+        self._is_searching = False
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None

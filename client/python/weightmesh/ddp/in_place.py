@@ -1,7 +1,9 @@
 """InPlaceWrapper: lets the hooks treat `fully_shard` and `replicate` like DistributedDataParallel.
 
-Those two make a module data-parallel in place, without wrapping it. This class offers the few
-attributes of DDP's wrapper that the rest of the package reads.
+The hooks of `weightmesh run --ddp` identify each model by its DDP wrapper. Those two functions make
+a module data-parallel in place, without wrapping it. So this class stands in, with the few
+attributes of DDP's wrapper that the hooks read. It also detects gradient accumulation, so that
+several passes can be counted as one training step.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from .._state.values import local_part
 
 
 class InPlaceWrapper:
-    """`parameters` are those whose gradients PyTorch averages.
+    """Represents `module`. `parameters` are those whose gradients PyTorch averages.
 
     FSDP2 replaces them in the module while they are gathered, so only this list always has the
     shards.
@@ -27,8 +29,9 @@ class InPlaceWrapper:
     def __init__(self, module: torch.nn.Module, parameters: list[torch.Tensor]) -> None:
         self.module, self._parameters = module, parameters
         self.require_backward_grad_sync = True
-        # One gradient and its version counters, as the last backward pass has left them.
-        self._mark: tuple[torch.Tensor, weakref.ref[torch.Tensor], int] | None = None
+        # One parameter, its gradient and that gradient's version, as the last backward pass left
+        # them.
+        self._last_gradient: tuple[torch.Tensor, weakref.ref[torch.Tensor], int] | None = None
 
     def modules(self) -> Iterator[torch.nn.Module]:
         return self.module.modules()
@@ -42,14 +45,19 @@ class InPlaceWrapper:
     def mark_gradients(self) -> None:
         """Remembers one gradient after a backward pass, for `is_accumulating`."""
         found = ((x, x.grad) for x in self._parameters if x.grad is not None)
-        self._mark = next(((x, weakref.ref(grad), _version(grad)) for x, grad in found), None)
+        self._last_gradient = next(
+            ((x, weakref.ref(grad), _version(grad)) for x, grad in found), None
+        )
 
     def is_accumulating(self) -> bool:
-        """Whether the script has neither cleared nor clipped its gradients since they were marked.
-        Such scripts accumulate without no_sync, which would keep unsharded gradients."""
-        if self._mark is None:
+        """Whether the script has neither cleared nor clipped its gradients since `mark_gradients`.
+
+        This is the only sign of accumulation, because scripts avoid no_sync under FSDP2: it would
+        keep unsharded gradients in memory.
+        """
+        if self._last_gradient is None:
             return False
-        parameter, marked, version = self._mark
+        parameter, marked, version = self._last_gradient
         gradient = parameter.grad
         return gradient is not None and gradient is marked() and _version(gradient) == version
 
@@ -58,4 +66,5 @@ Wrapper = Union[DistributedDataParallel, InPlaceWrapper]
 
 
 def _version(gradient: torch.Tensor) -> int:
+    """A number that grows with each in-place change of a DTensor or of its local shard."""
     return int(gradient._version + local_part(gradient)._version)

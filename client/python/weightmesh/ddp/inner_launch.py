@@ -1,7 +1,9 @@
 """Lets a command start its own ranks through torchrun, as `accelerate launch` does.
 
-The agent first runs such a command like any script. Where torchrun would start its workers, a hook
-hands their command line over to the agent, and waits. The command goes on when they have succeeded.
+Under `weightmesh run --ddp` the ranks must be started by the *agent*, our replacement for torchrun.
+The agent first runs such a command like any script. Where the command's torchrun would start its
+workers, a hook calls `hand_over`. That sends their command line and the standard streams to the
+agent, and waits. The command goes on when the ranks have succeeded.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from multiprocessing.connection import Connection
 from typing import Any, Mapping, NamedTuple, Sequence
 
 _STANDARD_STREAMS = [0, 1, 2]
-_LOCAL_RANK_MACRO = "${local_rank}"
+_LOCAL_RANK_MACRO = "${local_rank}"  # torchrun replaces this in the workers' arguments
 
 
 class Workers(NamedTuple):
@@ -23,13 +25,13 @@ class Workers(NamedTuple):
 
     command: Sequence[str]
     environment: Mapping[str, str]
-    size: int
-    folder: str | None = None
-    streams: Sequence[int | None] = (None, None, None)
-    nnodes: range = range(1, 2)  # that the command expects; 1 fits any job
+    size: int  # the number of ranks
+    folder: str | None = None  # the working folder; set only by a torchrun within the command
+    streams: Sequence[int | None] = (None, None, None)  # stdin, stdout, stderr; None: the agent's
+    nnodes: range = range(1, 2)  # the numbers of machines that the command expects; 1 fits any job
 
     def command_of(self, local_rank: int) -> list[str]:
-        if self.folder is None:  # the user's own words, which torchrun has not seen
+        if self.folder is None:  # no torchrun is involved, so there is no macro to replace
             return list(self.command)
         return [word.replace(_LOCAL_RANK_MACRO, str(local_rank)) for word in self.command]
 
@@ -47,6 +49,7 @@ class Handover(Exception):
         self.workers = workers._replace(streams=self._streams)
 
     def close(self, has_succeeded: bool = False) -> None:
+        """Tells the waiting command whether its ranks have succeeded."""
         while self._streams:
             os.close(self._streams.pop())
         with contextlib.suppress(OSError), self._connection:
@@ -58,8 +61,10 @@ def hand_over(
 ) -> None:
     """Runs in the command, in place of torchrun's `launch_agent`, whose arguments it takes.
 
-    It returns when the ranks have succeeded, and exits otherwise.
+    `hub` is the connection to the agent, and `config` is torchrun's LaunchConfig. It returns when
+    the ranks have succeeded, and exits otherwise.
     """
+    # With --run-path torchrun would call runpy in each worker. A new interpreter does the same.
     if getattr(entrypoint, "__name__", "") == "run_script_path":
         entrypoint = sys.executable
     if not isinstance(entrypoint, str):

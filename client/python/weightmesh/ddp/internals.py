@@ -1,7 +1,9 @@
-"""The private names of PyTorch that the hooks use. Any release of PyTorch may change them.
+"""The private names of PyTorch that the hooks of `weightmesh run --ddp` use.
 
-Each group is checked before its first hook is installed. So a script ends at once, with the missing
-name, and only if it needs that group.
+The hooks replace or call these functions, classes and tables, which any release of PyTorch may
+change. So all are listed here, in groups by the feature that needs them. Each group is checked
+before its first hook is installed. A script then ends at once with the missing name, and only if it
+needs that group.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ class Name(NamedTuple):
             return False
 
     def around(self, outer: patching.Function) -> None:
-        """A decorator that replaces the function everywhere; see patching.around."""
+        """A decorator that replaces the function, also in the modules that have imported it.
+
+        `outer` gets the replaced function as its first argument.
+        """
         patching.around(*self._place())(outer)
 
     def set(self, value: object) -> None:
@@ -50,11 +55,13 @@ class Name(NamedTuple):
         setattr(*self._place(), value)
 
     def _place(self) -> tuple[object, str]:
+        """The module or class that has the name, and the name of the attribute."""
         *owners, name = self.path.split(".")
         return functools.reduce(getattr, owners, importlib.import_module(self.module)), name
 
 
 def check(names: tuple[Name, ...], oldest: str = "1.13") -> None:
+    """Exits unless all names exist. `oldest` is the first release of PyTorch that has them."""
     for each in names:
         if not each.exists():
             raise unfit(f"{each.module} has no {each.path}", oldest)
@@ -62,6 +69,7 @@ def check(names: tuple[Name, ...], oldest: str = "1.13") -> None:
 
 _C10D, _DDP = "torch.distributed.distributed_c10d", "torch.nn.parallel.distributed"
 _SCALER = "torch.amp" if hasattr(getattr(torch, "amp", None), "GradScaler") else "torch.cuda.amp"
+# For process groups, DistributedDataParallel, moves of a module, and GradScaler.
 FOR_ALL_SCRIPTS = (
     (WORK := Name("torch", "_C._distributed_c10d.Work")),
     (WORK_FROM_FUTURE := Name("torch", "_C._distributed_c10d._create_work_from_future")),
@@ -87,6 +95,7 @@ REPLICATE_WITH_FSDP = Name("torch.distributed._composable.replicate_with_fsdp", 
 FUNCTIONAL_COLLECTIVES = "torch.distributed._functional_collectives"
 
 _FSDP = "torch.distributed.fsdp._fully_shard._fsdp_"
+# For `fully_shard`.
 FOR_FSDP = (
     (FSDP_INIT := Name(_FSDP + "state", "FSDPState.init")),
     (FSDP_PRE_FORWARD := Name(_FSDP + "state", "FSDPState._pre_forward")),
@@ -98,11 +107,13 @@ FOR_FSDP = (
     SAVE_STATE_DICT,
     LOAD_STATE_DICT,
 )
+# For `replicate`, the version of DDP without a wrapper.
 FOR_REPLICATE = (
     (REPLICATE_INIT := Name(REPLICATE.module, "_ReplicateState.init")),
     (DDP_PRE_FORWARD := Name(_DDP, "DistributedDataParallel._pre_forward")),
     (DDP_POST_FORWARD := Name(_DDP, "DistributedDataParallel._post_forward")),
 )
+# For ZeroRedundancyOptimizer.
 ZERO_BROADCAST = Name(
     "torch.distributed.optim.zero_redundancy_optimizer", "ZeroRedundancyOptimizer._sync_params"
 )

@@ -1,9 +1,12 @@
-"""Serializes what a late machine needs to join a job that transformers or Lightning is training.
+"""Serializes what a *late* machine needs to join a job that transformers or Lightning is training.
 
-It gets the *run info* together with its node rank, before its script starts: the run's settings,
-and the results of the collectives that the others have made during their setup. It gets the
-*position* of the others' loop when it is ready to train. The Mesh brings the weights and the
-optimizers' state.
+Under `weightmesh run --ddp` a machine may start or return while the others train. The Mesh brings
+it the weights and the optimizers' state. Two more messages, both JSON, bring the rest:
+
+- The *run info* comes with the node rank, before the script starts. It has the run's settings, and
+  the recorded results of the collectives that the others have made during their setup.
+- The *position* comes when the machine is ready to train. It is the state of the others' Trainer,
+  such as its step, its scheduler and its callbacks.
 """
 
 from __future__ import annotations
@@ -24,15 +27,17 @@ from .save_record import StartInfo
 
 _From = TypeVar("_From")
 _To = TypeVar("_To")
-# What one all-gather of the daemons takes from a machine, and from all machines.
+# The most that one all-gather of the daemons takes from one machine, and from all together.
 _NODE_BYTES_MAX, _WORLD_BYTES_MAX = 16 << 20, 256 << 20
 
 
 def _convert(
     recording: Mapping[int, list[dict[int, _From]]], convert: Callable[[_From], _To]
 ) -> dict[int, list[dict[int, _To]]]:
-    """Applies `convert` to each recorded value, and restores the keys, which JSON turns into
-    strings."""
+    """Applies `convert` to each recorded value. Keys become integers again after JSON.
+
+    A recording maps the hash of a call to a list of its results, each of them by rank.
+    """
     return {
         int(name): [{int(rank): convert(x) for rank, x in each.items()} for each in results]
         for name, results in recording.items()
@@ -40,19 +45,21 @@ def _convert(
 
 
 def write_run_info(config: RunConfig, recording: Recording, start: StartInfo) -> bytes:
-    """Returns a JSON list.
+    """Returns the run info as a JSON list.
 
-    Its last entry is for the late machine's agent, and the rest for its ranks.
+    The late machine's agent, which starts its ranks, reads the last entry. The ranks read the rest.
     """
     as_text = _convert(recording, lambda value: base64.b64encode(value).decode())
     return json.dumps([FORMAT, config, as_text, {"job": start.job, "start": start.start}]).encode()
 
 
 def read_run_info(data: bytes) -> tuple[RunConfig, Recording]:
+    """The inverse of write_run_info. Ends the script if another release has written the data."""
     version, *parts = json.loads(data)
     if version != FORMAT:
         refuse_other_release()
-    return RunConfig(*parts[0]), _convert(parts[1], base64.b64decode)
+    config, recording_as_text, *_ = parts
+    return RunConfig(*config), _convert(recording_as_text, base64.b64decode)
 
 
 def write_position(agent: AgentClient, loop: Loop) -> bytes:
@@ -61,6 +68,7 @@ def write_position(agent: AgentClient, loop: Loop) -> bytes:
     If the position cannot be sent, it returns the reason instead. That ends only the late machine.
     """
     try:
+        # Functions and classes cannot be sent. Split takes them out, and notes where they were.
         split = Split(loop.position())
         position = encode([split.data, split.notes], "the Trainer's state")
         text = json.dumps([agent.collective_count, agent.run_count, position])
@@ -72,9 +80,9 @@ def write_position(agent: AgentClient, loop: Loop) -> bytes:
 
 
 def read_position(data: bytes, agent: AgentClient, loop: Loop) -> Position:
-    """Returns the position, and makes `agent` count collectives and runs like the other
-    machines."""
+    """Returns the position, and makes `agent` count collectives and runs like the others."""
     if isinstance(found := json.loads(data), str):
         refuse(f"it cannot come back, because {found}", "Resume with all machines")
     agent.collective_count, agent.run_count, position = found
+    # The missing functions and classes are taken from this machine's own Trainer.
     return CodeRestorer(loop.position()).join(*decode(position))

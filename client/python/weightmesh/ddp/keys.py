@@ -1,22 +1,26 @@
-"""Key: the name of one all-gather of the daemons.
+"""Key: identifies one all-gather between the machines of a `weightmesh run --ddp` job.
 
-The daemons serve keys in the order of their sequence numbers, which may have gaps. Each collective
-of the script has a block of numbers, so machines keep counting alike even if one of them has missed
-some pieces or averages. A block holds, in this order:
+The daemons serve all-gathers in the order of their sequence numbers, which may have gaps. There are
+two main uses. A collective of the script sends its data in *pieces*, one all-gather each. An
+*average* of the machines' weights begins with an all-gather called the *vote*, and has later
+*phases*: the levels of a reduction tree, and a comparison of checksums.
+
+Each collective has a block of numbers, so machines keep counting alike even if one of them has
+missed some pieces or averages. A block holds, in this order:
 
 1. the pieces of that collective;
 2. the later phases of the averages that precede the next collective;
-3. the votes before those averages.
+3. the votes of those averages.
 
-Later phases come before votes, so that no new average can interrupt one that has begun. Among
-themselves they ascend, because a lower key interrupts a machine that still awaits a higher one.
+A lower key interrupts a machine that awaits a higher one. So later phases come before votes, and no
+new average can interrupt one that has begun. Among themselves the phases ascend in time.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-# collective::Purpose of proto/collective.h
+# The purposes, as in collective::Purpose. JOIN gives a new machine the others' position.
 AVERAGE, SCRIPT, JOIN = range(3)
 
 _BLOCK = 1 << 16  # sequence numbers end at 2**48, which leaves room for 2**32 collectives
@@ -26,10 +30,7 @@ PIECES_MAX = _BLOCK - PHASES_MAX * ATTEMPTS_MAX
 
 
 class Key(NamedTuple):
-    """A *vote* is the first all-gather of an average, and the checksums are a later *phase* of it.
-
-    `attempt` counts the votes within one step. See averaging.py.
-    """
+    """Keys compare as tuples, which is the order in which the daemons serve them."""
 
     sequence: int = 0
     purpose: int = SCRIPT
@@ -42,6 +43,7 @@ class Key(NamedTuple):
 
     @staticmethod
     def of_vote(next_collective: int, step: int, attempt: int) -> Key:
+        """The key of a vote, at the end of the block before `next_collective`."""
         assert next_collective > 0 and 0 <= attempt < ATTEMPTS_MAX
         return Key(next_collective * _BLOCK - ATTEMPTS_MAX + attempt, AVERAGE, step)
 
@@ -51,6 +53,7 @@ class Key(NamedTuple):
 
     @property
     def attempt(self) -> int:
+        """Of a vote or a later phase: how many votes came before it in the same step."""
         return self.sequence % ATTEMPTS_MAX
 
     def for_checksums(self) -> Key:
@@ -63,6 +66,6 @@ class Key(NamedTuple):
         return vote.is_vote and self in map(vote._phase, range(1, PHASES_MAX))
 
     def _phase(self, number: int) -> Key:
-        """`number` counts backward from the vote."""
+        """The key of a later phase, which lies `number` times ATTEMPTS_MAX before the vote."""
         assert self.is_vote and 0 < number < PHASES_MAX
         return self._replace(sequence=self.sequence - number * ATTEMPTS_MAX)

@@ -1,8 +1,11 @@
-"""Loop: what `--ddp` knows about the loop that trains the model.
+"""Loop: what `weightmesh run --ddp` knows about the loop that trains the model.
 
-A script's own loop reveals nothing. The Trainer of transformers or Lightning tells its step, its
-length and its loss, can write a checkpoint on request, and can be moved to the step of the other
-machines. That lets a late machine join.
+A script's own loop reveals nothing. The Trainer of transformers or Lightning reports its step, its
+length and its loss, and can write a checkpoint on request.
+
+A Trainer can also be moved to another step. That lets a *late* machine join a job that is already
+training: one of the other machines sends its *position*, the state of its Trainer, and the late
+machine goes on from there. The weights and the optimizers' state arrive separately.
 """
 
 from __future__ import annotations
@@ -24,10 +27,14 @@ from ..integrations import _lightning_position as positions
 from ..integrations._saving import replaced, save_with_lightning, save_with_transformers
 from .call_site import CallSite
 
-RESUME_MARKER = "_weightmesh_resume_marker"  # the attribute of a Trainer that resume_hooks.py sets
+# The attribute of a Trainer that holds its ResumeMarker. That keeps a small file, which names the
+# checkpoint from which the next start resumes. resume_hooks.py sets the attribute.
+RESUME_MARKER = "_weightmesh_resume_marker"
+# The usual names under which a LightningModule logs its training loss.
 _TRAINING_LOSS = re.compile(r"(train(ing)?.)?loss(.train)?(_step)?", re.IGNORECASE)
 # A tree of plain values and tensors, whose form each Loop chooses.
 Position = Any
+_Trainer = Any  # of transformers or Lightning; both are optional, so their types are not imported
 
 
 class Loop:
@@ -58,14 +65,20 @@ class Loop:
         raise NotImplementedError
 
     def predict_next_gather(self, site: CallSite) -> bytes:
-        """The value of the gather that follows the one at `site`; empty if it is not known."""
+        """This rank's data for the all-gather after the one at `site`; empty if it is not known.
+
+        Both can then be sent together, which saves a round trip.
+        """
         return b""
 
     def position(self) -> Position:
         """Returns all that a late machine needs besides the weights and the optimizers."""
 
     def join_at_start(self, join: Callable[[], Position]) -> None:
-        """Called before the training. When that begins, the loop goes to position join()."""
+        """On a late machine: arranges that the training begins by calling join().
+
+        join() enters the job and returns the others' position, to which the loop then moves.
+        """
 
 
 def find_loop() -> Loop:
@@ -80,9 +93,8 @@ def find_loop() -> Loop:
     return Loop()
 
 
-def _marked(trainer: Any, is_last: bool) -> ContextManager[None]:
-    """While it is active, a last checkpoint is noted as the one from which the next start
-    resumes."""
+def _noting_for_resume(trainer: _Trainer, is_last: bool) -> ContextManager[None]:
+    """A context in which a saved checkpoint becomes the one to resume from, if it `is_last`."""
     marker = getattr(trainer, RESUME_MARKER, None)
     return replaced(marker, is_active=is_last) if marker else contextlib.nullcontext()
 
@@ -97,10 +109,13 @@ def _set_rates(optimizers: list[Optimizer], rates: list[Any]) -> None:
 
 
 class _Transformers(Loop):
-    is_framework = True
-    _SUMS = "_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step"
+    """The loop of transformers.Trainer."""
 
-    def __init__(self, trainer: Any) -> None:
+    is_framework = True
+    # The Trainer's private attributes from which it computes the mean losses that it logs.
+    _LOSS_COUNTERS = "_globalstep_last_logged", "_total_loss_scalar", "_initial_global_step"
+
+    def __init__(self, trainer: _Trainer) -> None:
         self._trainer = trainer
         self.is_joinable = hasattr(trainer, "_run_epoch")  # from 5.3 on
 
@@ -117,22 +132,23 @@ class _Transformers(Loop):
 
     def save(self, ranks: Ranks, is_last: bool) -> str:
         trainer = self._trainer
-        saves_here = trainer.args.save_on_each_node or (
-            ranks.rank == 0 and not trainer.args.should_save
-        )
+        # Usually only global rank 0 saves. If that is lost, the lowest present rank must.
+        stands_in = ranks.rank == 0 and not trainer.args.should_save
+        saves_here = trainer.args.save_on_each_node or stands_in
         settings = replaced(trainer.args, save_only_model=False, save_on_each_node=saves_here)
-        with settings, _marked(trainer, is_last):
+        with settings, _noting_for_resume(trainer, is_last):
             return save_with_transformers(
                 trainer, ranks, lambda: trainer._save_checkpoint(trainer.model, None)
             )
 
     def predict_next_gather(self, site: CallSite) -> bytes:
-        """For each line of its log, the Trainer gathers the loss, and then its operations."""
+        """For each line of its log, the Trainer gathers the loss, and then its count of FLOPs."""
         own = [name for file, _, name in site.frames if file.endswith("transformers/trainer.py")]
         is_loss = own[:1] == ["_maybe_log_save_evaluate"] and "nested_gather" in str(site.functions)
         return struct.pack("f", self._trainer.current_flos) if is_loss else b""
 
     def _stateful(self) -> list[Any]:
+        """The callbacks that have a state of their own, such as that of early stopping."""
         kind = sys.modules["transformers.trainer_callback"].ExportableState
         return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, kind)]
 
@@ -140,7 +156,7 @@ class _Transformers(Loop):
         trainer = self._trainer
         return {
             "state": {k: x for k, x in vars(trainer.state).items() if "process_zero" not in k},
-            "sums": {k: getattr(trainer, k) for k in self._SUMS if hasattr(trainer, k)},
+            "sums": {k: getattr(trainer, k) for k in self._LOSS_COUNTERS if hasattr(trainer, k)},
             "loss": float(trainer._tr_loss),
             "scheduler": trainer.lr_scheduler.state_dict(),
             "rates": _rates([trainer.optimizer]),
@@ -161,7 +177,11 @@ class _Transformers(Loop):
             vars(callback).update(attributes)
 
     def join_at_start(self, join: Callable[[], Position]) -> None:
-        """The Trainer skips epochs and batches as if it resumed, so it reads torchrun's samples."""
+        """Replaces the Trainer's `_run_epoch` until it reaches the others' epoch.
+
+        The Trainer skips epochs and batches as if it resumed, so this rank reads the same samples
+        as it would under torchrun.
+        """
         trainer, run_epoch, has_joined = self._trainer, self._trainer._run_epoch, False
 
         def skip_to_others(*, epoch: int, **given: Any) -> None:
@@ -172,10 +192,10 @@ class _Transformers(Loop):
             epochs, steps = divmod(self.step(), given["num_update_steps_per_epoch"])
             if epoch < epochs:
                 return
-            del trainer._run_epoch
+            del trainer._run_epoch  # later epochs use the Trainer's own method again
             trainer.args.ignore_data_skip = False
             given.update(
-                resume_from_checkpoint=os.devnull,  # it has no state of random numbers
+                resume_from_checkpoint=os.devnull,  # a path that has no random state to load
                 epochs_trained=epoch,
                 steps_trained_in_current_epoch=steps * trainer.args.gradient_accumulation_steps,
             )
@@ -185,9 +205,11 @@ class _Transformers(Loop):
 
 
 class _Lightning(Loop):
+    """The loop of Lightning's Trainer."""
+
     is_framework = is_joinable = True
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: _Trainer) -> None:
         self._trainer = trainer
 
     def step(self) -> int:
@@ -198,7 +220,7 @@ class _Lightning(Loop):
         return int(last) if math.isfinite(last) else 0
 
     def logged_loss(self) -> float | None:
-        """The public `callback_metrics` would compute the metrics anew, perhaps in a collective."""
+        """Reads the private metrics. The public ones are computed anew, perhaps by a collective."""
         if self.step() % (self._trainer.log_every_n_steps or 1):
             return None
         metrics = getattr(self._trainer._logger_connector, "_callback_metrics", {})
@@ -209,11 +231,12 @@ class _Lightning(Loop):
         trainer = self._trainer
         folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
         path = os.path.join(folder, "last.ckpt")
-        with _marked(trainer, is_last):
+        with _noting_for_resume(trainer, is_last):
             save_with_lightning(trainer, ranks, path)
         return path
 
     def _parts(self) -> dict[Any, Any]:
+        """The callbacks by their keys, and the learning rate schedulers by their numbers."""
         schedulers = enumerate(each.scheduler for each in self._trainer.lr_scheduler_configs)
         return {**{each.state_key: each for each in self._trainer.callbacks}, **dict(schedulers)}
 
@@ -225,6 +248,7 @@ class _Lightning(Loop):
         trainer, strategy = self._trainer, self._trainer.strategy
 
         def move(*arguments: Any) -> None:
+            """Runs once, in place of the strategy's hook before the first batch."""
             del strategy.on_train_batch_start
             position, states, rates = join()
             positions.move(trainer, positions.Position(*position), is_before_batch=True)

@@ -1,7 +1,11 @@
-"""MachineShards: shows the Mesh the local shards of a model's DTensors, in any layout within a
-machine.
+"""MachineShards: presents this rank's shards of an FSDP2 model to the Mesh, which syncs them.
 
-Each local rank syncs its own shards with the same local rank of the other machines.
+Under `weightmesh run --ddp` each machine holds a whole model, sharded among its own ranks in any
+layout. Each local rank syncs its shards with the same local rank of the other machines.
+
+Several local ranks may hold the same part of a tensor, as under tensor parallelism. If each synced
+it, their copies would drift apart. So one of these *holders* is the part's *owner*. It syncs the
+part, and then passes it on to the others.
 """
 
 from __future__ import annotations
@@ -27,9 +31,13 @@ def _coordinates(value: Any) -> tuple[int, ...]:
 
 
 class MachineShards(ShardWeights):
-    """Several ranks may hold the same part of a tensor, as under tensor parallelism. One of them
-    owns it, syncs it, and passes it to the others. Synced twice, the copies would drift apart."""
+    """The weights of one rank of `group`, which has this machine's ranks.
 
+    `local` names the tensors that are not synced. The base class calls `_select` to learn which
+    tensors to sync, and `pass_on` after each sync.
+    """
+
+    # These come from the untyped base classes.
     shard: Any
     _reshard: Callable[[], None]
     _has_changed: Callable[[], bool]
@@ -42,7 +50,8 @@ class MachineShards(ShardWeights):
         self.shard, self.shards = self._machine.rank, self._machine.count
         self._layout: list[dict[str, tuple[int, ...]]] = []  # the coordinates, by rank and name
         self._reshard()
-        ModuleWeights.__init__(self, module, False, None, local)
+        # Skip the constructor of ShardWeights, which accepts only one DeviceMesh of one dimension.
+        ModuleWeights.__init__(self, module, frozen=False, master_weights=None, local=local)
         self.ranks = self._machine
 
     def is_gathered(self) -> bool:
@@ -54,15 +63,13 @@ class MachineShards(ShardWeights):
         return self._has_changed()
 
     def _select(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Returns the tensors that this rank owns.
-
-        The ownership of shared parts goes round in turn.
-        """
+        """Returns the tensors that this rank owns. The owners of shared parts rotate by tensor."""
         own = {name: _coordinates(x) for name, x in tensors.items() if local_part(x).numel()}
         self._layout = self._layout or self._machine.on_all(lambda: own)
         self._shared: list[tuple[torch.Tensor, int, list[int]]] = []  # with owner and holders
         owned: dict[str, torch.Tensor] = {}
         for number, (name, value) in enumerate(tensors.items()):
+            # The two defaults differ, so a rank without elements of this tensor finds no holders.
             holders = [
                 k for k, each in enumerate(self._layout) if each.get(name, 0) == own.get(name)
             ]
@@ -75,11 +82,13 @@ class MachineShards(ShardWeights):
     def pass_on(self) -> None:
         """Sends each shared part from its owner to its other holders. All local ranks call it."""
         for value, owner, holders in self._shared:
+            # The optimizer's float32 master copy, if there is one, is sent too.
             for each in (value, *self._masters([value])):
                 if each is not None:
                     self._send(local_part(each).data, owner, holders)
 
     def _send(self, data: torch.Tensor, owner: int, holders: list[int]) -> None:
+        """Copies `data` from the local rank `owner` to the other `holders`."""
         group, dense = self._machine.gloo if data.is_cpu else self._group, data.contiguous()
         if len(holders) == self.shards:
             dist.broadcast(dense, group=group, group_src=owner)

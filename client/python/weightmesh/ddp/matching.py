@@ -1,8 +1,13 @@
-"""Decides whether the calls that the ranks have made are one collective.
+"""Decides whether the calls that the ranks have made are parts of one collective.
 
 Under torchrun all ranks have the same gradients, so a script that branches on them takes the same
-branch everywhere. Here one machine may skip a batch alone, and its next collective then meets an
-unrelated one. All ranks see the same headers, so they all reach the same verdict.
+branch everywhere. Under `weightmesh run --ddp` gradients differ between machines. One machine may
+then skip a batch alone, and its next collective meets an unrelated one. That must be an error and
+not a wrong result.
+
+So each rank sends a Header with its data. All ranks see the same headers, so they all reach the
+same verdict. A *site* is the place in the script from which a rank calls, and a *step* is a
+backward pass in which DDP has averaged gradients.
 """
 
 from __future__ import annotations
@@ -11,41 +16,44 @@ import struct
 from typing import Mapping, NamedTuple
 
 FORMAT = 2  # the first byte of a header; it is 0 or 1 in release 0.6
-_NUMBERS = struct.Struct("<BQQIf????Q")
+_NUMBERS = struct.Struct("<BQQIf????Q")  # FORMAT, and the fields of Header from `size` on
 
 
 class Header(NamedTuple):
     """What a rank says about its call, before the first piece of its data."""
 
     call: str  # such as "all_reduce with SUM of 3 values (torch.float32)"
-    line: str  # for messages
+    line: str  # the script's file and line, for messages
     size: int = 0  # of the data, in bytes
     step: int = 0
-    site: int = 0  # CallSite.id
-    waited_seconds: float = 0  # at this line so far
+    site: int = 0  # a hash of the call stack
+    waited_seconds: float = 0  # how long this rank has waited at this line so far
     is_common_site: bool = False  # in an earlier collective, all ranks have called from this site
     has_updated: bool = False  # an optimizer has stepped since the last backward pass
     may_be_uneven: bool = False  # the script has used Join, so ranks may differ in their steps
-    is_late: bool = False  # AgentClient.is_late
-    previous_step: int = 0  # of the collective before
+    is_late: bool = False  # its machine has joined after the training began
+    previous_step: int = 0  # the step of the previous collective
 
     def encode(self) -> bytes:
         texts = f"{self.call}\0{self.line}\0".encode(errors="replace")
-        return _NUMBERS.pack(FORMAT, *self[2:]) + texts
+        _call, _line, *numbers = self
+        return _NUMBERS.pack(FORMAT, *numbers) + texts
 
     @staticmethod
     def decode(value: bytes) -> tuple[Header, bytes]:
-        """Also returns the data behind the header."""
+        """Returns the header, and the data that follows it."""
         call, line, data = value[_NUMBERS.size :].split(b"\0", 2)
-        return Header(call.decode(), line.decode(), *_NUMBERS.unpack_from(value)[1:]), data
+        _format, *numbers = _NUMBERS.unpack_from(value)
+        return Header(call.decode(), line.decode(), *numbers), data
 
 
 def _have_uneven_inputs(first: Header, second: Header) -> bool:
     """Whether two ranks at different steps may still be making the same call.
 
-    With Join they are. Without it torchrun would hang, but release 0.6 has run such scripts, so a
-    small difference at one line is tolerated. A rank that has missed a periodic call instead
-    reaches that line after twice the steps, or more.
+    They may if the script uses PyTorch's Join for uneven inputs. Without Join torchrun would hang,
+    but such scripts ran under release 0.6, so a small difference at one line is tolerated. A rank
+    that has missed a periodic call is not: it has made at least twice the steps since the previous
+    one.
     """
     if first.may_be_uneven or second.may_be_uneven:
         return True
@@ -64,15 +72,19 @@ def belong_together(first: Header, second: Header) -> bool:
     # Ranks may use different lines, as in `if rank == 0: broadcast(x) else: broadcast(y)`.
     if first.site == second.site or first.call == "barrier":
         return True
-    common_sites = first.is_common_site + second.is_common_site
-    if first.has_updated != second.has_updated:  # one has skipped the rest of its step
-        return common_sites == 0 and not first.call.startswith("all_")
-    return common_sites < 2
+    if first.has_updated != second.has_updated:
+        # One rank has probably skipped the rest of its step. Only collectives with a root, at two
+        # lines that the ranks have never shared, get the benefit of the doubt.
+        has_common_site = first.is_common_site or second.is_common_site
+        return not has_common_site and not first.call.startswith("all_")
+    # If all ranks have used each of the two lines together before, these are two collectives.
+    return not (first.is_common_site and second.is_common_site)
 
 
 def find_mismatch(headers: Mapping[int, Header]) -> str:
     """Takes headers by rank. Returns the error message, or "" if all belong together."""
-    kinds: dict[Header, int] = {}  # the lowest rank of each, so that few pairs are left
+    # Each distinct header with its lowest rank. Most are equal, so few pairs are compared.
+    kinds: dict[Header, int] = {}
     for rank, header in headers.items():
         kinds.setdefault(header._replace(size=0, waited_seconds=0), rank)
     for first in kinds:

@@ -1,8 +1,12 @@
-"""Replaces methods of DistributedDataParallel and autograd under `--ddp`.
+"""Replaces methods of DistributedDataParallel (DDP) and autograd under `weightmesh run --ddp`.
 
-DDP gets the process group of its own machine, so that no gradient crosses the slow link. Its
-forward and backward passes are reported to the Rank, which finds the training steps in them. In
-each hook, `inner` is the function that it replaces.
+DDP gets the process group of its own machine, so that no gradient crosses the slow link. The
+machines sync their weights in the background instead. For that, the forward and backward passes are
+reported to the Rank, the object with this process's state, which finds the training steps in them.
+
+In each hook, `inner` is the function that it replaces, and `given` has its arguments by name. The
+names in `internals` stand for private functions of PyTorch. `untraced` hides a function from
+torch.compile, and `refuse` ends the script with an explanation.
 """
 
 from __future__ import annotations
@@ -25,7 +29,8 @@ from .patching import Function, around, by_name, supported, untraced
 from .rank import Rank
 from .replica import Replica
 
-# Under `replicate`, an argument of DDP with the script's module, and an attribute with its wrapper.
+# PyTorch's `replicate` makes a hidden DDP object. Under this name its constructor gets the script's
+# module, and the object then keeps the InPlaceWrapper that represents that module.
 _IN_PLACE = "_weightmesh_in_place"
 
 
@@ -37,12 +42,14 @@ def install(rank: Rank) -> None:
 
     @around(Mesh, "__init__")
     def make_mesh(inner: Function, mesh: Mesh, /, *arguments: object, **named: object) -> None:
+        """Refuses any Mesh but our own Replica, because two would sync the same weights."""
         if not isinstance(mesh, Replica):
             refuse("it makes a Mesh of its own, or has a MeshCallback", "Omit --ddp")
         inner(mesh, *arguments, **named)
 
     @around(Join, "__enter__")
     def enter_join(inner: Function, join: Join) -> None:
+        """Ranks that run out of inputs early are supported only with one rank on each machine."""
         if join._enable and rank.agent.local_world_size > 1:
             refuse(
                 "it uses Join for uneven inputs", "Give each machine's ranks equally many batches"
@@ -59,7 +66,9 @@ def install(rank: Rank) -> None:
 
 def _hook_wrapping(rank: Rank) -> None:
     """Gives DDP the machine's group, after copying rank 0's initial weights to all machines."""
-    default_group = internals.DEFAULT_GROUP_OF_DDP.get()  # it raises if there is none
+    default_group = internals.DEFAULT_GROUP_OF_DDP.get()
+    # DDP's default becomes the machine's group. The original still runs, for its error if the
+    # script has not called init_process_group.
     internals.DEFAULT_GROUP_OF_DDP.set(lambda: default_group() and rank.machine_group)
 
     def copies_buffers(given: dict[str, Any]) -> bool:
@@ -75,13 +84,14 @@ def _hook_wrapping(rank: Rank) -> None:
     def wrap(
         inner: Function, wrapper: DistributedDataParallel, /, *arguments: object, **named: object
     ) -> None:
-        default_group()
+        default_group()  # raises without init_process_group
         module = named.pop(_IN_PLACE, None)
         given = by_name(inner, (wrapper, *arguments), named)
         group, mesh = given.pop("process_group", None), given.pop("device_mesh", None)
         if (mesh or group or default_group()).size() != rank.agent.world_size:
             refuse("it gives DistributedDataParallel only some ranks", "Give it the whole world")
-        if not any(map(torch.nn.parameter.is_lazy, given["module"].parameters())):  # DDP refuses
+        is_lazy = any(map(torch.nn.parameter.is_lazy, given["module"].parameters()))
+        if not is_lazy:  # otherwise DDP raises its own error below
             rank.copy_module(given["module"], copies_buffers(given))
         inner(**given)
         if isinstance(module, torch.nn.Module):
@@ -94,15 +104,18 @@ def _hook_wrapping(rank: Rank) -> None:
     def register_comm_hook(
         inner: Function, wrapper: DistributedDataParallel, state: object, hook: Function
     ) -> None:
+        """Makes a communication hook use the machine's group in place of one across machines."""
         is_built_in = getattr(hook, "__module__", "").startswith("torch.")
+        # PyTorch's own hooks take a group as their state, and None for the default group.
         if spans_machines(state) and (state is not None or is_built_in):
-            given = hook  # a group in the state could not be pickled with the model
+            # The group is bound here, because as the state it could not be pickled with the model.
+            given = hook
             hook = functools.wraps(given)(lambda _, bucket: given(rank.machine_group, bucket))
         elif hasattr(state, "process_group") and spans_machines(state.process_group):
             state.process_group = rank.machine_group
         inner(wrapper, state, hook)
 
-    # Lightning broadcasts the whole model before it tests.
+    # Lightning broadcasts the whole model with this function before it tests.
     @internals.SYNC_MODULE_STATES.around
     def sync_states(inner: Function, *arguments: object, **named: object) -> None:
         given = by_name(inner, arguments, named)
@@ -113,8 +126,10 @@ def _hook_wrapping(rank: Rank) -> None:
 
 
 def _hook_replicate(rank: Rank) -> None:
-    """Hooks `replicate`, which makes its DDP wrapper at the first pass and never calls its
-    `forward`."""
+    """Hooks PyTorch's `replicate`, the version of DDP without a visible wrapper.
+
+    It makes a hidden DDP object at the first pass, and never calls that object's `forward`.
+    """
 
     @functools.lru_cache(None)
     def install_once() -> None:
@@ -146,14 +161,19 @@ def _hook_replicate(rank: Rank) -> None:
         return inner(ddp, *arguments, **named)
 
     def post_forward(inner: Function, ddp: object, output: object) -> object:
-        after_forward(ddp, output := inner(ddp, output))
+        output = inner(ddp, output)
+        after_forward(ddp, output)
         return output
 
 
 def _hook_sync_batch_norm(rank: Rank) -> None:
+    """Keeps the collectives of SyncBatchNorm within the machine, so that no layer waits for the
+    link.
+    """
+
     @untraced
     def forward_within_machine(inner: Function, layer: Any, batch: torch.Tensor) -> object:
-        """The layer keeps its own group, because ours could not be copied or pickled with it."""
+        """Swaps the group only for this call, because a layer with ours could not be copied."""
         if not spans_machines(layer.process_group):
             return inner(layer, batch)
         if rank.agent.nnodes > 1:
@@ -172,25 +192,33 @@ def _hook_sync_batch_norm(rank: Rank) -> None:
 
 
 def _hook_passes(rank: Rank) -> None:
+    """Reports forward and backward passes. A forward pass is *open* until its backward pass."""
     passes = rank.passes
 
     @untraced
     def before_forward(wrapper: DistributedDataParallel) -> bool:
-        """DDP broadcasts buffers in the first pass after a step. If this rank makes the pass alone,
-        the others would never receive them. Returns whether the broadcast is put off."""
-        if wrapper not in rank.models or rank.before_forward(wrapper):
+        """Reports the pass, and returns whether DDP's broadcast of buffers is postponed.
+
+        DDP broadcasts buffers in the first pass after a step. If this rank makes that pass alone,
+        as for an evaluation, the other ranks would never take part.
+        """
+        if wrapper not in rank.models:
             return False
-        is_due, wrapper.require_forward_param_sync = wrapper.require_forward_param_sync, False
+        is_on_all_ranks = rank.before_forward(wrapper)
+        if is_on_all_ranks:
+            return False
+        is_due = wrapper.require_forward_param_sync
+        wrapper.require_forward_param_sync = False
         return is_due
 
     @untraced
-    def after_forward(wrapper: DistributedDataParallel, output: object, is_put_off: bool) -> None:
-        wrapper.require_forward_param_sync |= is_put_off
+    def after_forward(wrapper: DistributedDataParallel, output: object, is_postponed: bool) -> None:
+        wrapper.require_forward_param_sync |= is_postponed
         rank.after_forward(wrapper, output)
 
     @untraced
     def before_backward() -> set[int] | None:
-        """Returns the models that may average gradients, or None if the pass is of no interest."""
+        """Returns the ids of the models that may average gradients. None: ignore this pass."""
         if passes.is_in_backward or not (passes.open or rank.models.is_sharded):
             return None
         for wrapper in rank.models.in_place():
@@ -198,7 +226,7 @@ def _hook_passes(rank: Rank) -> None:
                 passes.on_cleared_gradients(id(wrapper))
         syncing = {model for model, each in passes.open.items() if each.syncs_gradients}
         if syncing or (passes.open and rank.models.is_sharded):
-            rank.wait_for_local_ranks()
+            rank.wait_for_local_ranks()  # the backward pass is going to use a collective
         passes.is_in_backward = True
         return syncing
 
@@ -207,6 +235,7 @@ def _hook_passes(rank: Rank) -> None:
         passes.is_in_backward = False
         for wrapper in rank.models.in_place():
             wrapper.mark_gradients()
+        # Models with hooks on their outputs have reported their backward pass themselves.
         for model in passes.open.keys() - passes.hooked:
             passes.on_backward(model)
         rank.after_backward(syncing.difference(passes.open))
@@ -215,9 +244,9 @@ def _hook_passes(rank: Rank) -> None:
     def forward(
         inner: Function, wrapper: DistributedDataParallel, /, *arguments: object, **named: object
     ) -> object:
-        is_put_off = before_forward(wrapper)
+        is_postponed = before_forward(wrapper)
         output = inner(wrapper, *arguments, **named)
-        after_forward(wrapper, output, is_put_off)
+        after_forward(wrapper, output, is_postponed)
         return output
 
     @around(torch.autograd, "backward")

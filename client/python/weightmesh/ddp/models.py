@@ -1,7 +1,11 @@
 """Models: the modules that a script has made data-parallel, and their optimizers.
 
-A *wrapper* is a DistributedDataParallel object, or an InPlaceWrapper under FSDP2. A script may have
-several, as a GAN does, and they are all synced together as one model.
+Under `weightmesh run --ddp` the hooks in PyTorch register them here as the script creates them. The
+rest of the package asks this registry which tensors to sync between machines.
+
+A *wrapper* is a DistributedDataParallel (DDP) object, or an InPlaceWrapper, which stands in for one
+under FSDP2. A script may have several, as a GAN does. They are all synced together as one model, by
+one Mesh. A *run* is the time during which that Mesh lives.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from .._state.encoding import is_plain_tensor
 from .._state.values import local_part
 from .in_place import InPlaceWrapper, Wrapper
 
-# The Mesh averages the statistics of normalization layers, and copies their count.
+# The buffers of normalization layers. The Mesh syncs these itself, unlike other buffers.
 _STATISTICS = "running_mean", "running_var", "num_batches_tracked"
 
 
@@ -32,6 +36,7 @@ def ignored_names(module: torch.nn.Module) -> Container[str]:
 
 
 def _buffers_of(wrapper: Wrapper, are_broadcast: bool) -> dict[str, torch.Tensor]:
+    """The buffers that DDP broadcasts from rank 0, or else the others. Statistics are left out."""
     ignored = ignored_names(wrapper.module)
     return {
         name: buffer
@@ -42,7 +47,7 @@ def _buffers_of(wrapper: Wrapper, are_broadcast: bool) -> dict[str, torch.Tensor
 
 
 class Models:
-    """It holds only weak references, so the script can free a model.
+    """The registry. It holds only weak references, so the script can free a model.
 
     All lists have the same order on all ranks.
     """
@@ -51,8 +56,9 @@ class Models:
         # Each wrapper, with the ids of the parameters whose gradients it averages.
         self._wrappers: list[tuple[weakref.ref[Wrapper], set[int]]] = []
         self._optimizers: list[weakref.ref[Optimizer]] = []
-        self.optimizer_count = 0  # that the script has ever made
-        self.optimizer_shards: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # within ZeRO
+        self.optimizer_count = 0  # of all optimizers that the script has ever made
+        # The inner optimizers of ZeroRedundancyOptimizer, each of which has one shard.
+        self.optimizer_shards: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self.has_fsdp = False  # the script has called fully_shard
         self.is_sharded = False  # the present run trains DTensors
         self.module_ids: set[int] = set()  # of all wrappers and submodules in training
@@ -79,14 +85,19 @@ class Models:
         return [each for each in self.wrappers() if isinstance(each, InPlaceWrapper)]
 
     def forget_in_place(self) -> None:
-        """Call it when the process groups are destroyed, because DTensors are useless without
-        them."""
-        self._wrappers = [x for x in self._wrappers if not isinstance(x[0](), InPlaceWrapper)]
+        """Drops the InPlaceWrappers. Call it when the process groups of their DTensors are
+        destroyed.
+        """
+        self._wrappers = [
+            (reference, trained)
+            for reference, trained in self._wrappers
+            if not isinstance(reference(), InPlaceWrapper)
+        ]
 
     def are_joinable(self) -> bool:
-        """Whether a late machine can join.
+        """Whether a machine can join while the others are training.
 
-        It gets the optimizer state of one rank, which ZeRO and FSDP2 do not have whole.
+        It would get the optimizer state of one rank, which is incomplete under ZeRO and FSDP2.
         """
         return not (self.optimizer_shards or self.in_place())
 
@@ -94,7 +105,7 @@ class Models:
         return [wrapper for each, _ in self._wrappers if (wrapper := each()) is not None]
 
     def begin_run(self) -> list[torch.nn.Module]:
-        """Returns the modules that are trained from now on."""
+        """Forgets the freed wrappers, and returns the distinct modules that the run trains."""
         if len(self._wrappers) > 1:
             gc.collect()  # otherwise the ranks may free an old model at different times
         self._wrappers = [each for each in self._wrappers if each[0]() is not None]
@@ -110,7 +121,7 @@ class Models:
         return [x for each in self.wrappers() for x in each.parameters() if id(x) in ids]
 
     def broadcast_buffers(self, only: Container[int] | None = None) -> dict[str, torch.Tensor]:
-        """The buffers that DDP takes from rank 0. `only` has ids of wrappers."""
+        """Returns the buffers that DDP takes from rank 0. `only` has the ids of the wrappers."""
         return {
             f"{k}.{name}": buffer.detach()
             for k, wrapper in enumerate(self.wrappers())
@@ -145,6 +156,7 @@ class Models:
         return [optimizer for each in self._optimizers if (optimizer := each()) is not None]
 
     def optimizers(self) -> list[Optimizer]:
+        """The optimizers that update some parameter of the wrappers."""
         return list(filter(self.is_trained_by, self.all_optimizers()))
 
     @contextlib.contextmanager
@@ -169,10 +181,12 @@ def wrapped_modules(wrapper: Wrapper) -> list[torch.nn.Module]:
 
 
 def share_memory(tensors: Iterable[torch.Tensor], others: Iterable[torch.Tensor]) -> bool:
+    """Whether any of `tensors` has the same storage as any of `others`."""
     return not _storages(tensors).isdisjoint(_storages(others))
 
 
 def _storages(tensors: Iterable[torch.Tensor]) -> set[int]:
+    """The start address of each tensor's storage. A DTensor counts with its local shard."""
     plain = (
         x for x in map(local_part, tensors) if type(x) is torch.nn.Parameter or is_plain_tensor(x)
     )

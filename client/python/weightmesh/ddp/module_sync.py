@@ -1,7 +1,12 @@
 """Compares, copies and averages tensors across machines, without going through the Mesh.
 
-The Mesh only handles the live weights of a run. These functions serve the initial weights, buffers,
-and weights that a script has swapped in, such as an EMA.
+Under `weightmesh run --ddp` the Mesh syncs only the weights that are being trained. These functions
+serve the initial weights, buffers, and weights that a script has swapped in, such as an EMA.
+
+The data moves in *transfers* of the C library. In a transfer, the machine with the highest priority
+sends those of its tensors that differ to all other participants. Only local rank 0 takes part, or
+each local rank with its own shards if the model `is_sharded`. A `key` is equal on all machines, and
+identifies the operation.
 """
 
 from __future__ import annotations
@@ -24,13 +29,14 @@ from .daemon_client import Op
 from .keys import Key
 
 NamedTensors = Mapping[str, torch.Tensor]
+# For each floating-point type, the integer type of the same size.
 _AS_INTEGERS = {
     torch.float64: torch.int64,
     torch.float32: torch.int32,
     torch.bfloat16: torch.int16,
     torch.float16: torch.int16,
 }
-_FLOAT64_ELEMENTS_MAX = 128
+_FLOAT64_ELEMENTS_MAX = 128  # limits the sample, which is sent to all ranks
 _FLOAT64_TOLERANCE = 1e-6  # some rounding errors of float32, relative to the largest element
 
 
@@ -61,8 +67,12 @@ class Fingerprint(NamedTuple):
 
 
 def parameter_checksum(parameters: Iterable[torch.Tensor]) -> int:
-    """Sums the bits of each parameter on its own device, so that the model does not cross the bus.
-    Sums of integers are equal on any device. A few single elements reveal a permutation."""
+    """A checksum that is computed on each parameter's device, so that no model is copied to the
+    host.
+
+    It sums the bits as integers, which gives the same result on any device. A sum would miss a
+    permutation, so a few single elements are included.
+    """
     parts = map(local_part, parameters)
     bits = [x.detach().view(_AS_INTEGERS[x.dtype]) for x in parts if x.dtype in _AS_INTEGERS]
     sums = [int(each.sum(dtype=each.dtype)) for each in bits]
@@ -78,13 +88,13 @@ def buffer_checksum(buffers: NamedTensors) -> str | None:
 def copy_across_nodes(
     tensors: NamedTensors, agent: AgentClient, nnodes: int, key: Key, is_sharded: bool = False
 ) -> None:
-    """Gives local rank 0 the values of the lowest machine. Equal ones are not sent.
+    """Gives `tensors` the values of the lowest machine.
 
     `nnodes` machines call it with one `key`. It raises TransferError if one of them dies.
-    If the model `is_sharded`, each local rank does so with its own shards, here and below.
     """
     if nnodes > 1 and (agent.local_rank == 0 or is_sharded):
-        assign(tensors, _transfer(tensors, agent, [*key], nnodes, agent.nnodes - agent.node_rank))
+        priority = agent.nnodes - agent.node_rank
+        assign(tensors, _transfer(tensors, agent, [*key], nnodes, priority))
 
 
 def average_across_nodes(
@@ -104,8 +114,11 @@ def average_across_nodes(
     for level in range((len(nodes) - 1).bit_length()):
         stride, outcome = 1 << level, b"done"
         try:
-            if sums and own % stride == 0 and (sender := own | stride) < len(nodes):
+            # At this level, machine `own + stride` sends its sum to machine `own`.
+            sender = own | stride
+            if sums and own % stride == 0 and sender < len(nodes):
                 received = _transfer(sums, agent, [*key, sender], 2, priority=1 + own)
+                # A tensor that has not arrived is equal on both machines.
                 for name, each in sums.items():
                     each += received.pop(name, each)
         except TransferError:
@@ -125,24 +138,27 @@ def average_across_nodes(
 def _transfer(
     tensors: NamedTensors, agent: AgentClient, name: list[int], nnodes: int, priority: int
 ) -> dict[str, torch.Tensor]:
-    """Returns the tensors of the machine with the highest priority, where they may differ."""
-    packed, number = (
-        Packed(tensors),
-        agent.generation + zlib.crc32(repr(name).encode(), agent.local_rank),
-    )
+    """Returns those tensors of the machine with the highest priority that may differ from ours.
+
+    All `nnodes` participants give the same `name`.
+    """
+    packed = Packed(tensors)
+    # Each start of the job, each operation and each local rank gets a transfer of its own.
+    transfer_id = agent.generation + zlib.crc32(repr(name).encode(), agent.local_rank)
     with Waiting() as waiting:
-        transfer = Transfer(meeting=number, replicas=nnodes, rank=priority)
+        transfer = Transfer(meeting=transfer_id, replicas=nnodes, rank=priority)
         transfer.run(make_options(find_names({}), _library.HOST, waiting), packed.parts())
     return packed.received()
 
 
 def assign(tensors: NamedTensors, values: Mapping[str, torch.Tensor | None]) -> None:
-    """Copies `values` into `tensors` through `.data`, because a backward pass may still need
-    them."""
+    """Copies `values` into `tensors`. It writes through `.data`, so an open backward pass still
+    works.
+    """
     for name, own in tensors.items():
         value = values.get(name)
         if value is None or (value.shape, value.dtype) != (own.shape, own.dtype):
-            continue  # a cache that has grown with one rank's inputs
+            continue  # not sent, or a cache whose size depends on the rank's inputs
         if not torch.equal(own.cpu(), value.cpu()):  # an expanded buffer cannot be written
             with torch.inference_mode(own.is_inference()):
                 own.data.copy_(value)

@@ -1,8 +1,11 @@
 """The collectives of Python objects, for process groups that span machines.
 
-PyTorch's own versions first exchange the sizes and then the data, and a machine might die in
-between. These need only one collective. Each function gets the arguments of its namesake in
-torch.distributed by name, in `given`. All ranks are counted within the group.
+Under `weightmesh run --ddp` these replace their namesakes in torch.distributed. PyTorch's versions
+first exchange the sizes and then the data, and a machine might die in between. Ours need only one
+collective of bytes, which `collectives` provides.
+
+Each function gets the arguments of the original call by name, in `given`, and writes its result
+into the list among them. `rank` and all other ranks are counted within the group.
 """
 
 from __future__ import annotations
@@ -20,7 +23,8 @@ from .collectives import Buffer, Collectives, select_nothing
 def _dump(value: object, given: dict[str, Any]) -> bytes:
     if not given.get("weights_only"):
         return pickle.dumps(value)
-    torch.save(value, file := io.BytesIO())
+    file = io.BytesIO()
+    torch.save(value, file)
     return file.getvalue()
 
 
@@ -31,13 +35,13 @@ def _load(data: Buffer, given: dict[str, Any]) -> Any:
 
 
 def _load_all(values: list[Buffer], outputs: list[object], given: dict[str, Any]) -> None:
-    """Frees the bytes of each object before it loads the next."""
+    """Unpickles `values` into `outputs`. It empties `values` as it goes, to save memory."""
     for k in range(len(values)):
         outputs[k] = _load(values.pop(0), given)
 
 
 def _root(name: str, given: dict[str, Any]) -> int:
-    """The rank in the argument `src` or `dst`, under either of its names."""
+    """The source or destination rank. For `name` "src", PyTorch takes `src` or `group_src`."""
     return given.get(name) or given.get(f"group_{name}") or 0
 
 
@@ -58,14 +62,16 @@ def broadcast_object_list(
     collectives: Collectives | Axis, rank: int, given: dict[str, Any]
 ) -> None:
     objects, source = given["object_list"], _root("src", given)
-    own: list[bytes] = []
+    sent: list[bytes] = []  # stays empty unless this rank is the one that sends
 
     def read() -> bytes:
-        own.append(_dump(list(objects), given))
-        return own[0]
+        sent.append(_dump(list(objects), given))
+        return sent[0]
 
     data = collectives.broadcast("broadcast_object_list", read, source)
-    for k, value in enumerate(() if own == [data] else _load(data, given)):
+    if sent == [data]:  # the sender keeps its own objects
+        return
+    for k, value in enumerate(_load(data, given)):
         objects[k] = value
 
 

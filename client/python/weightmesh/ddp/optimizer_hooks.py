@@ -1,8 +1,9 @@
-"""Replaces methods of optimizers and of GradScaler, to tell the Rank where each update begins and
-ends.
+"""Replaces methods of optimizers and of GradScaler, to report where each update begins and ends.
 
-Background syncs may change the weights only between two complete updates. The GradScaler hooks also
-make all machines skip an update together, as they would under DDP.
+Under `weightmesh run --ddp` background syncs with other machines change the weights, which is safe
+only between two complete updates. The Rank, the object with this process's state, schedules them
+from these reports. The GradScaler hooks also make all machines skip an update together, as they
+would under DDP. In each hook, `inner` is the function that it replaces.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ def _hook_optimizers(rank: Rank) -> None:
     module = importlib.import_module("torch.optim.optimizer")
     before_update, after_update = untraced(rank.before_update), untraced(rank.after_update)
 
+    # The inner optimizer of ZeRO is ignored, because the outer one reports the same update.
     def before_step(optimizer: Optimizer, *unused: object) -> None:
         if not is_compiling() and optimizer not in rank.models.optimizer_shards:
             before_update(optimizer)
@@ -41,6 +43,7 @@ def _hook_optimizers(rank: Rank) -> None:
     hooked: set[type] = set()
 
     def hook_class(kind: type) -> None:
+        """Wraps `step` of one optimizer class, for PyTorch without global optimizer hooks."""
         hooked.add(kind)
 
         @around(kind, "step")
@@ -59,6 +62,8 @@ def _hook_optimizers(rank: Rank) -> None:
 
     @around(Optimizer, "__init__")
     def make(inner: Function, optimizer: Optimizer, /, *rest: object, **named: object) -> None:
+        # This method is the sign of a sharded optimizer. Only PyTorch's own can be kept in a
+        # machine.
         consolidate = getattr(type(optimizer), "consolidate_state_dict", None)
         if consolidate is not None and not consolidate.__module__.startswith("torch."):
             refuse(
@@ -76,18 +81,24 @@ def _hook_grad_scaler(rank: Rank) -> None:
 
     @untraced
     def share_overflow(optimizer: Optimizer, flags: dict[torch.device, torch.Tensor]) -> None:
-        """Under DDP an overflow reaches the gradients of all ranks, and scripts rely on that to
-        count their updates. transformers and Lightning do not, so they are spared the wait."""
+        """If any machine's gradients have overflowed, makes this rank skip its update, too.
+
+        `flags` are GradScaler's "found inf" tensors. Under DDP an overflow reaches all ranks, and
+        scripts rely on that to count their updates. transformers and Lightning do not, so they are
+        spared this collective.
+        """
         if rank.run is None or rank.agent.nnodes == 1 or rank.loop.is_framework:
             return
         if not rank.is_in_script() or not rank.models.is_trained_by(optimizer):
             return
         if rank.passes.is_in_join or guards.is_capturing():  # other machines may not get here
             return
-        own = any(each.item() for each in flags.values())
+        has_overflow = any(each.item() for each in flags.values())
         with rank.collective(rank.agent.world_size) as collectives:
-            if own == any(collectives.gather_from_nodes(OVERFLOW_CHECK, own).values()):
+            by_node = collectives.gather_from_nodes(OVERFLOW_CHECK, has_overflow)
+            if has_overflow == any(by_node.values()):
                 return
+            # Only another machine has overflowed. Scripts may test the flags or the gradients.
             for flag in flags.values():
                 flag.fill_(1)
             for parameter in parameters_of(optimizer):
@@ -105,7 +116,8 @@ def _hook_grad_scaler(rank: Rank) -> None:
     def unscale(
         inner: Function, scaler: object, optimizer: Optimizer, *rest: object, **named: object
     ) -> object:
-        share_overflow(optimizer, flags := inner(scaler, optimizer, *rest, **named))
+        flags = inner(scaler, optimizer, *rest, **named)
+        share_overflow(optimizer, flags)
         return flags
 
     @around(scaler_class, "step")

@@ -1,9 +1,13 @@
-"""Passes: finds the steps in a script's forward and backward passes.
+"""Passes: finds the training steps in a script's forward and backward passes.
 
-A step ends with a backward pass in which DDP averages gradients, so all ranks count alike. Calls of
-optimizers cannot count, because a script may skip them on one machine. In a GAN, one model's
-backward pass comes while the other's graph is open, and both belong to one step. Under FSDP2 a
-step also takes in all further passes that accumulate into its gradients.
+Under `weightmesh run --ddp` the script is unchanged and does not announce its steps. But all ranks
+must count them alike, to sync their weights and to match their collectives. The hooks in PyTorch
+report each pass here, and these rules apply:
+
+- A step ends with a backward pass in which DDP averages gradients. Optimizer calls cannot count,
+  because a script may skip them on one machine.
+- In a GAN, one model's backward pass comes while the other's graph is open. Both are in one step.
+- Under FSDP2 a step also includes all further passes that accumulate into its gradients.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ import torch
 
 # A graph that is still open after so many backward passes of other models was abandoned.
 _BACKWARDS_OF_STEP_MAX = 8
-_TIMED_STEPS = 9  # their median ignores evaluations and the starts of epochs
+_TIMED_STEPS = 9  # the step time is the median of this many, which ignores evaluations and pauses
 
 
 class Forward(NamedTuple):
@@ -31,26 +35,28 @@ class Forward(NamedTuple):
 class Passes:
     """Counts one rank's steps, and knows in which part of a step the script is.
 
-    A `model` is the id of a Wrapper. A forward pass is *open* until its backward pass.
+    A `model` is the id of a DDP wrapper. A forward pass is *open* until its backward pass.
     """
 
     def __init__(self) -> None:
-        self.step = 0
-        self.starts = 0  # of steps, also of those without a backward pass
+        self.step = 0  # the completed steps
+        self.starts = 0  # the steps that have begun, also those that never got a backward pass
         self.collective_step = 0  # the step of the last collective across machines
-        self.step_seconds = 0.0
+        self.step_seconds = 0.0  # the usual time of a step, without this package's own work
         self.is_in_backward = False
         self.is_internal = False  # see `internal`
         self.is_uninterruptible = False  # see `uninterruptible`
         self.awaits_update = False  # no optimizer has stepped since the last backward pass
-        self.is_in_join = False
+        self.is_in_join = False  # the script is within PyTorch's Join, for uneven inputs
         self.may_be_uneven = False  # the script has used Join since the last collective
         self.open: dict[int, Forward] = {}
         # With several models, hooks on their outputs show which of them a backward pass reaches.
         self.hooked: set[int] = set()
-        self.accumulating: set[int] = set()  # their open pass would otherwise have begun a step
-        self._trained_modes: dict[int, set[bool]] = {}  # of the passes that had a backward pass
-        self._backwards = 0  # that have synced gradients in this step
+        # The models whose open pass has not begun a step only because it accumulates gradients.
+        self.accumulating: set[int] = set()
+        # By model: the values of `module.training` in the passes that got a backward pass.
+        self._trained_modes: dict[int, set[bool]] = {}
+        self._backwards = 0  # the backward passes that have averaged gradients in this step
         self._has_step_ended = True
         self._internal_seconds = 0.0
         self._timed_from: float | None = None
@@ -59,7 +65,8 @@ class Passes:
     @contextlib.contextmanager
     def internal(self) -> Iterator[None]:
         """Surrounds this package's own work: no hook acts, and the time is not the script's."""
-        began, was_internal, self.is_internal = time.monotonic(), self.is_internal, True
+        began = time.monotonic()
+        was_internal, self.is_internal = self.is_internal, True
         try:
             with torch.inference_mode(False), torch.no_grad():
                 yield
@@ -70,7 +77,7 @@ class Passes:
 
     @contextlib.contextmanager
     def uninterruptible(self) -> Iterator[None]:
-        """Surrounds collectives of PyTorch within the machine, between which no average fits."""
+        """Surrounds collectives within the machine, during which no weights may change."""
         before, self.is_uninterruptible = self.is_uninterruptible, True
         try:
             yield
@@ -80,7 +87,8 @@ class Passes:
     def is_evaluation(self, model: int, is_training: bool) -> bool:
         """Whether a forward pass with gradients is an evaluation.
 
-        Eval mode alone does not show that, because some scripts train in it to avoid dropout.
+        Eval mode alone does not show that, because some scripts train in it to avoid dropout. So
+        the model must also have been trained only in training mode so far.
         """
         return not is_training and self._trained_modes.get(model) == {True}
 
@@ -109,16 +117,17 @@ class Passes:
         self._timed_from = now
 
     def on_cleared_gradients(self, model: int) -> None:
-        """Call it before a backward pass if the gradients were cleared, so that it counts as a new
-        step.
+        """Notes that the script has cleared its gradients, so the next backward pass is a new step.
 
-        A machine that has skipped an update may clear them only after the forward pass.
+        The forward pass had looked like accumulation, because a machine that has skipped an update
+        may clear its gradients only after that pass.
         """
         if model in self.accumulating:
             self.accumulating.clear()
             self._backwards = 0
 
     def on_backward(self, model: int) -> None:
+        """Closes the model's open pass. The first one that averages gradients counts the step."""
         self.accumulating.discard(model)
         modes = self._trained_modes.setdefault(model, set())
         if (forward := self.open.pop(model, None)) is None:
@@ -126,11 +135,12 @@ class Passes:
         modes.add(forward.is_training)
         self.awaits_update = True
         if forward.syncs_gradients:
-            self.step += not self._backwards
+            if not self._backwards:
+                self.step += 1
             self._backwards += 1
             self._has_step_ended = True
 
     def on_collective(self, highest_step: int) -> None:
-        """Ranks that had fewer batches count like the others from now on."""
+        """After a collective across machines, ranks with fewer batches adopt the highest step."""
         self.step = self.collective_step = max(self.step, highest_step)
         self.may_be_uneven = self.is_in_join

@@ -1,4 +1,8 @@
-"""Replaces functions of PyTorch, and keeps torch.compile out of the replacements."""
+"""The tools with which the hooks of `weightmesh run --ddp` replace functions of PyTorch.
+
+`around` wraps a function, and `untraced` keeps torch.compile out of our code. `by_name` and
+`supported` let one hook work with the signatures of many releases of PyTorch.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +18,28 @@ Function = Callable[..., Any]
 Named = Mapping[str, object]
 
 _signature = functools.lru_cache(None)(inspect.signature)
-is_compiling: Callable[[], bool] = getattr(
-    getattr(torch, "compiler", None), "is_compiling", None
-) or getattr(getattr(torch, "_utils", None), "is_compiling", bool)
+# Whether torch.compile is tracing. Its home differs between releases, and the oldest have none:
+# there `bool` stands in, which returns False.
+_public_is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None)
+_older_is_compiling = getattr(getattr(torch, "_utils", None), "is_compiling", bool)
+is_compiling: Callable[[], bool] = _public_is_compiling or _older_is_compiling
 
 
 def untraced(function: Function) -> Function:
     """Returns a wrapper that torch.compile runs as plain Python, with all that it calls."""
     disable: Callable[[Function], Function] = getattr(torch, "_disable_dynamo", lambda same: same)
-    return disable(lambda *arguments: function(*arguments))  # it takes no bound method
+    return disable(lambda *arguments: function(*arguments))  # `disable` takes no bound method
 
 
 def around(owner: object, name: str) -> Callable[[Function], None]:
-    """A decorator that replaces a function of a module or class. The new function gets the
-    replaced one as its first argument."""
+    """A decorator that replaces the function `name` of a module or class.
+
+    The decorated function gets the replaced one as its first argument:
+
+        @around(torch, "save")
+        def save(inner, *arguments, **named):
+            return inner(*arguments, **named)
+    """
 
     def replace(outer: Function) -> None:
         inner = getattr(owner, name)
@@ -37,7 +49,7 @@ def around(owner: object, name: str) -> Callable[[Function], None]:
             return outer(inner, *arguments, **named)
 
         setattr(owner, name, wrapper)
-        if isinstance(owner, types.ModuleType):  # other modules have imported it by its name
+        if isinstance(owner, types.ModuleType):  # also patch each `from owner import name`
             for module in list(sys.modules.values()):
                 if type(module) is types.ModuleType and vars(module).get(name) is inner:
                     setattr(module, name, wrapper)
@@ -51,7 +63,6 @@ def by_name(function: Function, arguments: tuple[object, ...], named: Named) -> 
 
 
 def supported(function: Function, **named: object) -> dict[str, Any]:
-    """Returns those arguments that are not None, and that `function` has in this release of
-    PyTorch."""
+    """Returns those arguments that are not None, and that `function` accepts."""
     known = _signature(function).parameters
     return {name: value for name, value in named.items() if value is not None and name in known}

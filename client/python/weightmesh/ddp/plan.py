@@ -1,5 +1,9 @@
-"""The command-line options of `weightmesh run --ddp`, and the Plan that carries them to the
-agent."""
+"""The command-line options of `weightmesh run --ddp`, which runs a torchrun script unchanged.
+
+The launcher adds them to its parser with `add_options`, and checks them with `read_plan`. The
+resulting Plan goes, as JSON, to the *agent*: the process that replaces torchrun on this machine and
+starts the script's ranks. This module must not import PyTorch, which the launcher does without.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +15,18 @@ import sys
 from pathlib import Path
 from typing import Callable, NamedTuple, Sequence
 
-MACHINES_MAX = 1024
-_RANKS_MAX = 256
-_BY_DEVICES = "auto", "gpu", "cpu"
+MACHINES_MAX = 1024  # the daemons' limit
+_RANKS_MAX = 256  # on one machine
+_BY_DEVICES = "auto", "gpu", "cpu"  # torchrun's words for one rank on each device
+# A script that contains one of these was probably written for torchrun.
 _DDP_WORDS = re.compile(rb"DistributedDataParallel|init_process_group|Accelerator\(|Trainer\(")
 _OTHER_FLAGS = "torchrun's other flags work too, such as --master-addr and --rdzv-endpoint."
 FLAG_ADVICE = "A torchrun script runs unchanged with `weightmesh run --ddp`"
 
 
 class Plan(NamedTuple):
+    """The user's options for --ddp."""
+
     nproc_per_node: str  # a number, one of _BY_DEVICES, or empty for the first machine's
     node_rank: int | None  # None takes any free one
     steps: int  # of the run; 0: unknown
@@ -31,14 +38,20 @@ class Plan(NamedTuple):
 
     def options(self) -> list[str]:
         """Returns the options for the line that the launcher prints for the other machines."""
-        words = ["--ddp", *["--nproc-per-node", self.nproc_per_node] * bool(self.nproc_per_node)]
-        words += ["--steps", str(self.steps)] * bool(self.steps)
-        return words + ["--exact-collectives"] * self.is_exact
+        words = ["--ddp"]
+        if self.nproc_per_node:
+            words += ["--nproc-per-node", self.nproc_per_node]
+        if self.steps:
+            words += ["--steps", str(self.steps)]
+        if self.is_exact:
+            words.append("--exact-collectives")
+        return words
 
 
 def add_options(
     run: argparse.ArgumentParser, number_up_to: Callable[[int, int], Callable[[str], int]]
 ) -> None:
+    """Adds the options. number_up_to(most, least) makes the parser of a number in that range."""
     add = run.add_argument_group("torchrun scripts", _OTHER_FLAGS).add_argument
     add("--ddp", action="store_true", help="run a DistributedDataParallel script unchanged")
     add(
@@ -91,9 +104,9 @@ def read_plan(options: argparse.Namespace) -> Plan | None:
 
 
 def looks_like_ddp(command: Sequence[str]) -> bool:
-    """Guesses from a script's text whether it was written for torchrun.
+    """Guesses whether a script was written for torchrun and does not use weightmesh itself.
 
-    It may still make a Mesh in another file.
+    The launcher then suggests --ddp. It is only a guess, because another file may make the Mesh.
     """
     for word in command:
         with contextlib.suppress(OSError):

@@ -1,9 +1,17 @@
-"""Rank: the state of one process of a script under `--ddp`.
+"""Rank: the state of one process of an unchanged torchrun script under `weightmesh run --ddp`.
 
-All hooks report to this one object: new models, forward and backward passes, updates, collectives
-and reads of the weights. At the first training step it starts a *run*, in which the machines sync
-their weights through a Mesh. The run ends with an average when the script ends, destroys its
-process group, or wraps another model.
+DDP averages gradients only within each machine, and the machines sync their weights in the
+background, through a Mesh. Hooks in PyTorch report the script's models, passes, updates,
+collectives and reads of its weights to this one object. It goes through these stages:
+
+1. init_process_group connects it to the *agent*, which replaces torchrun on this machine.
+2. The first training step starts a *run*, the lifetime of one Mesh. A *late* machine, which starts
+   while the others train, joins their run instead.
+3. Before an evaluation or a save, an *average* gives all machines the same weights.
+4. The run ends with an average when the script ends, destroys its process group, or wraps another
+   model. Before an error, the Rescue writes the model to a file.
+
+A run's *course* is the state of its sync schedule, which is recorded with each checkpoint.
 """
 
 from __future__ import annotations
@@ -44,7 +52,8 @@ from .start import ResumePoint, Starter
 from .training_run import TrainingRun
 from .world_ranks import WorldRanks
 
-_UNSAVED_STEPS_MAX = 3  # a refusal this early leaves no file, which could pass for a trained model
+# If the script is refused within this many steps, no model is saved: it could pass for trained.
+_UNSAVED_STEPS_MAX = 3
 
 
 class Rank:
@@ -100,13 +109,16 @@ class Rank:
         return self.is_own_thread() and not is_busy
 
     def _on_idle(self) -> None:
+        """Runs during a long wait. The machine that we wait for may need our model first."""
         if self.run is not None:
             with self.passes.internal():
                 self.run.replica.serve_joiners()
 
     def _on_interrupt(self, key: keys.Key) -> None:
-        """Takes part in an all-gather that another rank has begun: a vote, or a late machine's
-        join."""
+        """Takes part in an all-gather that another rank has begun while this one was waiting.
+
+        It is either the vote that begins an average, or a late machine's request for our position.
+        """
         with self.passes.internal():
             if self.run is not None and key.is_vote:
                 return self.run.averager.on_interrupt(key)
@@ -212,26 +224,28 @@ class Rank:
         if passes.is_internal or passes.is_in_backward or not torch.distributed.is_initialized():
             return True
         guards.check_not_capturing()
-        is_common = not passes.is_evaluation(id(wrapper), is_training)
-        if not is_common:
+        is_on_all_ranks = not passes.is_evaluation(id(wrapper), is_training)
+        if not is_on_all_ranks:
             self.on_access(Access.EVALUATION)
         elif passes.begins_step(id(wrapper)) and self._is_accumulating(wrapper):
             passes.accumulating.add(id(wrapper))
         elif passes.begins_step(id(wrapper)):
             with self.passes.internal():
-                is_common = (self.run or self._found_run()).on_step_start()
-            if is_common:
+                is_on_all_ranks = (self.run or self._start_run()).on_step_start()
+            if is_on_all_ranks:
                 passes.on_step_start()
         elif wrapper.will_sync_module_buffers():
             self.wait_for_local_ranks()
         passes.open[id(wrapper)] = Forward(wrapper.require_backward_grad_sync, is_training)
-        return is_common
+        return is_on_all_ranks
 
     def _is_accumulating(self, wrapper: Wrapper) -> bool:
+        """Whether this pass of an FSDP2 model only adds to the gradients of the present step."""
         is_in_step = self.run is not None and self.passes.awaits_update
         return is_in_step and isinstance(wrapper, InPlaceWrapper) and wrapper.is_accumulating()
 
     def after_forward(self, wrapper: Wrapper | None, output: object) -> None:
+        """With several models, hooks the outputs, to see which model a backward pass reaches."""
         passes, model = self.passes, id(wrapper)
 
         def on_gradient(gradient: object) -> None:
@@ -278,14 +292,14 @@ class Rank:
         self, config: RunConfig, start_step: int | None, course: Course | None = None
     ) -> Replica:
         def is_awaited() -> bool:
+            """Whether another machine is waiting for this one to average."""
             return self.agent.send(self.agent.make_request(Op.PEEK)).is_interrupt
 
         group = self.mesh_group or self.machine_group
         return Replica(self.models, config, group, start_step, is_awaited, course)
 
-    def _found_run(self) -> TrainingRun:
-        """Starts a run together with all present machines, at the step from which the script
-        resumes."""
+    def _start_run(self) -> TrainingRun:
+        """Starts a run with all present machines, at the step from which the script resumes."""
         agent, loop = self.agent, self.loop
         if agent.is_joining:
             refuse("it trains in another loop than the other machines", "Give all the same script")
@@ -298,10 +312,12 @@ class Rank:
         step, may_restart = point.loop_step, int(os.environ["TORCHELASTIC_MAX_RESTARTS"]) > 0
         if is_first and not loop.is_framework:
             step = agent.saved_step = self.world().on_first(lambda: self._resumed_step(point))
+            # We have restarted a script that cannot resume. Further restarts would not help.
             if self.files.info.expected_step and not step:
                 self.world().on_first(self.files.keep_unread_checkpoint)
                 may_restart = False
-            length += step if 0 < length <= step else 0  # --steps counts only the rest
+            if 0 < length <= step:  # --steps must mean the steps that remain
+                length += step
         course = self.world().on_first(
             lambda: self.files.resumed_course if step and is_first else None
         )
@@ -334,7 +350,7 @@ class Rank:
         """
         is_resumed = point.has_optimizer_state or self.files.info.restart_count > 0
         counted = 0 if self.agent.plan.steps else point.optimizer_step
-        return (self.files.resumed_step or counted) * is_resumed
+        return (self.files.resumed_step or counted) if is_resumed else 0
 
     def _join_run(self) -> Position:
         """Lets a late machine enter the others' run. Returns the position of their loop."""
@@ -363,7 +379,7 @@ class Rank:
         return self.run
 
     def _course(self) -> Course:
-        """A script may save after its run has ended, or on another thread."""
+        """The run's course, or the last one if the script saves later or on another thread."""
         if self.run is not None and self.is_own_thread():
             self._last_course = self.run.replica.course()
         return self._last_course
@@ -378,6 +394,7 @@ class Rank:
     # --- the end of a run ---
 
     def _has_failed(self) -> bool:
+        """Whether the script is ending with an error, after which no average is attempted."""
         error = sys.exc_info()[1] or getattr(sys, "last_value", None)
         is_error = bool(error.code) if isinstance(error, SystemExit) else error is not None
         return is_error or Refusal.has_happened or self.agent.is_waiting
@@ -412,7 +429,7 @@ class Rank:
 
     def _leave_run(self) -> None:
         if self.run is not None:
-            self._course()
+            self._course()  # keeps it for a save after the run
             self.run.ending.close()
             self.run.replica.leave()
         self.run = None
@@ -425,7 +442,8 @@ class Rank:
         if self._thread[0] != os.getpid():
             return
         self.files.flush()
-        self.connect()
+        self.connect()  # makes this thread the rank's own
+
         try:
             self.end_run()
             self.reports.on_exit()

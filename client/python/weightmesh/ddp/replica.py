@@ -1,7 +1,14 @@
-"""Replica: the Mesh that syncs one machine's models under `--ddp`.
+"""Replica: the Mesh that syncs one machine's models under `weightmesh run --ddp`.
 
-It differs from a plain Mesh in that the script counts the steps and sets the learning rates. So the
-Mesh is advanced to the script's step at each sync point, and must leave the rates alone.
+A Mesh keeps a *global model* that all machines share, and syncs the local weights with it in the
+background. Usually the script calls Mesh.step. An unchanged torchrun script does not, so this
+subclass differs in three ways:
+
+- The hooks count the script's steps, and `advance_to` makes the Mesh catch up with that count.
+- The script alone sets the learning rates, so they are restored after each call of the Mesh.
+- It offers the other modules of `ddp` what they need from the Mesh's private parts.
+
+A *late* machine joins while the others train. The *course* is the state of the sync schedule.
 """
 
 from __future__ import annotations
@@ -31,25 +38,27 @@ from .reports import log
 from .save_record import Course
 
 T = TypeVar("T")
-# A run of unknown length is told if it has synced each weight less often than the first number,
-# unless its local steps are as few as the second.
+# At its end, a run of unknown length gets a warning if it has synced each weight fewer than
+# _SYNCS_MIN times, unless it has synced at least every _FEW_LOCAL_STEPS steps.
 _SYNCS_MIN, _FEW_LOCAL_STEPS = 8, 10
-_GPU_COPIES_VARIABLE = "WEIGHTMESH_GPU_COPIES"
-_NO_STOP = 2**46
-_FOUNDING_TIMEOUT_MS = 60_000  # all machines have just met in a collective
+_GPU_COPIES_VARIABLE = "WEIGHTMESH_GPU_COPIES"  # 1: the library's copies may use GPU memory
+_NO_STOP = 2**46  # a step that no run reaches, within the library's limit of 2**47
+# The wait for the other machines at the start. It is short, as all have just met in a collective.
+_FOUNDING_TIMEOUT_MS = 60_000
 
 
 class RunConfig(NamedTuple):
-    """Equal on all machines."""
+    """The settings of a run, which are equal on all machines."""
 
     run_id: str
-    founders: int  # the machines that start the run
-    step_offset: int  # the step of the Mesh, minus Passes.step
+    founders: int  # the number of machines that start the run
+    step_offset: int  # the step of the Mesh, minus the steps that this process has counted
     length: int  # the run's last step; 0 if it is unknown
     is_joinable: bool  # a late machine can join, because its loop can be moved to the others' step
 
 
 def _concerns_script(record: logging.LogRecord) -> bool:
+    """A log filter that drops advice on how to call the Mesh, which this script never does."""
     return not is_about_mesh_calls(record)
 
 
@@ -77,13 +86,14 @@ class Replica(Mesh):
         self._resumed_course = resumed_course and {**resumed_course, "step": start_step}
         logging.getLogger("weightmesh").addFilter(_concerns_script)
         self.config, self._is_awaited = config, is_awaited
-        self._lags_round = False
+        self._lags_round = False  # the other machines' weights were at our step or beyond
         modules = models.begin_run()
         self.model: torch.nn.Module = unwrap(modules if len(modules) > 1 else modules[0], True)
         self.is_sharded = models.is_sharded
         for part in sharded_parts(self.model):
             part.reshard()
         self._optimizers = models.optimizers() if config.is_joinable else []
+        # Tensors that DDP does not sync, each with a copy of this rank's own values.
         local = {
             id(each): (each, each.to("cpu", copy=True)) for each in models.rank_local_tensors()
         }
@@ -109,6 +119,7 @@ class Replica(Mesh):
         self._training.run_steps = config.length
 
     def _read_weights(self, *arguments: Any) -> ModuleWeights:
+        """Overrides Mesh: wraps the model for the library. Unlike Mesh, it takes any DeviceMesh."""
         model, frozen, group, masters, local, _ = arguments
         if self.is_sharded:
             weights: ModuleWeights = MachineShards(model, local, group)
@@ -121,6 +132,7 @@ class Replica(Mesh):
         return weights
 
     def _start(self, *arguments: object) -> None:
+        """Overrides Mesh: starts the run with the course of the script's resumed checkpoint."""
         self._record = cast(Any, self._resumed_course)
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
@@ -129,12 +141,16 @@ class Replica(Mesh):
         return dict(self._training.course.record())
 
     def advance_to(self, step: int) -> None:
-        """Runs the background syncs up to this Passes.step. An average or a rejoin may have moved
-        the step of the Mesh to either side of it."""
+        """Calls Mesh.step until the Mesh has reached `step`, as this process counts it.
+
+        An average or a rejoin may have moved the Mesh to either side of that step.
+        """
         target, course = self.config.step_offset + step, self._training.course
-        if (count := target - self.steps) <= 0:
+        count = target - self.steps
+        if count <= 0:
             return
-        seconds = course.lap() / count  # the library paces its traffic by the time of a step
+        # The library paces its traffic by the time of a step, so spread the time over all steps.
+        seconds = course.lap() / count
         self._waiting.ends_wait = lambda: self.status != "alone" and self._is_awaited()
         try:
             with self._keeping_rates():
@@ -143,25 +159,32 @@ class Replica(Mesh):
                         course.add_to_lap(seconds)
                         self.step()
         finally:
-            self._waiting.ends_wait = bool
+            self._waiting.ends_wait = bool  # the default, which always returns False
 
     def _count_step(self, loss: object) -> Any:
-        """After a pause a replica jumps to the others' round. Its step must follow, or it would
-        wait for their later steps in each round, and they for it in each collective. The library
-        moves the step only in a loop with a stop."""
+        """Overrides Mesh: counts one step, and lets the step catch up after a pause.
+
+        After a pause the library jumps to the other machines' present sync round. The step must
+        follow. Otherwise this machine would wait for their later steps in each round, while they
+        wait for it in each collective. The library moves the step only within a loop that has a
+        last step, so one is set for this call.
+        """
         if self._lags_round:
             self._loops.stop = self.config.length if self.config.length > self.steps else _NO_STOP
         try:
             result = super()._count_step(loss)  # type: ignore[no-untyped-call,unused-ignore]
         finally:
             self._loops.stop = None
-        if result.heard:
+        if result.heard:  # the highest step among the weights that this sync has received
             self._lags_round = result.heard >= self._training.course.step
         return result
 
     def average(self) -> None:
-        """The caller compares checksums. The result of `consensus` would not do, because it is also
-        False when fewer than half of the machines are left."""
+        """Replaces the weights by the average of all machines. The caller must verify the result.
+
+        It does so by checksums. The result of `consensus` would not do, because it is also False
+        when fewer than half of the machines are left.
+        """
         # Without this, a machine that has not trained since the last average would take the call
         # for a repetition, and return before the others have come.
         self._weights.note_loaded([])
@@ -195,6 +218,7 @@ class Replica(Mesh):
         if not parameters or self._weights.holders.rank > 0 or not self.fits_model():
             return
         wanted = set(map(id, parameters))
+        # A stretch says where one tensor lies in the flat global model.
         for stretch in (each for each in self._weights.stretches() if id(each.value) in wanted):
             value = GlobalCopy([stretch], self._replica.read_global)(stretch.value)
             if value is not None:
@@ -203,10 +227,10 @@ class Replica(Mesh):
     def broadcast_within_machine(self, tensors: list[torch.Tensor]) -> None:
         """Gives all local ranks the values of the rank that syncs them. All local ranks call it."""
         if isinstance(self._weights, MachineShards):
-            self._weights.ranks.on_all(bool)
+            self._weights.ranks.on_all(bool)  # a barrier
             self._weights.pass_on()
         elif isinstance(ranks := self._weights.holders, ProcessGroupRanks):
-            ranks.on_all(bool)  # they wait for local rank 0 on gloo, because NCCL would time out
+            ranks.on_all(bool)  # a barrier on gloo, because a long wait in NCCL would time out
             ranks.broadcast([each.data for each in tensors])
 
     def from_first_rank(self, value: T) -> T:
@@ -223,11 +247,13 @@ class Replica(Mesh):
             self._replica.serve()
 
     def report_wait(self, seconds: float) -> None:
+        """Tells the daemon, for its status page, how long this rank has waited in collectives."""
         self._replica.tell(TELL_COLLECTIVE, seconds)
 
     def show_loss(self, loss: float) -> None:
         self._replica.tell(TELL_LOSS, loss)
 
+    # These four pass operators' requests to save or stop, and their answers, to the library.
     def poll_request(self) -> native.Request:
         return self._replica.poll_request()
 
@@ -243,9 +269,11 @@ class Replica(Mesh):
         self._replica.report_checkpoint(ticket, step, path, error)
 
     def warn_of_rare_syncs(self) -> None:
+        """At the end of a run of unknown length, suggests --steps if it has synced too rarely."""
         steps = self.steps - self._first_step
         is_rare = self.local_steps > max(_FEW_LOCAL_STEPS, steps / _SYNCS_MIN)
-        if is_rare and self.config.founders > 1 and not 0 < self.config.length <= self.steps:
+        has_reached_length = 0 < self.config.length <= self.steps
+        if is_rare and self.config.founders > 1 and not has_reached_length:
             log(
                 f"the job has synced too rarely, about every {self.local_steps} of its {steps} "
                 f"steps, so its model may be worse than one machine's. With --steps {steps} it "

@@ -1,5 +1,10 @@
-"""Reports: tells the user which lines of a script cost much time under `--ddp`, or get another
-result than under torchrun. Each line is named once."""
+"""Reports: tells the user where a script behaves differently under `weightmesh run --ddp`.
+
+A script written for torchrun may have lines that are slow over a thin link, or whose result changes
+because machines have different weights or have died. The code for collectives and averages reports
+such events here. To keep the log short, each line of the script is named only once, and a wait only
+if it takes a large share of the training time.
+"""
 
 from __future__ import annotations
 
@@ -14,29 +19,31 @@ from .. import _once
 # A line that takes more of the time than this is worth changing.
 _TIME_SHARE_MAX = 0.1
 _JUDGED_AFTER_SECONDS = 60  # the first waits include the warm-up of other machines
-# Less time is not worth a line. An average takes a few seconds on any link.
+# A smaller total is not worth a message. An average takes a few seconds on any link.
 _SECONDS_MIN, _AVERAGE_SECONDS_MIN = 1, 20
+# A collective prints its progress after the first time, and then at the second interval.
 _FIRST_PROGRESS_SECONDS, _NEXT_PROGRESS_SECONDS = 10, 30
+# The names of this package's own calls, with which their places begin.
 AVERAGE = "the average for an evaluation or a save"
 OVERFLOW_CHECK = "GradScaler"
 
 
 def log(text: str) -> None:
-    """Prints one line for each launcher. All ranks of the machine must have the same to say."""
+    """Prints a message only on local rank 0. Use it for what all ranks of a machine would say."""
     if os.environ.get("LOCAL_RANK") == "0":
         _once.say(text)
 
 
 class Reports:
-    """A *place* is the name of a call and its CallSite, as text."""
+    """One rank's records. A *place* is a call with its line, such as "barrier at train.py:7"."""
 
     def __init__(self) -> None:
         self.waited: dict[str, float] = collections.defaultdict(float)  # by this rank, by place
-        self._costs: dict[str, float] = {}
-        self._estimates: collections.Counter[str] = collections.Counter()
-        self._absent: set[int] = set()
-        self._began = math.inf
-        self._named: set[str] = set()
+        self._costs: dict[str, float] = {}  # by place: see `on_wait`
+        self._estimates: collections.Counter[str] = collections.Counter()  # by place
+        self._absent: set[int] = set()  # the ranks whose loss has been reported
+        self._began = math.inf  # the time at which the training began
+        self._named: set[str] = set()  # the messages and places that have been printed
 
     def on_training_start(self) -> None:
         self._began = min(self._began, time.monotonic())
@@ -54,6 +61,7 @@ class Reports:
                 self._judge(place)
 
     def on_estimate(self, place: str, absent: Sequence[int]) -> None:
+        """A collective has completed without the `absent` ranks, whose machines are gone."""
         self._estimates[place] += 1
         if self._estimates[place] == 1:
             log(
@@ -94,6 +102,7 @@ class Reports:
         self._absent = set(ranks)
 
     def on_exit(self) -> None:
+        """Judges all places, also in a short run, and sums up the estimates."""
         for place in self._costs:
             self._judge(place)
         if self._estimates:
@@ -127,5 +136,8 @@ class Progress:
 
 
 def name_ranks(ranks: Sequence[int]) -> str:
-    shown = ", ".join(map(str, ranks[:8])) + f" and {len(ranks) - 8} more" * (len(ranks) > 8)
-    return f"rank{'s' * (len(ranks) > 1)} {shown}"
+    """Returns a text such as "rank 3" or "ranks 2, 3", with at most 8 numbers."""
+    shown = ", ".join(map(str, ranks[:8]))
+    if len(ranks) > 8:
+        shown += f" and {len(ranks) - 8} more"
+    return f"ranks {shown}" if len(ranks) > 1 else f"rank {shown}"

@@ -1,8 +1,14 @@
 """Rescue: writes the model's state_dict to `weightmesh-model.pt` when the script cannot save it.
 
-That is so when rank 0 is lost, when an operator stops the job, and before an error. The *writer* is
-the lowest rank that is present. Under FSDP2 the other ranks of its machine first hand it their
-shards, through files.
+Under `weightmesh run --ddp` the training outlives a lost machine, but most scripts save only on
+rank 0. So that no training is lost, this file is written:
+
+- periodically and at the end, while rank 0 is lost;
+- when an operator asks for a checkpoint or stops the job;
+- before an error ends the script.
+
+The *writer* is the lowest rank that is present. Under FSDP2 each rank of its machine first *offers*
+its shards in a temporary file, and the writer joins them.
 """
 
 from __future__ import annotations
@@ -36,21 +42,21 @@ NAME = "weightmesh-model.pt"
 
 
 class Rescue:
-    """All ranks call its methods, and the lowest present rank writes into `folder`."""
+    """One rank's part. All ranks call its methods, and the writer writes into `folder`."""
 
     def __init__(self, agent: AgentClient, folder: str) -> None:
         self._agent = agent
         self.path = Path(folder, NAME)
-        self.writes: Writes | None = None  # of the present run, which may write this file
-        self.has_stood_in = False
+        self.writes: Writes | None = None  # the run's background writes of this file
+        self.has_stood_in = False  # this rank has begun to write in place of rank 0
         self.wants_shards = False  # all ranks of the machine must call offer_shards
-        self._offered: tuple[ShardFiles, int] | None = None  # with their step
+        self._offered: tuple[ShardFiles, int] | None = None  # for a periodic write, with its step
         self._is_sharded = False
         self._model: torch.nn.Module | None = None
-        self._trained: dict[str, torch.Tensor] = {}
-        self._step_offset = 0
-        self._own_files: set[Path] = set()
-        self._final_step: int | None = None
+        self._trained: dict[str, torch.Tensor] = {}  # the parameters that are checked for NaN
+        self._step_offset = 0  # the job's step, minus the steps that this process has counted
+        self._own_files: set[Path] = set()  # written by this process, so they may be replaced
+        self._final_step: int | None = None  # of the last write at the end of the training
 
     def watch(
         self, model: torch.nn.Module | None, step_offset: int = 0, is_sharded: bool = False
@@ -68,7 +74,10 @@ class Rescue:
         return self._agent.rank != 0 and self._is_writer()
 
     def request_shards(self) -> bool:
-        """Returns whether a background write can begin. Otherwise it can in the next step."""
+        """Returns whether a background write can begin now.
+
+        If the shards are missing, it asks the local ranks to offer them at the next step.
+        """
         self.wants_shards = self._is_sharded and self._offered is None
         return not self.wants_shards
 
@@ -76,18 +85,17 @@ class Rescue:
         self.wants_shards, self._offered = False, (self._offer("periodic"), self._step())
 
     def help_writer(self) -> None:
-        """The other ranks of the writer's machine give it their shards, and await its `write`."""
+        """On the other ranks of the writer's machine: offers the shards, and awaits the `write`."""
         if self._is_sharded and self._is_on_writing_machine() and self._agent.local_rank > 0:
             with contextlib.suppress(RuntimeError):  # the writer says why
                 self._offer("final").await_removal()
 
     def prepare_in_background(self) -> tuple[Save, bool]:
-        """Returns the function that writes the file, and whether the training may go on while it
-        runs.
+        """Returns the function that writes the file, and whether the training may go on meanwhile.
 
-        That needs a copy of the weights, for which the host may lack the memory.
+        To go on it needs a copy of the weights, for which the host may lack the memory.
         """
-        self._log_loss()
+        self._announce_stand_in()
         if (offered := self._offered) is not None:
             self._offered = None
             return functools.partial(self._write_shards, *offered), True
@@ -101,21 +109,21 @@ class Rescue:
         return functools.partial(self._write, state, self._step()), has_copy
 
     def stand_in_for_rank_0(self) -> None:
-        """Writes the final model at the end of the training, unless rank 0 is present to do
-        that."""
+        """Writes the final model at the end of the training, unless rank 0 is there to do that."""
         is_due = self._agent.node_rank > 0 and self._step() != self._final_step
         if is_due and self._is_writer():
-            self._log_loss()
-            self._final_step = self._step() if self._write_or_tell() else None
+            self._announce_stand_in()
+            self._final_step = self._step() if self._write_or_log_error() else None
         elif is_due and self._is_on_writing_machine():
             self._final_step = self._step()
             self.help_writer()
 
     def outlast_rank_0(self) -> None:
-        """Rank 0 may yet die before it has saved, so the others hold the model until it ends."""
+        """At the exit, waits until rank 0's machine has ended. Writes the model if it has died."""
         agent = self._agent
         if agent.local_rank == 0:
             agent.send(agent.make_request(Op.FINISH))
+        # Only local rank 0 has learnt who is present, and the other shards must know it too.
         if self._is_sharded:
             reply = agent.request(Op.LOCAL_STEP, value=json.dumps(agent.present_nodes).encode())
             if values := agent.values_by_rank(reply):
@@ -126,7 +134,7 @@ class Rescue:
         if not self._agent.passes.step:
             return
         self.help_writer()
-        if self._is_writer() and (saved := self._write_or_tell()):
+        if self._is_writer() and (saved := self._write_or_log_error()):
             say(f"the model's state_dict of step {saved.step} is in {saved.path}")
 
     def write(self) -> Saved:
@@ -170,6 +178,7 @@ class Rescue:
         return files
 
     def _write_shards(self, files: ShardFiles, step: int, cancellation: Cancellation) -> Saved:
+        """Joins the offered shards, writes them, and removes their temporary files."""
         with contextlib.ExitStack() as stack:
             stack.callback(files.remove)
             try:
@@ -178,7 +187,7 @@ class Rescue:
                 raise RuntimeError(f"{self.path} is not written: {error}") from None
             return self._write(state, step, cancellation)
 
-    def _log_loss(self) -> None:
+    def _announce_stand_in(self) -> None:
         if not self.has_stood_in:
             self.has_stood_in = True
             say(
@@ -186,7 +195,7 @@ class Rescue:
                 f"and this machine keeps their model's state_dict in {self.path}"
             )
 
-    def _write_or_tell(self) -> Saved | None:
+    def _write_or_log_error(self) -> Saved | None:
         try:
             return self.write()
         except RuntimeError as error:
@@ -194,13 +203,13 @@ class Rescue:
             return None
 
     def _write(self, state: dict[str, Any], step: int, cancellation: Cancellation) -> Saved:
-        """Writes into the script's folder, or else into a local one.
+        """Writes the file atomically into the script's folder, or else into a local fallback
+        folder.
 
-        It refuses a model with NaN.
+        It raises RuntimeError for a model with NaN, which must not replace a good file.
         """
-        if not all(
-            state.get(k, local_part(x)).cpu().isfinite().all() for k, x in self._trained.items()
-        ):
+        values = (state.get(name, local_part(each)) for name, each in self._trained.items())
+        if not all(each.cpu().isfinite().all() for each in values):
             raise RuntimeError(
                 f"{self.path} is not written, because the weights hold NaN or infinity"
             )
@@ -220,8 +229,7 @@ class Rescue:
         raise RuntimeError(f"{self.path} is not written: {errors[0]}. Check the disk")
 
     def _make_room(self, path: Path) -> bool:
-        """Renames a file that this job has not written, because it may be all that is left of
-        another job."""
+        """Moves aside a file that this job has not written, which may be another job's model."""
         if path not in self._own_files and path.exists():
             names = (path.with_suffix(f".{k}.pt") for k in itertools.count(1))
             kept = path.rename(next(each for each in names if not each.exists()))

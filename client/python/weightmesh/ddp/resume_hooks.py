@@ -1,8 +1,12 @@
 """Lets transformers and Lightning resume after `weightmesh stop`, with an unchanged command.
 
-The stop writes the framework's checkpoint, and a *resume marker* that names it. These hooks make
-the next `train` or `fit` start from that checkpoint, and remove the marker when the training has
-finished.
+Under `weightmesh run --ddp` the stop writes the framework's checkpoint, and a *resume marker*: a
+small file that names it. These hooks make the next `train` or `fit` start from that checkpoint, and
+remove the marker when the training has finished.
+
+A checkpoint also restores the learning rates. If the user has changed them in the script since, the
+hooks scale the restored rates by the same factors. In each hook, `inner` is the method that it
+replaces. `rank.world().on_first(f)` gives all ranks the result of f() on the lowest rank.
 """
 
 from __future__ import annotations
@@ -27,22 +31,28 @@ from .rank import Rank
 
 
 class _JobResumeMarker(ResumeMarker):
-    """Each machine may have a disk of its own, so the lowest rank's file counts for all. A late
-    machine needs none, because it gets the others' state."""
+    """A marker for the whole job. Each machine may have its own disk, so the lowest rank's counts.
+
+    A machine that joins a running job uses none, because it gets the others' state.
+    """
 
     def __init__(self, rank: Rank, folder: str, name: str, model: torch.nn.Module) -> None:
+        # The base class runs without collectives. Its rank only decides who writes and logs.
         alone = Ranks()
         alone.rank = rank.agent.local_rank
         super().__init__(folder, name, model, alone)
         self._rank, self._has_found = rank, False
 
     def find(self, after_step: int = 0) -> str | None:
+        """The checkpoint to resume from, as a path on this machine; None if there is none."""
+
         def find_here() -> str | None:
             if (path := ResumeMarker.find(self, after_step)) is not None:
                 say(
                     f"the job was stopped, and resumes from {without_url_secrets(path)}. To start "
                     f"over instead, remove {self._file}"
                 )
+            # A relative path also fits machines whose output folders are elsewhere.
             return path if path is None or "://" in path else os.path.relpath(path, self._folder)
 
         path = None if self._rank.agent.is_joining else self._rank.world().on_first(find_here)
@@ -50,6 +60,7 @@ class _JobResumeMarker(ResumeMarker):
         return path and self._resolve(path)
 
     def common_rate_factors(self, rates: list[float]) -> list[float]:
+        """The factors by which the user has changed the learning rates, equal on all ranks."""
         own = self.rate_factors(rates)
         return self._rank.world().on_first(lambda: own) if self._has_found else []
 
@@ -61,6 +72,7 @@ class _JobResumeMarker(ResumeMarker):
 def install_in_transformers(rank: Rank, module: ModuleType) -> None:
     @around(module.Trainer, "train")
     def train(inner: Function, trainer: Any, *arguments: object, **named: Any) -> object:
+        """Chooses the checkpoint to resume from, unless the script has named one."""
         given = by_name(inner, (trainer, *arguments), named)
         if not torch.distributed.is_initialized() or given.get("trial") is not None:
             return inner(trainer, *arguments, **named)
@@ -89,6 +101,7 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
 
     @around(module.Trainer, "_save_checkpoint")
     def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
+        """Notes each complete checkpoint, so that the marker can follow to a newer one."""
         inner(trainer, *arguments, **named)
         step, marker = trainer.state.global_step, getattr(trainer, RESUME_MARKER, None)
         if (
@@ -121,19 +134,16 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
 
     @around(module.Trainer, "_fit_impl")
     def fit(inner: Function, trainer: Any, *arguments: object, **named: object) -> object:
+        """Makes Lightning resume from the marker's checkpoint, with the script's present rates."""
         rates: list[float] = []
 
         def make_marker(folder: str, name: str) -> ResumeMarker | None:
-            if (
-                trainer.strategy.restore_checkpoint_after_setup
-            ):  # it loads optimizers with the model
+            # Such a strategy loads its optimizers with the model, so read the script's rates now.
+            if trainer.strategy.restore_checkpoint_after_setup:
                 rates[:] = first_rates(trainer.optimizers)
             if torch.distributed.is_initialized() and trainer.world_size > 1:
-                setattr(
-                    trainer,
-                    RESUME_MARKER,
-                    _JobResumeMarker(rank, folder, name, trainer.lightning_module),
-                )
+                new = _JobResumeMarker(rank, folder, name, trainer.lightning_module)
+                setattr(trainer, RESUME_MARKER, new)
             return getattr(trainer, RESUME_MARKER, None)
 
         connector = trainer._checkpoint_connector
@@ -149,25 +159,21 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
     @around(module.Trainer, "save_checkpoint")
     def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
         inner(trainer, *arguments, **named)
-        given, marker = (
-            by_name(inner, (trainer, *arguments), named),
-            getattr(trainer, RESUME_MARKER, None),
-        )
+        given = by_name(inner, (trainer, *arguments), named)
+        marker = getattr(trainer, RESUME_MARKER, None)
         is_written = marker is not None and (trainer.is_global_zero or marker.is_active)
         if marker is not None and is_written and not given.get("weights_only"):
             marker.note_checkpoint(trainer.global_step, str(given["filepath"]))
 
 
 def _note_sigterm(inner: Function, *arguments: object) -> None:
-    """Runs Lightning's handler without its broadcast, which machines without the signal do not
-    expect."""
+    """Runs Lightning's SIGTERM handler without its broadcast, which others do not expect."""
     with replaced(torch.distributed, broadcast=lambda *unused, **unused_too: None):
         inner(*arguments)
 
 
 def _restore_and_scale(trainer: Any, connector: Any, rates: list[float]) -> None:
-    """Restores the checkpoint, and then applies the user's change of the learning rates since
-    it."""
+    """Runs once in place of `restore_training_state`, and then applies the change of the rates."""
     del connector.restore_training_state
     rates, marker = rates or first_rates(trainer.optimizers), getattr(trainer, RESUME_MARKER, None)
     connector.restore_training_state()

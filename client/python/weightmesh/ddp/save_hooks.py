@@ -1,8 +1,11 @@
-"""Replaces torch.save and the functions of safetensors under `--ddp`.
+"""Replaces torch.save and the functions of safetensors under `weightmesh run --ddp`.
 
-Before a script writes its model, the machines must average their weights, or the file would hold
-only one machine's latest training. Afterwards the file is recorded, so that a restart can copy it
-to the other machines. A model is recognized by the shapes of its tensors.
+The machines have different weights between their background syncs. So before a script writes its
+model, they must average them, or the file would hold only one machine's latest training. Afterwards
+the file is recorded in `rank.files`, so that a restart can copy it to the other machines.
+
+A script also saves other things, so a model is recognized by the shapes of its tensors. `rank` has
+the state of this process. In each hook, `inner` is the function that it replaces.
 """
 
 from __future__ import annotations
@@ -25,8 +28,8 @@ from .patching import Function, around, by_name
 from .rank import Rank
 
 _DEPTH_MAX = 8  # of nested containers; this also ends a cycle
-# A file with a smaller share of the weights than one of so many is taken for an output of the
-# script.
+# A model may be split into this many files. A file with a smaller share of the weights is taken for
+# some other output of the script.
 _FILES_OF_A_MODEL_MAX = 16
 
 
@@ -54,41 +57,47 @@ def install_in_safetensors(rank: Rank, module: ModuleType) -> None:
 
     @around(module, "load_file")
     def load(inner: Function, filename: str, *rest: object, **named: object) -> object:
-        rank.files.on_load(filename)  # it opens the file without Python
+        rank.files.on_load(filename)  # Python's audit hook does not see native code open a file
         return inner(filename, *rest, **named)
 
 
 def after_save(rank: Rank, content: object, target: object) -> None:
-    """Records the file if it is a checkpoint, and not an output whose shape happens to fit."""
+    """Records the file as a checkpoint if it holds an optimizer or enough of the model."""
     sizes, has_optimizer = rank.trained_sizes, _has_optimizer(content, _DEPTH_MAX)
     saved = sum(each.numel() for each in _tensors_in(content, _DEPTH_MAX) if each.shape in sizes)
     if has_optimizer or saved * _FILES_OF_A_MODEL_MAX > sum(sizes.values()):
         rank.files.on_save(target, has_optimizer)
     elif isinstance(target, (str, os.PathLike)):
-        rank.files.on_write(os.path.abspath(target))  # it was opened without Python
+        # It may still belong to a checkpoint, and the audit hook has not seen it being opened.
+        rank.files.on_write(os.path.abspath(target))
 
 
 def _has_optimizer(content: object, depth: int) -> bool:
     """Whether `content` holds an optimizer or its state_dict, at most `depth` containers deep."""
     if not depth or not isinstance(content, (Mapping, list, tuple)):
         return isinstance(content, torch.optim.Optimizer)
-    if isinstance(content, Mapping) and any(
-        str(x).split(".")[0] == "param_groups" for x in content
-    ):
+    # A flattened state_dict has keys such as "param_groups.0.lr".
+    keys = content if isinstance(content, Mapping) else ()
+    if any(str(key).split(".")[0] == "param_groups" for key in keys):
         return True
     values = content.values() if isinstance(content, Mapping) else content
     return any(_has_optimizer(each, depth - 1) for each in values)
 
 
 def before_save(rank: Rank, content: object) -> bool:
-    """Averages the model if `content` holds it, or a copy of it. Returns whether it does."""
+    """Averages the model if `content` holds it, or a copy of it. Returns whether it does.
+
+    If the script saves a copy that it has taken before the average, the user is warned.
+    """
     if (run := rank.run) is None or (rank.is_own_thread() and not rank.is_in_script()):
         return False
     parameters = run.trained
     shapes = {each.shape for each in parameters}
     tensors = [each for each in _tensors_in(content, _DEPTH_MAX) if each.shape in shapes]
     if not tensors:
-        rank.on_access(Access.HINT)  # the model may lie in an object of the script's own class
+        # The model may still lie in an object of the script's own class. A hint causes an average
+        # unless this line runs every few steps.
+        rank.on_access(Access.HINT)
         return False
     if not rank.is_own_thread():
         run.averager.on_background_save(share_memory(tensors, parameters))
@@ -97,6 +106,7 @@ def before_save(rank: Rank, content: object) -> bool:
     if not run.averager.has_averaged and not share_memory(tensors, parameters):
         copies = [each for each in tensors if _is_copy(each, largest)]
     rank.on_access(Access.SAVE)
+    # If the average has changed the weights, an earlier copy no longer equals them.
     if copies and not _is_copy(copies[0], largest):
         reason = "the script has copied them earlier. Call model.eval() before that"
         rank.reports.on_missed_average(f"{Access.SAVE.value} at {CallSite()}", reason)
@@ -139,6 +149,7 @@ def _only_writer(path: Path) -> Iterator[None]:
         with lock.open("w") as file:
             with contextlib.suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_EX)
+            # If the previous holder has removed the lock file, we have locked a stale one.
             try:
                 if not os.path.samestat(os.fstat(file.fileno()), lock.stat()):
                     continue

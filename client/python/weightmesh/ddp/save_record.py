@@ -1,8 +1,12 @@
 """SaveRecord: a hidden file in the script's working folder that lists the files of its checkpoints.
 
-The next start reads it, to copy the checkpoint to the machines that lack it (checkpoint_copy.py).
-It is JSON with the fields of SaveRecord. Without it nothing is lost, but the user has to copy the
-files.
+Under `weightmesh run --ddp` the ranks record what the script saves. At the next start the *agents*,
+which replace torchrun, read the records, and copy the checkpoint to the machines that lack it. The
+record is JSON with the fields of SaveRecord. Without it nothing is lost, but the user has to copy
+the files.
+
+A *start* is one launch or restart of the script, and a *job* is a series of starts that resume from
+each other. A file's *stamp* is its size and its modification time.
 """
 
 from __future__ import annotations
@@ -18,10 +22,11 @@ from typing import Any, Dict, Iterable, NamedTuple
 
 from .._folder import read_json, write_json
 
-KEPT_FOLDER = ".weightmesh-kept"
+KEPT_FOLDER = ".weightmesh-kept"  # for files that would otherwise be overwritten
 # Older saves are forgotten, which keeps the record small. The last checkpoint always stays.
 _SAVES_MAX = 32
 
+# The state of the sync schedule and of the outer optimizer's settings, as JSON.
 Course = Dict[str, Any]
 
 
@@ -32,14 +37,15 @@ class ScriptSave(NamedTuple):
     step: int
     has_optimizer: bool
     files: list[str]  # the model comes first; a file may have been renamed or removed since
-    # What the run had learnt by then, as in a checkpoint of a Mesh. Without it, a resumed
-    # pretraining would get the outer optimizer of a fine-tuning.
+    # Without this, a resumed pretraining would get the sync settings of a fine-tuning.
     course: Course | None = None
 
 
 @dataclasses.dataclass
 class SaveRecord:
-    job: int = 0  # drawn by the first start, and handed on to later ones
+    """The content of the file."""
+
+    job: int = 0  # a random number, drawn by the first start and handed on to later ones
     is_finished: bool = False  # the script has ended with 0, so the next start is likely a new job
     saves: list[ScriptSave] = dataclasses.field(default_factory=list)  # the oldest first
     # The stamps of files that have come from another machine.
@@ -55,22 +61,31 @@ class SaveRecord:
         return SaveRecord()
 
     def write(self, path: str) -> None:
+        """Replaces the file atomically. A failure is ignored, because the record is optional."""
         with contextlib.suppress(OSError):
             Path(path).parent.mkdir(parents=True, exist_ok=True)
             write_json(Path(path), vars(self), secrets.randbits(32))
 
     def add(self, job: int, save: ScriptSave) -> None:
-        """Machines with a shared disk add to one file, so saves of one step are merged."""
+        """Appends a save. Those of another job are dropped.
+
+        Machines with a shared disk add to one file, so saves of the same start and step are merged.
+        """
+
+        def is_same_moment(other: ScriptSave) -> bool:
+            return (other.start, other.step) == (save.start, save.step)
+
         saves = self.saves if job == self.job else []
-        for same in (each for each in saves if each[:2] == save[:2]):
+        for same in filter(is_same_moment, saves):
             files = list(dict.fromkeys([*save.files, *same.files]))
             save = save._replace(
                 has_optimizer=save.has_optimizer or same.has_optimizer, files=files
             )
         self.job, self.is_finished = job, False
-        self.saves = [*(each for each in saves if each[:2] != save[:2]), save]
+        self.saves = [*(each for each in saves if not is_same_moment(each)), save]
         if len(self.saves) > _SAVES_MAX:
-            del self.saves[self.saves[0] == self.last_checkpoint()]
+            keeps_oldest = self.saves[0] == self.last_checkpoint()
+            del self.saves[1 if keeps_oldest else 0]
 
     def last_checkpoint(self) -> ScriptSave | None:
         """Returns the newest save with an optimizer's state, or else the newest save.
@@ -96,33 +111,40 @@ class StartInfo(NamedTuple):
     uncopied: list[str] = []  # recorded files of this machine that another one lacks
 
 
-# These two lie in the agent's folder. A rank makes the second to have all machines restarted, and
-# may name a file in it that they all need.
+# Two files in the folder that an agent shares with its ranks. The first holds the StartInfo. A rank
+# makes the second to have all machines restarted, and may name a file in it that they all need.
 START_INFO, RESTART_REQUEST = "start", "restart"
 
 
 def recorded_name(path: str, folder: str) -> str:
-    """The path relative to the working `folder` if it lies inside, and otherwise the absolute
-    one."""
+    """The path relative to the working `folder` if it lies inside, and else the absolute one."""
     relative = os.path.relpath(path, folder)
     return os.path.abspath(path) if relative.split(os.sep)[0] == os.pardir else relative
 
 
 def stamp_of(path: str) -> list[int]:
-    """Size and time of a file; empty if there is none."""
+    """Returns [size, modification time in ns] of a regular file, and otherwise an empty list."""
     with contextlib.suppress(OSError):
         if os.path.isfile(path) and not os.path.islink(path):
-            return [(about := os.stat(path)).st_size, about.st_mtime_ns]
+            about = os.stat(path)
+            return [about.st_size, about.st_mtime_ns]
     return []
 
 
 def keep_files(names: Iterable[str], record_path: str, folder: str, copies: bool = False) -> Path:
-    """Moves or copies them into a new folder, where the script cannot take them for checkpoints."""
+    """Moves or copies files into a new numbered folder in KEPT_FOLDER, and returns that folder.
+
+    There they are safe from being overwritten, and the script cannot take them for checkpoints.
+    """
     places = (Path(record_path).with_name(KEPT_FOLDER) / str(k) for k in itertools.count(1))
     kept = next(each for each in places if not each.exists())
     for name in names:
-        (target := kept / name.lstrip(os.sep)).parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileNotFoundError):  # another machine has the same disk
+        target = kept / name.lstrip(os.sep)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):  # a machine with the same disk was faster
             source = os.path.join(folder, name)
-            shutil.copy2(source, target) if copies else shutil.move(source, target)
+            if copies:
+                shutil.copy2(source, target)
+            else:
+                shutil.move(source, target)
     return kept

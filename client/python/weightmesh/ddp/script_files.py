@@ -1,8 +1,13 @@
 """ScriptFiles: observes where a script writes its checkpoints, and from which one it resumes.
 
-The hooks of torch.save, safetensors and torch.distributed.checkpoint name the files with the model.
-Python's audit events show where those are moved, and which other files belong to them: those that
-the script writes from scratch, between the same two steps, in or next to their folder.
+Under `weightmesh run --ddp` a restart copies the last checkpoint to the machines that lack it. The
+script does not say which files those are, so this class finds out, and lists them in a SaveRecord
+on the disk. A save consists of:
+
+- the files with the model or the optimizer, which the hooks of torch.save, safetensors and
+  torch.distributed.checkpoint report;
+- other files that the script writes from scratch between the same two steps, in or next to the
+  folder of those. Python's audit events show these, and also where files are moved.
 """
 
 from __future__ import annotations
@@ -32,9 +37,10 @@ from .save_record import (
     stamp_of,
 )
 
-_MOVES = "os.rename", "os.link", "os.symlink", "shutil.copyfile"
+_MOVES = "os.rename", "os.link", "os.symlink", "shutil.copyfile"  # events with (source, target)
 _EVENTS = frozenset(["open", "os.mkdir", *_MOVES])
-_FILES_MAX = 256  # between two steps; an evaluation may write thousands of samples
+# The most files that are tracked between two steps. An evaluation may write thousands of samples.
+_FILES_MAX = 256
 
 
 class ScriptFiles:
@@ -45,18 +51,21 @@ class ScriptFiles:
         self.info = StartInfo(*read_json(Path(agent_folder, START_INFO)))
         self._record = SaveRecord.read(self.info.record_path)
         self._keeps_record = os.environ.get("LOCAL_RANK") == "0"
-        self._lock, self._is_busy = threading.RLock(), False
-        self._step: Callable[[], int] | None = None  # from the first step on
-        self.resumed_step = 0  # of the checkpoint that the script has read before that
-        self.resumed_course: Course | None = None  # likewise
-        self._course: Callable[[], Course] = dict
+        self._lock = threading.RLock()
+        self._is_busy = False  # we are writing the record, which the audit hook must ignore
+        self._step: Callable[[], int] | None = None  # None until the training begins
+        # The step and the sync schedule of the checkpoint that the script has read before that.
+        self.resumed_step = 0
+        self.resumed_course: Course | None = None
+        self._course: Callable[[], Course] = dict  # returns the present sync schedule
         self.last: ScriptSave | None = None  # this rank's last checkpoint
         self._url = ""  # of its last one in a bucket
-        # Since the last step. Dictionaries keep the order of the absolute paths.
-        self._models: dict[str, None] = {}
-        self._others: dict[str, None] = {}
-        self._buffer_sizes: set[int] = set()  # of saves into memory, which files may get later
-        self._save: ScriptSave | None = None
+        # What the script has written since the last step. The dictionaries serve as ordered sets.
+        self._models: dict[str, None] = {}  # absolute paths of files with the model
+        self._others: dict[str, None] = {}  # absolute paths of any files and new folders
+        # The sizes of saves into memory. A file of such a size is taken to hold the model.
+        self._buffer_sizes: set[int] = set()
+        self._save: ScriptSave | None = None  # None until the model has been saved
         if self._keeps_record:
             sys.addaudithook(self._audit)
 
@@ -90,7 +99,7 @@ class ScriptFiles:
         """The script reads a file. Before the first step, that shows from which save it resumes."""
         name = recorded_name(path, self.info.folder)
         if self._step is None and (save := self._record.find(name)) is not None:
-            if name in self.info.uncopied:
+            if name in self.info.uncopied:  # another machine lacks it, and would fail to resume
                 self.restart(needed=name)
             if save.step >= self.resumed_step:
                 self.resumed_step, self.resumed_course = save.step, save.course
@@ -104,7 +113,7 @@ class ScriptFiles:
         return save is not None and save == self.last
 
     def flush(self, is_news: bool = False) -> None:
-        """Records the present save.
+        """Records the present save if its files have changed, or if it `is_news` anyway.
 
         A machine may vanish at any time, so this follows each change.
         """
@@ -125,19 +134,21 @@ class ScriptFiles:
                 self.last = self._save
 
     def last_path(self) -> str:
+        """A path or URL of the last checkpoint, for messages."""
         paths = [os.path.join(self.info.folder, x) for x in (self.last.files if self.last else ())]
         return next(filter(os.path.exists, paths), self._url)
 
     def last_names(self) -> list[int]:
-        """Hashes of the first few files of `last`."""
+        """Hashes of the first few files of `last`, by which ranks compare their file names."""
         return [zlib.crc32(os.fsencode(x)) for x in (self.last.files[:8] if self.last else ())]
 
     def keep_unread_checkpoint(self) -> None:
         """Copies the last checkpoint aside, because the script has not resumed and will overwrite
-        it."""
+        it.
+        """
         if (save := self._record.last_checkpoint()) is not None:
             names = [x for x in save.files if stamp_of(os.path.join(self.info.folder, x))]
-            kept = keep_files(names, *self.info[:2], copies=True)
+            kept = keep_files(names, self.info.record_path, self.info.folder, copies=True)
             say(
                 f"the script has not resumed from its checkpoint of step {save.step}, so it trains "
                 f"from the beginning, as after a restart by torchrun. A copy is in {kept}. Give "
@@ -145,10 +156,9 @@ class ScriptFiles:
             )
 
     def restart(self, needed: str = "") -> NoReturn:
-        """Has the agent restart this machine's ranks. The other machines notice that, and restart
-        too.
+        """Asks the agent, which has started this rank, to restart the script, and then exits.
 
-        `needed` is a file that all machines must get first.
+        The other machines notice that, and restart too. `needed` is a file that all must get first.
         """
         self.flush()
         with contextlib.suppress(OSError, ValueError):
@@ -163,15 +173,18 @@ class ScriptFiles:
         for path in self._others if self._buffer_sizes else ():
             if self._buffer_sizes.intersection(stamp_of(path)[:1]):
                 self._models[path] = None
-        # A draft that has been moved on says nothing about its folder.
+        # A temporary file that has been moved away says nothing about its folder.
         folders = {os.path.dirname(each) for each in self._models if os.path.lexists(each)}
-        # In a folder made for this checkpoint all counts, also what native code has written.
+        # If the folder was made for this checkpoint, all its files count. That includes those of
+        # native code, which raises no audit events.
         for folder in folders.intersection(self._others):
             self._others.update(dict.fromkeys(sorted(glob.glob(f"{glob.escape(folder)}/*"))))
+        # Files count anywhere below a checkpoint's own folder, and directly in its parent.
         own_folders = tuple(each + os.sep for each in folders - {self.info.folder})
         folders |= {os.path.dirname(each) for each in folders - {self.info.folder}}
 
         def belongs(path: str) -> bool:
+            # The marker of `weightmesh stop` names the checkpoint to resume from.
             is_marker = os.path.basename(path).startswith(".weightmesh-stopped-")
             return is_marker or os.path.dirname(path) in folders or path.startswith(own_folders)
 
@@ -192,23 +205,26 @@ class ScriptFiles:
             elif event == "os.mkdir":
                 if not os.path.exists(path):
                     self.on_write(os.path.abspath(path))
-            elif arguments[2] & (os.O_TRUNC | os.O_EXCL):
+            elif arguments[2] & (os.O_TRUNC | os.O_EXCL):  # "open" has (path, mode, flags)
                 self.on_write(os.path.abspath(path))
             elif self._step is None and self._record.saves and not arguments[2] & os.O_ACCMODE:
+                # The script opens a file read-only before its first step.
                 self.on_load(path)
 
     def on_write(self, path: str, source: str = "") -> None:
-        """`source` is the file or folder that becomes `path`, or empty."""
+        """Notes a new file or folder. `source` is what is moved or copied to `path`, if any."""
         if self._process != os.getpid():
             return
         with self._lock:
             if self._is_busy or self._step is None or "__pycache__" in path:
                 return
+            # What we know of files at or below `source` also holds for their new paths.
             for known in (self._models, self._others) if source else ():
                 moved = [each for each in known if f"{each}{os.sep}".startswith(source + os.sep)]
                 known.update(dict.fromkeys(path + each[len(source) :] for each in moved))
             self._others[path] = None
             if len(self._others) <= _FILES_MAX:
                 return self.flush()
-            # The files that were written nearest to the save are kept.
-            del self._others[path if self._save else next(iter(self._others))]
+            # Keep the files nearest in time to the save: the first after it, or the last before.
+            dropped = path if self._save else next(iter(self._others))
+            del self._others[dropped]

@@ -1,7 +1,8 @@
-"""ShardFiles: joins the FSDP2 shards of a machine's ranks into one plain state_dict, for rescue.py.
+"""ShardFiles: joins the FSDP2 shards of a machine's ranks into one plain state_dict.
 
-The ranks hand their shards over in temporary files. A collective would not do, because a rescue may
-come when the process groups are destroyed or busy.
+`weightmesh run --ddp` saves the model by itself when the script cannot, as before an error. At such
+a time the process groups may be destroyed or busy, so no collective can gather the shards. Each
+rank writes its shards to a temporary file instead, and local rank 0 reads them all.
 """
 
 from __future__ import annotations
@@ -16,12 +17,16 @@ import torch
 from .._state.values import local_part
 from . import internals
 
-_ARRIVAL_SECONDS = 60  # for a rank to begin its file; the writing may take any time
+# How long a rank may take to begin its file. Once it has begun, the writing may take any time.
+_ARRIVAL_SECONDS = 60
 _POLL_SECONDS = 0.02
 
 
 class ShardFiles:
-    """All `count` ranks call `offer`. Then rank 0 calls `join`, and `remove` when it is done."""
+    """All `count` ranks call `offer`. Then rank 0 calls `join`, and `remove` when it is done.
+
+    The files are named `stem`-0, `stem`-1 and so on.
+    """
 
     def __init__(self, stem: Path, local_rank: int, count: int) -> None:
         self._paths = [stem.with_name(f"{stem.name}-{k}") for k in range(count)]
@@ -32,17 +37,22 @@ class ShardFiles:
 
         Raises OSError or RuntimeError.
         """
+        # By name: the local values, the whole shape and the offsets. A value that is not sharded
+        # has no shape or offsets, and only rank 0 writes it.
         parts: dict[str, tuple[object, ...]] = {}
         for name, value in state.items():
-            if (part := local_part(value)) is not value and part.shape != value.shape:
-                parts[name] = part, value.shape, internals.DTENSOR_CHUNKS.get()(value)[0].offsets
+            part = local_part(value)
+            if part is not value and part.shape != value.shape:
+                offsets = internals.DTENSOR_CHUNKS.get()(value)[0].offsets
+                parts[name] = part, value.shape, offsets
             elif self._is_first:
                 parts[name] = part, None, None
         draft = _draft(self._own)
         try:
             draft.parent.mkdir(parents=True, exist_ok=True)
             draft.touch(0o600, exist_ok=False)
-            inspect.unwrap(torch.save)(parts, draft)  # the hook would record it as a checkpoint
+            # Bypass our hook of torch.save, which would record this file as a checkpoint.
+            inspect.unwrap(torch.save)(parts, draft)
             draft.rename(self._own)
         finally:
             draft.unlink(missing_ok=True)
@@ -57,7 +67,8 @@ class ShardFiles:
                 if name not in state:
                     state[name] = part if shape is None else part.new_empty(shape)
                 if shape is not None and part.numel():
-                    state[name][tuple(slice(x, x + n) for x, n in zip(offsets, part.shape))] = part
+                    region = tuple(slice(x, x + n) for x, n in zip(offsets, part.shape))
+                    state[name][region] = part
         return state
 
     def remove(self) -> None:
@@ -65,13 +76,18 @@ class ShardFiles:
             path.unlink(missing_ok=True)
 
     def await_removal(self) -> None:
-        """Waits until rank 0 has written the model.
+        """Waits until rank 0 has written the model and removed the files.
 
-        The first rank that exits with an error ends all others.
+        A rank must not exit before that, because the first one that exits with an error ends all
+        others.
         """
         self._wait(until_removed=True)
 
     def _wait(self, until_removed: bool) -> None:
+        """Waits until all files exist, or with `until_removed` until ours is gone.
+
+        Raises RuntimeError if some rank does not begin its file in time.
+        """
         seen_at = time.monotonic()
         while self._own.exists() and (until_removed or not all(map(Path.exists, self._paths))):
             absent = [
@@ -86,4 +102,5 @@ class ShardFiles:
 
 
 def _draft(path: Path) -> Path:
+    """The name that a file has while it is being written."""
     return path.with_name(f"{path.name}.draft")

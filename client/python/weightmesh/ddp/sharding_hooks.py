@@ -1,8 +1,11 @@
-"""Hooks the entry points of the libraries that shard a model or an optimizer, when they are
-imported.
+"""Hooks the libraries that shard a model or an optimizer, as soon as the script imports them.
 
-FSDP2 and ZeroRedundancyOptimizer are made to shard within each machine. FSDP1 and DeepSpeed are
-refused, because they would send gradients over the slow link in each step.
+Under `weightmesh run --ddp` each machine must hold a whole model, so that no step waits for the
+slow link. FSDP2 and ZeroRedundancyOptimizer are therefore made to shard within each machine. FSDP1
+and DeepSpeed cannot be, so `refuse` ends the script with advice.
+
+`rank` has the state of this process, including `machine_group`, the group of the local ranks. In
+each hook, `inner` is the function that it replaces.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ def install(rank: Rank) -> None:
 
 @functools.lru_cache(None)
 def _fsdp_hooks(rank: Rank) -> FsdpHooks:
-    """Installs the hooks of FSDP2, once."""
+    """Installs the hooks of FSDP2 at its first use. Scripts without it do not depend on them."""
     internals.check(internals.FOR_FSDP, oldest="2.6")
     from .fsdp_hooks import FsdpHooks
 
@@ -76,15 +79,17 @@ def _hook_zero(rank: Rank, module: ModuleType) -> None:
             refuse("its ZeRO updates weights within the backward pass", "Omit overlap_with_ddp")
         if spans_machines(given.get("process_group")):
             given["process_group"] = rank.machine_group
-        inner(**given.pop("defaults", {}), **given)
-        rank.models.optimizer_shards.add(optimizer.optim)
+        inner(**given.pop("defaults", {}), **given)  # `defaults` has the extra keyword arguments
+        rank.models.optimizer_shards.add(optimizer.optim)  # its steps must not be counted again
 
     @around(module.ZeroRedundancyOptimizer, "consolidate_state_dict")
     def consolidate(inner: Function, optimizer: Any, to: int = 0) -> None:
+        """`to` is a global rank, so each machine consolidates on the matching local rank."""
         inner(optimizer, to % optimizer.world_size)
 
     def broadcast(inner: Function, optimizer: object) -> None:
-        with rank.passes.uninterruptible():  # the ranks have different weights until it ends
+        """ZeRO's broadcast of the updated shards. The machines must not average in the middle."""
+        with rank.passes.uninterruptible():
             inner(optimizer)
 
     if internals.ZERO_BROADCAST.exists():
@@ -94,8 +99,7 @@ def _hook_zero(rank: Rank, module: ModuleType) -> None:
 def _refuse_deepspeed(engine: ModuleType) -> None:
     @around(engine.DeepSpeedEngine, "__init__")
     def make(inner: Function, /, *arguments: object, **named: object) -> None:
-        if any(
-            each.requires_grad for each in by_name(inner, arguments, named)["model"].parameters()
-        ):
+        model = by_name(inner, arguments, named)["model"]
+        if any(each.requires_grad for each in model.parameters()):  # a frozen model is harmless
             refuse("it uses DeepSpeed, which sends gradients across machines", _USE_FSDP2)
         inner(*arguments, **named)

@@ -1,8 +1,11 @@
 """Starter: what all present machines do together when the training begins under `--ddp`.
 
-They copy the weights and buffers of rank 0, check that they resume from the same checkpoint, and
-start a run of the Mesh. Copies and runs need the number of machines beforehand, so they begin again
-if a machine dies.
+1. When the script wraps a model, they check that it is the same everywhere, and copy the weights
+   and buffers of rank 0, as DDP would.
+2. At the first step, they check that all resume from the same checkpoint.
+3. Each makes its Replica, the Mesh that syncs its weights. Together these *found* a run.
+
+A copy and a run need the number of machines beforehand, so they are tried again if a machine dies.
 """
 
 from __future__ import annotations
@@ -25,22 +28,28 @@ from .replica import Replica
 
 # Each try can lose one machine. More failures in a row have another cause, which is then reported.
 _TRIES_MAX = 3
-_SKIPPED_SHARE_MAX = 0.1  # of the updates; a GradScaler skips far fewer
+# The optimizers' step counts may differ by this share, because each machine may have skipped other
+# updates. A GradScaler skips far fewer.
+_SKIPPED_SHARE_MAX = 0.1
 
 
 class ResumePoint(NamedTuple):
-    """From where a machine's script goes on."""
+    """The point from which a machine's script resumes."""
 
-    loop_step: int  # of the framework
+    loop_step: int  # the step of the framework's Trainer; 0 for a script's own loop
     has_optimizer_state: bool = False
-    optimizer_step: int = 0
-    weights: int = 0  # a checksum
+    optimizer_step: int = 0  # the highest `step` in the optimizers' state
+    weights: int = 0  # a checksum of the trained parameters
 
 
 class Starter:
+    """All ranks call each method together."""
+
     def __init__(self, agent: AgentClient, collectives: Collectives) -> None:
         self._agent, self._collectives = agent, collectives
-        self._overwritten: set[int] = set()  # checksums of weights that have replaced other ones
+        # Checksums of rank 0's weights that have replaced different ones on some machine. Equal
+        # weights then do not prove that the machines have loaded the same checkpoint.
+        self._overwritten: set[int] = set()
 
     def copy_module(self, module: torch.nn.Module, with_buffers: bool) -> None:
         """Gives each local rank 0 the values of the lowest rank. DDP passes them on from there."""
@@ -86,7 +95,7 @@ class Starter:
         made: list[Replica] = []
 
         def try_to_enter(nnodes: int) -> None:
-            with contextlib.suppress(IndexError):
+            with contextlib.suppress(IndexError):  # leave the run of a failed try, if there is one
                 made.pop().leave()
             agent.run_count += 1
             suffix = f".{agent.run_count}" if agent.run_count > 1 else ""
@@ -102,13 +111,20 @@ class Starter:
         """
         first = points[min(points)]
         for rank, point in points.items():
-            # Each machine may have saved for itself, after it had skipped other updates.
-            has_same_weights = {point.weights} == {first.weights} - self._overwritten
+            # With equal weights the step counts may differ a little: each machine may have saved
+            # its own optimizer, after skipping other updates.
+            has_same_weights = (
+                point.weights == first.weights and first.weights not in self._overwritten
+            )
             tolerance = _SKIPPED_SHARE_MAX if has_same_weights else 0
             is_same_step = math.isclose(
                 point.optimizer_step, first.optimizer_step, rel_tol=tolerance
             )
-            if point[:2] != first[:2] or not is_same_step:
+            is_same_kind = (
+                point.loop_step == first.loop_step
+                and point.has_optimizer_state == first.has_optimizer_state
+            )
+            if not is_same_kind or not is_same_step:
                 steps = [each.loop_step or each.optimizer_step for each in (first, point)]
                 detail = f", but from steps {steps[0]} and {steps[1]}" if any(steps) else ""
                 refuse(

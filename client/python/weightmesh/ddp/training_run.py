@@ -1,10 +1,17 @@
-"""TrainingRun: decides where in the script's steps the background syncs take place.
+"""TrainingRun: decides where in an unchanged script's steps the background syncs take place.
 
-A *sync point* is a moment at which the weights are the live ones. There a machine waits if it is
-too far ahead, serves requests for averages and checkpoints, and lets the library change the
-weights. Usually that is the first forward pass of a step. It is left out while the script has
-perturbed its weights, and it moves behind the optimizer's update for scripts that restore weights
-before that.
+Under `weightmesh run --ddp` a sync with the other machines changes the weights. That is safe only
+while the model holds its *live* weights, and not a temporary change by the script, whose reversal
+would undo the sync. Such a moment is a *sync point*:
+
+- Usually it is the first forward pass of a step.
+- There is none while the weights are *perturbed*: changed between a backward pass and its update,
+  as by SAM.
+- It moves behind the optimizer's update for scripts that restore their weights just before that.
+
+At a sync point a machine also passes the *step barrier*. There it waits if it is too far ahead, and
+serves requests for averages and checkpoints. `watch` detects the script's changes from samples of
+the weights. A *jump* is a large change that stays, such as a reset.
 """
 
 from __future__ import annotations
@@ -25,9 +32,9 @@ from .script_files import ScriptFiles
 
 
 class TrainingRun:
-    """One rank's part in a run. It lives as long as `replica`.
+    """One rank's part in a run. It lives as long as `replica`, the Mesh that does the syncs.
 
-    Call its methods within Passes.internal.
+    Call its methods within Passes.internal, which turns the hooks off.
     """
 
     def __init__(
@@ -47,21 +54,24 @@ class TrainingRun:
         self.replica = replica
         self.averager = Averager(agent, models, replica, reports, rescue)
         self.ending = Ending(agent, collectives, loop, replica, self.averager, rescue, files, leave)
-        self.watch, self.trained = self.averager.watch, [x for x in models.trained() if x.numel()]
+        self.watch = self.averager.watch
+        self.trained = [each for each in models.trained() if each.numel()]
         self._syncs_after_updates = False  # equal on all ranks of the machine
         self._synced_step = -1
-        self._has_restored = False  # before this update, so the local ranks differ
-        self._has_common_buffers: set[int] = set()  # ids of wrappers
+        # The script has restored a backup before this update. The repair changes only the rank
+        # that holds the global model, so a broadcast to the other local ranks is due.
+        self._has_restored = False
+        self._has_common_buffers: set[int] = set()  # ids of the DDP wrappers with copied buffers
 
     def on_step_start(self) -> bool:
-        """Call it at the first forward pass of a step. It syncs here if the weights are the live
-        ones.
+        """Call it at the first forward pass of a step. It syncs if this is a sync point.
 
         Returns False if this rank alone calls the model, so that no step begins.
         """
         watch = self.watch
         watch.check_last_update()
         now = watch.sample()
+        # A backup from before the last average would undo that average, so it is applied again.
         has_restored = self.averager.backups.redo_average(now)
         now = watch.sample() if has_restored else now
         flags = self._any_local_rank(
@@ -79,8 +89,10 @@ class TrainingRun:
             self.replica.broadcast_within_machine(watch.parameters)
         if watch.is_averaged and self._agent.local_world_size > 1:
             now = watch.sample()  # the broadcast or an average may have changed the weights
-        if not is_perturbed and not (self._syncs_after_updates and watch.may_defer_sync()):
-            if watch.on_sync_point(now):
+        syncs_later = is_perturbed or (self._syncs_after_updates and watch.may_defer_sync())
+        if not syncs_later:
+            has_jumped = watch.on_sync_point(now)
+            if has_jumped:
                 self.averager.on_jump()
                 self._has_common_buffers.clear()
             return self._pass_step_barrier() and self._sync()
@@ -89,20 +101,24 @@ class TrainingRun:
         return is_perturbed or not self._loop.is_framework or self._pass_step_barrier()
 
     def after_backward(self, synced: set[int]) -> None:
-        """A new or reset model may fill its buffers from the first batch. DDP would then give all
-        ranks those of rank 0."""
+        """Copies rank 0's buffers to all machines after a model's first backward pass.
+
+        A new or reset model may fill its buffers from the first batch, and DDP would give all ranks
+        those of rank 0. `synced` has the ids of the wrappers that have just averaged gradients.
+        """
         if new := synced - self._has_common_buffers:
             self._has_common_buffers |= new
             if self._models.broadcast_buffers(only=new):
                 self.averager.broadcast_buffers()
 
     def before_update(self) -> None:
+        """If the script restores its weights here, it may have undone an average. Repairs that."""
         if self._syncs_after_updates and self.watch.is_averaged:  # the forward pass saw an edit
             self._has_restored |= self.averager.backups.redo_average(self.watch.sample())
         self.watch.before_update()
 
     def after_update(self) -> None:
-        """Syncs here instead, for a script that restores its weights just before each update."""
+        """Syncs here, if the script restores its weights just before each update."""
         self.watch.after_update()
         self.averager.backups.free()
         self._passes.awaits_update = False
@@ -111,10 +127,12 @@ class TrainingRun:
             return
         if not (flags := self._any_local_rank(self._has_restored)):
             return
-        if flags[0]:
+        (any_has_restored,) = flags
+        if any_has_restored:
             self.replica.broadcast_within_machine(self.watch.parameters)
             self.watch.after_sync()
-        self._has_restored, has_jumped = False, self.watch.check_last_update()
+        self._has_restored = False
+        has_jumped = self.watch.check_last_update()
         self.watch.on_sync_point(self.watch.sample())
         if has_jumped:
             self.averager.on_jump()
@@ -130,7 +148,7 @@ class TrainingRun:
         return list(map(any, zip(*self._agent.values_by_rank(reply).values())))
 
     def _pass_step_barrier(self) -> bool:
-        """Waits while this machine is too far ahead.
+        """Handles requests to save or stop, and waits while this machine is too far ahead.
 
         Returns False if the other local ranks do not come.
         """

@@ -1,14 +1,16 @@
-"""Decides whether the ranks' weights may be averaged.
+"""Decides whether the ranks' weights may be averaged, as before an evaluation under `--ddp`.
 
 Before each average, every rank sends a Vote. All ranks see the same votes, so they all reach the
 same decision. The main danger is a *swap*: a script puts other weights into its model for a moment,
 such as an EMA for an evaluation. Those must not be mixed with the live weights of other ranks.
 
 So each vote describes the rank's *edit*: how the script has changed its weights since the optimizer
-left them. An edit that all ranks make, such as the move of Lookahead, is no obstacle. A swap may go
-no further than that move, but it has another direction. That shows in its *residual*, the part that
-neither Lookahead nor a weight decay explains. Noise is all residual too, but only a swap leads back
-to earlier weights.
+left them, measured on a sample. An edit that all ranks make is no obstacle, such as a weight decay
+or the pull of the Lookahead optimizer towards its slow weights. A swap is told from those by:
+
+- its size, which may be that of a *jump*: far larger than an optimizer update;
+- its *residual*, the part that neither Lookahead nor a weight decay explains;
+- its direction. Noise is all residual too, but only a swap leads back to earlier weights.
 """
 
 from __future__ import annotations
@@ -22,15 +24,20 @@ T = TypeVar("T")
 # An edit of a larger share of the elements rewrites the weights. A clamp usually touches fewer,
 # and a swap more, even where bfloat16 rounds a moving average to the live values.
 _REWRITE_SHARE_MIN = 0.4
-_RESIDUAL_PART_MAX = 0.25  # of a rewrite. Rounding alone can explain up to half of a near swap.
-# Noise has about 0, and a moving average with a decay of 0.7 or more has over 0.5.
+# A rewrite counts as explained if its residual is below this part of it. The limit is low, because
+# rounding alone can explain up to half of a swap to nearby weights.
+_RESIDUAL_PART_MAX = 0.25
+# An edit leads back to earlier weights if its `backward_share` exceeds this. Noise has about 0, and
+# a moving average with a decay of 0.7 or more has over 0.5.
 _BACKWARD_SHARE_MIN = 0.3
 # The same code moves the weights of two machines about equally far. Their data differs, so there
 # is some tolerance, and more if all ranks want the average at the same line.
 _DISTANCE_RATIO_MAX, _DISTANCE_RATIO_AT_ONE_LINE_MAX = 2, 8
-_DISTANCE_TOLERANCE_WITHIN_MACHINE = 0.05  # for optimizers that round stochastically
+# The ranks of one machine edit alike, up to this share, as with stochastic rounding.
+_DISTANCE_TOLERANCE_WITHIN_MACHINE = 0.05
 # An edit is a jump if it goes so many times as far as an update, like a reset or a rollback.
 _JUMP_UPDATES_MIN = 4
+# Two obstacles that other modules recognize.
 AT_DIFFERENT_LINES = "the ranks have swapped in weights for different lines. Put a barrier between"
 HAS_JUMPED = "has already replaced its weights. Put a barrier before that"
 
@@ -38,8 +45,8 @@ HAS_JUMPED = "has already replaced its weights. Put a barrier before that"
 class Edit(NamedTuple):
     """How a script has changed the sampled weights, outside of its optimizers."""
 
-    share: float = 0  # of the elements
-    distance: float = 0
+    share: float = 0  # of the elements that have changed
+    distance: float = 0  # Euclidean
     writes: int = 0  # the parameters with a new address, plus those with a new version counter
     # The same as the first two, for the elements that neither Lookahead nor weight decay explains.
     residual_share: float = 0
@@ -59,8 +66,7 @@ class Edit(NamedTuple):
         return self.backward_share > _BACKWARD_SHARE_MIN
 
     def is_jump(self, last_move: float) -> bool:
-        """Whether it is far larger than the last optimizer update, whose distance is
-        `last_move`."""
+        """Whether it is far larger than the last optimizer update, of distance `last_move`."""
         return self.distance > _JUMP_UPDATES_MIN * last_move
 
     def exceeds(self, usual: Edit, ratio: float, last_move: float) -> bool:
@@ -73,7 +79,7 @@ class Edit(NamedTuple):
         )
 
     def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
-        """False for Lookahead, a decay, and any other edit that the script is known to keep."""
+        """Whether this edit may be temporary. `last_edit` is the one that usually stays."""
         if not last_edit.is_rewrite:
             return (self.is_rewrite and not self.is_explained) or self.is_jump(last_move)
         if self._has_other_direction(last_edit):
@@ -81,19 +87,20 @@ class Edit(NamedTuple):
         return self.is_jump(last_move) and self.distance > _DISTANCE_RATIO_MAX * last_edit.distance
 
     def _has_other_direction(self, usual: Edit) -> bool:
-        return (
-            self.residual_share > usual.residual_share + _REWRITE_SHARE_MIN
-            or 1 - self.backward_share < (1 - _BACKWARD_SHARE_MIN) * (1 - usual.backward_share)
-        )
+        """Whether this edit has much more residual than `usual`, or leads back much more."""
+        has_more_residual = self.residual_share > usual.residual_share + _REWRITE_SHARE_MIN
+        # Compare the parts that do not lead back, because the usual edit may lead back, too.
+        rest, usual_rest = 1 - self.backward_share, 1 - usual.backward_share
+        return has_more_residual or rest < (1 - _BACKWARD_SHARE_MIN) * usual_rest
 
 
 class Proposal(NamedTuple):
-    """What a rank wants to do about saving and ending. It travels with the vote; see ending.py."""
+    """What a rank wants to do about saving and stopping. It only travels with the vote."""
 
-    sequel: int = 0  # these two are of its SavePlan
-    write: int = 0
-    saved_step: int = 0  # these three are of the script's last checkpoint on this rank
-    saved_names: list[int] = []
+    sequel: int = 0  # a Sequel: continue, stop or restart
+    write: int = 0  # a WriteKind: which checkpoint to write first
+    saved_step: int = 0  # these three describe the script's last checkpoint on this rank
+    saved_names: list[int] = []  # hashes of its file names
     saved_path: str = ""
     has_signal: bool = False  # its machine has got SIGTERM or the like
 
@@ -102,17 +109,17 @@ class Vote(NamedTuple):
     """The state of one rank. Machines may be some steps beyond the step of the average."""
 
     step: int
-    edit: Edit = Edit()  # that the weights have now, and that may be temporary
-    edit_at_step: Edit = Edit()  # that the rank has accepted at the step of the average
-    last_edit: Edit = Edit()  # WeightWatch.last_edit
+    edit: Edit = Edit()  # the one that the weights have now, which may be temporary
+    edit_at_step: Edit = Edit()  # the one that the script made and kept at the average's step
+    last_edit: Edit = Edit()  # the one that the script usually makes and keeps
     last_move: float = 0  # the distance of its last update
     obstacle: str = ""  # a reason for which its weights cannot be averaged at all
-    site: int | None = None  # CallSite.id of its request; None if it does not need the average
+    site: int | None = None  # identifies the script's line; None if it does not need the average
     is_final: bool = False  # it leaves the run afterwards
-    is_budgeted: bool = False  # it has requested an average that counts against the TimeBudget
+    is_budgeted: bool = False  # its request counts against the time limit for optional averages
     is_averaged: bool = False  # it has had an average at this step already
     checksum: int = 0  # of its parameters, if they may be swapped
-    mesh_step: int = 0
+    mesh_step: int = 0  # the step that its background syncs have reached
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
     wants_buffers: bool = False  # those of the lowest rank, also without an average
     proposal: Proposal = Proposal()
@@ -133,7 +140,11 @@ class Vote(NamedTuple):
 
 
 def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_world_size: int) -> str:
-    """Takes votes by rank. Returns why there is no average, or "" if there can be one."""
+    """Returns why the ranks must not average at `step`, or "" if they may. `votes` are by rank.
+
+    `attempt` counts the earlier votes of this step. Each rank's edit is compared with the *common*
+    edit, the least that all ranks have made at this step.
+    """
     for rank, vote in votes.items():
         if vote.obstacle:
             return f"rank {rank} {vote.obstacle}"
@@ -145,17 +156,18 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
     if any(vote.may_be_swapped for vote in votes.values()):
         # A rank that requests twice in one step can be drawn into the vote of a later step.
         edits += [vote.edit for vote in votes.values() if vote.step < step]
-    common = Edit._make(map(min, zip(*edits))) if edits else Edit()
+    common = Edit._make(map(min, zip(*edits))) if edits else Edit()  # the minimum of each field
     is_one_line = len({vote.site for vote in votes.values()}) == 1
     ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
     for rank, vote in votes.items():
-        edit, usual = vote.edit, common if vote.step == step else vote.last_edit
-        neighbour = votes.get(rank - rank % local_world_size, vote).edit
-        if (
-            edit.exceeds(usual, ratio, vote.last_move)
-            # After the first attempt, more writes may also mean a swap that was undone.
-            or (edit.is_rewrite and edit.writes > usual.writes and attempt == 0 and not is_one_line)
-        ):
+        edit = vote.edit
+        usual = common if vote.step == step else vote.last_edit
+        neighbour = votes.get(rank - rank % local_world_size, vote).edit  # of local rank 0
+        # More writes reveal a swap to nearby weights. But after the first attempt they may also
+        # come from a swap that was undone.
+        has_more_writes = edit.is_rewrite and edit.writes > usual.writes
+        is_near_swap = has_more_writes and attempt == 0 and not is_one_line
+        if edit.exceeds(usual, ratio, vote.last_move) or is_near_swap:
             return f"rank {rank} has swapped in weights that the other ranks do not have"
         # Rank 0 may still save its model while the others have reset theirs for the next fold.
         beyond_common = Edit(distance=vote.edit_at_step.distance - ratio * common.distance)
@@ -190,5 +202,6 @@ def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, 
 
 
 def _at_different_lines(votes: Mapping[int, Vote]) -> str:
+    """An obstacle if ranks have swapped weights at different lines, which may be different ones."""
     lines = {x.site for x in votes.values() if x.may_be_swapped and not x.is_final} - {None}
     return AT_DIFFERENT_LINES if len(lines) > 1 else ""

@@ -1,7 +1,9 @@
 """WeightSample: a few elements of each trained parameter, at one moment.
 
-weight_watch.py compares such samples to see how a script has changed its weights. Version counters
-would not do, because a write through `.data` leaves no trace in them.
+Under `weightmesh run --ddp` the machines must not sync while a script has changed its weights for a
+moment, as for an evaluation with an EMA. To notice such *edits* cheaply, weight_watch.py takes a
+sample of the same elements in each step, and compares the samples. Version counters would not do,
+because a write through `.data` leaves no trace in them.
 """
 
 from __future__ import annotations
@@ -22,16 +24,18 @@ class WeightSample:
     """Taking a sample does not wait for the GPU, but comparing two does."""
 
     def __init__(self, parts: list[torch.Tensor], owners: torch.Tensor, traces: list[int]) -> None:
-        self._parts = parts
-        self._owners = owners  # for each element, the number of its parameter
-        self._traces = traces  # the address and the version counter of each parameter
+        self._parts = parts  # the sampled elements, still on their devices
+        self._owners = owners  # for each element, the index of its parameter
+        self._traces = traces  # the addresses of all parameters, and then their version counters
 
     @functools.cached_property
     def values(self) -> torch.Tensor:
+        """All elements in one float64 tensor on the host, with 0 for NaN and infinity."""
         return torch.cat([each.cpu().double() for each in self._parts]).nan_to_num(0, 0, 0)
 
     @property
     def precision(self) -> float:
+        """The relative rounding error of the coarsest type among the parameters."""
         return max(torch.finfo(each.dtype).eps for each in self._parts)
 
     @property
@@ -46,6 +50,7 @@ class WeightSample:
         return torch.bincount(self._owners, self._difference(other).square()).sqrt()
 
     def edit_since(self, earlier: WeightSample) -> Edit:
+        """The share of changed elements, their distance, and how many traces have changed."""
         if self.equals(earlier):
             return Edit()
         difference = self._difference(earlier)
@@ -57,15 +62,17 @@ class WeightSample:
 
         It is a median, so it also ignores a clamp.
         """
-        if not (change := self._difference(earlier)).any():
+        change = self._difference(earlier)
+        if not change.any():
             return 0
         change, new = torch.stack([change, self.values])[:, change != 0]
-        rest = change - (change / new).median().nan_to_num(0, 0, 0) * new
+        decay = (change / new).median().nan_to_num(0, 0, 0)
+        rest = change - decay * new
         return float(rest.abs().median())
 
     def undone_share(self, before: WeightSample, after: WeightSample) -> float:
-        """How much of the change from `before` to `after` this sample has reverted, as a share of
-        the elements.
+        """The share of elements in which this sample has reverted the change from `before` to
+        `after`.
 
         Elements that are equal in all three do not count. Nor do zeros, because a pruning mask may
         have set them.
@@ -80,6 +87,8 @@ class WeightSample:
 
 
 class WeightSampler:
+    """Takes samples of `parameters`, always at the same positions."""
+
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
         self._is_sharded = any(local_part(each) is not each for each in parameters)
@@ -88,7 +97,7 @@ class WeightSampler:
     def take(self) -> WeightSample:
         parts = list(map(local_part, self._parameters)) if self._is_sharded else self._parameters
         addresses = list(map(torch.Tensor.data_ptr, parts))
-        if addresses != self._addresses:  # the script has assigned to `.data`
+        if addresses != self._addresses:  # the first call, or the script has assigned to `.data`
             self._addresses, self._samples = addresses, Samples(parts)
             self._owners = torch.tensor(self._samples.owners(), device="cpu")
         versions = [each._version for each in self._parameters]

@@ -1,9 +1,16 @@
 """WeightWatch: observes what a script does to its weights outside of its optimizers.
 
-Such a change is an *edit*. It may be temporary, like the ascent of SAM or a moving average that is
-swapped in. A sync must not meet it, because the script would undo the sync when it restores the
-weights. An edit that is still there when the next update begins is *accepted* as a part of the
-training, like a clamp, the move of Lookahead or a reset.
+Under `weightmesh run --ddp`, background *syncs* and blocking *averages* with other machines change
+the weights of a script that does not expect it. A change by the script itself is an *edit*:
+
+- It may be temporary, like the ascent of SAM or a *swap* to an EMA. No sync may happen then,
+  because the script would undo the sync when it restores its weights. The sync is *deferred*.
+- An edit that is still there when the next update begins is *accepted* as a part of the training,
+  like a clamp or the move of Lookahead. If it is far larger than an update, it is a *jump*.
+- The script may restore a backup from before an average, which undoes that average.
+
+This class only detects these cases, from small samples of the weights, and its callers act on them.
+`now` is always the present sample. A *rewrite* is an edit of a large share of the elements.
 """
 
 from __future__ import annotations
@@ -21,14 +28,14 @@ from .votes import Edit
 from .weight_history import WeightHistory
 from .weight_sample import WeightSample, WeightSampler
 
-# Optimizers run no hooks under torch.compile or in a CUDA graph, so their updates look like edits.
-# Syncs wait for an update for at most so many steps: before the first one was seen, and afterwards.
-# L-BFGS takes 25 passes for an update.
+# Optimizers run no hooks under torch.compile or in a CUDA graph, so their updates look like
+# temporary edits. So syncs are deferred only for a limited number of steps. The limit is low until
+# the hooks have seen an update, and then high, because L-BFGS takes 25 passes for one.
 _FIRST_DEFERRED_STEPS_MAX, _DEFERRED_STEPS_MAX = 2, 64
 # An edit replaces a parameter if it moves it so many times as far as the last update has. The
 # library then treats it like load_state_dict. Lookahead moves back by about 3 updates.
 _REPLACEMENT_FACTOR = 8
-# Relative to an update. A smaller edit is only the rounding that SAM leaves behind.
+# A rewrite below this share of an update is only the rounding that SAM leaves behind.
 _LOOKAHEAD_MOVE_MIN = 0.1
 _REMEMBERED_EDITS = 256  # more than the steps by which one machine can lead another
 
@@ -36,17 +43,17 @@ _REMEMBERED_EDITS = 256  # more than the steps by which one machine can lead ano
 class _Kind(enum.IntEnum):
     """The kinds of accepted edits, from the least to the most significant."""
 
-    CLAMP = 0  # it changes few elements
-    DECAY = 1  # it scales or rounds most
-    NOISE = 2
-    MOVE = 3
+    CLAMP = 0  # changes few elements
+    DECAY = 1  # scales or rounds most elements
+    NOISE = 2  # is unrelated to earlier weights
+    MOVE = 3  # anything else, such as Lookahead or a reset
 
 
 class WeightWatch:
-    """Compares samples of the weights with a *baseline*: the weights as an optimizer or a sync has
-    left them.
+    """Compares the weights with a *baseline*: the weights as an optimizer or a sync has left them.
 
-    on_large_edit(replaced) tells the library of an edit, and of the parameters that it replaces.
+    on_large_edit(replaced) tells the sync library of an edit, and of the parameters that it
+    replaces.
     """
 
     def __init__(
@@ -60,22 +67,25 @@ class WeightWatch:
         self._sampler = WeightSampler(parameters)
         # The weights as an optimizer or the library has left them, and the step of that moment.
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
-        self._at_forward = self._baseline  # at the start of this step, before its sync
+        self._at_forward = self._baseline  # the weights at the start of this step, before its sync
         self._history = WeightHistory(self._baseline)
-        self._at_deferred_forward: WeightSample | None = None  # the same, if it had no sync
-        self._last_move: tuple[WeightSample, WeightSample] | None = None  # by a sync and an update
+        # The weights at the start of this step, if its sync was deferred.
+        self._at_deferred_forward: WeightSample | None = None
+        # The weights before and after the last sync and update, which give the usual step size.
+        self._last_move: tuple[WeightSample, WeightSample] | None = None
         self._before_average: WeightSample | None = None
         # The arguments of `_accept`, from the last update's start. To compare them there would
         # make the script wait for its GPU before it can launch the optimizer's kernels.
         self._unchecked: tuple[WeightSample, WeightSample, int] | None = None
+        # The accepted edits with their steps, for comparison with machines that are behind.
         self._accepted: collections.deque[tuple[int, Edit]] = collections.deque(
             maxlen=_REMEMBERED_EDITS
         )
-        self._deferred_steps_max = _FIRST_DEFERRED_STEPS_MAX * has_optimizer
+        self._deferred_steps_max = _FIRST_DEFERRED_STEPS_MAX if has_optimizer else 0
         self._deferred_steps = 0
-        self.updates = 0
+        self.updates = 0  # of the optimizers, so far
         self.jump_step = -1  # of the last accepted edit that was a jump
-        self.last_edit = Edit()  # that was accepted as a usual part of a step
+        self.last_edit = Edit()  # the accepted edit that is a usual part of the script's steps
         self._last_kind = _Kind.CLAMP
         self._has_rewritten = False
         self.is_averaged = False  # the baseline is the result of an average
@@ -108,8 +118,7 @@ class WeightWatch:
         return self._deferred_steps < self._deferred_steps_max
 
     def outdated_parameters(self, now: WeightSample) -> list[torch.Tensor]:
-        """The parameters that the script has restored from a backup which it took before the
-        average."""
+        """The parameters that have exactly their values from before the last average again."""
         if (before := self._old_weights(now)) is None:
             return []
         is_old = (now.distances(before) == 0) & (now.distances(self._baseline) > 0)
@@ -132,18 +141,23 @@ class WeightWatch:
         return _REPLACEMENT_FACTOR * now.edit_since(before).distance < self.edit(now).distance
 
     def has_undone_average(self, now: WeightSample) -> bool:
-        """Whether the weights are a restored backup for certain. What is only near to the old
-        weights may be a moving average."""
+        """Whether the weights are certainly a restored backup.
+
+        Weights that are only near the old ones do not count, because they may be a moving average.
+        """
         is_restored = bool(self.outdated_parameters(now)) and not self.has_other_edits(now)
         return is_restored or self.has_mostly_old_elements(now)
 
     def _old_weights(self, now: WeightSample) -> WeightSample | None:
-        """Those from before the last average, if the script has edited its result."""
+        """The weights from before the last average, if the script has edited its result since."""
         return self._before_average if self.is_averaged and not now.equals(self._baseline) else None
 
     def last_move(self) -> float:
         """How far the last update, with the sync before it, has moved the sampled weights."""
-        return self._last_move[1].edit_since(self._last_move[0]).distance if self._last_move else 0
+        if not self._last_move:
+            return 0
+        before, after = self._last_move
+        return after.edit_since(before).distance
 
     def accepted_edit(self, step: int) -> Edit:
         return next((edit for at, edit in self._accepted if at == step), Edit())
@@ -154,7 +168,7 @@ class WeightWatch:
             self._at_deferred_forward = now
 
     def on_sync_point(self, now: WeightSample) -> bool:
-        """The script trains on with these weights. Returns whether it has made them jump."""
+        """Accepts the present weights as the baseline of a sync. Returns whether they jumped."""
         has_jumped = False
         if not now.equals(self._baseline):
             has_jumped = self._accept(self._baseline, now, self._passes.step)
@@ -178,25 +192,34 @@ class WeightWatch:
     def after_update(self) -> None:
         self.after_sync()
         self._last_move = self._at_forward, self._baseline
-        self.updates += self._passes.awaits_update
+        if self._passes.awaits_update:  # further optimizers of the same step do not count
+            self.updates += 1
         self._deferred_steps, self._deferred_steps_max = 0, _DEFERRED_STEPS_MAX
         self.is_averaged = False
 
     def expect_unseen_updates(self) -> None:
+        """The update is being captured in a CUDA graph, so syncs must never wait for one."""
         self._deferred_steps_max = 0
 
     def check_last_update(self) -> bool:
-        """Accepts the edit that the last update has found, and returns whether that is a jump. Call
-        it before any sync or average."""
+        """Accepts the edit that was present when the last update began. Returns whether it is a
+        jump.
+
+        Call it before any sync or average.
+        """
         unchecked, self._unchecked = self._unchecked, None
-        if unchecked is None or unchecked[0].equals(unchecked[1]):
+        if unchecked is None:
             return False
-        self._last_move = unchecked[1], self._baseline
+        baseline, before_update, step = unchecked
+        if baseline.equals(before_update):
+            return False
+        self._last_move = before_update, self._baseline
         forward = self._at_deferred_forward
-        self.restores_before_updates |= forward is None or not forward.equals(unchecked[1])
-        return self._accept(*unchecked)
+        self.restores_before_updates |= forward is None or not forward.equals(before_update)
+        return self._accept(baseline, before_update, step)
 
     def before_average(self, now: WeightSample) -> None:
+        """Keeps the weights from before an average, to recognize a restored backup later."""
         if self.has_undone_average(now):
             return  # the script may restore the same backup again
         if (edit := self.edit(now)).share:
@@ -206,13 +229,14 @@ class WeightWatch:
         self._before_average = now
 
     def after_average(self, step: int) -> None:
+        """Makes the average the baseline, and forgets the edits up to its `step`."""
         while self._accepted and self._accepted[0][0] <= step:
             self._accepted.popleft()
         self.after_sync()
         self._at_forward, self.is_averaged = self._baseline, True
 
     def _remember(self, step: int, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
-        """Records an edit for the votes, and returns its kind."""
+        """Records an edit for the comparison with other ranks, and returns its kind."""
         self._accepted.append((step, edit))
         if not edit.is_rewrite:
             return _Kind.CLAMP

@@ -1,8 +1,9 @@
-"""WorldRanks: runs a function on all ranks of a `--ddp` job, or on the lowest, and shares the
-results.
+"""WorldRanks: runs a function on all ranks of a `--ddp` job, or on the lowest, and shares results.
 
-It implements the interface `Ranks`, so that `--ddp` can use the checkpoint code of the framework
-callbacks.
+The checkpoint code of the Lightning and transformers callbacks coordinates its processes through
+the interface `Ranks`. This class implements it for a job that spans machines, so that `weightmesh
+run --ddp` can reuse that code. Machines may have died, so only the *present* ranks take part. Each
+method is a collective: all of them must call it.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ class WorldRanks(Ranks):
 
     def __init__(self, agent: AgentClient, collectives: Collectives) -> None:
         self._collectives = collectives
-        self.rank, self.count = 0 if agent.is_lowest else agent.rank, agent.world_size
+        self.rank = 0 if agent.is_lowest else agent.rank
+        self.count = agent.world_size
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
         """Returns the results of all present ranks.
@@ -45,9 +47,12 @@ class WorldRanks(Ranks):
 
     def on_first(self, act: Callable[[], T]) -> T:
         """Runs `act` on the lowest rank, and returns its result on all ranks."""
-        if not (result := self.on_all(lambda: [act()] if self.rank == 0 else [])[0]):
+        # The result travels in a list, because None is a valid result. An empty list means that
+        # rank 0 has died, and the first answer is that of another rank.
+        answers = self.on_all(lambda: [act()] if self.rank == 0 else [])
+        if not answers[0]:
             raise RuntimeError("the lowest rank has been lost meanwhile")
-        return result[0]
+        return answers[0][0]
 
     def holds_on_any(self, flag: bool) -> bool:
         return any(self.on_all(lambda: flag))

@@ -1,6 +1,8 @@
-"""Python runs this at the start of a rank, because the agent puts its folder into PYTHONPATH.
+"""Installs the hooks of `weightmesh run --ddp` in a rank, without a change to the user's script.
 
-It imports nothing large: a script may set variables before it imports PyTorch.
+The agent, which starts the ranks, puts this folder first in PYTHONPATH, so Python runs this file at
+its start. The hooks replace functions of PyTorch. They are installed only when the script imports
+PyTorch itself, because it may set environment variables before that.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ _DDP_FOLDER = os.path.dirname(os.path.dirname(__file__))
 
 
 def _load(spec: importlib.machinery.ModuleSpec | None) -> ModuleType:
+    """Imports the module that `spec` describes."""
     assert spec is not None and spec.loader is not None
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
@@ -22,23 +25,27 @@ def _load(spec: importlib.machinery.ModuleSpec | None) -> ModuleType:
 
 
 def _install_hooks(torch: ModuleType) -> None:
-    """Takes the agent's own package. The script's Python may have another release, or none."""
+    """Imports the agent's own copy of weightmesh, and installs its hooks.
+
+    The script's Python environment may have another release of weightmesh, or none.
+    """
     if "weightmesh" not in sys.modules:
         path = os.path.join(os.path.dirname(_DDP_FOLDER), "__init__.py")
         _load(importlib.util.spec_from_file_location("weightmesh", path))
     importlib.import_module("weightmesh.ddp.hooks").install()
 
 
-def _run_hidden_one() -> None:
-    """The system or the user may have a sitecustomize, too."""
+def _run_next_sitecustomize() -> None:
+    """Runs the sitecustomize of the system or the user, which this file hides."""
     sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
     spec = importlib.machinery.PathFinder.find_spec(__name__)
     if spec is not None and spec.loader is not None:
         _load(spec)
 
 
-if "WEIGHTMESH_DDP_FOLDER" in os.environ:
+if "WEIGHTMESH_DDP_FOLDER" in os.environ:  # the agent sets it for its ranks
+    # Load only this one file, so that the package is not imported yet.
     _path = os.path.join(_DDP_FOLDER, "imports.py")
     _imports = _load(importlib.util.spec_from_file_location("_weightmesh_imports", _path))
     _imports.after_import("torch", _install_hooks)
-_run_hidden_one()
+_run_next_sitecustomize()
