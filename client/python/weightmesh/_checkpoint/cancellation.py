@@ -33,7 +33,8 @@ class Cancellation:
         with self._lock:
             self._is_cancelled = self.is_possible
             while self._is_cancelled and self._aborts:
-                self._aborts.pop()()
+                abort = self._aborts.pop()
+                abort()
         return self._is_cancelled
 
     def check(self) -> None:

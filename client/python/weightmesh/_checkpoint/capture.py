@@ -29,7 +29,8 @@ class Capture(NamedTuple):
 
     copies: bool = False  # True: copy all tensors, so that training can continue during the write
     # Maps a tensor or an array to a new one in host memory that is stored instead. If it returns
-    # None, the original is stored. global_copy.py uses this to store the global model.
+    # None, the original is stored. This lets a periodic checkpoint hold the model that all
+    # replicas share, in place of this replica's own weights.
     substitute: Callable[[Any], Any] | None = None
 
 
@@ -38,10 +39,11 @@ class NoRoom(MemoryError):
 
 
 class Capturer(Simplifier):
-    """A Simplifier, which turns a state_dict into plain values, that also applies a Capture.
+    """Converts a state_dict to the plain values that a file stores, and applies a Capture.
 
-    `streams` says that the file format fetches one tensor at a time from the GPU. Unless a copy is
-    needed, tensors then stay on their device.
+    The base class does the conversion. `uses_torch` says that the file holds tensors and not NumPy
+    arrays. `streams` says that its writer fetches one tensor at a time from the GPU. Unless a copy
+    is needed, tensors then stay on their device.
     """
 
     def __init__(self, uses_torch: bool, capture: Capture, streams: bool) -> None:
@@ -49,9 +51,12 @@ class Capturer(Simplifier):
         self._substitute, self._streams = capture.substitute, streams and not capture.copies
 
     def _convert(self, value: Any, path: str) -> tuple[Any, ...]:
-        if is_tensor(value) if self._uses_torch else is_array(value):
-            if self._substitute is not None and (other := self._substitute(value)) is not None:
-                return (other,)
+        """Returns a tuple whose first item is the value to store, as the base class expects."""
+        has_stored_type = is_tensor(value) if self._uses_torch else is_array(value)
+        if has_stored_type:
+            substitute = None if self._substitute is None else self._substitute(value)
+            if substitute is not None:
+                return (substitute,)
             if self._streams and _fills_gpu_storage(value.detach()):
                 return (value.detach(),)
         return super()._convert(value, path)
@@ -63,7 +68,10 @@ def check_room(values: Any) -> None:
     Catching MemoryError is not enough: Linux grants the allocation and then kills the process.
     """
     needed = sum(_sizes(values))
-    if needed > _SMALL_BYTES and needed > _FREE_SHARE_MAX * (free := _free_bytes()):
+    if needed <= _SMALL_BYTES:
+        return
+    free = _free_bytes()
+    if needed > _FREE_SHARE_MAX * free:
         raise NoRoom(f"a copy needs {needed / 1e9:.1f} of the host's {free / 1e9:.1f} free GB")
 
 

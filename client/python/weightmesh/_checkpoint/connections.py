@@ -1,7 +1,9 @@
-"""Caches the fsspec file systems through which `Url` reaches object stores.
+"""Caches the fsspec file systems through which checkpoints reach object stores, such as S3.
 
-Uploads that may be cancelled get an event loop of their own, so that aborting them does not disturb
-other users of fsspec in the process. All functions are thread-safe.
+url.py asks for a connection before each request. An upload in the background may have to be
+cancelled, when a newer checkpoint must be written before an exit. Such uploads get an event loop of
+their own, so that aborting them does not disturb other users of fsspec in the process. All
+functions are thread-safe.
 """
 
 from __future__ import annotations
@@ -41,12 +43,17 @@ def abort_requests(url: str) -> None:
     import asyncio
 
     loop = _own_loop(url, os.getpid())
-    loop.call_soon_threadsafe(lambda: [task.cancel() for task in asyncio.all_tasks(loop)])
+
+    def cancel_all() -> None:
+        for task in asyncio.all_tasks(loop):
+            task.cancel()
+
+    loop.call_soon_threadsafe(cancel_all)
 
 
 @functools.lru_cache(maxsize=16)
 def _connect(url: str, is_abortable: bool, process: int) -> tuple[Any, str]:
-    """`process` is part of the cache key."""
+    """Makes a new file system. `process` only serves as a part of the cache's key."""
     fsspec = importlib.import_module("fsspec")
     options: dict[str, object] = {"skip_instance_cache": True}
     if is_abortable and fsspec.get_filesystem_class(url.partition("://")[0]).async_impl:

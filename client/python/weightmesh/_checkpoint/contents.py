@@ -1,8 +1,14 @@
 """Saves and loads the state_dict of a PyTorch module, for both checkpoint files and folders.
 
-A plain state_dict is not always enough. It may contain functions, omit trained parameters, or
-include a frozen base model that need not be stored. This module records those cases under
-`state[".model"]`, which format.py describes, and checks them at a resume.
+A plain state_dict is not always enough. So a checkpoint also has metadata, a dict under the key
+MODEL of its `state`, which this module writes and checks at a resume. Its entries are:
+
+- "notes": where the state_dict had functions or classes. A Split removes those, because only pickle
+  could store them, and a CodeRestorer puts this process's own ones back.
+- "hidden": trained parameters that the state_dict omits.
+- "base": checksums of frozen weights that the file leaves out, as for LoRA.
+
+`rest` is always the checkpoint without its weights, and `own` the module's present state_dict.
 """
 
 from __future__ import annotations
@@ -28,16 +34,18 @@ class Contents:
 
     def to_store(self, rest: Checkpoint) -> tuple[Mapping[str, Any], Checkpoint]:
         """Returns the checkpoint's "model" entry, and `rest` with the module's metadata added."""
-        about = dict(rest.state.get(MODEL, {}))
+        metadata = dict(rest.state.get(MODEL, {}))
         for name, value in self.own.items():
-            if isinstance(value, torch.ScriptObject):  # as of a quantized LSTM; no file can hold it
+            if isinstance(value, torch.ScriptObject):
                 # A ScriptObject, as in a quantized LSTM, cannot be stored. Only its checksum is.
-                about["base"] = {**about.get("base", {}), name: whole_checksum(value)}
-        stored = {k: value for k, value in self.own.items() if k not in about.get("base", ())}
+                metadata["base"] = {**metadata.get("base", {}), name: whole_checksum(value)}
+        stored = {k: value for k, value in self.own.items() if k not in metadata.get("base", ())}
         split = Split(stored, keeps_tensors=True)
         more = {"notes": split.notes, "hidden": hidden_parameters(self._module, self.own)}
-        about.update({name: value for name, value in more.items() if value})
-        return split.data, rest._replace(state={**rest.state, MODEL: about}) if about else rest
+        metadata.update({name: value for name, value in more.items() if value})
+        if metadata:
+            rest = rest._replace(state={**rest.state, MODEL: metadata})
+        return split.data, rest
 
     def check(self, path: Location, weights: Mapping[str, Any], rest: Checkpoint) -> None:
         """Raises UnfitCheckpoint unless the checkpoint fits this module.
@@ -45,40 +53,45 @@ class Contents:
         It compares names, shapes and the checksums of the frozen base. It does not read the values
         of `weights`, so it can run before they are loaded.
         """
-        about = rest.state.get(MODEL, {})
-        base, buffers = about.get("base", {}), buffers_of(self._module)
+        metadata = rest.state.get(MODEL, {})
+        base, buffers = metadata.get("base", {}), buffers_of(self._module)
+        # Make both sides comparable. A buffer may still be None here, and the file has only
+        # checksums for the base.
         own = {name: None for name in buffers if name in weights}
         own.update(Split(dict(self.own), keeps_tensors=True).data)
         own.update({name: self.own[name] for name in base if name in self.own})
         saved = {**{name: own.get(name) for name in base}, **weights}
+        # Buffers, and entries that hooks have added, may have other shapes than in the file.
         added = added_names(self._module, self.own)
         check_model(path, saved, own, {*buffers, *added})
-        hidden, parameters = about.get("hidden", {}), dict(self._module.named_parameters())
+        hidden, parameters = metadata.get("hidden", {}), dict(self._module.named_parameters())
         # Files of earlier releases have no "hidden" entry. A load hook may restore those
         # parameters.
         needed = {} if added else hidden_parameters(self._module, self.own)
         needed.update({name: parameters[name] for name in hidden if name in parameters})
         if hidden or not has_own_loader(self._module, None):
             check_model(path, hidden, needed)
-        other = [name for name in base if whole_checksum(self.own[name]) != base[name]]
-        if other:
+        differing = [name for name in base if whole_checksum(self.own[name]) != base[name]]
+        if differing:
             raise UnfitCheckpoint(
                 f"the checkpoint {path} omits the frozen weights, and is of another base model: "
-                f"this model has other values or types in its frozen {list_names(other)}. Load the "
-                "same base in the same precision before you create the Mesh; if it is random, use "
-                "the same seed"
+                f"this model has other values or types in its frozen {list_names(differing)}. "
+                "Load the same base in the same precision before you create the Mesh; if it is "
+                "random, use the same seed"
             )
 
     def load(self, path: Location, weights: Mapping[str, Any], rest: Checkpoint) -> None:
         """Copies the checkpoint's values into the module. Call `check` first."""
-        about = rest.state.get(MODEL, {})
-        joined = CodeRestorer(dict(self.own), keeps_tensors=True).join(weights, about.get("notes"))
+        metadata = rest.state.get(MODEL, {})
+        joined = CodeRestorer(dict(self.own), keeps_tensors=True).join(
+            weights, metadata.get("notes")
+        )
         try:
             assign(self._module, {**self.own, **joined})
         except NotTaken as error:
             raise FatalCheckpoint(f"the checkpoint {path} does not fit: {error}") from None
         parameters = dict(self._module.named_parameters())
-        for name, value in about.get("hidden", {}).items():
+        for name, value in metadata.get("hidden", {}).items():
             parameters[name].detach().copy_(value)
 
 
@@ -104,10 +117,13 @@ def has_own_loader(module: torch.nn.Module, name: str | None) -> bool:
     With `name=None`, whether that is true for any entry.
     """
     default = torch.nn.Module
-    return type(module).load_state_dict is not default.load_state_dict or any(
-        part._load_state_dict_pre_hooks
-        or type(part)._load_from_state_dict is not default._load_from_state_dict
-        and not (name is None and type(part).__module__.startswith("torch.nn."))
-        for path, part in module.named_modules()
-        if name is None or not path or name.startswith(f"{path}.")
-    )
+    if type(module).load_state_dict is not default.load_state_dict:
+        return True
+    for path, part in module.named_modules():
+        may_hold_entry = name is None or not path or name.startswith(f"{path}.")
+        overrides = type(part)._load_from_state_dict is not default._load_from_state_dict
+        # In the search for any entry, PyTorch's own layers do not count.
+        is_exempt = name is None and type(part).__module__.startswith("torch.nn.")
+        if may_hold_entry and (part._load_state_dict_pre_hooks or (overrides and not is_exempt)):
+            return True
+    return False

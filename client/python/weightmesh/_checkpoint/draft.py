@@ -109,6 +109,7 @@ class Draft:
         os.replace(link, path)
         _sync_folder(path.parent)
         with contextlib.suppress(OSError):
+            # Give the replaced folder the draft's name, so that `close` removes it.
             (earlier or aside).rename(self.location)
         _remove(link_to_earlier)
 
@@ -152,6 +153,7 @@ def _domain(path: Path) -> str:
 
 
 def _remove_abandoned_drafts(path: Path) -> None:
+    """Removes the drafts for `path` whose writers have died, and the folders that they link to."""
     pattern = re.compile(rf"\.{re.escape(path.name)}\.draft-([0-9a-f]{{8}})-[0-9a-f]{{12}}")
     for draft in path.parent.iterdir():
         match = pattern.fullmatch(draft.name)
@@ -167,9 +169,11 @@ def _is_abandoned(draft: Path, is_local: bool) -> bool:
     """Whether the draft's writer has died. `is_local` says that its lock would be visible here."""
     if draft.is_symlink():  # exists only while its writer holds the lock of the path
         return is_local or time.time() - draft.lstat().st_mtime > _DRAFT_IDLE_SECONDS_MAX
-    is_held = is_locked(draft / _HOLDER if draft.is_dir() else draft)
-    if is_held or (is_held is False and is_local):
-        return not is_held
+    is_held = is_locked(draft / _HOLDER if draft.is_dir() else draft)  # None: it cannot be known
+    if is_held:
+        return False
+    if is_held is False and is_local:
+        return True
     files = [draft, *draft.iterdir()] if draft.is_dir() else [draft]
     return time.time() - max(file.stat().st_mtime for file in files) > _DRAFT_IDLE_SECONDS_MAX
 

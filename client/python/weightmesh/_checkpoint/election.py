@@ -1,8 +1,9 @@
 """Elects the one replica that writes a periodic checkpoint to a path that several share.
 
-The winner is the replica that gets the path's Lease. The election runs on a background thread, so a
-slow store does not stall the training. It precedes the snapshot of the model, so only the winner
-pays for that copy. The other replicas watch the file, and take over if the winner fails.
+All replicas of a run train nearly the same model, so one write is enough. The winner is the replica
+that gets the path's Lease, a small lock file with a heartbeat. The election runs on a background
+thread, so a slow store does not stall the training. It precedes the snapshot of the model, so only
+the winner pays for that copy. The other replicas watch the file, and take over if the winner fails.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Election:
         self.recent: Header | None = None
         self.write_seconds = 0.0  # how long that file took to write; 0 if not observed
         self._find_newer, self._every_seconds = find_newer, every_seconds
-        self._seen: set[Header | None] = set()
+        self._seen: set[Header | None] = set()  # the results of find_newer() so far
         self._has_polled = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         try:
@@ -56,6 +57,7 @@ class Election:
         self.lease.close()
 
     def _run(self) -> None:
+        """The background thread. It waits until we hold the lease, or until that is needless."""
         try:
             self.lease.wait(self._is_needless, self._has_polled.set)
         finally:

@@ -1,8 +1,11 @@
 """The types that describe a checkpoint, and the checks that all storage formats share.
 
-An *entry* is a top-level key of a checkpoint, such as "step", "model" or "state". format.py lists
-them. This module converts between entries and typed values, and builds the errors for files that
-are damaged or belong to another model.
+An *entry* is a top-level key of a checkpoint, such as "step", "model" or "state". The writers and
+readers of files and folders use this module to convert between entries and typed values, and to
+build the errors for files that are damaged or belong to another model.
+
+Several *replicas* of a model train together in a *run*, and may write to the same path. A *job* is
+one training across all its runs. A ModelVersion names the run and the step, and ranks two models.
 """
 
 from __future__ import annotations
@@ -34,8 +37,8 @@ class Checkpoint(NamedTuple):
     """Everything in a checkpoint except the weights."""
 
     version: ModelVersion
-    state: dict[str, Any]  # the state_dict of each object in Mesh's `state`
-    course: dict[str, Any] | None = None  # the state of the sync schedule, with local steps
+    state: dict[str, Any]  # the state_dicts of optimizers, schedulers and the like, by name
+    course: dict[str, Any] | None = None  # the state of the schedule by which replicas sync
     job: Job | None = None  # None in files of release 0.5 or older
     saved_at: float = 0.0  # time.time() of the write; only set by a read, and if there is a job
 
@@ -63,8 +66,8 @@ class Saved(NamedTuple):
 class ReplacePolicy(NamedTuple):
     """Says when a write may replace the file that is already at its path."""
 
-    # A time.time(). A file of the same run is kept if it was written after this and is further
-    # ahead.
+    # A time.time(). A file of the same run is kept if it was written after this moment and has a
+    # later version.
     since: float
     make_room: Callable[[Location], None] = lambda _: None  # may move the old file aside
     cancellation: Cancellation = Cancellation()
@@ -72,7 +75,8 @@ class ReplacePolicy(NamedTuple):
     def is_allowed(self, path: Location, is_superseded: bool) -> bool:
         """The last check before the file is replaced. Calls `make_room` if the answer is yes.
 
-        Raises Cancelled if the write was cancelled.
+        `is_superseded` says that the file must be kept by the rule of `since`. Raises Cancelled if
+        the write was cancelled.
         """
         self.cancellation.commit()
         if not is_superseded:
@@ -95,7 +99,10 @@ class FatalCheckpoint(UnfitCheckpoint):
 def make_entries(
     weights: Mapping[str, Any], rest: Checkpoint, simplifier: Simplifier
 ) -> dict[str, Any]:
-    """Builds the entries to store. `simplifier` converts their values to plain data."""
+    """Builds the entries to store. `simplifier` converts their values to plain data.
+
+    It records the original types under "types", so that `restore_entries` can undo that.
+    """
     entries = {"format": FORMAT, **rest.version._asdict()}
     if not rest.version.is_quantized:
         del entries["is_quantized"]
@@ -118,7 +125,7 @@ def restore_entries(entries: Mapping[str, Any]) -> tuple[dict[str, Any], Checkpo
 
 
 def read_header(path: Location, entries: object) -> ModelVersion:
-    """Raises UnfitCheckpoint if `entries` are not a checkpoint's, or are of a later format."""
+    """Returns the version. Raises UnfitCheckpoint for a foreign file or a later format."""
     if not isinstance(entries, Mapping) or not isinstance(entries.get("format"), int):
         raise foreign(path, "it has no format number")
     if entries["format"] > FORMAT:
@@ -139,6 +146,7 @@ def whole_header(path: Location, entries: Any, changed_at: float) -> Header:
 
 
 def _job(entries: Mapping[str, Any]) -> tuple[Job | None, float]:
+    """The job and the time of the write, or (None, 0.0) for a file that is too old to have them."""
     if "job" not in entries:
         return None, 0.0
     number, start_over, saved_at, *_ = json.loads(entries["job"])
@@ -146,14 +154,21 @@ def _job(entries: Mapping[str, Any]) -> tuple[Job | None, float]:
 
 
 def _version(entries: Mapping[str, Any]) -> ModelVersion:
-    step, flags = entries["step"], (bool(entries.get(x)) for x in ("is_agreed", "is_quantized"))
-    return ModelVersion(entries["run_id"], int(entries.get("shared_step", step)), step, *flags)
+    step = entries["step"]
+    return ModelVersion(
+        entries["run_id"],
+        shared_step=int(entries.get("shared_step", step)),
+        step=step,
+        is_agreed=bool(entries.get("is_agreed")),
+        is_quantized=bool(entries.get("is_quantized")),
+    )
 
 
 def check_for_nan(path: Location, weights: Mapping[str, Any]) -> None:
     """Raises ValueError if a weight is NaN, so that a diverged model never replaces a good one."""
     for name, value in weights.items():
         if is_tensor(value):
+            # Split unwraps a Tensor subclass into the plain tensors that it contains.
             has_nan = any(map(_has_nan, tensors_in(Split(local_part(value)).data)))
         else:
             # min() propagates NaN

@@ -3,8 +3,11 @@
 There are two kinds of fallback file:
 
 - A *local copy* is written to this machine's disk when a bucket or a disk refuses the last write.
-- A *quantized file*, `NAME.quantized`, holds weights that descend from an 8-bit copy of the model.
-  They must not replace an exact checkpoint, even if they have more steps.
+- A *quantized file*, `NAME.quantized`, holds weights that descend from an 8-bit copy of the model,
+  which a replica on a slow link may have received. They must not replace an exact checkpoint, even
+  if they have more steps.
+
+A *job* is one training across all its restarts. Each checkpoint's header names its job.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def find_best(location: Location, find: FindHeader) -> Location:
     """Returns the file to resume from: `location`, or a fallback with more training."""
     best, header = location, find(location)
     with contextlib.suppress(OSError):  # a signed URL opens only one object
+        # A quantized file only counts beside an exact one of the same job.
         found = header and find(quantized_location(location))
         if header and found and found.job == header.job and _is_better(found, header):
             best, header = quantized_location(location), found
@@ -65,10 +69,13 @@ def find_best(location: Location, find: FindHeader) -> Location:
 
 
 def _is_better(fallback: Header, other: Header) -> bool:
-    """Of different jobs the newer file wins. Within one job the library's ranking decides."""
+    """Whether to resume from `fallback`. Of different jobs the newer file wins.
+
+    Within one job, `choose` ranks the two files as it ranks those of different machines.
+    """
     if fallback.job.number != other.job.number:
         return fallback.saved_at > other.saved_at
-    # The library takes the first among equals, so put the newer file first.
+    # `choose` takes the first among equals, so put the newer file first.
     both = sorted([other, fallback], key=lambda each: -each.saved_at)
     reports = [report_of(each, Holding.CHECKPOINT, "") for each in both]
     return both[choose(reports, run_id="", run_step=0).best] is fallback

@@ -1,8 +1,14 @@
-"""Checkpoints that consist of a single zip file. format.py describes their contents.
+"""Checkpoints that consist of a single zip file, which holds *entries* such as "model" and "step".
 
-ZipCheckpoint has the logic that does not depend on the kind of model: atomic writes, checksums, and
-the rule that a checkpoint which is further ahead is not overwritten. Its subclasses are ArrayFile
-here, for NumPy arrays, and ModuleFile in module.py, for PyTorch.
+ZipCheckpoint has the logic that does not depend on the kind of model:
+
+- A write goes to a temporary *draft*, which then replaces the file atomically.
+- Several replicas may write to one path. A write is *superseded*, and skipped, if another replica
+  has just written a later version there.
+- A read verifies all checksums first.
+
+Its subclasses are ArrayFile here, for NumPy arrays, and ModuleFile in module.py, for PyTorch.
+`rest` is always the checkpoint without its weights. format.py describes the contents.
 """
 
 from __future__ import annotations
@@ -109,6 +115,10 @@ class ZipCheckpoint(abc.ABC):
     def _write(
         self, entries: dict[str, Any], version: ModelVersion, path: Location, policy: ReplacePolicy
     ) -> bool:
+        """Writes a draft and commits it. Returns False if the write is superseded.
+
+        That is checked before the slow write, and again just before the commit.
+        """
         if _is_no_file(path):
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
         target = resolved(path)
@@ -145,12 +155,13 @@ class ZipCheckpoint(abc.ABC):
         self._assign(path, weights, checkpoint)
         return checkpoint
 
-    def _is_superseded(self, path: Location, header: ModelVersion, since: float) -> bool:
-        """Whether a checkpoint ahead of `header` has been written to `path` after `since`."""
+    def _is_superseded(self, path: Location, version: ModelVersion, since: float) -> bool:
+        """Whether a checkpoint ahead of `version` has been written to `path` after `since`."""
         found = self._version_after(path, since)
-        return found is not None and found.is_ahead_of(header)
+        return found is not None and found.is_ahead_of(version)
 
     def _version_after(self, path: Location, since: float) -> ModelVersion | None:
+        """The version at `path` if it was written after `since`. A store's failure is raised."""
         try:
             header, written_at = self._dated_header(path)
         except StoreError:
@@ -199,6 +210,7 @@ class ArrayFile(ZipCheckpoint):
         members = {name: entries[name] for name in HEADER if name in entries}
 
         def add(name: str, array: Any) -> Any:
+            """Moves an array into a member of its own, and returns a reference to it."""
             if not is_array(array):
                 return array
             while name in members:  # the keys 1 and "1" give one name
@@ -206,6 +218,7 @@ class ArrayFile(ZipCheckpoint):
             members[name] = array
             return ["tensor", name]
 
+        # The outline is a JSON tree of all entries, with references in place of the arrays.
         members["outline"] = json.dumps(to_outline(entries, add))
         with zipfile.ZipFile(file, "w") as archive:  # numpy.savez may leave it open after an error
             for name, value in members.items():

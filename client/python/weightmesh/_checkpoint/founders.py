@@ -1,9 +1,12 @@
 """Lets the replicas that start a run together, its *founders*, compare their checkpoints.
 
-Each machine may have found a different file: an older one, one of another job, or none. Each
-founder describes its file in a Report. `gather` exchanges the reports, and the C library picks the
-one to resume from (include/weightmesh/resume.h). If the choice is ambiguous, `describe_refusal`
-explains that to the user.
+Each machine may have found a different file: an older one, none, or one of another *job*, which is
+an unrelated training. Each founder describes its file in a Report. `gather` exchanges the reports,
+and `choose` lets the C library pick the one to resume from. If the choice is ambiguous,
+`describe_refusal` explains that to the user.
+
+A founder whose weights are dropped *yields*. A user who wants a new job instead of a resume *starts
+over*, and gives that request a name, so that it takes effect only once.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ class Report(NamedTuple):
 
     holds: int = Holding.NOTHING  # where the weights come from
     step: int = 0
-    shared_step: int = 0  # the later steps were taken while cut off from the run
+    shared_step: int = 0  # any later steps were taken alone, cut off from the run
     job: int = 0  # Job.number; 0: unknown
     job_is_guessed: bool = False  # the file is too old to name its job
     started_over: str = ""  # the start-over name with which the file's job began
@@ -41,7 +44,7 @@ class Report(NamedTuple):
     is_first: bool = False  # the user started the job on this machine
     replica: str = ""
     entered_step: int = 0  # the step that the replica told the daemon, which may differ from `step`
-    is_quantized: bool = False  # the weights descend from an 8-bit copy
+    is_quantized: bool = False  # the weights descend from an 8-bit copy, so exact ones are better
 
     def encode(self) -> list[object]:
         """Leaves out `is_quantized` if it is False, because release 0.6 does not know it."""
@@ -60,6 +63,7 @@ class Report(NamedTuple):
         )
 
     def describe(self) -> str:
+        """One line about this replica's file, for an error message."""
         if self.problem:
             return f"{self.replica}: {self.problem}"
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.saved_at))
@@ -68,12 +72,22 @@ class Report(NamedTuple):
 
 
 def report_of(header: Header | None, holds: Holding, path: str) -> Report:
+    """The report for a file with this header, or for one whose header cannot be read."""
     if header is None:
         return Report(holds, path=path)
     version, job = header.version, header.job
-    known = job.number, job.is_guessed, job.start_over, version.run_id, header.saved_at
-    report = Report(holds, version.step, version.shared_step, *known, path=path)
-    return report._replace(is_quantized=version.is_quantized)
+    return Report(
+        holds,
+        step=version.step,
+        shared_step=version.shared_step,
+        job=job.number,
+        job_is_guessed=job.is_guessed,
+        started_over=job.start_over,
+        run_id=version.run_id,
+        saved_at=header.saved_at,
+        path=path,
+        is_quantized=version.is_quantized,
+    )
 
 
 def discounted_step(step: int) -> int:
@@ -83,6 +97,7 @@ def discounted_step(step: int) -> int:
 
 
 def choose(reports: Sequence[Report], run_id: str, run_step: int) -> Choice:
+    """Decides how the run starts. The daemons have given it the weights of `run_step`."""
     return choose_start([each.holder(run_id) for each in reports], run_step)
 
 
@@ -99,9 +114,15 @@ def gather(own: Report, count: int, run_id: str, step: int, broadcast: Broadcast
     disagrees = _disagrees(reports[0], own, run_id, step)
     while len(reports) < count:
         is_known = any(each.replica == own.replica for each in reports)
+        # If the second broadcast shows that anyone disagrees, all founders report.
         must_report = disagrees if len(reports) == 1 else True
-        rank = 0 if is_known else 1 + must_report  # a founder that disagrees goes first
-        found, found_must_report = broadcast(len(reports), rank, [own.encode(), must_report])
+        if is_known:
+            priority = 0
+        elif must_report:
+            priority = 2  # a founder that disagrees goes first
+        else:
+            priority = 1
+        found, found_must_report = broadcast(len(reports), priority, [own.encode(), must_report])
         if not found_must_report:
             break
         reports.append(Report(*found))
@@ -113,9 +134,12 @@ def _disagrees(highest: Report, own: Report, run_id: str, step: int) -> bool:
     if own.replica == highest.replica:
         return False
     choice = choose([highest, own], run_id, step)
-    is_plain = choice.verdict == Verdict.RESUME and choice.best == 0 and not choice.enters_again
-    has_other = own.holds != Holding.NOTHING and (choice.yields[1] or own.job != highest.job)
-    return not is_plain or has_other
+    resumes_highest = (
+        choice.verdict == Verdict.RESUME and choice.best == 0 and not choice.enters_again
+    )
+    _, own_yields = choice.yields
+    has_other_file = own.holds != Holding.NOTHING and (own_yields or own.job != highest.job)
+    return not resumes_highest or has_other_file
 
 
 def describe_refusal(reports: Sequence[Report], choice: Choice) -> str:

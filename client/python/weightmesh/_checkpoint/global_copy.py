@@ -1,9 +1,9 @@
 """Puts the global model into a checkpoint, without touching the replica's own weights.
 
-With local_steps="auto" the library keeps one global model, and each replica's weights are that
-model plus a few local steps. A periodic checkpoint should hold the global model. While the
-checkpoint's snapshot is taken, GlobalCopy replaces each synced tensor by a host copy of the
-matching range of the global model.
+With Mesh(local_steps="auto") the C library keeps one *global model* that all replicas share, as a
+flat array of float32. Each replica's weights are that model plus a few local steps. A periodic
+checkpoint should hold the global model. So while the checkpoint's snapshot is taken, GlobalCopy
+replaces each synced tensor by a host copy of its *stretch*, the matching range of that array.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _PIECE_ELEMENTS = 1 << 20
 
 
 class GlobalCopy:
-    """A function for `Capture.substitute`. It serves one checkpoint, on the Mesh's thread.
+    """A callable that maps each tensor of a snapshot to its substitute. It serves one checkpoint.
 
-    Each of the `stretches` says where one tensor lies in the flattened global model. read(first,
-    count, address) copies `count` floats from there to a host address.
+    read(first, count, address) copies `count` floats of the global model to a host address. It must
+    be called on the Mesh's thread.
 
     Tensors are recognized by their memory. So an entry that a state_dict hook has computed from the
     weights keeps this replica's values.
@@ -36,6 +36,7 @@ class GlobalCopy:
         self, stretches: Iterable[Stretch], read: Callable[[int, int, int], object]
     ) -> None:
         self._read = read
+        # A stretch serves its parameter, and the optimizer's float32 master copy if there is one.
         self._stretches = {
             _memory(held): (held, stretch)
             for stretch in stretches
@@ -61,6 +62,7 @@ class GlobalCopy:
             self._copies[key] = self._copy_tensor(held.detach(), stretch)
         if (value.shape, value.stride()) == (held.shape, held.stride()):
             return self._copies[key]
+        # The entry is another view of the same memory, such as a transposed one.
         return self._copies[key].as_strided(value.shape, value.stride())
 
     def _copy_array(self, own: Any, stretch: Stretch) -> Any:
@@ -73,21 +75,23 @@ class GlobalCopy:
         return copy
 
     def _copy_tensor(self, own: torch.Tensor, stretch: Stretch) -> torch.Tensor:
+        """Reads the stretch into a new host tensor with the dtype and the layout of `own`."""
         import torch
 
         from .._model.layout import permuted, views_of
 
         copy, count = torch.empty_like(own, device="cpu"), own.numel()
+        # The global model has the elements in the memory order of the parameter.
         ordered = permuted(copy, stretch.value)
         if copy.dtype == torch.float32 and ordered.is_contiguous():
             self._read(stretch.first, count, address_of(copy))
         else:
-            room = copy.new_empty(min(count, _PIECE_ELEMENTS), dtype=torch.float32)
-            for begin in range(0, count, len(room)):
-                piece = room[: count - begin]
-                self._read(stretch.first + begin, len(piece), address_of(piece))
-                views = views_of(ordered, begin, begin + len(piece))
-                for view, values in zip(views, piece.split([view.numel() for view in views])):
+            buffer = copy.new_empty(min(count, _PIECE_ELEMENTS), dtype=torch.float32)
+            for begin in range(0, count, len(buffer)):
+                chunk = buffer[: count - begin]
+                self._read(stretch.first + begin, len(chunk), address_of(chunk))
+                views = views_of(ordered, begin, begin + len(chunk))
+                for view, values in zip(views, chunk.split([view.numel() for view in views])):
                     view.copy_(values.view(view.shape))
         if copy.dtype == torch.float64:  # only the float32 part is synced, so keep the rest
             copy += (own - own.float()).nan_to_num_(0, 0, 0).cpu()
@@ -107,4 +111,6 @@ def _memory(value: Any) -> Hashable:
 
     if type(value.detach()) is not torch.Tensor or memory_of(value) is None:
         return None
-    return memory_of(value), value.dtype, is_dense(value) or (value.shape, value.stride())
+    # Dense views of the same memory have the same elements. Others must also have one layout.
+    layout = is_dense(value) or (value.shape, value.stride())
+    return memory_of(value), value.dtype, layout

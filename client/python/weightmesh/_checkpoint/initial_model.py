@@ -1,8 +1,11 @@
 """Remembers the module as the script built it, which is the state that a resume starts from.
 
-This serves two purposes. Frozen parameters that still have their initial values, the *base*, can be
-left out of a checkpoint, as for LoRA. And entries that a resume could not restore are reported when
-the first checkpoint is written, not hours later when it is needed.
+The code that writes a Mesh's checkpoints uses this for two purposes. Frozen parameters that still
+have their initial values, the *base*, can be left out of a checkpoint, as for LoRA. And *entries*
+of the state_dict that a resume could not restore are reported when the first checkpoint is written,
+not hours later when it is needed.
+
+A *replica* is one copy of the model. It has one process, or several ranks under DDP or FSDP2.
 """
 
 from __future__ import annotations
@@ -41,21 +44,23 @@ class InitialModel:
 
     def __init__(self, weights: ModelWeights) -> None:
         self._module, self._ranks = weights.model, weights.ranks
+        # The holders are the ranks with a copy of the same weights: all under DDP, one under FSDP2.
         self._writes = weights.holders.rank == 0
         self._is_group = weights.holders.count > 1
-        self._reported: set[str] = set()
+        self._reported: set[str] = set()  # the entries that have had their error
         self._has_weighed_base = False
         own = self._entries()
         self._names = set(own)
         self._buffers = set(buffers_of(self._module))
-        self._restorer = CodeRestorer(own, keeps_tensors=True)
+        self._restorer = CodeRestorer(own, keeps_tensors=True)  # knows the initial functions
         self._unloaded = self._find_unloaded(own)
-        self._base: dict[str, str | None] = {}  # checksums of this rank's parts
+        self._base: dict[str, str | None] = {}  # by entry: the checksum of this rank's shard
         has_frozen = not all(value.requires_grad for value in self._module.parameters())
         stepped = weights.optimizers.stepped() if has_frozen else ()
         for name, part, key, value in _entries_of_parameters(self._module, own):
             seen = _first_seen.setdefault(part, {})
-            if value.requires_grad or value.grad is not None or id(value) in stepped:
+            is_trained = value.requires_grad or value.grad is not None or id(value) in stepped
+            if is_trained:
                 seen[key] = None
             elif key not in seen:
                 seen[key] = checksum(own[name]) if self._writes else "unused"
@@ -65,7 +70,8 @@ class InitialModel:
 
     def note_resume(self, state: Mapping[str, Any]) -> None:
         """Keeps storing what the resumed file stored, because the script may not rebuild it."""
-        self._kept |= self._names - set(state.get(MODEL, {}).get("base", self._names))
+        left_out = state.get(MODEL, {}).get("base", self._names)
+        self._kept |= self._names - set(left_out)
 
     def without_base(self, unite: Callable[[set[str]], set[str]] | None) -> dict[str, Any]:
         """Returns the addition to a checkpoint's `state` that leaves the base out of the file.
@@ -88,9 +94,11 @@ class InitialModel:
         """Warns once if most of the checkpoint is the base. `is_explicit`: called by Mesh.save."""
         if self._has_weighed_base:
             return
-        self._has_weighed_base, own = True, self._entries()
+        self._has_weighed_base = True
+        own = self._entries()
         self._drop_changed(own)
-        base, whole = _bytes([own[x] for x in self._names - self._kept]), _bytes([own, state])
+        base = _bytes([own[name] for name in self._names - self._kept])
+        whole = _bytes([own, state])
         if base >= _REPORTED_BASE_BYTES_MIN and 2 * base > whole and self._ranks.rank == 0:
             _log.warning(
                 "%.0f of the checkpoint's %.0f MB are frozen parameters that have not changed. "
@@ -108,16 +116,16 @@ class InitialModel:
             return
         stored = {name: value for name, value in own.items() if name not in left_out}
         unloaded, unreadable = self._find_unloaded(own), find_unreadable(stored, own)
+        gained_or_lost = (own.keys() - self._buffers - self._names) | (self._names - own.keys())
+        changed = {name for name, now in unloaded.items() if now != self._unloaded.get(name, now)}
+        new_code = set(self._restorer.lacks(Split(own, keeps_tensors=True)))
         causes = {
             "the model has gained or lost it since the Mesh was made. Register it before that, "
-            "a buffer perhaps as None": (own.keys() - self._buffers - self._names)
-            | (self._names - own.keys()),
+            "a buffer perhaps as None": gained_or_lost,
             "it has changed, and load_state_dict does not take it. Unless it follows from other "
-            "entries, make it a buffer, or read it in _load_from_state_dict": {
-                name for name, now in unloaded.items() if now != self._unloaded.get(name, now)
-            },
+            "entries, make it a buffer, or read it in _load_from_state_dict": changed,
             "code is not stored, and the model lacked this when the Mesh was made. Set it before "
-            "that, or store a name in its place": set(self._restorer.lacks(Split(own, True))),
+            "that, or store a name in its place": new_code,
             "torch.load refuses such a tensor, because it could run code. Name its classes in "
             "torch.serialization.add_safe_globals, from PyTorch 2.6 on": unreadable,
         }
@@ -144,6 +152,7 @@ class InitialModel:
     def _find_unloaded(self, own: Mapping[str, Any]) -> dict[str, str | None]:
         """The checksums of computed entries, which load_state_dict would silently ignore."""
         added = added_names(self._module, own)
+        # A computed entry has new memory in each state_dict, or none at all.
         again = self._module.state_dict() if added else {}
         return {
             name: checksum(own[name])
@@ -172,7 +181,9 @@ def _entries_of_parameters(module: Any, own: Mapping[str, Any]) -> Iterator[tupl
             stem = stem.rpartition(".")[0]
         found = by_name[stem] if stem else by_memory.get(memory_of(own[name]))
         if found is not None:
-            yield name, found[0], found[1] + name[len(stem or name) :], found[2]
+            layer, leaf, parameter = found
+            suffix = name[len(stem or name) :]  # such as ".absmax"
+            yield name, layer, leaf + suffix, parameter
 
 
 def _bytes(value: Any) -> int:

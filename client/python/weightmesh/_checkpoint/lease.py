@@ -1,8 +1,9 @@
 """A lease that lets one replica at a time write a checkpoint that several replicas share.
 
 The holder keeps a small lease file next to the checkpoint, and rewrites it as a heartbeat. Machines
-whose disks merely have the same path therefore each get their own lease. Unlike a FolderLock, a
-lease needs no file locks, so it also works in a bucket, and a suspended holder loses it.
+whose disks merely have the same path therefore each get their own lease. A lease needs no file
+locks, so it also works in a bucket. It *lapses*, and another replica takes it, if its holder has
+died or has stopped its heartbeat.
 
 The lease is an optimization, not a guarantee. Two holders only waste one write, while no holder
 would lose a model. So whenever the state is unclear, the lease is granted.
@@ -65,7 +66,7 @@ class Lease:
                     if seen and content:
                         self._on_heartbeat_seen()
                     seen, seen_at = content, time.monotonic()
-                holder = (content or b"").partition(b" ")[0]
+                holder, _, _ = (content or b"").partition(b" ")
                 is_new = content is None or holder not in holders
                 if self._is_over.is_set() or (is_new and is_needless()):
                     return False
@@ -126,6 +127,7 @@ class Lease:
         # If several replicas have written the file at the same time, the last writer wins.
         time.sleep(min(self._poll_seconds + time.monotonic() - began, _BEAT_SECONDS))
         content = self._read()
+        # If the store still shows the old content, the state is unclear, so the lease is ours.
         return content == earlier or self._is_own(content)
 
     def _keep_beating(self) -> None:
@@ -148,7 +150,7 @@ class Lease:
 
 
 class UrlLock(Lease):
-    """A lease with the interface of a FolderLock: it fails instead of waiting for a live holder."""
+    """A lease that is used as a try-lock: `take` fails instead of waiting for a live holder."""
 
     def take(self) -> bool:
         """Returns False if a live process holds it."""
@@ -174,7 +176,7 @@ def _has_died(content: bytes | None) -> bool:
         _, system, process, _ = (content or b"").split()
         try:
             if system == _system():
-                os.getpgid(int(process))
+                os.getpgid(int(process))  # raises if the process does not exist
         except ProcessLookupError:
             return True
     return False

@@ -1,6 +1,7 @@
-"""The location of a checkpoint: a Path on a disk, or a Url in an object store.
+"""The location of a checkpoint: a Path on a disk, or a Url in an object store such as S3.
 
-Url has the most common methods of Path, so most code treats both alike.
+`locate` converts the path or URL that a script gives to Mesh. Url has the most common methods of
+Path, so most of the checkpoint code treats both alike. The functions here cover the differences.
 """
 
 from __future__ import annotations

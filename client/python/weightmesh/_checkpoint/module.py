@@ -3,6 +3,9 @@
 files.py has the logic for atomic writes, and format.py lists the contents. This module adds what is
 specific to PyTorch: streaming tensors from the GPU, reading the header without loading tensors, and
 unpickling without running code, also on PyTorch versions where `weights_only` is not safe.
+
+A checkpoint is a dict of *entries*, such as "step" and "model". The methods of ModuleFile implement
+the abstract ones of ZipCheckpoint.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class ModuleFile(ZipCheckpoint):
         return {**entries, "model": with_versions(entries["model"], self._module)}
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
+        """Calls torch.save with checksums turned on, and all tensors labelled as on the CPU."""
         _dumping.add(threading.get_ident())
         # A program can turn the checksums off for all of its files, from PyTorch 2.6 on.
         lacks_checksums = not getattr(torch.serialization, "get_crc32_options", lambda: True)()
@@ -100,6 +104,7 @@ class ModuleFile(ZipCheckpoint):
 
     @staticmethod
     def _peek(path: Location, archive: zipfile.ZipFile) -> Any:
+        """Reads the plain entries from the pickle within a torch.save file, without its tensors."""
         names = {name.partition("/")[2]: name for name in archive.namelist()}
         if "data.pkl" not in names or "constants.pkl" in names:  # the second is TorchScript's
             raise foreign(path, "torch.save has not written it")
@@ -148,6 +153,7 @@ def _load(file: IO[bytes], own: Any) -> Any:
             with torch.serialization.safe_globals(added):
                 return torch.load(file, map_location="cpu", weights_only=True)
 
+    # An older PyTorch gets an unpickler of our own, in a stand-in for the module `pickle`.
     class Unpickler(_TensorUnpickler):
         allowed = _TENSOR_PARTS | {(kind.__module__, kind.__qualname__) for kind in kinds}
 

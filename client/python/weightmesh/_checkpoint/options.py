@@ -36,15 +36,21 @@ class CheckpointOptions(NamedTuple):
     path: Location
     every_seconds: float
     has_interval: bool  # the user has chosen `every_seconds`
-    frozen: bool | None  # as for Mesh.save
+    frozen: bool | None  # whether to store frozen parameters; None stores them, with a warning
 
 
 def check_checkpoint_options(
     path: object, every: Any, frozen: bool | None, is_sharded: bool
 ) -> CheckpointOptions | None:
-    """Returns None without a `path`. Raises ValueError or TypeError, with advice for the user."""
-    has_interval, every = every is not None, _EVERY_SECONDS if every is None else every
-    if isinstance(every, bool) or not hasattr(every, "__float__") or not every >= 0:
+    """Returns None without a `path`. Raises ValueError or TypeError, with advice for the user.
+
+    `is_sharded` says that the model uses FSDP2, whose checkpoint is a folder behind a symbolic
+    link.
+    """
+    has_interval = every is not None
+    every = every if has_interval else _EVERY_SECONDS
+    is_number = hasattr(every, "__float__") and not isinstance(every, bool)
+    if not is_number or not every >= 0:  # this form also refuses NaN
         raise ValueError(f"checkpoint_every is {every!r}; it must be seconds, 0 or more")
     if path is None:
         return None
@@ -62,6 +68,7 @@ def check_checkpoint_options(
         _try_write(resolved(location), is_sharded)
     except OSError as error:
         cause = error.strerror or error
+        # An earlier start may have saved to a local disk, because this path failed then, too.
         advice += "".join(f". Its last model is safe in {copy}" for copy in local_copies(location))
         raise ValueError(
             f"the checkpoint {location} cannot be written: {cause}. {advice}"

@@ -1,7 +1,11 @@
 """Keeps a checkpoint write from destroying a file that does not belong to this job.
 
-The path may hold the result of an earlier experiment, or something that is no checkpoint at all.
-Such a file is renamed, for example to `model.pt.RUN_ID-step-500`, before the write replaces it.
+A *job* is one training across all its restarts, and has a random number. A *run* is the set of
+replicas that train together now, and has a name. Each checkpoint's header has both.
+
+The checkpoint's path may hold the result of an earlier experiment, or something that is no
+checkpoint at all. Such a file is renamed, for example to `model.pt.RUN_ID-step-500`, before the
+write replaces it.
 """
 
 from __future__ import annotations
@@ -27,7 +31,8 @@ _log = logging.getLogger("weightmesh")
 class OverwriteGuard:
     """Used only by the rank that writes, and by one thread at a time for each path.
 
-    `peek` reads the header of a checkpoint, and raises UnfitCheckpoint or OSError.
+    `tracker` knows our job and run. `peek` reads the header of a checkpoint, and raises
+    UnfitCheckpoint or OSError.
     """
 
     def __init__(self, tracker: VersionTracker, peek: Callable[[Location], Header]) -> None:
@@ -35,8 +40,8 @@ class OverwriteGuard:
         # A file that the run did not resume from. It is preserved even if it is of this job.
         self.rejected: Header | None = None
         self.loaded: Header | None = None  # the file that this replica loaded at its start
-        # For each path, the last file of a concurrent job that we moved aside, and its new
-        # location.
+        # By path: the header and the new location of the last file of a concurrent job that we
+        # moved.
         self._latest: dict[Location, tuple[Header, Location]] = {}
 
     def make_room(self, path: Location, is_explicit: bool = False) -> None:
@@ -53,15 +58,18 @@ class OverwriteGuard:
             raise
         except (UnfitCheckpoint, OSError) as error:
             is_new = isinstance(path, Path) and path.stat().st_mtime > self._tracker.began_at
-            if not (is_new and isinstance(error, PermissionError)):  # a replica of another user
+            # A new file that we may not read comes from a replica that runs as another user.
+            if not (is_new and isinstance(error, PermissionError)):
                 self._move(path, "unusable", "is not a checkpoint of this job", is_explicit)
             return
         # A file that was written since this job began is judged by its run's name, not its job. A
         # replica that has never met the run does not know the job, and another run of the same job
         # may be a second experiment.
         is_new = header.saved_at > self._tracker.job_at
-        is_other = header.version.run_id != self._tracker.run_id
-        is_kept = is_other if is_new and header != self.loaded else self._is_foreign(header)
+        if is_new and header != self.loaded:
+            is_kept = header.version.run_id != self._tracker.run_id
+        else:
+            is_kept = self._is_foreign(header)
         if is_kept or header == self.rejected:
             self._move_checkpoint(path, header, is_explicit)
 
@@ -74,6 +82,7 @@ class OverwriteGuard:
             if self._is_foreign(self._peek(path)):
                 with _exclusive(path):  # a replica that shares the path may have been faster
                     if self._is_foreign(header := self._peek(path)):
+                        # If the user has asked to start over, the move is expected.
                         is_explicit = bool(self._tracker.job.start_over)
                         location = self._move_checkpoint(path, header, is_explicit)
                         if is_explicit:
@@ -86,6 +95,7 @@ class OverwriteGuard:
         return header.job.number != self._tracker.job.number and not is_untrained
 
     def _move_checkpoint(self, path: Location, header: Header, is_explicit: bool) -> Location:
+        """Moves a readable checkpoint aside, and returns its new location."""
         run_id, step = header.version.run_id, header.version.step
         cause = f"holds step {step} of run {run_id}, which this job does not resume from"
         location = self._move(path, f"{run_id}-step-{step}", cause, is_explicit)
@@ -102,7 +112,9 @@ class OverwriteGuard:
     def _move(self, path: Location, label: str, cause: str, is_explicit: bool) -> Location:
         """Renames the file to `NAME.LABEL`, with a number added if that name is taken."""
         labels = itertools.chain([label], (f"{label}-{k}" for k in itertools.count(2)))
-        location = next(x for x in (beside(path, y) for y in labels) if not _is_taken(x))
+        candidates = (beside(path, each) for each in labels)
+        location = next(each for each in candidates if not _is_taken(each))
+
         path.rename(cast(Any, location))  # both are Paths, or both are Urls
         if is_explicit:
             _log.info("%s %s. It is kept as %s", path, cause, location)

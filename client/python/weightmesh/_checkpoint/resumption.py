@@ -1,5 +1,6 @@
 """Chooses the checkpoint that a run resumes from, when each machine may have a different one.
 
+A *run* is the set of replicas that train together, and a *job* is one training across restarts.
 Each replica loads its own file, and then *enters* the run: it tells its daemon its step, and gets
 the weights of the replica with the highest step. Usually that is all. But the daemons compare only
 steps, so they may pick the weights of an unrelated job. Therefore:
@@ -11,8 +12,9 @@ steps, so they may pick the weights of an unrelated job. Therefore:
 
 A replica whose weights lose *yields*: it continues like a new replica, and its file is preserved.
 The C library makes the decisions (include/weightmesh/resume.h), and this module carries them out.
+To *start over* is the user's request for a new job. It has a name, and takes effect only once.
 
-Weights that a framework has loaded cannot be loaded again. So if they are quantized, the replica
+*Quantized* weights descend from an 8-bit copy. If a framework has loaded such weights, the replica
 first enters with a lower, *discounted* step, and with its true step only if it still wins.
 """
 
@@ -67,7 +69,7 @@ class ResumeOptions(NamedTuple):
     resume: LocationLike | None
     start_over: str
     start_step: int
-    keeps_own: bool  # init="own"
+    keeps_own: bool  # init="own": the replicas begin with different weights
     local: Sequence[str]  # names of tensors that each replica keeps for itself
     is_quantized: bool = False  # the weights that the script has loaded for `start_step`
 
@@ -119,12 +121,11 @@ class Resumption:
     ) -> None:
         self._options, self._weights, self._state = options, weights, state
         self._initial_model = initial_model
-        # The start-over name; cleared if the job is already training.
-        self._request = options.start_over
+        # Cleared if the job turns out to be training already.
+        self._start_over_name = options.start_over
         self._report = Report()  # describes what this replica has loaded
         self._start: Start | None = None  # None: `load` must read the disk
-        # How many of the loaded steps do not count for this run. None: derive it from the run's
-        # name.
+        # How many loaded steps do not count for this run. None: derive it from the run's name.
         self._outside_steps: int | None = None
         self._own_start = Start(0)  # what was really loaded; `_start` may claim another step
         self._started_over = ""  # the start-over name that the founders have followed
@@ -165,11 +166,10 @@ class Resumption:
 
     def _read(self) -> Start:
         """Loads `checkpoint`, or else `resume`, or else keeps the script's weights."""
-        options, request = self._options, self._request
-        header = self._peek(self._best_file(options.checkpoint)) if request else None
-        starts_over = bool(request) and not (
-            header and header.version.step and header.job.start_over == request
-        )
+        options, name = self._options, self._start_over_name
+        header = self._peek(self._best_file(options.checkpoint)) if name else None
+        has_started_over = header and header.version.step and header.job.start_over == name
+        starts_over = bool(name) and not has_started_over
         start = None if starts_over else self._read_checkpoint()
         if start is None and options.resume is not None:
             start = self._read_file(locate(options.resume), Holding.NAMED_FILE)
@@ -207,6 +207,7 @@ class Resumption:
         found: Checkpoint | None = weights.holders.on_first(
             lambda: read_checkpoint(path, weights.model)
         )
+        # Of the replicas that share this file, only one may continue its data loaders.
         state.readers.claim(_lock_of_readers(named), weights.ranks)
         if found is None:
             return None
@@ -215,6 +216,7 @@ class Resumption:
         weights.equalize(has_resumed=True)
         with weights.masters_follow():
             state.resume(found.state, follows_edits=holds == Holding.CHECKPOINT)
+        # With a `checkpoint` of its own, a file from `resume` is only the base of a new job.
         is_base = holds == Holding.NAMED_FILE and self._options.checkpoint is not None
         if holds == Holding.NAMED_FILE and self._options.keeps_own:
             holds = Holding.WEIGHTS  # the script may mix the models of several jobs
@@ -262,21 +264,18 @@ class Resumption:
         return True
 
     def plan_next(self, again: EnterAgain) -> None:
-        """Chooses the step for a joiner's next entry.
-
-        For founders `resolve_start` has done that.
-        """
+        """Chooses the step for a joiner's next entry. For founders `resolve_start` does that."""
         if not again.args:
             return
         counted, runs_request = again.args
         # The run is already training, so it is too late to start over.
         if self._start is not None and self._start.step == _START_OVER_STEP:
-            if runs_request != self._request and self._weights.ranks.rank == 0:
+            if runs_request != self._start_over_name and self._weights.ranks.rank == 0:
                 _log.warning("this replica joins a run that trains, instead of starting over")
-            self._request, self._start = "", None
+            self._start_over_name, self._start = "", None
         elif self._is_discounted():  # the quantized weights have won despite the discount
             self._start, self.needs_run_job = self._own_start, False
-        elif self._report.problem:
+        elif self._report.problem:  # the file is unusable, so enter as a new replica
             self._start, self._outside_steps, self.needs_run_job = Start(0), 0, False
         elif self._start is not None:
             self._outside_steps, self.needs_run_job = self._start.step - counted, False
@@ -306,15 +305,17 @@ class Resumption:
         self.needs_run_job, ranks = False, self._weights.ranks
         number = ranks.on_first(lambda: entry.start_id or secrets.randbits(64))
         own = self._report._replace(
-            starts_over=self._request,
+            starts_over=self._start_over_name,
             is_first=os.environ.get(FIRST_VARIABLE) == "1",
             replica=replica.options.replica_name.decode(),
             entered_step=step,
         )
-        if step and self._start == Start(0):  # the step is pretrained.py's signal, not a real one
+        # A new replica whose optimizer has trained enters with a pseudo step.
+        if step and self._start == Start(0):
             own = own._replace(holds=Holding.WEIGHTS, step=step, continues_job=False)
         tracker.request = self._options.start_over
-        if entry.in_mesh and not entry.start_id:  # a joiner gets the run's job with its weights
+        # Only founders get a start_id. A joiner gets the run's job together with its weights.
+        if entry.in_mesh and not entry.start_id:
             self._take_job(tracker, own, number)
             return False
         if not entry.step:  # no founder has trained weights, so a new job begins
@@ -341,6 +342,7 @@ class Resumption:
         if choice.verdict == Verdict.RESUME and not choice.enters_again:
             self._take_job(tracker, best, number)
             return yields
+        # All founders enter again. Each case sets what this one claims then.
         if choice.verdict == Verdict.START_OVER:
             replica.on_all(lambda: self._copy_state(replica, handover, entry, step))
             self._start_over(Job(number, best.starts_over), yields)
@@ -351,7 +353,7 @@ class Resumption:
             self._start, self._outside_steps, self._needs_donor = Start(0), 0, True
         elif self._is_discounted():
             self._start = self._own_start
-        elif own.path:
+        elif own.path:  # our file is still needed, and the entry has overwritten its weights
             self._start, self._outside_steps, self._needs_donor = None, 0, False
         else:
             raise RuntimeError(_LOST_WEIGHTS)
@@ -362,11 +364,9 @@ class Resumption:
 
         `has_dropped` says that the run's weights have replaced ones with more steps.
         """
-        overwrite_guard, report = (
-            OverwriteGuard(tracker, header_reader(self._weights.model)),
-            self._report,
-        )
-        path = self._options.checkpoint
+        overwrite_guard = OverwriteGuard(tracker, header_reader(self._weights.model))
+        report, path = self._report, self._options.checkpoint
+        # Our own job's quantized file has merely lost against exact weights, so it is not kept.
         is_outranked = report.is_quantized and report.job == tracker.job.number
         if ((self._has_yielded or has_dropped) and not is_outranked) or report.problem:
             overwrite_guard.rejected = self._header
@@ -405,10 +405,9 @@ class Resumption:
         """Exchanges the founders' reports. Each broadcast needs a transfer id of its own."""
         count = replica.replicas() if entry.start_id else 1
 
-        def broadcast(transfer_number: int, rank: int, value: Any) -> Any:
-            return handover.broadcast(
-                entry.start_id ^ (transfer_number + 1) << 48, count, rank, value
-            )
+        def broadcast(number: int, priority: int, value: Any) -> Any:
+            transfer_id = entry.start_id ^ ((number + 1) << 48)
+            return handover.broadcast(transfer_id, count, priority, value)
 
         with replica.waiting:
             return gather(own, count, tracker.run_id, entry.step, broadcast)

@@ -53,7 +53,7 @@ class Retries:
 
     def __init__(self, writers: Ranks) -> None:
         self._writers = writers
-        self._give_up_at = math.inf
+        self._give_up_at = math.inf  # the end of the present outage's timeout, if there is one
 
     def write(
         self,

@@ -1,9 +1,13 @@
-"""Assembles a replica's checkpoint and writes it. `_lifecycle` decides when.
+"""Assembles a replica's checkpoint and writes it. The callers in `_lifecycle` decide when.
 
 A save has two phases. The first, on the training thread, takes a snapshot of the weights and of
-Mesh's `state`. The second writes it, possibly on a background thread. That phase takes the path's
-lease, applies write_policy.py so that a better checkpoint is never overwritten, and retries
-failures (retries.py).
+Mesh's `state`, such as the optimizer. The second writes it, possibly on a background thread. That
+phase takes the path's *lease*, a lock among the replicas that share the path. It never overwrites a
+better checkpoint (WritePolicy), and it retries failures.
+
+The replicas of a run have different weights between syncs. A checkpoint holds one of three models:
+the result of a blocking *global average*, the *global model* that local_steps="auto" keeps in the
+background, or the replica's *own* weights.
 """
 
 from __future__ import annotations
@@ -38,10 +42,7 @@ _log = logging.getLogger("weightmesh")
 
 
 class Progress(NamedTuple):
-    """How far a replica has trained.
-
-    If it is equal to that of the last save, nothing is unsaved.
-    """
+    """How far a replica has trained. If it equals that of the last save, nothing is unsaved."""
 
     step: int
     is_agreed: bool  # the weights are the result of a global average
@@ -67,8 +68,9 @@ class SaveReason(enum.Enum):
 class Saver:
     """Saves the checkpoints of one Mesh. All ranks have one, and call its methods together.
 
-    Two arguments recur. `frozen` is that of Mesh.save. `in_step` says that the call comes from
-    within Mesh.step, so the script has not yet stepped its schedulers.
+    Two arguments recur. `frozen` says whether to store frozen parameters, and None means yes, with
+    a warning if they are large. `in_step` says that the call comes from within Mesh.step, so the
+    script has not yet stepped its schedulers.
     """
 
     def __init__(
@@ -86,8 +88,7 @@ class Saver:
         self.has_global_model = bool(replica.options.has_global_model)
         self._overwrite_guard = overwrite_guard
         self._find_header = functools.partial(find_header, header_reader(weights.model))
-        # The ranks that write one checkpoint together: all under FSDP2, and otherwise only this
-        # one.
+        # The ranks that write one checkpoint together: all under FSDP2, else only this one.
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks
         # For `_watch_names`: the loop's stop, the true step and the path of the first late file.
         self._misnamed: tuple[int, int, str] | None = None
@@ -137,7 +138,7 @@ class Saver:
         model, that model is written. The replica's own weights are written instead if the caller
         `wants_own`, or if the script has changed them since the last step.
         """
-        holders: Ranks = self._weights.holders
+        holders: Ranks = self._weights.holders  # the ranks with a copy of the same weights
         state: dict[str, Any] = {}  # in a group only that of rank 0 is complete
         holders.on_first(
             lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step))
@@ -181,15 +182,18 @@ class Saver:
             found = None if self._tracker.is_apart else self._find_header(path)
             if found is None or not self._write_policy.is_of_run(found):
                 return None
-            is_newer = known_step < found.version.shared_step == found.version.step
-            return found if is_newer and found.version.is_quantized <= is_quantized else None
+            version = found.version
+            is_newer = known_step < version.shared_step == version.step  # no step was taken alone
+            # A file that descends from an 8-bit copy is no substitute for our exact weights.
+            is_as_exact = is_quantized or not version.is_quantized
+            return found if is_newer and is_as_exact else None
 
         return Election(path, find_newer, every_seconds)
 
     def _add_frozen_base(
         self, state: dict[str, Any], frozen: bool | None, agreed: bool, is_explicit: bool
     ) -> None:
-        """Marks the frozen base as left out of `state` if `frozen` is False, and logs warnings."""
+        """If `frozen` is False, notes in `state` which frozen weights to leave out. May warn."""
         if self._initial_model is not None:
             if frozen is None:
                 self._initial_model.warn_if_mostly_base(state, is_explicit)
@@ -234,6 +238,7 @@ class Saver:
                 with contextlib.closing(lease), cancellation.aborted_by(lease.close):
                     return self._write_policy.write(model, path, lease)
 
+            # No later write will make up for a failure of these, so they are retried for longer.
             if reason == SaveReason.LAST or (is_explicit and isinstance(path, Url)):
                 return self._retries.write(path, attempt, write_at, may_be_killed=not is_explicit)
             with writing(path):

@@ -1,8 +1,12 @@
 """Saves a module under FSDP2 as a folder, to which each rank writes its own shards.
 
-torch.distributed.checkpoint stores the tensors. A manifest, weightmesh.json, holds all other values
-and a checksum of each file. The folder is written as a draft and committed atomically (draft.py).
-format.py describes the contents.
+torch.distributed.checkpoint stores the tensors. A manifest, weightmesh.json, holds a checksum of
+each file and the *outline*: all other values as JSON, with a description in place of each tensor.
+The folder is written as a temporary *draft*, and committed atomically. A write is *superseded*, and
+skipped, if another replica has just written a later version to the same path.
+
+`ranks.on_all(f)` runs f on all ranks, and `ranks.on_first(f)` on rank 0. Both give all ranks the
+result or the error, so no rank hangs if another fails. `rest` is a checkpoint without its weights.
 """
 
 from __future__ import annotations
@@ -100,13 +104,15 @@ class ShardFolder:
             return whole_header(path, _read_manifest(path, path), path.stat().st_mtime)
 
     def _write(self, path: Path, rest: Checkpoint, policy: ReplacePolicy, capture: Capture) -> bool:
+        """Writes and commits the folder. Returns False if the write is superseded."""
         path = Path(os.path.realpath(path.parent), path.name)
         ranks = self._ranks
         entries: dict[str, Any] = {}
-        drafts: list[Draft] = []
+        drafts: list[Draft] = []  # only rank 0 gets one
         is_superseded = functools.partial(_is_superseded, path, rest.version, policy.since)
 
         def begin() -> Path | None:
+            """On rank 0: makes the draft folder, and returns its path. None: superseded."""
             if path.is_dir() and not (path / _MANIFEST).exists() and any(path.iterdir()):
                 raise ValueError(f"the folder {path} holds other files. Name a new path")
             if is_superseded():
@@ -115,8 +121,9 @@ class ShardFolder:
             return drafts[0].location
 
         def finish(files: dict[str, int]) -> bool:
+            """On rank 0: writes the manifest with these checksums, and commits the draft."""
             header = {name: entries[name] for name in HEADER if name in entries}
-            manifest = {**header, "files": files, "outline": to_outline(entries, _about)}
+            manifest = {**header, "files": files, "outline": to_outline(entries, _describe_tensor)}
             _write_manifest(drafts[0].location, manifest)
             return drafts[0].commit(lambda: policy.is_allowed(path, is_superseded()))
 
@@ -156,6 +163,7 @@ class ShardFolder:
         return None if folder is None else self._read(path, folder)
 
     def _read(self, path: Path, folder: Path) -> Checkpoint:
+        """Verifies the checksums and the shapes first, so that a bad folder changes no weight."""
         manifest = self._ranks.on_first(lambda: _read_manifest(path, folder))
         with parsing(path):
             found = self._checksums(folder, sorted(manifest["files"]))
@@ -195,9 +203,10 @@ class ShardFolder:
         dtype = torch_dtype(about["dtype"])
         if "cut" not in about:
             return torch.empty(about["shape"], dtype=dtype)
-        cut = dtensor.Replicate() if about["cut"] is None else dtensor.Shard(about["cut"])
+        dimension = about["cut"]  # see `_describe_tensor`
+        placement = dtensor.Replicate() if dimension is None else dtensor.Shard(dimension)
         shape = about["shape"]
-        return dtensor.empty(shape, dtype=dtype, device_mesh=self._devices, placements=[cut])
+        return dtensor.empty(shape, dtype=dtype, device_mesh=self._devices, placements=[placement])
 
     def _checksums(self, folder: Path, names: list[str]) -> dict[str, int]:
         """The CRC-32 of each file. The ranks divide the files among themselves."""
@@ -238,7 +247,7 @@ class _MetadataUnpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"its metadata holds {module}.{name}, which could run code")
 
 
-def _about(name: str, tensor: Any) -> Any:
+def _describe_tensor(name: str, tensor: Any) -> Any:
     """Describes a tensor for the manifest.
 
     For a DTensor, "cut" is the sharded dimension or None.
@@ -273,11 +282,11 @@ def _read_manifest(path: Path, folder: Path) -> dict[str, Any]:
     return manifest
 
 
-def _is_superseded(path: Path, header: ModelVersion, since: float) -> bool:
-    """Whether a checkpoint that is ahead of `header` has been written to `path` after `since`."""
+def _is_superseded(path: Path, version: ModelVersion, since: float) -> bool:
+    """Whether a checkpoint that is ahead of `version` has been written to `path` after `since`."""
     try:
         found = read_header(path, _read_manifest(path, path))
-        return found.is_ahead_of(header) and path.stat().st_mtime > since
+        return found.is_ahead_of(version) and path.stat().st_mtime > since
     except (UnfitCheckpoint, OSError):
         return False
 

@@ -1,8 +1,9 @@
-"""Atomically replaces an object in a bucket or on a server. It has the interface of a Draft.
+"""Atomically replaces a checkpoint in a bucket or on a server, as draft.py does on a disk.
 
-S3 makes a multipart upload visible only when it is completed, so there the data goes directly to
-the final name. Other stores may write in place, so they get a temporary object that is then
-renamed.
+A reader must never see half a checkpoint. S3 makes a multipart upload visible only when it is
+completed, so there the data goes directly to the final name. Other stores may write in place, so
+they get a temporary object, a *draft*, which is then renamed. Another thread can abort a slow
+upload through its Cancellation.
 """
 
 from __future__ import annotations
@@ -30,13 +31,14 @@ class Upload:
     def __init__(self, url: Url, cancellation: Cancellation) -> None:
         self._url = self._draft = url
         self._cancellation = cancellation
-        self._is_direct = url.scheme in S3
+        self._is_direct = url.scheme in S3  # no draft is needed
         self._size, self._is_committed = 0, False
         if not self._is_direct:
             _remove_old_drafts(url)
             stamp = f"{int(time.time())}-{secrets.token_hex(6)}"
             self._draft = url.with_name(f".{url.name}.draft-{stamp}")
-        with self._draft.connection(True, is_abortable=cancellation.is_possible) as (system, path):
+        connection = self._draft.connection(writes=True, is_abortable=cancellation.is_possible)
+        with connection as (system, path):
             self._is_abortable = system.async_impl
             self._file = system.open(path, "wb", autocommit=not self._is_direct)
 
@@ -87,6 +89,7 @@ class Upload:
 
 
 def _remove_old_drafts(url: Url) -> None:
+    """Removes the drafts for `url` that dead writers have left. Their names hold their times."""
     pattern = re.compile(rf"\.{re.escape(url.name)}\.draft-(\d+)-[0-9a-f]{{12}}")
     with contextlib.suppress(OSError), url.connection(writes=True) as (system, path):
         for other in system.ls(path.rpartition("/")[0], detail=False):

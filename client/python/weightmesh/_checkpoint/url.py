@@ -1,6 +1,7 @@
 """An object in a bucket or on a server, with the interface of pathlib.Path.
 
-It wraps fsspec, converts the errors of all stores to OSError, and keeps the credentials in a URL
+A checkpoint's location may be a Path or a Url, and the checkpoint code treats both alike. This
+class wraps fsspec, converts the errors of all stores to OSError, and keeps the credentials in a URL
 out of every message. Any thread may use it.
 """
 
@@ -46,7 +47,8 @@ class Url:
     _sibling: str = ""  # set by `with_name`: replaces the last part of the path
 
     def __repr__(self) -> str:
-        return f"{self.scheme}://{self._renamed(self._parts()[2])}"
+        scheme, _, place, _ = self._parts()
+        return f"{scheme}://{self._renamed(place)}"
 
     @property
     def scheme(self) -> str:
@@ -63,11 +65,12 @@ class Url:
         """Raises ValueError if no checkpoint can have this URL. It asks no server."""
         if "::" in self.scheme or re.search(r"::\w+://", self._text):
             raise ValueError("a checkpoint cannot have a chain of URLs: name the object itself")
-        if self.scheme in S3 and self._parts()[1]:
+        _, user, place, _ = self._parts()
+        if self.scheme in S3 and user:
             raise ValueError(
                 f"the URL of {self} has keys: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
-        if not self.name or (self.scheme in S3 and "/" not in self._parts()[2]):
+        if not self.name or (self.scheme in S3 and "/" not in place):
             raise ValueError(f"{self} names no object: add a name, such as run.pt")
         try:
             importlib.import_module("fsspec").get_filesystem_class(self.scheme)
@@ -120,10 +123,8 @@ class Url:
 
     def rename(self, target: Url) -> None:
         """Within one folder. A bucket copies the object, and then removes it."""
-        with self.connection(writes=True) as (system, path), target.connection(True) as (
-            _,
-            new_path,
-        ):
+        old, new = self.connection(writes=True), target.connection(writes=True)
+        with old as (system, path), new as (_, new_path):
             if system.async_impl:  # its `mv` takes a name with brackets for a pattern
                 system.cp_file(path, new_path)
                 system.rm_file(path)
@@ -132,7 +133,9 @@ class Url:
 
     def read(self, parse: Callable[[IO[bytes]], T], is_whole: bool) -> T:
         """Returns parse(file), and tries again if a writer has replaced the object meanwhile.
-        `is_whole`: `parse` reads everything, so it gets a temporary copy."""
+
+        `is_whole` says that `parse` reads everything, so it gets a downloaded copy.
+        """
         try:
             now = self._describe()
         except StoreError:  # the next connection may have renewed credentials
@@ -145,7 +148,7 @@ class Url:
                     return parse(file)
             except (OSError, ValueError):
                 before, now = now, self._describe()
-                if now == before:
+                if now == before:  # the object has not changed, so the error is real
                     raise
         raise StoreError("it is replaced faster than it can be read, so raise checkpoint_every")
 
@@ -188,6 +191,7 @@ class Url:
         return path[: path.rfind("/") + 1] + self._sibling if self._sibling else path
 
     def _without_secrets(self, message: str) -> str:
+        """Masks the user, the password, the query, and their parts, also in URL-decoded form."""
         _, user, _, query = self._parts()
         parts = re.split("[:/&=]", f"{user}/{query}/{urllib.parse.unquote(f'{user}/{query}')}")
         secrets = [user, query, *(part for part in parts if len(part) >= _SECRET_LENGTH_MIN)]

@@ -1,8 +1,9 @@
-"""Decides where a model is written when other replicas may write to the same path.
+"""Decides where a model is written when other replicas of the run may write to the same path.
 
-- Normally it replaces the checkpoint, under the path's lease.
+- Normally it replaces the checkpoint, under the path's *lease*, a lock among the replicas.
 - It is skipped if another replica has just written the same or a later version.
-- Quantized weights never replace exact ones. They go to `PATH.quantized` if they are far ahead.
+- *Quantized* weights, which descend from an 8-bit copy that came over a slow link, never replace
+  exact ones. They go to `PATH.quantized` if they are far ahead.
 - A replica that was cut off from the run does not replace the run's later checkpoint. Its model
   goes to `PATH.alone-NAME`, so that its training is not lost.
 """
@@ -36,7 +37,8 @@ class PreparedModel(NamedTuple):
 
 
 class WritePolicy:
-    """Applies the rules above.
+    """Applies the rules above. `tracker` knows our run, and our *job*: the training across
+    restarts.
 
     All ranks in `writers` call `write` together, on the writing thread.
     """
@@ -67,10 +69,11 @@ class WritePolicy:
         if not is_needed or model.write(path):
             publish_save(full_name(path), version.step)
             remove_local_copies(path, self._tracker.job.number, version.step, self._find_header)
-        elif not version.is_agreed:
+        elif not version.is_agreed:  # after a global average, the other replica's file is as good
             text = f"{path} stays as it is: another replica has saved a later step there"
-            if version.steps_outside(version.run_id):
-                model.write(path := beside(path, f"alone-{self._replica_name}"))
+            if version.steps_outside(version.run_id):  # some steps were taken alone
+                path = beside(path, f"alone-{self._replica_name}")
+                model.write(path)
                 lost = f"This one was cut off from the run in step {version.shared_step}"
                 _log.warning("%s", f"{text}. {lost}, and saves to {path}")
             elif model.is_explicit:
