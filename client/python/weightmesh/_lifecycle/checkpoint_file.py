@@ -1,9 +1,14 @@
 """Tracks whether the file of `Mesh(checkpoint=)` is up to date, and starts its writes.
 
-- A periodic write runs in the background. It stores a snapshot of the global model, if the run has
-  one. If replicas share the file, they elect one writer.
-- A last write, before an exit, needs no snapshot. It stores the replica's own weights, which also
+At step boundaries the Checkpointer passes a SavePlan, whose `write` names one of these kinds:
+
+- PERIODIC runs in the background. It stores a snapshot of the *global model*, the one that all
+  replicas share under local_steps="auto". If replicas share the file, they elect one writer.
+- OWN is the same, but this replica writes without an election.
+- LAST comes before an exit, and needs no snapshot. It stores the replica's own weights, which also
   contain the steps since its last sync.
+
+The plan's `sequel` says whether the script continues, stops or exits afterwards.
 """
 
 from __future__ import annotations
@@ -34,6 +39,7 @@ class CheckpointFile:
     """The checkpoint file of one Mesh. `saved` is the version that it holds at the start.
 
     In all methods, `in_step` says that the script has not yet stepped its schedulers.
+    `weights.holders` are the ranks with the same weights, of which only rank 0 writes.
     """
 
     def __init__(
@@ -49,7 +55,8 @@ class CheckpointFile:
         progress = saver.progress()
         # What the file holds once the running write has succeeded. None: it is outdated.
         self._saved = progress if progress.step == (saved.step if saved else 0) else None
-        # If the training ends without a step, the file has the final model already.
+        # Set if the file holds a global average. If no step follows, that is the final model
+        # already.
         self._final = self._saved if saved and saved.is_agreed else None
         self._known_step = progress.step  # of the last write, by any replica
         self._lacks_local_steps = False  # that write stored the global model, not our weights
@@ -96,13 +103,20 @@ class CheckpointFile:
             self._writes.note(None)
 
     def write_together(self, plan: SavePlan, is_agreed: bool, in_step: bool) -> None:
-        """Writes after a global average, or at the end of the run. It blocks on all ranks."""
+        """Writes after a global average, or at the end of the run. It blocks on all ranks.
+
+        `is_agreed` says that the average has succeeded.
+        """
         self.mark_saved()
         stops = plan.sequel == Sequel.STOP
-        if stops or self._final != self._saver.progress()._replace(is_agreed=False):
-            where = self._options.path, self._options.frozen, is_agreed
+        has_final_model = self._final == self._saver.progress()._replace(is_agreed=False)
+        if stops or not has_final_model:
+            path, frozen = self._options.path, self._options.frozen
+            # If the write for a stop fails, the job goes on, so it needs no long retries.
             reason = SaveReason.REPEATABLE if stops else SaveReason.LAST
-            save = functools.partial(self._saver.save, *where, reason, True, in_step)
+            save = functools.partial(
+                self._saver.save, path, frozen, is_agreed, reason, wants_own=True, in_step=in_step
+            )
             self._controller.write(plan, lambda _: save())
 
     def write_unsaved_steps(self) -> None:
@@ -140,8 +154,9 @@ class CheckpointFile:
         if not is_over:
             return
         election, self.election = self.election, None
-        if recent is None:
+        if recent is None:  # this replica has won
             return self._start(plan, in_step, election.lease if election else None)
+        # Another replica has written the file, so report its result as ours.
         self.mark_outdated()
         self._known_step = step = recent.version.step
         self._writes.note(
@@ -150,6 +165,7 @@ class CheckpointFile:
         publish_save(full_name(path), step)
 
     def _start(self, plan: SavePlan, in_step: bool, won_lease: Lease | None = None) -> None:
+        """Takes a snapshot and starts the write. An error is reported as a failed write."""
         self._end_election()
         self.mark_outdated()  # in case a second Ctrl-C interrupts this method
         reason = SaveReason.LAST if plan.write == WriteKind.LAST else SaveReason.REPEATABLE

@@ -1,7 +1,8 @@
 """The hooks through which a Mesh tells its checkpoint logic where the training loop is.
 
-Checkpointer implements them for `Mesh(checkpoint=)`. A Mesh without a checkpoint uses this base
-class, whose hooks do nothing.
+A script loops with `for step in mesh.until(stop)` or `mesh.epochs(...)`, and calls Mesh.step in the
+body. Checkpointer implements the hooks for `Mesh(checkpoint=)`, to save at safe moments. A Mesh
+without a checkpoint uses this base class, whose hooks do nothing.
 """
 
 from __future__ import annotations
@@ -26,13 +27,10 @@ class CheckpointHooks:
         """Mesh.step is about to return. `in_loop` says that such a loop is running."""
 
     def at_stop(self, is_epoch: bool) -> None:
-        """A loop has reached its stop, and more training follows, such as the next epoch."""
+        """A loop has reached its last step, and more training follows, such as the next epoch."""
 
     def at_end(self, is_sure: bool) -> None:
-        """A loop has ended that may be the last.
-
-        `is_sure`: the script has named the run's length.
-        """
+        """A loop has ended that may be the last. `is_sure`: the script gave the run's length."""
 
     def after_end(self) -> None:
         """The last loop is about to return to the script, after any end-of-epoch code."""

@@ -1,7 +1,9 @@
 """Implements `Mesh(checkpoint=)`: saves periodically, at the end of training, and on signals.
 
-The Mesh calls the hooks of CheckpointHooks on its own thread. At each of them the Controller says
-whether to save or exit, and CheckpointFile does the write.
+The Mesh calls the hooks of CheckpointHooks on its own thread, to say where the training loop is. At
+each such *boundary* the Controller returns a plan: whether to average the replicas' weights,
+whether to write, and whether to exit afterwards. CheckpointFile does the write. While there are
+unsaved steps, `signals` defers SIGTERM and Ctrl-C until the next boundary.
 
 A loop over Mesh.until saves between two iterations, where the script has also stepped its
 schedulers. Unlike a framework's loop, the script's loop may end without notice: by `break`, by an
@@ -90,6 +92,7 @@ class Checkpointer(CheckpointHooks):
 
     def before_iteration(self) -> None:
         self._steps_in_iteration, self._awaits_step = 0, False
+        # The script may have stepped a scheduler since the last loop saved.
         is_outdated = self._ended_with not in (None, self._saver.progress())
         self._ended_with = None
         self._handle_boundary(Boundary.BETWEEN_STEPS, is_outdated)
@@ -102,6 +105,7 @@ class Checkpointer(CheckpointHooks):
         is_interrupted = self._weights.ranks.count == 1 and signals.is_interrupted()
         is_interrupted |= bool(self._controller.events.is_interrupted)
         signals.interrupt.note_step()
+        # A loop normally saves in `before_iteration`, unless its body takes several steps.
         if not in_loop or self._steps_in_iteration > 1 or is_interrupted:
             self._handle_boundary(Boundary.AFTER_STEP)
 
@@ -122,7 +126,8 @@ class Checkpointer(CheckpointHooks):
 
     @contextlib.contextmanager
     def saving(self, path: LocationLike) -> Iterator[None]:
-        if is_own := resolved(locate(path)) == resolved(self._path):
+        is_own = resolved(locate(path)) == resolved(self._path)
+        if is_own:
             self.file.cancel()
         yield
         if is_own:
@@ -130,15 +135,16 @@ class Checkpointer(CheckpointHooks):
             self.writes.note(None)
 
     def close(self) -> None:
+        """Writes the unsaved steps. Then it raises for a deferred signal or a failed write."""
         if not self._is_open():
             return
         error = sys.exc_info()[1]
-        code = error.code if isinstance(error, SystemExit) else error is not None
-        number = self._finish(has_failed=bool(code))
-        if number and error is None and not self._controller.handled_signal:
-            raise SystemExit(128 + number)
-        if number and not code:  # the script may have more to save
-            force_exit_code(128 + number)
+        has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
+        signal_number = self._finish(has_failed)
+        if signal_number and error is None and not self._controller.handled_signal:
+            raise SystemExit(128 + signal_number)
+        if signal_number and not has_failed:  # the script may have more to save before it exits
+            force_exit_code(128 + signal_number)
         if self.writes.error is not None and error is None:
             raise self.writes.error
 
@@ -150,9 +156,8 @@ class Checkpointer(CheckpointHooks):
             self._is_closed = True
             signals.release(self)
 
-    # --- as a holder of signals ---
+    # --- the protocol signals.Holder, for an object that defers signals until it has saved ---
 
-    # --- the protocol signals.Holder ---
     def is_busy(self) -> bool:
         return bool(self._depth or self._awaits_step) or self._weights.shard is not None
 
@@ -160,18 +165,18 @@ class Checkpointer(CheckpointHooks):
         self.file.write_unsaved_steps()
 
     def at_exit(self) -> None:
-        has_failed = hasattr(sys, "last_value")
+        has_failed = hasattr(sys, "last_value")  # Python sets it after an uncaught exception
         if self._weights.shard is not None and self.file.is_behind() and not has_failed:
             has_failed = True  # the other ranks may never come
             self.file.warn_of_unsaved_steps("under FSDP2 one rank cannot write at its exit")
         try:
-            number = self._finish(has_failed)
+            signal_number = self._finish(has_failed)
         except SystemExit:  # of the script's handler
-            number = signal.SIGTERM
+            signal_number = signal.SIGTERM
         except KeyboardInterrupt:
-            number = signal.SIGINT
-        if number or (self.writes.error is not None and not has_failed):
-            force_exit_code(128 + number if number else 1)
+            signal_number = signal.SIGINT
+        if signal_number or (self.writes.error is not None and not has_failed):
+            force_exit_code(128 + signal_number if signal_number else 1)
 
     # --- private methods ---
 
@@ -187,8 +192,9 @@ class Checkpointer(CheckpointHooks):
         plan = controller.decide(boundary, is_outdated)
         if plan.averages or boundary == Boundary.RUN_END:
             self.file.cancel()  # an upload would compete with the average for the link
-            agree = self._agree()
-            self.file.write_together(plan, plan.averages and agree is not None and agree(), in_step)
+            agree = self._agree()  # None if the Mesh has been dropped
+            is_agreed = plan.averages and agree is not None and agree()
+            self.file.write_together(plan, is_agreed, in_step)
         elif plan.sequel == Sequel.INTERRUPT:
             with signals.interrupt.saving():
                 self.file.write(plan, in_step)
@@ -216,11 +222,15 @@ class Checkpointer(CheckpointHooks):
         After a failure it writes only if a signal was the cause, because the model may be corrupt.
         """
         self._depth += 1
-        is_cut = self.file.is_behind() or self._awaits_step
+        is_unfinished = self.file.is_behind() or self._awaits_step
         if not has_failed or (signals.is_signalled() and self._weights.shard is None):
             self.write_unsaved_steps()
         self.file.wait()
-        number = self._controller.handled_signal or signals.received() * is_cut
+        # A signal that comes after a finished training does not change the exit code.
+        number = self._controller.handled_signal
+        if not number:
+            received = signals.received()
+            number = received if is_unfinished else 0
         self._is_closed = True
         try:
             if number:

@@ -1,8 +1,10 @@
 """Decides at each step boundary whether a trainer saves, and whether it then exits.
 
 The Controller collects signals and operators' requests, makes all ranks agree on them, and gets a
-SavePlan from the C library's policy (include/weightmesh/saving.h). It does not know how to average
-or save a model. That is the job of an *adapter*, of which there are three:
+SavePlan from the C library's policy (include/weightmesh/saving.h). A plan says whether the replicas
+`average` their weights, which kind of checkpoint to `write`, and its `sequel`: what follows the
+write, such as an exit. The Controller does not know how to average or save a model. That is the job
+of an *adapter*, of which there are three:
 
 - checkpointer.py, for `Mesh(checkpoint=)`;
 - integrations/_stop_handler.py, for the Lightning and transformers callbacks;
@@ -78,10 +80,11 @@ class Controller:
             **events,
         )
         plan = plan_save(boundary, own, state)
-        if self._ranks.holds_on_any(any(own) or any(plan)):
+        has_anything_to_do = any(own) or any(plan)
+        if self._ranks.holds_on_any(has_anything_to_do):
             all_events, states = zip(*self._ranks.on_all(lambda: (own, state)))
-            self.events = Events(*map(max, zip(*all_events)))
-            plan = plan_save(boundary, self.events, states[0])
+            self.events = Events(*map(max, zip(*all_events)))  # the maximum of each field
+            plan = plan_save(boundary, self.events, states[0])  # rank 0 is the one that writes
         return plan
 
     def write(self, plan: SavePlan, save: Save, in_background: bool = False) -> None:
@@ -92,10 +95,15 @@ class Controller:
         self.writes.cancel()
         # Poll again, because a stop request may have arrived during the global average. Only the
         # final write may answer a stop.
-        ticket, stops = self._operator.poll_request()
+        ticket, stops = self._operator.poll_request()  # the ticket identifies the open request
         is_final = plan.averages and plan.write == WriteKind.LAST and plan.sequel != Sequel.RESTART
-        answers_all = is_final or plan.sequel == Sequel.STOP
-        self.writes.start(save, None if answers_all else ticket * (not stops), in_background)
+        if is_final or plan.sequel == Sequel.STOP:
+            answered = None  # whichever request is open when the write ends
+        elif stops:
+            answered = 0
+        else:
+            answered = ticket
+        self.writes.start(save, answered, in_background)
 
     def conclude(
         self,
@@ -128,9 +136,9 @@ class Controller:
                 signals.run_script_handlers()
             finally:
                 release()
-            end_script(
-                make_exit(128 + self.events.signal if sequel == Sequel.EXIT else JOB_IS_OVER)
-            )
+            # JOB_IS_OVER tells a supervisor not to restart the script.
+            code = 128 + self.events.signal if sequel == Sequel.EXIT else JOB_IS_OVER
+            end_script(make_exit(code))
         return sequel == Sequel.RETURN or (sequel == Sequel.RESTART and has_saved)
 
     def announce_resume(self, cause: str, advice: str = "") -> None:

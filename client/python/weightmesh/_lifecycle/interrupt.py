@@ -29,17 +29,17 @@ _REMINDER_SECONDS = 0.05  # how often the helper thread checks, and repeats the 
 # A second SIGINT within this time is not a second Ctrl-C. The terminal signals all processes, and a
 # wrapper such as torchrun then forwards the same signal again.
 _ECHO_SECONDS, _TORCHRUN_ECHO_SECONDS = 0.2, 1.0
-# An exception in these modules could leave half-changed weights, or half a checkpoint.
+# Prefixes of module names. An exception there could leave half-changed weights, or half a file.
 _CRITICAL_MODULES = "weightmesh._", "weightmesh.integrations._shared_folder"
 
 
 def is_in_critical_section(frame: FrameType | None) -> bool:
     """Whether any frame on the stack belongs to a module that must not be interrupted."""
-    while frame is not None and not frame.f_globals.get("__name__", "").startswith(
-        _CRITICAL_MODULES
-    ):
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").startswith(_CRITICAL_MODULES):
+            return True
         frame = frame.f_back
-    return frame is not None
+    return False
 
 
 class Interrupt:
@@ -50,7 +50,7 @@ class Interrupt:
         self.has_cut_step = False  # the handler ran in mid-step, so the checkpoint is still due
         self.is_saving = False  # a checkpoint is being written, so the deferral does not expire
         self._lock = threading.RLock()
-        self._came_at = self._due_at = math.inf
+        self._came_at = self._due_at = math.inf  # when Ctrl-C came, and when its deferral ends
         self._is_reminded = False  # the next SIGINT is our own reminder
         self._stepped_at: list[float] = []
 

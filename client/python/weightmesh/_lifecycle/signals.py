@@ -21,6 +21,7 @@ import threading
 from types import FrameType
 from typing import Callable, NoReturn, Optional, Protocol, Sequence, Union
 
+# CHECKPOINT_MARK is the name of a memory file, which the launcher looks for in /proc.
 from ..launcher.children import CHECKPOINT_MARK
 from .interrupt import Interrupt, is_in_critical_section
 
@@ -83,14 +84,14 @@ class HeldSignals:
         self._holders: set[Holder] = set()
         self._lock = threading.RLock()
         self._number = 0  # the last signal received, other than Ctrl-C; 0: none
-        # By signal: the script's handlers that are still to run.
+        # By deferred signal: the script's handler that is still to run.
         self._held: dict[int, _Handler] = {}
         self._on_interrupt: _Handler = None  # the script's handler for Ctrl-C
         self._running_handlers: set[int] = set()  # signals whose script handler is running now
         self._pipes: dict[int, tuple[int, int]] = {}  # by signal: see `_catch`
         # A memory file that tells the launcher to delay SIGKILL, because a checkpoint is due.
         self._mark: int | None = None
-        self._is_acting = False
+        self._is_acting = False  # `act_if_idle` is saving, and a signal must not re-enter it
         os.register_at_fork(after_in_child=self._after_fork)
 
     def hold(self, holder: Holder, numbers: Sequence[int] = _NUMBERS) -> None:
@@ -113,7 +114,7 @@ class HeldSignals:
         with self._lock:
             self._holders.discard(holder)
             if not self._holders:
-                self.received()
+                self.received()  # reads the pipes before they are closed
                 self._close_files()
 
     def detach(self, holder: Holder) -> None:
@@ -154,10 +155,7 @@ class HeldSignals:
         return is_main_thread() and any(map(callable, tuple(self._held.values())))
 
     def run_script_handlers(self) -> None:
-        """Runs the script's handlers for the deferred signals.
-
-        It does so only on the main thread.
-        """
+        """Runs the script's handlers for the deferred signals, if this is the main thread."""
         while self._held and is_main_thread():
             number, handler = self._held.popitem()
             try:
@@ -166,8 +164,9 @@ class HeldSignals:
                 raise SystemExit(end.code or 128 + number) from None
 
     def pass_interrupt_on(self, has_cut_step: bool = False) -> None:
-        """Delivers a deferred Ctrl-C to the script's handler, which usually raises
-        KeyboardInterrupt.
+        """Delivers a deferred Ctrl-C to the script's handler, which usually raises.
+
+        `has_cut_step` says that this happens in the middle of a step, so no checkpoint was written.
         """
         if self.is_interrupted():
             self.interrupt.end(has_cut_step)
@@ -187,6 +186,7 @@ class HeldSignals:
         if any(each.is_busy() for each in holders):
             return
         if not is_main_thread():
+            # Handlers run only on the main thread, so send the signals again once nothing is held.
             for number in () if holders else tuple(self._held):
                 del self._held[number]
                 os.kill(os.getpid(), number)
@@ -220,8 +220,10 @@ class HeldSignals:
             self.act_if_idle()
 
     def _handle_interrupt(self, frame: FrameType | None, replaced: _Handler) -> None:
+        """Defers Ctrl-C, unless it is the second one or the step has taken too long."""
         interrupt, self._on_interrupt = self.interrupt, replaced
-        if interrupt.note_signal():
+        is_second = interrupt.note_signal()
+        if is_second:
             self.pass_interrupt_on()
             # If the script's handler has returned, it gets the second Ctrl-C, as it may count.
             self._call_handler(signal.SIGINT, replaced)
@@ -239,6 +241,7 @@ class HeldSignals:
             self._running_handlers.discard(number)
 
     def _restore(self) -> None:
+        """Gives the signals back to the script's handlers, if no holder is left."""
         if self._holders:
             return
         self._number = 0
@@ -247,6 +250,7 @@ class HeldSignals:
                 signal.signal(number, present.replaced or signal.SIG_DFL)
 
     def _catch(self, number: int) -> None:
+        """Installs our handler for one signal, unless it is there already."""
         present = signal.getsignal(number)
         if isinstance(present, _Catcher) or not _may_catch(number, present):
             return
@@ -273,10 +277,7 @@ class HeldSignals:
             self._mark = None
 
     def _after_fork(self) -> None:
-        """Resets the state in a data loader's worker.
-
-        It must die of SIGTERM, but survive SIGUSR1.
-        """
+        """Resets this in a data loader's worker, which must die of SIGTERM but not of SIGUSR1."""
         was_caught = isinstance(signal.getsignal(signal.SIGUSR1), _Catcher) or bool(self._pipes)
         self._lock, self._holders, self._held = threading.RLock(), set(), {}
         self.interrupt = Interrupt()

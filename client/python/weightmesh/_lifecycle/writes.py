@@ -2,6 +2,7 @@
 
 It keeps the result of the last write, and reports it to the daemon. That is how `weightmesh status`
 shows it, and how `weightmesh checkpoint` and `weightmesh stop` learn that their request is done.
+Each such request of an operator has a number, its *ticket*.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from .signals import is_main_thread
 
 _log = logging.getLogger("weightmesh")
 
-# A cancelled write gets this long to remove its draft. Otherwise a later write does that.
+# A cancelled write gets this long to remove its temporary file. Otherwise a later write does that.
 _CLEAN_UP_SECONDS = 1.0
 
 Save = Callable[[Cancellation], Optional[Saved]]  # None on a rank that writes nothing
@@ -130,6 +131,7 @@ class Writes:
         self.wait()
 
     def _report(self, write: _Write) -> None:
+        """Records the result of a finished write, tells the daemon, and logs a new error."""
         is_new_error = str(write.error) != str(self.error)
         self.saved, self.error, self.seconds = write.saved or self.saved, write.error, write.seconds
         self.is_incomplete = write.error is not None
