@@ -1,9 +1,11 @@
 """Keeps float32 copies of the tensors that the C library cannot average in place.
 
-The library needs dense, aligned float32 memory on one device. A tensor in half precision, in
-float64, with gaps or on another device gets a copy. Before a sync, `load` fills the copies from the
-model. Afterwards `store` writes them back. Both work on pieces (pieces.py), so that a sync of one
-fragment touches only that fragment.
+The library syncs a model's weights with other replicas, and needs dense, aligned float32 memory on
+one device. A tensor in half precision, in float64, with gaps or on another device gets a copy.
+Before a sync, `load` fills the copies from the model. Afterwards `store` writes them back.
+
+Both work on *pieces*, each a tuple (tensor index, begin, end) of elements in memory order. So a
+sync of a part of the model touches only that part.
 """
 
 from __future__ import annotations
@@ -43,8 +45,9 @@ class Copies(Dict[int, torch.Tensor]):
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._sources: _Links = {}  # these are both loaded and stored
-        self._mastered: _Links = {}  # only stored, because their master weights are synced
+        self._sources: _Links = {}  # the tensors that are both loaded and stored
+        # Tensors that have master weights. They are only stored, because the masters are synced.
+        self._mastered: _Links = {}
 
     def add(self, k: int, tensor: torch.Tensor, master: torch.Tensor | None) -> None:
         """Registers tensor `k`, and allocates a copy unless the library can use it directly.
@@ -59,8 +62,9 @@ class Copies(Dict[int, torch.Tensor]):
         if is_alike and source.dtype == torch.float32 and is_dense(source) and is_aligned(source):
             return
         self._sources[k] = permuted(source, tensor)
-        crosses = source.device != self._device and source.dtype not in _HALVES
-        memory = _empty(tensor.numel(), torch.float32, self._device, crosses).zero_()
+        crosses_bus = source.device != self._device and source.dtype not in _HALVES
+        memory = _empty(tensor.numel(), torch.float32, self._device, crosses_bus).zero_()
+        # The copy has the tensor's memory order, without its gaps.
         strides = (tensor if is_dense(tensor) else memory.view(tensor.shape)).stride()
         self[k] = memory.as_strided(tensor.shape, strides)
 
@@ -86,7 +90,8 @@ class Copies(Dict[int, torch.Tensor]):
         """Yields matching views of tensors and of their copies, batched by dtype and device."""
         kinds: dict[tuple[torch.dtype, torch.device], list[Piece]] = {}
         for piece in pieces if links else ():
-            if (tensor := links.get(piece[0])) is not None:
+            index, _, _ = piece
+            if (tensor := links.get(index)) is not None:
                 kinds.setdefault((tensor.dtype, tensor.device), []).append(piece)
         for batch in (batch for alike in kinds.values() for batch in batches(alike)):
             tensors, copies = [], []
@@ -104,7 +109,7 @@ def _load_rounded(tensors: _Views, copies: _Views) -> None:
     rounding step would never shrink.
     """
     half, device = tensors[0].dtype, copies[0].device
-    new = _joined(tensors, half, device, crosses=tensors[0].device != device)
+    new = _joined(tensors, half, device, crosses_bus=tensors[0].device != device)
     # On a CPU, large tensors are processed in chunks that stay in the cache.
     if device.type == "cpu" and len(new) >= len(copies) * _CACHED_ELEMENTS // 4:
         size = _CACHED_ELEMENTS * torch.get_num_threads()
@@ -112,23 +117,25 @@ def _load_rounded(tensors: _Views, copies: _Views) -> None:
             for parts in zip(copy.view(-1).split(size), values.view(-1).split(size)):
                 _renew(*parts)
     else:  # on a GPU, and for small tensors, fewer operator calls matter more
-        _renew(kept := _joined(copies, torch.float32, device), new)
+        kept = _joined(copies, torch.float32, device)
+        _renew(kept, new)
         _copy_all(copies, _split(kept, copies))
 
 
 def _renew(kept: torch.Tensor, rounded: torch.Tensor) -> None:
     """Sets `kept` to the new value plus its own old rounding error, in place."""
     limits, new = torch.finfo(rounded.dtype), rounded.float()
-    kept.sub_(kept.to(rounded.dtype)).nan_to_num_(0, 0, 0)
+    kept.sub_(kept.to(rounded.dtype)).nan_to_num_(0, 0, 0)  # only the rounding error remains
     # If the script has set a much smaller value, the old remainder is no longer a rounding error.
     fits = new.abs().add_(limits.tiny).mul_(limits.eps).ge_(kept.abs())
     torch.addcmul(new, kept, fits, out=kept)
 
 
 def _store(tensors: _Views, copies: _Views) -> None:
+    """Writes the copies into the tensors. It rounds them first if they must cross the bus."""
     dtype, device = tensors[0].dtype, copies[0].device
     if dtype in _HALVES and tensors[0].device != device:
-        copies = _split(_joined(copies, dtype, device, crosses=True), copies)
+        copies = _split(_joined(copies, dtype, device, crosses_bus=True), copies)
     _copy_all(tensors, copies)
 
 
@@ -141,10 +148,10 @@ def _store_change(tensors: _Views, copies: _Views) -> None:
 
 
 def _joined(
-    views: _Views, dtype: torch.dtype, device: torch.device, crosses: bool = False
+    views: _Views, dtype: torch.dtype, device: torch.device, crosses_bus: bool = False
 ) -> torch.Tensor:
     """Concatenates the views into a new flat tensor."""
-    whole = _empty(sum(map(torch.numel, views)), dtype, device, crosses)
+    whole = _empty(sum(map(torch.numel, views)), dtype, device, crosses_bus)
     _copy_all(_split(whole, views), views)
     return whole
 
@@ -163,9 +170,9 @@ def _copy_all(targets: _Views, sources: _Views) -> None:
             target.copy_(source)
 
 
-def _empty(count: int, dtype: torch.dtype, device: torch.device, crosses: bool) -> torch.Tensor:
-    """A flat tensor. Host memory is pinned if its content `crosses` to or from a GPU."""
-    if crosses and device.type == "cpu":
+def _empty(count: int, dtype: torch.dtype, device: torch.device, crosses_bus: bool) -> torch.Tensor:
+    """A flat tensor. Host memory is pinned if its content goes to or comes from a GPU."""
+    if crosses_bus and device.type == "cpu":
         with contextlib.suppress(RuntimeError):  # the system may lock no more memory
             return torch.empty(count, dtype=dtype, device=device, pin_memory=True)
     return torch.empty(count, dtype=dtype, device=device)

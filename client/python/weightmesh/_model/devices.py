@@ -1,7 +1,8 @@
 """Chooses where the C library averages a module's weights: on their GPU, or in host memory.
 
-The library has kernels for the CPU and for one NVIDIA GPU. A model on several devices, on another
-accelerator, or on a GPU that cannot run those kernels is synced through host copies (copies.py).
+A Mesh asks once, when it is created. The library has kernels for the CPU and for one NVIDIA GPU. A
+model on several devices, on another accelerator, or on a GPU that cannot run those kernels is
+synced through copies in host memory.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def choose_device(devices: Iterable[torch.device]) -> tuple[torch.device, str]:
     if device.type != "cuda" or torch.version.hip:  # ROCm calls its devices "cuda", too
         return HOST, f"{device} is no NVIDIA GPU"
     obstacle = _find_obstacle(device)
-    return HOST if obstacle else device, obstacle
+    return (HOST, obstacle) if obstacle else (device, "")
 
 
 def wait_for(devices: Iterable[torch.device]) -> None:
@@ -46,8 +47,8 @@ def wait_for(devices: Iterable[torch.device]) -> None:
 def _find_obstacle(device: torch.device) -> str:
     """Returns why the library's kernels cannot run on this GPU; empty if they can.
 
-    It enters a dummy run with a one-element model. The library tests its kernels before it connects
-    to a daemon, so the test needs none.
+    It asks the library to connect a dummy model of one element to a daemon that does not exist. The
+    library tests its kernels before it connects, and refuses the call if they fail.
     """
     value = torch.zeros(1, dtype=torch.float32, device=device)
     address, handle = ctypes.c_void_p(value.data_ptr()), ctypes.c_void_p()
@@ -55,7 +56,7 @@ def _find_obstacle(device: torch.device) -> str:
     weights.stream = torch.cuda.current_stream(device).cuda_stream
     options = _library.Options(run_id=b"trial", socket_path=os.devnull.encode())
     options.memory = _library.CUDA
-    options.counts_steps = options.is_transfer = 1  # a transfer never waits for a daemon
+    options.counts_steps = options.is_transfer = 1  # so that it does not wait for the daemon
     library = _library.library()
     status = library.weightmesh_enter(options, _library.Tensor(name=b"x"), weights, None, handle)
     why: str = _library.message(handle) if status == _library.REFUSED else ""

@@ -1,5 +1,6 @@
-"""Inspects the entries of a module's state_dict, and loads them back reliably.
+"""Inspects the *entries* of a module's state_dict, and loads them back reliably.
 
+A resume from a checkpoint uses this, and so does a rank that copies the model of another.
 load_state_dict alone is not enough. Quantized layers and hooks add entries that it does not load,
 and buffers may have changed their shape since the module was built. `assign` handles those cases,
 and fails instead of silently skipping an entry.
@@ -27,6 +28,7 @@ class NotTaken(ValueError):
 def assign(module: torch.nn.Module, weights: Mapping[str, Any]) -> None:
     """Loads these entries into the module. If it raises NotTaken, the module is unchanged."""
     own = module.state_dict()
+    # Added entries with new values may be ignored, so keep a copy of the module to undo the load.
     doubtful = _differing(added_names(module, own), own, weights)
     earlier = {name: _host_copy(value) for name, value in own.items()} if doubtful else {}
     left = _load(module, weights, doubtful)
@@ -52,7 +54,8 @@ def added_names(module: torch.nn.Module, entries: Mapping[str, Any]) -> list[str
     known = set()
     for prefix, part in members(module):
         takes_extra = type(part).set_extra_state is not torch.nn.Module.set_extra_state
-        known |= {prefix + x for x in (*part._parameters, *part._buffers, *[EXTRA] * takes_extra)}
+        leaves = [*part._parameters, *part._buffers, *([EXTRA] if takes_extra else [])]
+        known |= {prefix + leaf for leaf in leaves}
     known_memory = {memory_of(x) for x in (*module.parameters(), *module.buffers())} - {None}
     return [
         name
@@ -97,6 +100,7 @@ def with_versions(weights: Mapping[str, Any], module: torch.nn.Module) -> Mappin
 
 def _load(module: torch.nn.Module, weights: Mapping[str, Any], doubtful: list[str]) -> list[str]:
     """Loads `weights`, and returns those of the `doubtful` entries that still differ afterwards."""
+    # First give each buffer the shape of its saved value.
     for name, (part, leaf) in buffers_of(module).items():
         own, value = part._buffers[leaf], weights.get(name)
         if isinstance(value, torch.Tensor) and own is None:
@@ -104,12 +108,12 @@ def _load(module: torch.nn.Module, weights: Mapping[str, Any], doubtful: list[st
             part._buffers[leaf] = torch.empty_like(value, device=device)
         elif isinstance(value, torch.Tensor) and own.shape != value.shape:
             own.data = own.new_empty(value.shape)
-    result = module.load_state_dict(with_versions(weights, module), False)
+    result = module.load_state_dict(with_versions(weights, module), False)  # not strict
     own, parameters = module.state_dict(), dict(module.named_parameters())
     refused = set(getattr(result, "unexpected_keys", doubtful))
     # Older PyTorch silently skips an entry such as "weight.absmax".
     refused |= {name for name in doubtful if name.rpartition(".")[0] in parameters}
-    # Most of these are views of the layer's memory.
+    # Most refused entries are views of the layer's memory, so they can be written directly.
     for name in refused & own.keys() & weights.keys():
         if memory_of(own[name]) and own[name].shape == getattr(weights[name], "shape", None):
             own[name].detach().copy_(weights[name])

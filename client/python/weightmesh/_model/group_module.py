@@ -2,6 +2,9 @@
 
 Each rank holds a full copy of the model. Only rank 0 syncs with other replicas, and it then
 broadcasts the changed ranges to the other ranks, so that all copies stay equal bit for bit.
+
+The base class presents a module's tensors to the C library, and calls `store` after each sync.
+`ranks.on_first(f)` runs f on rank 0, and `ranks.on_all(f)` on all ranks. Both share the results.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ class GroupWeights(ModuleWeights):
     ) -> None:
         super().__init__(module, frozen, master_weights, local, share_moments)
         self._ranks = ProcessGroupRanks(group)
+        # In a group, all ranks of the replica also hold the same weights.
         self.ranks = self.holders = self._ranks
         self.has_host_copies = self.ranks.on_first(lambda: self.has_host_copies)
         own = [(name, value.shape, value.dtype) for name, value in self._everything()]
@@ -50,10 +54,13 @@ class GroupWeights(ModuleWeights):
     def store(self) -> None:
         """Writes the result of a sync back to the model, and broadcasts what it has changed."""
         super().store()
+        # The caller sets this flag if the sync has changed nothing.
         was_unchanged, self.is_unchanged = self.is_unchanged, False
         if was_unchanged:
             return
-        is_whole, masters, views = self._written is None, self._masters(self._owners), []
+        masters, views = self._masters(self._owners), []  # the optimizer's float32 copies, or None
+        # A piece is a range of one tensor. If the sync wrote only some, only rank 0 knows which.
+        is_whole = self._written is None
         pieces = self._all_pieces if is_whole else self.ranks.on_first(self._written_pieces)
         for k, begin, end in pieces:
             value = self._values[k]
@@ -62,12 +69,13 @@ class GroupWeights(ModuleWeights):
         self._ranks.broadcast(views)
 
     def _all_but_parameters(self) -> tuple[Any, Any]:
-        """The state_dict without parameters, as the data and notes of a Split."""
+        """The state_dict without parameters, as plain data and notes on where it had functions."""
         parameters = dict(self.model.named_parameters())
         rest = Split({k: x for k, x in self.model.state_dict().items() if k not in parameters})
         return rest.data, rest.notes
 
     def _take_rest(self, data: Any, notes: Any) -> None:
+        """On the other ranks: loads rank 0's result of `_all_but_parameters`."""
         if self.ranks.rank > 0:
             own = dict(self.model.state_dict())
             assign(self.model, {**own, **CodeRestorer(own).join(data, notes)})

@@ -1,7 +1,9 @@
 """Detects when the script calls load_state_dict on the model during training.
 
-The outer optimizer must know, or it would take the jump in the weights for progress and continue
-it. The detection uses load hooks, which copies and pickles of the model do not inherit.
+The *outer optimizer*, which applies momentum to the averaged updates of all replicas, must know
+that. Otherwise it would take the jump in the weights for progress, and continue it. So the Mesh
+asks this tracker before each sync. The detection uses load hooks, which copies and pickles of the
+model do not inherit.
 """
 
 from __future__ import annotations
@@ -43,12 +45,14 @@ class LoadTracker:
         """Which of `tensors` were loaded since the last call, by index. None: there was no load."""
         modules, self._modules = self._modules, {}
         added, self._tensors = self._tensors, None
-        is_habit = all(modules.keys() <= each for each in self._earlier)
+        is_habit = all(modules.keys() <= each for each in self._earlier)  # see _HABIT_EXCHANGES
         self._earlier.append(frozenset(modules))
         if not modules and added is None:
             return None
-        members = (each for one in modules.values() for each in (one._parameters, one._buffers))
-        loaded = {id(value) for each in members for value in each.values()}.union(added or ())
+        loaded = set(added or ())
+        for module in modules.values():
+            loaded.update(map(id, (*module._parameters.values(), *module._buffers.values())))
+
         return Load(
             frozenset(k for k, value in enumerate(tensors) if id(value) in loaded), is_habit
         )

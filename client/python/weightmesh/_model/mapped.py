@@ -1,8 +1,8 @@
 """Moves tensors that are memory-mapped from a file into ordinary memory, if syncing needs it.
 
-safetensors and `torch.load(mmap=True)` can leave parameters in a mapping. A sync writes to them,
-which would crash on a read-only mapping, and would change the file behind a shared one. Each tensor
-keeps its identity, so optimizers and hooks are not affected.
+safetensors and `torch.load(mmap=True)` can leave parameters in a mapping. A sync with other
+replicas writes to them in place, which would crash on a read-only mapping, and would change the
+file behind a shared one. Each tensor keeps its identity, so optimizers and hooks are not affected.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .layout import is_aligned
 
 
 def move_mapped(mixed: Iterable[torch.Tensor], module: torch.nn.Module) -> None:
-    """Moves each mixed tensor that is not aligned, is read-only, or would write through to a file.
+    """Moves each synced tensor in `mixed` that is unaligned, read-only, or backed by a shared file.
 
     Parameters and buffers of `module` that share memory with such a tensor move with it, so ties
     stay. A view that is kept outside the module stays in the old memory.
@@ -54,8 +54,10 @@ def _protected_ranges() -> list[range]:
         for line in mappings:
             addresses, access, *_, path = line.rstrip().split(maxsplit=5)
             # Memory that is shared between processes has a deleted file, or a file in /dev.
-            is_file = b"s" in access and not path.startswith(b"/dev/") and os.path.isfile(path)
-            if is_file or b"w" not in access:
+            is_shared_file = (
+                b"s" in access and not path.startswith(b"/dev/") and os.path.isfile(path)
+            )
+            if is_shared_file or b"w" not in access:
                 begin, end = addresses.split(b"-")
                 ranges.append(range(int(begin, 16), int(end, 16)))
     return ranges

@@ -24,20 +24,23 @@ class MasterSearch:
     def __init__(self) -> None:
         # A function from a parameter to its master, like Mesh's argument `master_weights`.
         self.found: Callable[[torch.Tensor], torch.Tensor | None] | None = None
-        self.of_donor: set[Any] = set()  # entry names that a peer has already identified as masters
+        # The names of state entries that the replica which sent us its state knows as masters.
+        self.of_donor: set[Any] = set()
         self._first: dict[tuple[int, Any], torch.Tensor] = {}  # the first sample of each parameter
 
     def may_be_master(
         self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor, name: Any
     ) -> bool:
-        """Tests the entry `name` of the parameter's state.
+        """Whether the entry `name` of the parameter's optimizer state rounds to the parameter.
 
-        Call it right after an optimizer step.
+        Call it right after an optimizer step. It sets `found` if the parameter has also changed
+        enough.
         """
         value = _master(optimizer, parameter, name)
         if value is None or not value.to(parameter).equal(parameter):
             return False
-        sample = parameter.reshape(-1)[:: parameter.numel() // _SAMPLES | 1].cpu().clone()
+        stride = (parameter.numel() // _SAMPLES) | 1  # odd, so that it is never 0
+        sample = parameter.reshape(-1)[::stride].cpu().clone()
         first = self._first.setdefault((id(parameter), name), sample)
         changed = (first != sample).float().mean() if first.shape == sample.shape else 0
         if changed >= _CHANGED_SHARE_MIN or name in self.of_donor:

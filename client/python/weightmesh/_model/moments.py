@@ -3,6 +3,9 @@
 When replicas have different data, Adam scales up small gradients on one replica that large ones on
 another should outweigh. Sharing the second moments corrects that. As in Adafactor, only the row and
 column means of each matrix are sent.
+
+In each step the Mesh calls `measure`, then syncs `means` with the other replicas, and calls
+`follow`.
 """
 
 from __future__ import annotations
@@ -56,14 +59,15 @@ class Moments:
         for moment, means, measured in self._moments():
             old, new = _estimate(measured, moment), _estimate(means, moment)
             factor = (new / old).clamp_(_SHRINK_MIN, 1).masked_fill_(new == 0, 1)
-            moment.mul_(factor).add_(new.sub_(old).clamp_(min=0))
+            increase = new.sub_(old).clamp_(min=0)
+            moment.mul_(factor).add_(increase)
 
     def _moments(self) -> Iterator[tuple[torch.Tensor, torch.Tensor, torch.Tensor]]:
         """Yields each parameter's second moment, with its slices of `means` and `_measured`."""
         states = [getattr(each.optimizer(), "state", {}) for each in self._optimizers.in_use()]
         parts = self.means.split(self._sizes), self._measured.split(self._sizes)
         for parameter, means, measured in zip(self._parameters, *parts):
-            for state in reversed(states):
+            for state in reversed(states):  # the newest optimizer counts
                 moment = state.get(parameter, {}).get("exp_avg_sq")
                 if type(moment) is torch.Tensor and moment.shape == parameter.shape:
                     yield moment, means, measured
@@ -79,4 +83,5 @@ def _shape(value: torch.Tensor) -> tuple[int, int]:
 def _estimate(means: torch.Tensor, moment: torch.Tensor) -> torch.Tensor:
     """Adafactor's rank-1 estimate of the moment from its row and column means."""
     rows, columns = means.to(moment.device).split(_shape(moment))
+    # The tiny term avoids a division by 0.
     return torch.outer(rows / (rows.mean() + 1e-37), columns).reshape(moment.shape)

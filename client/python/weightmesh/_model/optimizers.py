@@ -1,9 +1,12 @@
 """Finds and observes the PyTorch optimizers that train a model.
 
-A script does not have to name its optimizers, so they are found through the garbage collector and
-through step hooks. Mesh needs them to read the learning rate and the weight decay, to repair their
-state after NaN, and to warn about two mistakes: an optimizer with its own copy of the weights,
-which would undo each sync, and a call of Mesh.step after each of several optimizers.
+A script does not have to name its optimizers to the Mesh, which syncs the model with other
+replicas. So they are found through the garbage collector and through step hooks. The Mesh needs
+them to read the learning rate and the weight decay, to repair their state after NaN, and to find
+*master weights*, their float32 copies of half-precision parameters.
+
+This module also warns about two mistakes: an optimizer with another copy of the weights, which
+would undo each sync, and a call of Mesh.step after each of several optimizers.
 """
 
 from __future__ import annotations
@@ -57,9 +60,8 @@ class Optimizers:
         self._others: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
         self.idle_steps = 0  # since the last one in which an optimizer has shown an update
         self._search_after = _IDLE_STEPS_MIN
-        self._of_process: list[
-            weakref.ref[torch.optim.Optimizer]
-        ] = []  # all optimizers of the last search
+        # All optimizers that the last search found, also those of other models.
+        self._of_process: list[weakref.ref[torch.optim.Optimizer]] = []
         self._searches_copies = not has_masters
         self.masters = MasterSearch()
         self.state_parts: Mapping[Any, Any] = {}  # the objects in Mesh's `state`
@@ -103,10 +105,7 @@ class Optimizers:
         step_calls.listeners.pop(id(self), None)
 
     def in_use(self) -> list[TrackedOptimizer]:
-        """Those that are not retired.
-
-        This does not depend on when a rank frees an old optimizer.
-        """
+        """The optimizers that are not retired. This does not depend on when old ones are freed."""
         return [each for each in self.tracked if each.superseded_steps < _SUPERSEDED_STEPS_MAX]
 
     def alive(self) -> list[torch.optim.Optimizer]:
@@ -139,6 +138,8 @@ class Optimizers:
                 for name, value in state.items():
                     if not _is_like(value, parameter):
                         continue
+                    # A spoiled copy of the weights gets the new weights. Momentum and spoiled
+                    # moments get 0.
                     if not _is_moment(name) and not local_part(value).isfinite().all():
                         value.copy_(parameter)
                     elif "momentum" in name or not local_part(value).isfinite().all():
@@ -154,9 +155,8 @@ class Optimizers:
             if each.has_updated:
                 each.superseded_steps = 0
             elif each.superseded_steps < _SUPERSEDED_STEPS_MAX:
-                each.superseded_steps += any(
-                    not each.ids.isdisjoint(other.ids) for other in updaters
-                )
+                if any(not each.ids.isdisjoint(other.ids) for other in updaters):
+                    each.superseded_steps += 1
             elif each.optimizer() is None:
                 self.tracked.remove(each)
 
@@ -173,7 +173,9 @@ class Optimizers:
                 continue
             parameter = max(trained, key=torch.numel)
             names = optimizer.state[parameter]
-            if [x for x in names if self.masters.may_be_master(optimizer, parameter, x)]:
+            # Test every entry, because each test also records a sample for the next one.
+            candidates = [x for x in names if self.masters.may_be_master(optimizer, parameter, x)]
+            if candidates:
                 continue
             for name, value in optimizer.state[parameter].items():
                 if _is_moment(name) or not _is_like(value, parameter):
@@ -237,7 +239,7 @@ class Optimizers:
     def _present(self) -> list[torch.optim.Optimizer]:
         """Searches the heap for the optimizers of this model."""
         kinds = [torch.optim.Optimizer]
-        for kind in kinds:
+        for kind in kinds:  # the list grows, so this finds all indirect subclasses
             kinds += kind.__subclasses__()
         # Not gc.get_objects(), whose list would break tuples that other threads are building.
         # Not isinstance, which would trigger lazy modules and proxies.

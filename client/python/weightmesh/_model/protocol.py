@@ -1,7 +1,8 @@
 """The type of a model's weights, as the code for checkpoints and state sees it.
 
-The subclasses of Weights (weights.py) implement it: for NumPy arrays, for a PyTorch module, for a
-DDP group and for the shards of FSDP2.
+A *replica* is one copy of the model, which a Mesh syncs with the other replicas. It has one
+process, or several ranks under DDP or FSDP2. The subclasses of Weights (weights.py) implement this
+protocol: for NumPy arrays, for a PyTorch module, for a DDP group and for the shards of FSDP2.
 """
 
 from __future__ import annotations

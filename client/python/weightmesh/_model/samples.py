@@ -1,6 +1,8 @@
 """Cheaply detects that a script has changed the weights, by sampling each tensor.
 
-Unlike autograd's version counters, this also sees writes through `.data` or NumPy.
+The caller takes a sample at two moments, and compares them. Unlike autograd's version counters,
+this also sees writes through `.data` or NumPy. Values are typed as Any, because they may be PyTorch
+tensors or NumPy arrays, and either library may be missing.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ class Samples:
     """Views into NumPy arrays or PyTorch tensors. They are valid while those keep their memory."""
 
     def __init__(self, values: Sequence[Any]) -> None:
+        # Group the views by dtype and device, so that one operator can copy each group.
         kinds: dict[Any, dict[int, Any]] = {}
         for k, value in enumerate(values):
             kind = value.dtype, getattr(value, "device", None)
@@ -29,7 +32,8 @@ class Samples:
 
     def take(self) -> list[Any]:
         """Copies the sampled elements. The copies stay on their devices, so no GPU is synced."""
-        if not hasattr(self._views[0][0], "detach"):
+        are_arrays = not hasattr(self._views[0][0], "detach")
+        if are_arrays:
             return [view.copy() for views in self._views for view in views]
         import torch
 
@@ -46,6 +50,7 @@ def _middle(value: Any) -> Any:
     """A 1-D view of up to _ELEMENTS elements, found without copying."""
     if hasattr(value, "detach"):
         value = value.detach()
+        # Drop the outermost dimension until the rest is contiguous, as reshape would copy it.
         while value.dim() > 1 and not value.is_contiguous():
             value = value.select(value.stride().index(max(value.stride())), 0)
     value = value if value.ndim == 1 else value.reshape(-1)

@@ -1,11 +1,14 @@
-"""Makes the *shadow* weights of all replicas equal after a global average.
+"""Makes the *shadow* weights of all replicas equal after their weights have been averaged.
 
-Shadows are copies of the weights in Mesh's `state` (shadows.py). There are two kinds:
+Shadows are copies of the weights that other objects hold, such as an optimizer. There are two
+kinds:
 
 - One that only follows the weights, such as an EMA, is copied from the replica that has taken the
   most steps, because a slow replica's average lags behind.
 - One that an optimizer trains, such as Schedule-Free's second iterate, is averaged like the
-  weights. To save traffic, it is sent as an 8-bit difference from its parameter.
+  weights. To save traffic, it is sent as a *code*: an 8-bit difference from its parameter.
+
+Both use a Transfer of the C library, which broadcasts from the replica with the highest priority.
 """
 
 from __future__ import annotations
@@ -32,16 +35,17 @@ _SENDER = ".sender"  # the key that identifies the sender; no shadow has this na
 def common_shadows(
     shadows: Shadows, steps: int, options: Options, transfer_id: int, replicas: int
 ) -> dict[str, Any]:
-    """Returns the new values for Shadows.take. Raises TransferError.
+    """Returns the new values of the shadows, by name. Raises TransferError.
 
-    All replicas call it, right after their weights became equal. This one has taken `steps` since
-    the last call.
+    All `replicas` call it with one `transfer_id`, right after their weights became equal. This one
+    has taken `steps` since the last call.
     """
     numbers = itertools.count(1)
 
-    def broadcast(rank: int, values: dict[str, Any]) -> dict[str, Any]:
-        packed, meeting = Packed(values), transfer_id ^ next(numbers) << 48
-        Transfer(meeting=meeting, replicas=replicas, rank=rank).run(options, packed.parts())
+    def broadcast(priority: int, values: dict[str, Any]) -> dict[str, Any]:
+        packed = Packed(values)
+        own_id = transfer_id ^ (next(numbers) << 48)  # each broadcast needs an id of its own
+        Transfer(meeting=own_id, replicas=replicas, rank=priority).run(options, packed.parts())
         return packed.received()
 
     followers = {name: x.tensor for name, x in shadows.items() if not x.is_trained}
@@ -63,15 +67,18 @@ def _means(
     token = secrets.token_hex(8) if codes else None  # None once this replica has had its turn
     for _ in range(replicas):
         own = {**codes, _SENDER: token}
-        sent = {**own, **broadcast(int(token is not None), own)}
-        if sent[_SENDER] is None:
+        priority = 0 if token is None else 1
+        sent = {**own, **broadcast(priority, own)}
+        if sent[_SENDER] is None:  # every replica with codes has had its turn
             break
         token = None if sent[_SENDER] == token else token
-        for name, code in codes.items():
-            if (value := _decode(sent[name], shadows[name], shadows)) is not None:
+        for name, (own_index, own_scale, own_difference) in codes.items():
+            value = _decode(sent[name], shadows[name], shadows)
+            if value is not None:
                 sums[name] = sums[name].add_(value) if name in sums else value
                 counts[name] = counts.get(name, 0) + 1
-                if sent[name][:2] != code[:2] or not sent[name][2].equal(code[2]):
+                index, scale, difference = sent[name]
+                if (index, scale) != (own_index, own_scale) or not difference.equal(own_difference):
                     differing.add(name)
     return {name: sums[name].div_(counts[name]) for name in differing}
 
@@ -88,10 +95,10 @@ def _decode(code: Any, shadow: Shadow, shadows: Shadows) -> torch.Tensor | None:
     """The inverse of `_encode`. None if the sender has no matching shadow."""
     if code is None or not 0 <= code[0] < len(shadows.parameters):
         return None
-    parameter, scale, steps = shadows.parameters[code[0]], code[1], code[2]
-    if not parameter.numel() == steps.numel() == shadow.tensor.numel():
+    parameter, scale, difference = shadows.parameters[code[0]], code[1], code[2]
+    if not parameter.numel() == difference.numel() == shadow.tensor.numel():
         return None
-    value: torch.Tensor = _on_host(parameter).reshape(-1) + scale * steps.float()
+    value: torch.Tensor = _on_host(parameter).reshape(-1) + scale * difference.float()
     return value.view(shadow.tensor.shape)
 
 

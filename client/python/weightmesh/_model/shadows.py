@@ -1,8 +1,12 @@
-"""Finds the *shadow* weights in Mesh's `state`: tensors that are copies of the parameters.
+"""Finds *shadow* weights: tensors outside the model that are copies of its parameters.
 
 Examples are an EMA of the model, and the second iterate of Lookahead or Schedule-Free. They must be
-synced when the weights are averaged (shadow_sync.py). Any class may hold them, so they are
-recognized by their values: a shadow resembles a parameter of the same size.
+synced when the replicas average their weights. They lie in the objects that the script has given to
+Mesh as `state`, its *parts*, which may be of any class. So shadows are recognized by their values:
+
+1. All tensors in the parts' state_dicts are grouped into *families* by their keys.
+2. A tensor looks like a copy if it resembles a parameter of the same size.
+3. A family counts if most of its elements look like copies.
 """
 
 from __future__ import annotations
@@ -34,7 +38,9 @@ _Path = Tuple[Any, ...]  # the keys and indices that lead to a value in the nest
 class Shadow(NamedTuple):
     tensor: torch.Tensor  # this rank's shard of it
     part: Any  # the key in `state` of the object that holds it
-    parameter: int | None  # the index of its parameter; None for a companion, such as a count
+    # The index of its parameter. None for a *companion*: a tensor that belongs with the shadows of
+    # its family without being a copy, such as an EMA's count of updates.
+    parameter: int | None
     is_trained: bool  # an optimizer updates it; otherwise it only follows the weights
 
 
@@ -53,13 +59,14 @@ class Shadows(Dict[str, Shadow]):
         for k, optimizer in enumerate(optimizers):  # not its state_dict, which may be a collective
             states = [getattr(optimizer, "state", {}).get(each) for each in module.parameters()]
             self._states[f".optimizer {k}"] = {"param_groups": (), "state": states}
+        # By size: the indices of the parameters of that size, and a sample of each.
         self._samples: dict[int, tuple[list[int], torch.Tensor]] = {}
         tensors = *self.parameters, *map(local_part, module.buffers())
-        own = {each.data_ptr() for each in tensors if is_plain_tensor(each)}
+        seen = {each.data_ptr() for each in tensors if is_plain_tensor(each)}
         families = collections.defaultdict(list)
         for path, tensor, is_trained in _leaves(self._states, (), False):
-            if tensor.numel() and tensor.data_ptr() not in own and path[-1] not in _FIRST_MOMENTS:
-                own.add(tensor.data_ptr())
+            if tensor.numel() and tensor.data_ptr() not in seen and path[-1] not in _FIRST_MOMENTS:
+                seen.add(tensor.data_ptr())
                 families[_family(path)].append((path, tensor, is_trained))
         for family in families.values():
             self._add(family)
@@ -84,12 +91,14 @@ class Shadows(Dict[str, Shadow]):
         One small tensor can resemble a parameter by chance, so the family is judged as a whole.
         """
         matches = [self._match(tensor, is_trained) for _, tensor, is_trained in family]
-        votes = sum(
-            tensor.numel() * (1 if match[1] else -1)
-            for (_, tensor, _), match in zip(family, matches)
-            if match is not None
-        )
-        for (path, tensor, is_trained), match in zip(family, matches) if votes > 0 else ():
+        votes = 0  # the elements that look like copies, minus those that do not
+        for (_, tensor, _), match in zip(family, matches):
+            if match is not None:
+                _, is_copy = match
+                votes += tensor.numel() if is_copy else -tensor.numel()
+        if votes <= 0:
+            return
+        for (path, tensor, is_trained), match in zip(family, matches):
             # An EMA's buffers and its update count belong with it, but a generator's bytes do not.
             is_companion = not is_trained and (tensor.is_floating_point() or not tensor.dim())
             if match is not None or is_companion:
@@ -122,8 +131,8 @@ def _leaves(
         yield path, local_part(value).detach(), is_trained
     elif isinstance(value, Mapping):
         for position, (key, item) in enumerate(value.items()):
-            is_name = not path or isinstance(key, str) or isinstance(key, int) and key < _INDEX_END
-            inner = *path, key if is_name else position
+            is_stable = isinstance(key, str) or (isinstance(key, int) and key < _INDEX_END)
+            inner = *path, (key if is_stable or not path else position)
             yield from _leaves(item, inner, is_trained or "param_groups" in value)
     elif isinstance(value, (list, tuple, collections.deque)):
         for position, item in enumerate(value):
@@ -133,8 +142,10 @@ def _leaves(
 
 def _family(path: _Path) -> _Path:
     """A key that groups paths which differ only in their indices, or else in their last name."""
-    names = tuple(key for key in path[1:] if isinstance(key, str))
-    return path[0], *(names if len(names) < len(path) - 1 else names[:-1])
+    part, *keys = path
+    names = tuple(key for key in keys if isinstance(key, str))
+    has_index = len(names) < len(keys)
+    return part, *(names if has_index else names[:-1])
 
 
 def _fits(parameter: torch.Tensor, size: int) -> bool:
@@ -143,5 +154,6 @@ def _fits(parameter: torch.Tensor, size: int) -> bool:
 
 
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
-    sample = tensor.reshape(-1)[:: tensor.numel() // _SAMPLES | 1]
+    stride = (tensor.numel() // _SAMPLES) | 1  # odd, so that it is never 0
+    sample = tensor.reshape(-1)[::stride]
     return sample.to("cpu", torch.float64).nan_to_num(0, 0, 0)

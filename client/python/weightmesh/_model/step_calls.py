@@ -1,7 +1,8 @@
 """Notifies listeners of each `optimizer.step()` in the process, on the calling thread.
 
-It uses PyTorch's global step hooks. So it sees nothing before PyTorch 2.0, under torch.compile, or
-when a CUDA graph is replayed. tracked_optimizer.py has fallbacks for those cases.
+A Mesh listens, to learn which optimizers train its model and how often they update it. This uses
+PyTorch's global step hooks. So it sees nothing before PyTorch 2.0, under torch.compile, or when a
+CUDA graph is replayed. tracked_optimizer.py has fallbacks for those cases.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ class Listener(Protocol):
 listeners: weakref.WeakValueDictionary[int, Listener] = weakref.WeakValueDictionary()  # by id
 
 _thread = threading.local()  # `ended` is the id of the optimizer that finished last
-_is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None) or getattr(
-    torch._utils, "is_compiling", lambda: False
-)
+# Whether torch.compile is tracing. The function's home differs between releases of PyTorch.
+_public_is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None)
+_is_compiling = _public_is_compiling or getattr(torch._utils, "is_compiling", lambda: False)
 
 
 def _before(*unused: object) -> None:
@@ -35,7 +36,9 @@ def _before(*unused: object) -> None:
 def _after(optimizer: torch.optim.Optimizer, *unused: object) -> None:
     if _is_compiling():
         return
-    inner, _thread.ended = getattr(_thread, "ended", None), id(optimizer)
+    # `_before` has cleared `ended`, so any value comes from a step nested within this one.
+    inner = getattr(_thread, "ended", None)
+    _thread.ended = id(optimizer)
     if inner == id(optimizer):  # a subclass has called the `step` of its base
         return
     for reference in listeners.valuerefs():

@@ -1,7 +1,9 @@
 """Finds a module's *tables*: large embeddings, and the output layers that match them.
 
-The outer optimizer of "auto" orthogonalizes the updates of matrices, as Muon does. It treats tables
-differently, because most of their rows belong to rare tokens.
+Under Mesh(local_steps="auto") an *outer optimizer* applies the averaged updates of all replicas to
+their common model. It orthogonalizes the updates of matrices, as Muon does. It treats tables
+differently, because most of their rows belong to rare tokens. The C library sees only shapes, so
+this module tells it which parameters are tables.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Observes one optimizer: in which steps it updates, and how much weight decay it applies.
 
-The outer optimizer of "auto" needs the decay, to tell the shrinking of weights from learning. The
-script does not report it, so it is summed from the learning rate of each observed update.
+Under Mesh(local_steps="auto") an *outer optimizer* amplifies the averaged updates of all replicas.
+It must know the weight decay, or it would amplify that too. The script does not report the decay,
+so it is summed here from the learning rate of each observed update.
 
-An update is seen through the step hook (step_calls.py), or else through changed counters in the
-optimizer's state. The parameters themselves are no evidence, as another optimizer may move them.
+An update is seen through PyTorch's step hook, or else through changed counters in the optimizer's
+state. The parameters themselves are no evidence, as another optimizer may move them.
 """
 
 from __future__ import annotations
@@ -86,11 +87,13 @@ class TrackedOptimizer:
         found = []
         for group, options in self._read_groups(renews_ids=True):  # a parameter may be replaced
             is_unobserved = unobserved_steps and self._factors(options)
-            before, group.sums = group.sums, self._sums(options) if is_unobserved else None
+            before = group.sums
+            group.sums = self._sums(options) if is_unobserved else None
             if before and group.sums and before != group.sums:
                 group.unread_updates += unobserved_steps
             if group.unread_updates and (factors := self._factors(options)):
-                group.decay += group.unread_updates * float(factors[0] * factors[1])
+                rate, weight_decay = factors
+                group.decay += group.unread_updates * float(rate * weight_decay)
             if group.decay:
                 found.append((options["params"], group.decay))
             group.decay, group.unread_updates = 0.0, 0
@@ -118,11 +121,13 @@ class TrackedOptimizer:
         return factors if is_known and are_numbers else ()
 
     def _add_update(self, group: _Group, options: _Options) -> None:
+        """Adds one update's decay, or only counts the update if its factors are on a GPU."""
         factors = self._factors(options)
         if any(torch.is_tensor(each) and each.device.type != "cpu" for each in factors):
             group.unread_updates += 1
         elif factors:
-            group.decay += float(factors[0] * factors[1])
+            rate, weight_decay = factors
+            group.decay += float(rate * weight_decay)
 
     def _states(self, options: _Options) -> list[Any]:
         """The optimizer's state for each sampled parameter."""

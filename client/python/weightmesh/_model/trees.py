@@ -1,6 +1,7 @@
-"""Walks models that are given as nested dicts, lists and tuples, like the pytrees of JAX.
+"""Walks models that are given to Mesh as nested dicts, lists and tuples, like the pytrees of JAX.
 
-The leaves are NumPy arrays, or PyTorch modules and tensors.
+The leaves are NumPy arrays, or PyTorch modules and tensors. Each leaf's path becomes its name, by
+which replicas and checkpoints identify it.
 """
 
 from __future__ import annotations

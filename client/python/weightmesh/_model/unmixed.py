@@ -1,8 +1,9 @@
 """Reads and writes the *unmixed* entries of a module: those that syncs do not average.
 
-These are frozen parameters, extra state, and buffers other than running statistics. They are copied
-from one replica to the others at the start, at a join and after a global average. Entries that
-match the patterns of Mesh's `local` argument are never copied.
+These are frozen parameters, extra state (`get_extra_state`), and buffers other than running
+statistics. The replicas of a model must still agree on them. So they are copied from one replica to
+the others at the start, when a replica joins, and after a global average. Entries that match
+`patterns`, which is Mesh's argument `local`, are never copied.
 """
 
 from __future__ import annotations
@@ -80,6 +81,7 @@ def write_values(
     received = {name: value for name, value in received.items() if not matches(name, patterns)}
     parameters = dict(module.named_parameters())
     changed = []
+    # First check everything. Buffers and extra state may change their size, so they are exempt.
     for name, value in received.items():
         path, _, leaf = name.rpartition(".")
         if name not in parameters and _holds_state(module, path, leaf):
@@ -102,12 +104,14 @@ def write_values(
             continue
         path, _, leaf = name.rpartition(".")
         if leaf == EXTRA:
+            # Both sides are wrapped in 1-tuples. A peer's value is refused if it may be a pickle.
             if name in own and may_replace(name, own[name][0], value[0]):
+                # Functions are not sent, so they are taken from our own extra state.
                 state = CodeRestorer(own[name][0]).join(value[0], notes=None)
                 module.get_submodule(path).set_extra_state(state)
         elif _describe(value) == _describe(own.get(name)):
             with torch.inference_mode(own[name].is_inference()):
-                own[name].data.copy_(value)  # a backward pass may still need the tensor
+                own[name].data.copy_(value)  # `.data` keeps an open backward pass valid
         else:  # a buffer that has grown, or was None
             device = own.get(name, next(iter(parameters.values()), value)).device
             module.get_submodule(path)._buffers[leaf] = value.to(device)
@@ -148,6 +152,7 @@ def _lies_in(tensors: Iterable[torch.Tensor]) -> Callable[[torch.Tensor], bool]:
         if _can_travel(each)
     )
     begins = [begin for begin, _ in spans]
+    # ends[n] is the highest end among the first n spans.
     ends = [0, *itertools.accumulate((end for _, end in spans), max)]
     return lambda x: _can_travel(x) and x.data_ptr() < ends[bisect.bisect(begins, x.data_ptr())]
 

@@ -1,8 +1,9 @@
 """Warns about values that training changes but Mesh does not sync, so that replicas diverge.
 
-There are two cases: a buffer or a frozen parameter of the model changes, or an optimizer trains
-tensors that belong to no Mesh. Both are found by comparing sampled values, because a write through
-`.data` or NumPy leaves no other trace.
+A Mesh averages only trained parameters and running statistics with the other replicas. The other
+entries of the state_dict are *unmixed*. There are two cases for a warning: an unmixed buffer or a
+frozen parameter changes, or an optimizer trains tensors that belong to no Mesh. Both are found by
+comparing hashes of sampled values, because a write through `.data` or NumPy leaves no other trace.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class UnsyncedChanges:
         self._module = _modules[id(module)] = module
         self._unmixed: dict[str, int] = {}  # a fingerprint for each unsynced entry, by name
         self._unknown: dict[int, int] = {}  # the same by id, of parameters that are in no mesh
+        # The entries that need no warning, or have had one.
         self._reported = {
             f"{path}._extra_state"
             for path, each in module.named_modules()

@@ -1,4 +1,17 @@
-"""What the library needs to know of a model's weights, wherever they are."""
+"""Weights: presents a model's tensors to the C library, which syncs them with other replicas.
+
+The library sees only an array of addresses of float32 memory, one for each tensor. This base class
+keeps that array, and defines what a Mesh needs from any model. Its subclasses are for NumPy arrays
+and for PyTorch modules. Many methods do nothing here, because only a module needs them.
+
+- To *mix* a tensor is to average it with other replicas, and an *exchange* is one such sync.
+- The *flattened model* is all distinct tensors in a row. The library names ranges of it.
+- A *piece* is a range within one tensor: (tensor index, begin, end).
+- The caller *lends* the weights for each call of the library. `load` prepares the memory before the
+  call, which may mean float32 copies, and `store` writes the result back to the model.
+- Lending *by touch* loads and stores only the ranges that the library names through `touch`.
+"""
+
 from __future__ import annotations
 
 import bisect
@@ -19,8 +32,8 @@ class Tensor(NamedTuple):
 
     name: str
     shape: Sequence[int]  # in the order of memory, the slowest dimension first
-    is_statistic: bool = False  # a running statistic: weightmesh_kind
-    whole_shape: tuple[int, int] = (0, 0)  # of a shard, as in weightmesh_tensor
+    is_statistic: bool = False  # a running statistic, as of BatchNorm
+    whole_shape: tuple[int, int] = (0, 0)  # for a shard: the rows and columns of the whole tensor
 
 
 class Stretch(NamedTuple):
@@ -28,58 +41,57 @@ class Stretch(NamedTuple):
 
     value: Any
     master: Any  # the optimizer's float32 copy, or None
-    first: int
+    first: int  # the position of its first element
     is_masked: bool  # it holds -inf, where the library has 0
 
 
 class Load(NamedTuple):
     """The calls of load_state_dict between two exchanges."""
 
-    tensors: frozenset[int]
+    tensors: frozenset[int]  # the indices of the loaded ones
     is_habit: bool  # the script has loaded these before each of the last exchanges, too
 
 
 class Weights:
-    """The weights of one model. The subclasses are for NumPy arrays and for PyTorch modules.
+    """The weights of one model. `k` is always an index into `tensors`."""
 
-    `lent` surrounds each call of the library: `load` comes before it, and `store` after it. A
-    round may lend *by touch*: only the parameters that the library names are loaded and stored.
-    """
-
-    memory = _library.HOST
-    shard = None  # the number of this part of a sharded model
-    device_mesh = None  # of such a model
-    optimizers = None  # Optimizers, of a PyTorch module
-    moments = None  # with share_moments
-    has_unmixed = False
-    has_host_copies = False  # the same on all holders
+    memory = _library.HOST  # where the library works: HOST or CUDA
+    shard = None  # under FSDP2, the number of this rank's shard
+    device_mesh = None  # likewise, the model's DeviceMesh
+    optimizers = None  # the Optimizers of a PyTorch module
+    moments = None  # the Moments, with Mesh(share_moments=True)
+    has_unmixed = False  # there are buffers or frozen parameters that are only copied
+    has_host_copies = False  # the library works on copies in host memory; equal on all holders
     frozen_names = ()
-    tables = ()  # the numbers of embeddings and output layers
-    is_unchanged = False  # the caller says so between `load` and `store`: no other rank needs them
+    tables = ()  # the indices of large embeddings and output layers
+    # The caller sets this before `store` if the call changed nothing, which spares a broadcast.
+    is_unchanged = False
 
     def __init__(self, tensors: Sequence[Tensor]):
         if not tensors:
             raise ValueError("the model has no weights that could be mixed")
         self.tensors = tensors
         self._is_lent = False
-        self.after_store = []  # functions to call then, once
+        self.after_store = []  # functions to call once, when the present lending has ended
         self.ranks = Ranks()  # all processes of the replica
-        self.holders = Ranks()  # those with a copy of these very weights; the first one exchanges them
-        self._masked = set()  # the tensors that hold -inf
-        self._hidden = []
+        # The ranks with a copy of these same weights. Only the first of them exchanges them.
+        self.holders = Ranks()
+        self._masked = set()  # the indices of the tensors that hold -inf
+        self._hidden = []  # pairs (values, mask) in which 0 has replaced -inf
         self._all_pieces = [(k, 0, math.prod(tensor.shape)) for k, tensor in enumerate(tensors)]
         # By touch: the ranges of the flattened model that are loaded, and written. None: all.
         self._touched = self._written = None
-        self._flat = None
-        self._suspicions = 0
+        self._flat = None  # the cached result of `_flattened`
+        self._suspicions = 0  # the calls of `suspect_infinities`
         self._addresses = (ctypes.c_void_p * len(tensors))()
-        # What the library's calls take, between `load` and `store`.
+        # The struct that the library's calls take. It is valid between `load` and `store`.
         self.loaded = _library.Weights(data=ctypes.addressof(self._addresses), count=len(tensors))
         self._untrained = (ctypes.c_uint8 * len(tensors))()
         self.loaded.untrained = ctypes.addressof(self._untrained)
 
     @contextlib.contextmanager
     def lent(self, by_touch: bool = False):
+        """Surrounds a call of the library that may change the weights. All ranks must take part."""
         self.load(by_touch)
         self._is_lent = True
         try:
@@ -88,7 +100,8 @@ class Weights:
             self._is_lent = False
             self.store()
         while self.after_store:
-            self.after_store.pop()()
+            function = self.after_store.pop()
+            function()
 
     @contextlib.contextmanager
     def shown(self, by_touch: bool):
@@ -100,27 +113,34 @@ class Weights:
             Weights.store(self)
 
     def stretches(self) -> list[Stretch]:
-        """Tied weights once. No other rank has to take part."""
+        """Each distinct tensor's place in the flattened model. One rank may call this alone."""
         with self.shown(by_touch=True):  # the script may have replaced tensors
-            return [Stretch(*self._held(k), first, k in self._masked) for k, first in zip(*self._flattened())]
+            indices, bounds = self._flattened()
+            return [
+                Stretch(*self._held(k), first, k in self._masked)
+                for k, first in zip(indices, bounds)
+            ]
 
     def _held(self, k: int) -> tuple:
-        """The script's own tensor k, and its master."""
+        """The script's own tensor k, and the optimizer's float32 copy of it or None."""
         return self._value(k), None
 
     def sample(self, is_after_call: bool) -> list:
-        """Samples.take of the weights. `is_after_call`: the script has not run since `store`."""
+        """A few elements of each tensor, by which the caller can detect a change.
+
+        `is_after_call` says that the script has not run since `store`.
+        """
         return Samples(list(self.model.values())).take()
 
     def load(self, by_touch: bool = False) -> None:
-        """Finds the present addresses of all tensors. ValueError if the model is no longer the same."""
+        """Finds all tensors' present addresses. Raises ValueError if the model has changed."""
         self.loaded.stream = self._fill(self._addresses)
         self._touched, self._written = ([], []) if by_touch else (None, None)
         if not by_touch:
             self._load_pieces(self._all_pieces)
 
     def touch(self, first: int = 0, count: float = math.inf, writes: bool = True) -> None:
-        """The library is about to use these parameters of the flattened model."""
+        """The library will now use `count` elements of the flattened model. Loads the new ones."""
         if self._touched is None:
             return
         if new := cover(self._touched, first, first + count):
@@ -138,42 +158,49 @@ class Weights:
             self._hide(piece for piece in pieces if piece[0] in self._masked)
 
     def _flattened(self) -> tuple:
-        """The tensors of the flattened model, and their bounds in it."""
+        """The indices of the distinct tensors, and their bounds in the flattened model."""
         if self._flat is None:
             own = list(self._own(True).values())
-            self._flat = own, [0, *itertools.accumulate(math.prod(self.tensors[k].shape) for k in own)]
+            sizes = (math.prod(self.tensors[k].shape) for k in own)
+            self._flat = own, [0, *itertools.accumulate(sizes)]
         return self._flat
 
     def _pieces(self, first: int, end: float) -> list[Piece]:
-        """Of this stretch of the flattened model."""
+        """Splits a range of the flattened model into pieces."""
         own, bounds = self._flattened()
-        places = range(bisect.bisect_right(bounds, first) - 1, bisect.bisect_left(bounds, min(end, bounds[-1])))
-        return [(own[n], max(first - bounds[n], 0), min(end, bounds[n + 1]) - bounds[n]) for n in places]
+        first_place = bisect.bisect_right(bounds, first) - 1
+        end_place = bisect.bisect_left(bounds, min(end, bounds[-1]))
+        return [
+            (own[n], max(first - bounds[n], 0), min(end, bounds[n + 1]) - bounds[n])
+            for n in range(first_place, end_place)
+        ]
 
     def store(self) -> None:
-        """Called when the library may have changed the values."""
+        """Ends a lending. This base class only puts the hidden -inf back."""
         while self._hidden:
             value, mask = self._hidden.pop()
             value[mask] = -math.inf
 
     def sum_decays(self) -> None:
-        """From now on the library gets weightmesh_weights.decay, if the framework knows it."""
+        """From now on, tells the library how much weight decay the optimizers have applied."""
 
     def averaged(self) -> list:
-        """The float32 values on which the library works, between `load` and `store`: NumPy arrays or
-        tensors. Without running statistics; tied weights once."""
+        """The float32 arrays or tensors on which the library works, between `load` and `store`.
+
+        Running statistics are left out, and tied weights appear once.
+        """
         return list(map(self._value, self._own(False).values()))
 
     def labels(self) -> list:
-        """For each value of `averaged()` its name, and whether no optimizer trains it at present."""
+        """For each value of `averaged()`: its name, and whether no optimizer trains it now."""
         return [(self.tensors[k].name, bool(self._untrained[k])) for k in self._own(False).values()]
 
     def all(self) -> list:
-        """The same with running statistics."""
+        """Like `averaged`, but with the running statistics."""
         return list(map(self._value, self._own(True).values()))
 
     def value(self, k: int) -> Any:
-        """That of tensor k, as the last call of the library has left it."""
+        """The float32 value of tensor k, as the last call of the library has left it."""
         return self._value(k)
 
     def finder(self) -> Callable[[Any], int | None]:
@@ -181,7 +208,7 @@ class Weights:
         raise NotImplementedError
 
     def _own(self, with_statistics: bool) -> dict:
-        """For each address, the first tensor that lies there."""
+        """Maps each address to the index of its first tensor, so that tied weights count once."""
         own = {}
         for k, tensor in enumerate(self.tensors):
             if with_statistics or not tensor.is_statistic:
@@ -189,7 +216,7 @@ class Weights:
         return own
 
     def describe(self):
-        """The array of weightmesh_tensor that an attach takes."""
+        """The array of weightmesh_tensor structs with which the replica enters its run."""
         described = (_library.Tensor * len(self.tensors))()
         for place, tensor in zip(described, self.tensors):
             place.name = tensor.name.encode()
@@ -198,33 +225,46 @@ class Weights:
             place.rank = len(tensor.shape)
             place.kind = _library.STATISTIC if tensor.is_statistic else _library.WEIGHT
         for k in self.tables:
-            described[k].reserved[2] = 1
+            described[k].reserved[2] = 1  # marks a table
         return described
 
     def gaps(self, mixed: bytes) -> list:
-        """Pairs of an index into `averaged()` and a slice of that value's memory, for the segments
-        whose byte in `mixed` is 0."""
+        """The ranges that an exchange has failed to average, as (index into `averaged()`, slice).
+
+        The library cuts the flattened model into equal *segments*. `mixed` has a byte for each,
+        which is 0 if nothing has arrived for it.
+        """
         averaged = {k: place for place, k in enumerate(self._own(False).values())}
-        total, gaps = self._flattened()[1][-1], []
+        _, bounds = self._flattened()
+        total, gaps = bounds[-1], []
         for segment in (n for n, is_mixed in enumerate(mixed) if not is_mixed):
-            pieces = self._pieces(total * segment // len(mixed), total * (segment + 1) // len(mixed))
+            first, stop = total * segment // len(mixed), total * (segment + 1) // len(mixed)
+            pieces = self._pieces(first, stop)
             gaps += [(averaged[k], slice(begin, end)) for k, begin, end in pieces if k in averaged]
         return gaps
 
-    # --- constant -inf, as in a mask: the library sees 0 in its place ---
+    # --- Constant -inf, as in a mask. The library would reject it, so it sees 0 in its place. ---
 
     def hide_infinities(self) -> None:
         """Looks for tensors with -inf, between `load` and `store`."""
         self.touch(writes=False)
         values = {k: self._value(k) for k in self._own(True).values()}
-        found = [k for k, value in values.items() if k not in self._masked and all(value.shape) and value.min() == -math.inf]
+        found = [
+            k
+            for k, value in values.items()
+            if k not in self._masked and all(value.shape) and value.min() == -math.inf
+        ]
         self._masked.update(found)
         self._hide(self._all_pieces[k] for k in found)
 
     def suspect_infinities(self) -> None:
-        """Another replica's weights were not finite. The search is a pass, so it gets rarer."""
+        """Call it when another replica's weights were not finite, which a mask might explain.
+
+        A search reads the whole model, so only calls 1, 2, 4, 8 and so on make one.
+        """
         self._suspicions += 1
-        if self._suspicions & (self._suspicions - 1) == 0:
+        is_power_of_two = self._suspicions & (self._suspicions - 1) == 0
+        if is_power_of_two:
             self.hide_infinities()
 
     def _hide(self, pieces) -> None:
@@ -237,36 +277,38 @@ class Weights:
     # --- what is not mixed ---
 
     def unmixed(self, with_mixed: bool = False) -> dict:
-        """The rest of the model's state_dict(), by name."""
+        """The entries of the state_dict that are not mixed, by name; `with_mixed`: all entries."""
         raise NotImplementedError
 
     def take(self, values: Mapping, may_differ: bool = True, is_expected: bool = False) -> None:
-        """Takes such values of another replica. RuntimeError if they do not fit."""
+        """Loads such entries of another replica. Raises RuntimeError if they do not fit."""
         raise NotImplementedError
 
     def shadows(self, parts: Mapping):
-        """The Shadows in these parts of `state`; None without PyTorch."""
+        """The copies of the weights, such as an EMA, in these objects. None without PyTorch."""
         return None
 
     def equalize(self, has_resumed: bool) -> None:
         """Gives all `holders` the whole model of the first one."""
 
     def masters_follow(self) -> ContextManager[None]:
-        """Surrounds code that sets parameters or loads an optimizer's state. Then the parameters count,
-        and not an optimizer's float32 copies, which may be older."""
+        """Surrounds code that sets parameters or loads an optimizer's state.
+
+        Afterwards the optimizer's float32 copies, which may be older, take the parameters' values.
+        """
         return contextlib.nullcontext()
 
     def note_buffers(self) -> None:
-        """The mesh has set the buffers, so that is no change by the training."""
+        """Records that the Mesh has set the buffers, so that this is not blamed on the training."""
 
     def warn_of_host_copies(self) -> None:
         """Warns if the library cannot work on the device of the weights."""
 
     def watch(self) -> None:
-        """Call it in each step, before the exchange."""
+        """Observes the optimizers and the model. Call it in each step, before the exchange."""
 
     def look_outside(self) -> None:
-        """Warns of what the training has changed and the mesh does not mix."""
+        """Warns about values that the training has changed, and that are not mixed."""
 
     def untraced(self, function):
         """The function, hidden from a compiler that traces the trainer's code."""
@@ -276,22 +318,26 @@ class Weights:
         """Returns when the device has done the work that the trainer gave it."""
 
     def watch_checkpoints(self) -> None:
-        """From now on the next two work, until `release`."""
+        """Starts to track load_state_dict for `has_loads` and `take_loads`, until `release`."""
 
     def has_loads(self) -> bool:
         """Whether the trainer has called load_state_dict since the last `take_loads`."""
         return False
 
     def take_loads(self) -> Load | None:
-        """Call it before each exchange, after `load`. Other calls only forget the loads."""
+        """Returns and forgets the recent loads. Call it before each sync, after `load`."""
         return None
 
     @contextlib.contextmanager
     def naming(self, replaced: Collection[int] | None):
-        """Meanwhile `loaded` tells the library that the trainer has replaced these tensors; None: all."""
+        """In this block `loaded` tells the library that the script has replaced these tensors.
+
+        None stands for all of them.
+        """
         if replaced is not None:
-            names = (ctypes.c_uint8 * len(self.tensors))(*(k in replaced for k in range(len(self.tensors))))
-            self.loaded.replaced = ctypes.addressof(names)
+            count = len(self.tensors)
+            flags = (ctypes.c_uint8 * count)(*(k in replaced for k in range(count)))
+            self.loaded.replaced = ctypes.addressof(flags)
         try:
             yield
         finally:
@@ -301,7 +347,7 @@ class Weights:
         """Removes from the model what the mesh has added to it."""
 
     def _value(self, k):
-        """The array or tensor at address k."""
+        """The float32 array or tensor whose address the library has for tensor k."""
         raise NotImplementedError
 
     def _fill(self, addresses) -> int | None:
