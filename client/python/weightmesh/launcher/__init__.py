@@ -1,5 +1,10 @@
 """The `weightmesh` command. `weightmesh run` starts a daemon and trainers, and supervises them.
 
-main.py is the entry point, and launch.py has the steps of one *launch*: one `weightmesh run` on one
-machine. A *job* consists of the launches on all machines. client/docs/launcher.md is the manual.
+- A *launch* is one `weightmesh run` on one machine. A *job* consists of the launches on all
+  machines that train one model together.
+- The *daemon* (weightmeshd) exchanges weights with the other machines.
+- A *trainer* is a process that runs the user's script.
+
+main.py is the entry point, and launch.py has the steps of one launch. The manual is
+client/docs/launcher.md.
 """

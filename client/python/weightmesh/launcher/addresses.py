@@ -1,5 +1,9 @@
 """Parses network addresses, and finds the addresses and free ports of this machine.
 
+`weightmesh run` must tell its daemon where to listen, and which address to advertise to the other
+machines. The user rarely gives either, so these functions derive candidates from the routes, the
+interfaces and the host name. ports.py chooses among them.
+
 Nothing here sends a packet, except for DNS lookups. Routes and interfaces are read from Linux's
 /proc/net and by ioctl.
 """
@@ -19,8 +23,10 @@ LOOPBACK = "127.0.0.1"
 CONTROL_PORT = 7473  # the daemon's default port, the only one that a job needs open
 PAGE_PORT = 7475  # the default port of its status page
 _SIOCGIFADDR = 0x8915  # the ioctl that returns an interface's IPv4 address
-# Flags in /proc/net/if_inet6: a temporary address, and one that is a duplicate or deprecated.
-_TEMPORARY, _UNUSABLE = 0x01, 0x08 | 0x20
+# Flags of an address in /proc/net/if_inet6.
+_TEMPORARY = 0x01  # a privacy address, which changes regularly
+_UNUSABLE = 0x08 | 0x20  # a duplicate, or deprecated
+_GLOBAL_SCOPE = "00"  # in the scope column of that file
 
 
 class Address(NamedTuple):
@@ -31,17 +37,28 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+class _Route(NamedTuple):
+    """One entry of a routing table. The fields are in such an order that the best sorts first."""
+
+    is_specific: bool  # it is not a default route
+    is_ipv6: bool
+    metric: int
+    interface: str
+
+
 def parse_address(text: str, default_port: int) -> Address:
     """Parses HOST, HOST:PORT or [IPV6]:PORT. Errors never quote `text`, which may be a token."""
     found = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|([\w.-]+))(?::(\d{1,5}))?", text, re.ASCII)
-    if found is None or not 0 < int(found[3] or 1) < 2**16:
+    if found is None or (found[3] and not 0 < int(found[3]) < 2**16):
         raise ValueError("write HOST:PORT or [IPV6]:PORT, with a port from 1 to 65535")
-    host = found[1] or found[2]
+    ipv6_host, other_host, port = found.groups()
+    host = ipv6_host or other_host
+    # DNS allows 63 characters between two dots. A token has 64, so this catches one without "@".
     if not all(0 < len(label) < 64 for label in host.rstrip(".").split(".")):
         raise ValueError("that is not a host name; a token must be followed by @HOST:PORT")
     if host == "localhost" and not try_port(host, 0):  # /etc/hosts lacks the name
         host = LOOPBACK
-    return Address(host, int(found[3] or default_port))
+    return Address(host, int(port or default_port))
 
 
 def is_loopback(host: str) -> bool:
@@ -52,7 +69,10 @@ def is_loopback(host: str) -> bool:
 
 
 def try_port(host: str, port: int) -> int:
-    """Returns `port`, or any free port for 0, if a server could listen there now. Otherwise 0."""
+    """Returns `port`, or any free port for 0, if a server could listen there now. Otherwise 0.
+
+    Only a local address can be bound, so try_port(host, 0) also tells whether `host` is ours.
+    """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with contextlib.suppress(OSError), socket.socket(family) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -65,7 +85,7 @@ def address_of_interface(name: str) -> str | None:
     """The interface's IPv4 address, or else its IPv6 address. None if it has none or is unknown."""
     with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
-        return socket.inet_ntoa(answer[20:24])
+        return socket.inet_ntoa(answer[20:24])  # sin_addr within the struct ifreq
     return _ipv6_addresses().get(name)
 
 
@@ -78,19 +98,24 @@ def _rows(table: str) -> list[list[str]]:
 
 def _ipv6_addresses() -> dict[str, str]:
     """One global address for each interface, preferably a permanent one."""
-    rows = [row for row in _rows("if_inet6") if row[3] == "00" and not int(row[4], 16) & _UNUSABLE]
-    rows.sort(key=lambda row: not int(row[4], 16) & _TEMPORARY)
-    return {row[5]: str(ipaddress.IPv6Address(int(row[0], 16))) for row in rows}
+    permanent: dict[str, str] = {}
+    temporary: dict[str, str] = {}
+    for address, _, _, scope, flags, interface in _rows("if_inet6"):
+        if scope == _GLOBAL_SCOPE and not int(flags, 16) & _UNUSABLE:
+            found = temporary if int(flags, 16) & _TEMPORARY else permanent
+            found[interface] = str(ipaddress.IPv6Address(int(address, 16)))
+    return {**temporary, **permanent}
 
 
 def address_towards(members: Iterable[Address]) -> str | None:
-    """The local address that the kernel would use to reach the first routable member."""
+    """The local address from which the kernel would reach the first routable member."""
     for member in members:
         with contextlib.suppress(OSError):
             found = socket.getaddrinfo(*member, type=socket.SOCK_DGRAM)
-            for family, kind, _, _, address in sorted(found, key=lambda each: each[0]):
+            ipv4_first = sorted(found, key=lambda each: each[0])
+            for family, kind, _, _, address in ipv4_first:
                 with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
-                    probe.connect(address)
+                    probe.connect(address)  # for UDP this only chooses a route
                     return str(probe.getsockname()[0])
     return None
 
@@ -104,21 +129,30 @@ def address_of_host_name() -> str | None:
     return None
 
 
-def _routes() -> list[tuple[bool, bool, int, str]]:
-    """All routes as (is not a default route, is IPv6, metric, interface), the best first."""
-    routes = [(int(row[7], 16) != 0, False, int(row[6]), row[0]) for row in _rows("route")[1:]]
-    routes += [(row[1] != "00", True, int(row[5], 16), row[9]) for row in _rows("ipv6_route")]
+def _routes() -> list[_Route]:
+    """All routes, the best first: default routes before others, and then IPv4 before IPv6."""
+    routes = []
+    for row in _rows("route")[1:]:  # only this table has a header
+        interface, metric, mask = row[0], int(row[6]), int(row[7], 16)
+        routes.append(_Route(mask != 0, False, metric, interface))
+    for row in _rows("ipv6_route"):
+        prefix_length, metric, interface = row[1], int(row[5], 16), row[9]
+        routes.append(_Route(prefix_length != "00", True, metric, interface))
     return sorted(routes)
 
 
 def _address_at(interface: str, is_ipv6: bool) -> str | None:
+    """The interface's address of this family. None if it has none, or only a loopback address."""
     host = _ipv6_addresses().get(interface) if is_ipv6 else address_of_interface(interface)
     return host if host and (":" in host) == is_ipv6 and not is_loopback(host) else None
 
 
 def routed_address() -> str | None:
     """The address of the interface with the default route, or else with any route. IPv4 first."""
-    return next(filter(None, (_address_at(name, ipv6) for _, ipv6, _, name in _routes())), None)
+    for route in _routes():
+        if host := _address_at(route.interface, route.is_ipv6):
+            return host
+    return None
 
 
 class OwnHost:
@@ -131,19 +165,21 @@ class OwnHost:
         self._host = host
         self._may_change_interface = may_change_interface
         self._is_ipv6 = ":" in host
-        self._number = ""  # the IP address of `host`, if this machine has that address
-        self._interfaces: list[str] = []
+        self._own_ip = ""  # the IP address of `host`, if this machine has that address
+        self._interfaces: list[str] = []  # those that have that address at the start
         with contextlib.suppress(OSError):
-            number = host if self._is_ipv6 else socket.gethostbyname(host)
-            self._number = number if try_port(number, 0) else ""
+            ip = host if self._is_ipv6 else socket.gethostbyname(host)
+            self._own_ip = ip if try_port(ip, 0) else ""
             names = (name for _, name in socket.if_nameindex())
-            self._interfaces = [n for n in names if _address_at(n, self._is_ipv6) == number]
+            self._interfaces = [name for name in names if _address_at(name, self._is_ipv6) == ip]
 
     def find(self) -> str | None:
         """`host` if it still works; else the address of its interface or of the default route."""
-        if not self._number or try_port(self._number, 0):
+        if not self._own_ip or try_port(self._own_ip, 0):
             return self._host
-        defaults = [route[3] for route in _routes() if route[:2] == (False, self._is_ipv6)]
-        names = self._interfaces + defaults * self._may_change_interface
+        names = list(self._interfaces)
+        if self._may_change_interface:
+            defaults = [route for route in _routes() if not route.is_specific]
+            names += [route.interface for route in defaults if route.is_ipv6 == self._is_ipv6]
         hosts = (_address_at(name, self._is_ipv6) for name in names)
         return next((host for host in hosts if host and try_port(host, 0)), None)

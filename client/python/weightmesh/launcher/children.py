@@ -1,7 +1,11 @@
-"""Process management by /proc and prctl, so that no process outlives the launch.
+"""Process management by /proc and prctl, so that no process outlives `weightmesh run`.
 
-That includes the processes that a trainer has started, such as data loader workers. They get
-SIGTERM, and SIGKILL after a grace period. The period is longer while one is writing a checkpoint.
+The launcher starts *trainers*, which run the user's script and may start processes of their own,
+such as data loader workers. If those survived, they would keep GPUs and ports. So the launcher
+adopts all orphans among its descendants, and at its end it sends them SIGTERM, and SIGKILL after a
+grace period. The period is longer for a process that has a checkpoint to write.
+
+The rest of this file reads single facts about a process from /proc/PID/stat.
 """
 
 from __future__ import annotations
@@ -18,13 +22,14 @@ from typing import Callable, Collection, Iterator
 GRACE_SECONDS = 5  # from SIGTERM to SIGKILL, for a process with nothing to save
 # A trainer keeps a memfd of this name open while SIGTERM would make it write a checkpoint.
 CHECKPOINT_MARK = "checkpoint-of-weightmesh"
-CHECKPOINT_GRACE_SECONDS = 120  # the same for such a trainer, whose upload may be slow
+CHECKPOINT_GRACE_SECONDS = 120  # the grace period of such a trainer, whose upload may be slow
 # How long to wait after SIGKILL. A process that is stuck on a dead disk or GPU never ends.
 _KILL_SECONDS_MAX = 30
 _PAUSE_SECONDS = 0.02  # between two checks for ended children; it delays each exit
+# Options of prctl(2).
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-# Indices into the result of `_fields`.
+# Indices into the result of `_fields`. proc(5) calls them ppid, pgrp, tty_nr, tpgid and starttime.
 _PARENT, _GROUP, _TERMINAL, _FOREGROUND_GROUP, _START = 1, 2, 4, 5, 19
 _libc = ctypes.CDLL(None)
 
@@ -39,7 +44,11 @@ def adopt_orphans() -> None:
 
 
 def ends_with_parent(signal_number: int, ignored: Collection[int] = ()) -> Callable[[], None]:
-    """For Popen's preexec_fn: the child gets the signal when the calling thread ends."""
+    """Returns a preexec_fn for Popen, so that the child gets the signal when the calling thread
+    ends.
+
+    The child also starts with the signals in `ignored` ignored, and with none blocked.
+    """
 
     def prepare() -> None:
         _prctl(_PR_SET_PDEATHSIG, signal_number)
@@ -53,23 +62,25 @@ def ends_with_parent(signal_number: int, ignored: Collection[int] = ()) -> Calla
 def _fields(pid: int) -> list[bytes]:
     """The fields of /proc/PID/stat, from the state on. Empty if the process has ended."""
     try:
+        # The state follows the program's name, which is in parentheses and may contain anything.
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
         return []
 
 
-def _status(pid: int, field: int) -> int:
+def _stat_field(pid: int, field: int) -> int:
+    """One numeric field of /proc/PID/stat, or 0 if the process has ended."""
     fields = _fields(pid)
     return int(fields[field]) if field < len(fields) else 0
 
 
 def has_terminal(pid: int) -> bool:
-    return _status(pid, _TERMINAL) != 0
+    return _stat_field(pid, _TERMINAL) != 0
 
 
 def started_at(pid: int) -> float:
     """The process's start time in seconds of CLOCK_BOOTTIME; 0 if it has ended."""
-    return _status(pid, _START) / os.sysconf("SC_CLK_TCK")
+    return _stat_field(pid, _START) / os.sysconf("SC_CLK_TCK")
 
 
 def is_stopped(pid: int) -> bool:
@@ -78,40 +89,43 @@ def is_stopped(pid: int) -> bool:
 
 
 def is_in_background(pid: int) -> bool:
-    """Whether its terminal belongs to another job, as after `&` or Ctrl-Z."""
-    return has_terminal(pid) and _status(pid, _GROUP) != _status(pid, _FOREGROUND_GROUP)
+    """Whether the process's terminal belongs to another shell job, as after `&` or Ctrl-Z."""
+    return has_terminal(pid) and _stat_field(pid, _GROUP) != _stat_field(pid, _FOREGROUND_GROUP)
 
 
 def ancestors() -> Iterator[int]:
     pid = os.getppid()
     while pid != 0:
         yield pid
-        pid = _status(pid, _PARENT)
+        pid = _stat_field(pid, _PARENT)
 
 
 def list_children(parent: int = 0) -> set[int]:
     """The direct children of `parent`, by default of this process."""
     pids = map(int, filter(str.isdigit, os.listdir("/proc")))
-    return {pid for pid in pids if _status(pid, _PARENT) == (parent or os.getpid())}
+    return {pid for pid in pids if _stat_field(pid, _PARENT) == (parent or os.getpid())}
 
 
 def is_grace_over(pid: int, seconds: float) -> bool:
     """Whether the process should get SIGKILL now, `seconds` after its SIGTERM."""
-    return seconds > GRACE_SECONDS and (seconds > CHECKPOINT_GRACE_SECONDS or not _saves(pid))
+    if seconds <= GRACE_SECONDS:
+        return False
+    return seconds > CHECKPOINT_GRACE_SECONDS or not _has_checkpoint_to_write(pid)
 
 
-def _saves(pid: int) -> bool:
-    """Whether the process, or one below it, has a checkpoint to write."""
+def _has_checkpoint_to_write(pid: int) -> bool:
+    """Whether the process, or one below it, holds the memfd CHECKPOINT_MARK open."""
     for link in glob.glob(f"/proc/{pid}/fd/*"):
         with contextlib.suppress(OSError):
             if os.readlink(link).startswith(f"/memfd:{CHECKPOINT_MARK}"):
                 return True
-    return any(map(_saves, list_children(pid)))
+    return any(map(_has_checkpoint_to_write, list_children(pid)))
 
 
 def reap_orphans(spared: Collection[int]) -> None:
     """Collects the exit status of ended children. Those in `spared` are left to their Popen."""
     with contextlib.suppress(ChildProcessError):
+        # WNOWAIT only peeks, so that the status of a spared child stays available.
         while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             if ended.si_pid in spared:
                 return
@@ -120,18 +134,22 @@ def reap_orphans(spared: Collection[int]) -> None:
 
 def end_children(spared: Collection[int] = ()) -> None:
     """Ends all children except `spared`, and then their children. Requires adopt_orphans()."""
-    began, spared_until = time.monotonic(), 0.0
-    warned: set[int] = set()
+    began = time.monotonic()
+    last_grace = 0.0  # the last value of `waited` at which a child was within its grace period
+    terminated: set[int] = set()  # these have got SIGTERM
     while children := list_children().difference(spared):
         waited = time.monotonic() - began
         overdue = {child for child in children if is_grace_over(child, waited)}
-        spared_until = spared_until if overdue == children else waited
-        if waited > spared_until + _KILL_SECONDS_MAX:
+        if overdue != children:
+            last_grace = waited
+        if waited > last_grace + _KILL_SECONDS_MAX:
             return
         for child in children:
             with contextlib.suppress(OSError):  # such as a child of another user, by sudo
-                if child in overdue or child not in warned:
-                    os.kill(child, signal.SIGKILL if child in overdue else signal.SIGTERM)
+                if child in overdue:
+                    os.kill(child, signal.SIGKILL)
+                elif child not in terminated:
+                    os.kill(child, signal.SIGTERM)
                 os.waitpid(child, os.WNOHANG)
-        warned |= children
+        terminated |= children
         time.sleep(_PAUSE_SECONDS)

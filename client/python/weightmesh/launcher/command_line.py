@@ -1,4 +1,13 @@
-"""Reads the command line and the environment into a Request."""
+"""Defines the command line of the `weightmesh` command, and checks what the user has given.
+
+main.py calls parse() for all subcommands. For `weightmesh run`, make_request() then combines the
+options with the environment (Slurm, the token's variable) into a Request, or raises a ValueError
+that names the fix.
+
+A *job* is one `weightmesh run` on each machine. The *first* machine opens it with --replicas, and
+the others give --join. A *replica* is one copy of the model in training. The *token* is the secret
+that all machines of a job share.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +25,10 @@ from .job_token import Token
 from .messages import say
 from .slurm import SlurmTask
 
-_REPLICAS_MAX = 4096
-_LOCAL_MAX = 64  # what a daemon takes by default
-# The commands that steer a job, and what each does.
+_REPLICAS_MAX = 4096  # the limit of --replicas
+_LOCAL_MAX = 64  # the number of replicas that one daemon accepts by default
+# The subcommands that act on a running job, with their help texts: on its training run, and on one
+# of its machines.
 ON_RUNS = {
     "checkpoint": "Makes all trainers of the job write their checkpoints now.",
     "stop": "Makes all trainers average, save and end, and says from which step they resume.",
@@ -43,19 +53,19 @@ this line again."""
 
 @dataclasses.dataclass
 class Request:
-    """What `weightmesh run` is to do. The options say what each field means."""
+    """What `weightmesh run` is to do. Fields without a comment are the option of that name."""
 
-    command: list[str]
+    command: list[str]  # the user's script or program, with its arguments
     local: int
-    replicas: int | None
-    members: list[Address]  # of --join
-    token: Token | None
+    replicas: int | None  # None if this machine joins, or trains alone
+    members: list[Address]  # the machines named in --join
+    token: Token | None  # None if the user has given none
     token_file: str | None
-    shows_token: bool  # the token is on the command line
-    task: SlurmTask | None
-    slurm: SlurmTask | None  # `task`, if the tasks find each other by themselves
+    shows_token: bool  # the token is on the command line, where other users can read it
+    task: SlurmTask | None  # set if this process is one of several tasks of an srun
+    slurm: SlurmTask | None  # `task`, if the tasks find each other by themselves, without --join
     is_open: bool  # other machines take part
-    address: Address | None  # port 0: that of the daemon
+    address: Address | None  # port 0: the one on which the daemon listens
     port: int | None
     join_seconds: int
     ranks: bool
@@ -64,11 +74,13 @@ class Request:
     log_file: str | None
     starts_over: bool
     regime: str | None
-    ddp: plan.Plan | None = None
-    socket: str | None = None
+    ddp: plan.Plan | None = None  # with --ddp: how to start the script's ranks
+    socket: str | None = None  # of a daemon that is already running, so none is started
 
 
 def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
+    """Returns an argparse type for a whole number from `least` to `most`."""
+
     def read(text: str) -> int:
         if not re.fullmatch("[0-9]{1,9}", text) or not least <= int(text) <= most:
             raise argparse.ArgumentTypeError(f"give a whole number from {least} to {most}")
@@ -77,15 +89,16 @@ def _number_up_to(most: int, least: int = 1) -> Callable[[str], int]:
     return read
 
 
-@functools.lru_cache(None)  # a line may be parsed twice
+@functools.lru_cache(None)  # parse() may read the line twice, but the notice must appear once
 def _read_replicas(text: str) -> int:
-    """torchrun also takes MIN:MAX."""
+    """The argparse type of --replicas. Of torchrun's form MIN:MAX it takes MAX."""
     counts = list(map(_number_up_to(_REPLICAS_MAX), text.split(":", 1)))
-    if counts[0] > counts[-1]:
+    least, most = counts[0], counts[-1]
+    if least > most:
         raise argparse.ArgumentTypeError("in MIN:MAX the smaller number comes first")
-    if counts[0] < counts[-1]:
-        say(f"--nnodes {text} waits for {counts[-1]} machines, and goes on with any that are left")
-    return counts[-1]
+    if least < most:
+        say(f"--nnodes {text} waits for {most} machines, and goes on with any that are left")
+    return most
 
 
 def _add_run_options(run: argparse.ArgumentParser) -> None:
@@ -170,13 +183,15 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
 
 
 def _add_steering_options(command: argparse.ArgumentParser, name: str) -> None:
+    """Adds the options of `name`, which is a subcommand in ON_RUNS or ON_MACHINES."""
     add = command.add_argument
     if name in ON_MACHINES:
+        default = " [this machine]" if name == "undrain" else ""
         add(
             "machine",
             nargs="?" if name == "undrain" else None,
             help="a host name, an address, a node id or a replica's name, as `weightmesh status` "
-            "shows them" + " [this machine]" * (name == "undrain"),
+            f"shows them{default}",
         )
     add("--run", metavar="RUN_ID", help="needed only if there are several runs")
     if name == "stop":
@@ -222,15 +237,16 @@ def _add_check_options(check: argparse.ArgumentParser) -> None:
 
 
 def make_check_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
-    """The machines of a check find each other like those of a job with two replicas."""
+    """The Request for `weightmesh check`, whose machines meet like a job with two replicas."""
     if options.address is not None and not (options.serve or options.join):
         raise ValueError("--address is for a check with a second machine: add --serve or --join")
-    job = parse(["run", "check"], version="")
+    job = parse(["run", "check"], version="")  # supplies the defaults of `run`
     vars(job).update(vars(options), replicas=2 if options.serve else None)
     return make_request(job, {job_token.VARIABLE: environment.get(job_token.VARIABLE, "")})
 
 
 def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
+    """Parses any subcommand. argparse exits on wrong usage, --help or --version."""
     parser = argparse.ArgumentParser(prog="weightmesh", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"weightmesh {version}")
     actions = parser.add_subparsers(dest="action", required=True)
@@ -257,13 +273,16 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     for name, about in {**ON_RUNS, **ON_MACHINES}.items():
         _add_steering_options(actions.add_parser(name, help=about, description=about), name)
     options = parser.parse_args(arguments)
-    if options.action == "run" and options.ddp:  # the launcher's own flags come last, and so win
+    if options.action == "run" and options.ddp:
+        # The command may itself be `torchrun --nnodes 2 ...`. Parse again with its flags in front
+        # of the user's own, which then win.
         inner = torchrun_flags.of_inner_launcher(_read_command(options), bool(options.join))
         return parser.parse_args(["run", *inner, *arguments[1:]])
     return options
 
 
 def _read_command(options: argparse.Namespace) -> list[str]:
+    """The words of the command to run, without a leading "--". Empty if there is none."""
     if options.module is not None:
         # argparse ends the module's arguments at "--".
         return ["-m", *options.module, *options.command] if options.module else []
@@ -278,6 +297,7 @@ def _address(option: str, text: str, default_port: int) -> Address:
 
 
 def _find_token(in_join: str, file: str | None, environment: Mapping[str, str]) -> Token | None:
+    """The token from --join, else from --token-file, else from the environment."""
     if in_join and file is not None:
         raise ValueError("--join has a token, and --token-file names one: give only one of them")
     if in_join:
@@ -289,18 +309,23 @@ def _find_token(in_join: str, file: str | None, environment: Mapping[str, str]) 
 
 
 def _read_ddp(options: argparse.Namespace, environment: Mapping[str, str]) -> plan.Plan | None:
+    """The plan for --ddp, with this machine's node rank if that is known. None without --ddp.
+
+    A machine with --join may leave its node rank open. With --socket it must be known.
+    """
     ddp = plan.read_plan(options)
     if ddp is None:
         return None
     task = SlurmTask.find(environment)
     node_rank = task.number * options.local if task else 0
-    if options.socket is None:
+    if options.socket is None:  # the launcher starts a daemon of its own
         if options.join is None and ddp.node_rank not in (None, node_rank):
             raise ValueError(
                 f"this launch has node rank {node_rank}: other machines need --join, "
                 "--master-addr or --rdzv-endpoint"
             )
         return ddp if options.join is not None else ddp._replace(node_rank=node_rank)
+    # The daemon is already running, as on Kubernetes, which numbers the pods of an indexed Job.
     index = environment.get("JOB_COMPLETION_INDEX", str(node_rank) if task else "")
     if ddp.node_rank is None and index.isdecimal():
         ddp = ddp._replace(node_rank=int(index))
@@ -314,17 +339,18 @@ def _read_ddp(options: argparse.Namespace, environment: Mapping[str, str]) -> pl
 
 
 def make_request(options: argparse.Namespace, environment: Mapping[str, str]) -> Request:
-    """ValueError says what is wrong, and the fix."""
+    """Checks the options of `weightmesh run`. A ValueError says what is wrong, and the fix."""
     command = _read_command(options)
     if not command:
         raise ValueError("the command is missing, as in: weightmesh run --local 4 train.py")
-    task, has_join = SlurmTask.find(environment), options.join is not None
+    task = SlurmTask.find(environment)
+    has_join = options.join is not None  # the user has typed --join
     if has_join and options.replicas is not None and not options.ddp:
         raise ValueError("--replicas is for the first machine, and --join for the others: omit one")
     torchrun_flags.translate(options, has_scheduler=task is not None)
-    joins = options.join is not None
+    joins = options.join is not None  # translate() may also have derived it from --master-addr
     in_join, _, hosts = job_token.unquoted(options.join or "").rpartition("@")
-    members = [_address("--join", each, CONTROL_PORT) for each in hosts.split(",") if joins]
+    members = [_address("--join", each, CONTROL_PORT) for each in hosts.split(",")] if joins else []
     token = _find_token(in_join, options.token_file, environment)
     if joins and token is None and not has_join:
         raise ValueError(
@@ -344,14 +370,15 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
             "replicas of all machines"
         )
     slurm = None if joins else task
-    of_slurm = None if slurm is None else slurm.count * options.local
+    slurm_replicas = None if slurm is None else slurm.count * options.local
     is_open = joins or slurm is not None or options.replicas is not None
     if options.address is not None and not is_open:
         raise ValueError("--address is for a job that other machines join: add --replicas N")
+    site_options = [f"--site={options.site}"] if options.site else []
     return Request(
         command=command,
         local=options.local,
-        replicas=None if joins else options.replicas or of_slurm,
+        replicas=None if joins else options.replicas or slurm_replicas,
         members=members,
         token=token,
         token_file=options.token_file and os.path.abspath(options.token_file),
@@ -364,7 +391,7 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         join_seconds=options.join_seconds,
         ranks=options.ranks,
         restarts_max=options.max_restarts,
-        daemon_options=[f"--site={options.site}"] * bool(options.site) + options.daemon_option,
+        daemon_options=site_options + options.daemon_option,
         log_file=options.log_file,
         starts_over=options.start_over,
         regime=options.regime,

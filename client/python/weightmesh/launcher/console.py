@@ -1,7 +1,12 @@
 """Routes the output of this machine's trainers, and shows the progress line below it.
 
-If several trainers share a stream, or it carries the progress line, their output passes through a
-Relay, which keeps lines whole and labels them on a terminal. Otherwise they inherit the stream.
+`weightmesh run` starts one or more *trainers*, the processes that run the user's script. If they
+all wrote to the terminal directly, they would cut into each other's lines and into the progress
+line. So stdout and stderr are each handled in one of two ways:
+
+- If several trainers share the stream, or it carries the progress line, their output passes through
+  a Relay, which keeps lines whole and labels them on a terminal.
+- Otherwise the trainer inherits the stream.
 """
 
 from __future__ import annotations
@@ -24,9 +29,11 @@ class Console:
     """The output of `count` trainers. `noun` labels their lines, as in "[replica 0]"."""
 
     def __init__(self, count: int, noun: str) -> None:
+        # By descriptor. A stream without an entry is inherited.
         self._relays: dict[int, Relay] = {}
-        is_raw = os.environ.get(RAW_VARIABLE, "") not in ("", "0")
-        is_raw |= None in (sys.stdout, sys.stderr)  # a closed stream's descriptor may be reused
+        wants_raw = os.environ.get(RAW_VARIABLE, "") not in ("", "0")
+        has_closed_stream = None in (sys.stdout, sys.stderr)  # its descriptor may be reused
+        is_raw = wants_raw or has_closed_stream
         self.shows_progress = not is_raw and os.isatty(_STDERR) and os.getenv("TERM") != "dumb"
         if is_raw:
             return
@@ -34,6 +41,7 @@ class Console:
             self._relays[_STDERR] = _make_relay(_STDERR, count, noun)
             messages.redirect(self._relays[_STDERR].say)
         if self._relays and os.path.sameopenfile(_STDOUT, _STDERR):
+            # Both streams go to one file, so one relay must keep their lines apart.
             self._relays[_STDOUT] = self._relays[_STDERR]
         elif count > 1:
             self._relays[_STDOUT] = _make_relay(_STDOUT, count, noun)
@@ -67,16 +75,15 @@ class Console:
             relay.copy_window_size()
 
     def finish(self, seconds: float) -> bool:
-        """Flushes the output of the ended trainers.
-
-        Returns False if it needs more than `seconds`.
-        """
+        """Flushes the ended trainers' output. Returns False if that needs more than `seconds`."""
         return all(relay.finish(seconds) for relay in self._relays.values())
 
 
 def _make_relay(target: int, count: int, noun: str) -> Relay:
+    """A relay to `target`. It labels lines only on a terminal, and if `count` > 1."""
     if not os.isatty(target):
-        # Only the first trainer can read an answer to its prompt.
-        return Relay(target, [b""] * count, interactive=[0] * os.isatty(_STDIN))
-    names = [f"[{noun} {k:{len(str(count - 1))}}] ".encode() for k in range(count)]
+        # Only the first trainer has stdin, so only its prompts can be answered.
+        return Relay(target, [b""] * count, interactive=[0] if os.isatty(_STDIN) else [])
+    width = len(str(count - 1))
+    names = [f"[{noun} {k:{width}}] ".encode() for k in range(count)]
     return Relay(target, names if count > 1 else [b""], interactive=range(count))

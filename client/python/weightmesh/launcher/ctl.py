@@ -1,8 +1,10 @@
-"""Runs the program weightmeshctl, to create certificates and to query the launch's daemon.
+"""Runs the program weightmeshctl, to create certificates and to query a running daemon.
 
-The job's token is the secret of a certificate authority. So every machine that has the token can
-issue its own certificates for mutual TLS. Using weightmeshctl spares this package a dependency on
-gRPC.
+`weightmesh run` and `weightmesh status` need both. Using weightmeshctl for them spares this package
+a dependency on gRPC.
+
+All machines of a training job share a secret, the *token*. It is the secret of a certificate
+authority, so every machine that has the token can issue its own certificates for mutual TLS.
 """
 
 from __future__ import annotations
@@ -30,15 +32,16 @@ class Ctl:
         self.user_certificate = self.certify(*USER_CERTIFICATE.split("/"))
 
     def certify(self, role: str, name: str) -> Path:
-        """Returns the folder of a new certificate.
+        """Issues a certificate for `name` in the `role` "operator" or "peer", and returns its
+        folder.
 
-        The token is passed on stdin, where none see it.
+        The token is passed on stdin, because other users can read a command line.
         """
         words = "certificates", "new", str(self._folder), f"--{role}={name}", "--any-date"
         secret = "--secret-file=/proc/self/fd/0"
         done = _run(self._program, *words, secret, given=self._token.digits)
         if done.returncode != 0:
-            is_old = "not expected" in done.stderr
+            is_old = "not expected" in done.stderr  # it does not know one of these options
             fix = ". It is older than this package: install the same release" if is_old else ""
             raise RuntimeError(
                 f"{self._program} could not create a certificate: {done.stderr.strip()}{fix}"
@@ -61,10 +64,7 @@ class DaemonClient(NamedTuple):
         return json.loads(done.stdout)
 
     def progress(self) -> dict[str, Any]:
-        """The progress of each run, by its id.
-
-        Empty if the daemon does not answer or is too old.
-        """
+        """Each training run's progress, by its id. Empty if the daemon is silent or too old."""
         try:
             return {run["run_id"]: run for run in self.query("status")["runs"]}
         except (RuntimeError, OSError):
@@ -84,11 +84,12 @@ class DaemonClient(NamedTuple):
 
 
 def _environment() -> dict[str, str]:
-    """Ours, without variables such as WEIGHTMESH_KEY, which are meant for another mesh."""
+    """Our environment without WEIGHTMESH_KEY and the like, which are meant for other daemons."""
     return {k: v for k, v in os.environ.items() if not k.startswith("WEIGHTMESH_")}
 
 
 def _run(program: Path, *words: str, given: str = "") -> subprocess.CompletedProcess[str]:
+    """Runs the program with the text `given` on its stdin, and captures its output."""
     return subprocess.run(
         [str(program), *words],
         input=given,

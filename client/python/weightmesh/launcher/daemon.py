@@ -1,6 +1,8 @@
 """Runs one weightmeshd as a child process. The launcher, the examples and the tests use it.
 
-The daemon reports that it is ready, and on which address, by systemd's NOTIFY_SOCKET protocol.
+weightmeshd is the daemon that exchanges a machine's model weights with other machines. Its caller
+must know when it is ready, and which port it has got. The daemon reports both by systemd's
+NOTIFY_SOCKET protocol, so this class plays systemd's part.
 
 This file imports nothing else of the package, so that a benchmark can load it beside another
 release of the package.
@@ -38,7 +40,7 @@ class Daemon:
         socket_path: str | None = None,
         log_path: str | None = None,
     ) -> None:
-        self.socket = socket_path or f"{folder}/attach.sock"
+        self.socket = socket_path or f"{folder}/attach.sock"  # where trainers connect to it
         self.log = Path(log_path or f"{folder}/daemon.log")
         self.address = ""  # where it serves, from the first start on
         self._notify_path = Path(folder, "notify.sock")
@@ -77,11 +79,11 @@ class Daemon:
         return self._process.pid
 
     def poll(self) -> int | None:
-        """As Popen.poll."""
+        """The daemon's exit status, or None while it runs, as Popen.poll returns it."""
         return self._process.poll()
 
     def drain(self) -> None:
-        """Lets the replicas leave in order. The daemon ends afterwards; this does not wait."""
+        """Asks the daemon to end once its trainers have left in order. This does not wait."""
         self._process.terminate()
 
     def kill(self) -> None:
@@ -89,6 +91,7 @@ class Daemon:
         self._process.wait()
 
     def _await_address(self, notify: socket.socket) -> str:
+        """Waits for the notification with the daemon's address, and returns that address."""
         notify.settimeout(_PAUSE_SECONDS)
         end = time.monotonic() + _READY_SECONDS_MAX
         while self.poll() is None:
@@ -103,6 +106,7 @@ class Daemon:
         raise self._failure(f"has ended at its start, with status {self.poll()}")
 
     def _failure(self, what: str) -> RuntimeError:
+        """An error that says `what` has happened, with the cause from the end of the log."""
         with self.log.open("rb") as log:
             log.seek(max(0, self.log.stat().st_size - _LOG_BYTES_SHOWN))
             text = log.read().decode(errors="replace").strip()

@@ -1,8 +1,12 @@
-"""Keeps the first machine from restarting a job that has finished while it was away.
+"""Keeps the first machine from restarting a training job that has finished while it was away.
 
-Started again with the same token, that machine would begin a new job, and overwrite the finished
-model. So a launcher that knows of such an end writes the marker `TOKEN_FILE.ended`. The next launch
-finds it, and exits with "job is over" instead of training.
+The *first* machine is the one whose `weightmesh run` opens a job; the others join it. The *token*
+is the secret that identifies the job. If the first machine crashes, and a supervisor starts it
+again with the same token after the others have finished, it would begin a new job, and overwrite
+the finished model.
+
+So a launcher that knows of such an end writes the marker `TOKEN_FILE.ended`. The next launch finds
+it, and exits with "job is over" instead of training.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ def _path(token_file: str) -> Path:
 
 
 def note_end(token_file: str, token: Token) -> None:
-    """Writes the marker."""
+    """Writes the marker. It holds the job's public name, so a new token is not affected."""
     with contextlib.suppress(OSError):  # the folder may be read-only
         _path(token_file).write_text(token.run_id())
 

@@ -1,4 +1,13 @@
-"""Builds the environment of each trainer: its name, and its share of the cores and GPUs."""
+"""Builds the environment of each trainer: its name, and its share of the cores and GPUs.
+
+`weightmesh run --local N` starts N *trainers*, which are copies of the user's script. Left alone,
+each would use all cores and the first GPU. So the machine is divided, first among the Slurm tasks
+on it, and then among the trainers of this task:
+
+- The cores are divided by OMP_NUM_THREADS, unless the user has set that.
+- The GPUs are divided by CUDA_VISIBLE_DEVICES or HIP_VISIBLE_DEVICES. With --ranks the trainers of
+  one task all see the same GPUs, and choose by LOCAL_RANK.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +19,12 @@ from .children import CHECKPOINT_GRACE_SECONDS
 from .messages import say
 
 
-def _share(names: list[str], number: int, count: int) -> list[str]:
-    """The GPUs for user `number` of `count`. If there are fewer GPUs than users, they share."""
-    return names[number % len(names) :: count]
+def _share(devices: list[str], number: int, count: int) -> list[str]:
+    """Deals out the GPUs in turn to `count` takers, and returns those of taker `number`.
+
+    If there are fewer GPUs than takers, several takers get the same one.
+    """
+    return devices[number % len(devices) :: count]
 
 
 def trainer_environments(
@@ -28,7 +40,7 @@ def trainer_environments(
     and WORLD_SIZE. Otherwise those stay unset, because frameworks would start all-reduce. Under
     Slurm, `task` says how many other launches share this node.
     """
-    on_node, tasks = (task.on_node, task.count_on_node) if task else (0, 1)
+    task_on_node, tasks = (task.on_node, task.count_on_node) if task else (0, 1)
     shared = slurm.hide_tasks(common)
     # By default torchrun kills its workers 30 s after a signal, even while they write a checkpoint.
     shared.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(CHECKPOINT_GRACE_SECONDS))
@@ -40,21 +52,22 @@ def trainer_environments(
         shared.update(MASTER_ADDR=LOOPBACK, MASTER_PORT=str(try_port(LOOPBACK, 0)))
         shared.setdefault("GLOO_SOCKET_IFNAME", "lo")
     variable = gpus.variable(common)
-    names = gpus.visible(common) if tasks > 1 or (count > 1 and not ranks) else []
-    if tasks > 1 and len(names) > 1 and slurm.shares_gpus(common, len(names)):
-        names = _share(names, on_node, tasks)
-        # A script may choose its GPU by SLURM_LOCALID.
-        shared.update({variable: ",".join(names), "SLURM_LOCALID": "0"})
+    has_gpus_per_trainer = count > 1 and not ranks
+    devices = gpus.visible(common) if tasks > 1 or has_gpus_per_trainer else []
+    if tasks > 1 and len(devices) > 1 and slurm.shares_gpus(common, len(devices)):
+        devices = _share(devices, task_on_node, tasks)
+        # A script may choose its GPU by SLURM_LOCALID, and this task's GPUs now begin at 0.
+        shared.update({variable: ",".join(devices), "SLURM_LOCALID": "0"})
     environments = []
     for k in range(count):
-        own = {**shared, "WEIGHTMESH_LOCAL_REPLICA": str(on_node * count + k)}
+        own = {**shared, "WEIGHTMESH_LOCAL_REPLICA": str(task_on_node * count + k)}
         own["WEIGHTMESH_REPLICA_PREFIX"] = f"{machine}.{k}" if count > 1 else machine
         if ranks:
             own.update(RANK=str(k), LOCAL_RANK=str(k))
-        elif count > 1 and names:
-            own[variable] = ",".join(_share(names, k, count))
+        if devices and has_gpus_per_trainer:
+            own[variable] = ",".join(_share(devices, k, count))
         environments.append(own)
-    if names and count > 1 and not ranks:
+    if devices and has_gpus_per_trainer:
         shares = (f"trainer {k} has {own[variable]}" for k, own in enumerate(environments))
         say(f"GPUs ({variable}): {'; '.join(shares)}")
     return environments

@@ -1,7 +1,9 @@
 """Guesses from a script's source whether several copies of it might overwrite the same files.
 
-Each replica believes that it is rank 0, so the launcher warns when replicas share a folder. This
-check only suppresses that warning for scripts that clearly do not need it.
+`weightmesh run` may start several copies of a script in one folder. Each believes that it is rank
+0, so the launcher warns that they will write to the same files. This check only suppresses that
+warning for scripts that clearly do not need it: those that call weightmesh.is_writer(), which is
+true in only one copy, and those that show no sign of writing at all.
 """
 
 from __future__ import annotations
@@ -12,11 +14,13 @@ import warnings
 from pathlib import Path
 from typing import Iterator, Sequence
 
-# Any other module may write files where the script's text does not show it.
+# Modules that write files only through names that _MAY_WRITE matches. Any other module may write
+# files where the script's text does not show it.
 _PLAIN_MODULES = {
     *("__future__", "argparse", "collections", "dataclasses", "functools", "itertools", "math"),
     *("numpy", "random", "sys", "time", "torch", "typing", "weightmesh"),
 }
+# Parts of identifiers that suggest writing a file, or running code that this check cannot see.
 _MAY_WRITE = re.compile(
     r"(?i)save|dump|open|writ|export|file|memmap|checkpoint|tensorboard|hub|import|^exec$"
 )
@@ -33,6 +37,7 @@ def may_collide(command: Sequence[str]) -> bool:
     except (OSError, SyntaxError, ValueError, RecursionError):
         return True
     modules = {name for node in nodes for name in _imports(node)}
+    # All variable names (ast.Name.id) and attribute names (ast.Attribute.attr) in the script.
     names = {getattr(node, "id", None) or getattr(node, "attr", "") for node in nodes}
     names.update(part for module in modules for part in module.split("."))
     if "is_writer" in names:
@@ -42,6 +47,7 @@ def may_collide(command: Sequence[str]) -> bool:
 
 
 def _imports(node: ast.AST) -> Iterator[str]:
+    """The dotted names that this node imports; none if it is not an import statement."""
     if isinstance(node, ast.Import):
         yield from (each.name for each in node.names)
     elif isinstance(node, ast.ImportFrom):

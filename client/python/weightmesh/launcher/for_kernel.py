@@ -1,10 +1,13 @@
 """The launcher process behind weightmesh.launch(), for the kernel of a notebook.
 
-It runs the daemon and joins the job like `weightmesh run`, but starts no trainer: its parent, the
-kernel, is the trainer. _notebook.py is the other side of this protocol:
+It runs the daemon and joins the training job like `weightmesh run`, but starts no script: its
+parent, the kernel, does the training. _notebook.py is the other side of this protocol:
 
-- Each byte on standard input is a request, and the end of the input stops the launch.
-- An output line that begins with READY has the environment variables for the kernel.
+- Each byte on standard input is a request. They are read like the signals that `weightmesh run`
+  gets on a pipe, so the end of the input counts as STOP.
+- STOP ends this process. FINISH does too, but tells the job that this machine's training is done.
+- AGAIN means that the kernel has called launch() again, and wants the answer repeated.
+- The answer is an output line that begins with READY, and has the kernel's environment variables.
 """
 
 from __future__ import annotations
@@ -31,23 +34,27 @@ _WATCH_SECONDS = 0.25  # between two checks of the daemon; a request wakes us at
 
 
 class _KernelLaunch(Launch):
+    """A Launch that waits for the kernel's requests in place of running trainers."""
+
     def _train(self, node: Node, replicas: int, signals: Signals) -> int:
         """Keeps the daemon running, and serves the kernel's requests until it leaves."""
-        job, failure = self._job, ""
+        job = self._job
+        reported_failure = ""  # the last failure of another machine that was printed
         variables = {**self._variables(node, replicas), "WEIGHTMESH_REPLICA_PREFIX": self._machine}
         say(json.dumps(variables), speaker=READY)
         while STOP not in (received := signals.wait(_WATCH_SECONDS)):
             job.poll()
-            if FINISH in received or (
-                AGAIN in received and (job.is_ending or job.flag("is_stopped"))
-            ):
+            is_too_late = AGAIN in received and (job.is_ending or job.flag("is_stopped"))
+            if FINISH in received or is_too_late:
                 job.update(trainers=0, trainers_finished=1)
                 return JOB_IS_OVER
             if AGAIN in received:
                 say(self._join_line(node) if self._is_first else "still in the job")
                 say(json.dumps(variables), speaker=READY)
-            if job.awaited_failure != failure and (failure := job.awaited_failure):
-                say(describe_wait(failure))
+            if job.awaited_failure != reported_failure:
+                reported_failure = job.awaited_failure
+                if reported_failure:
+                    say(describe_wait(reported_failure))
             node.show_warnings()
             node.watch()
         return 0
@@ -56,7 +63,7 @@ class _KernelLaunch(Launch):
 def _read(line: str) -> command_line.Request:
     """Parses the argument of launch(), which may be a whole `weightmesh run` command."""
     words = shlex.split(re.sub(r"^[\s!]*weightmesh\s+run\s", "", line))
-    if words and re.match(r"\w*@", words[0]):
+    if words and re.match(r"\w*@", words[0]):  # a bare TOKEN@HOST:PORT
         words.insert(0, "--join")
     options = command_line.parse(["run", *words], VERSION)
     if options.ddp:
@@ -69,16 +76,17 @@ def _read(line: str) -> command_line.Request:
     options.local = 1
     if options.module is None:
         options.command = options.command or ["train.py"]  # for the line that it prints
-    # A kernel that runs under Slurm is no task of the job.
-    token = {job_token.VARIABLE: os.environ.pop(job_token.VARIABLE, "")}
-    return command_line.make_request(options, token)
+    # Pass on only the token's variable, because a kernel under Slurm is not a task of this job.
+    environment = {job_token.VARIABLE: os.environ.pop(job_token.VARIABLE, "")}
+    return command_line.make_request(options, environment)
 
 
 def _run() -> int:
     request = _read(os.environ.pop(LINE_VARIABLE))
     folder = PrivateFolder()
     try:
-        return _KernelLaunch(request, Programs.find(), folder.path).run(Signals(0))
+        requests = Signals(0)  # reads standard input
+        return _KernelLaunch(request, Programs.find(), folder.path).run(requests)
     finally:
         folder.remove()
 

@@ -1,6 +1,10 @@
-"""Lists the GPUs that trainers can use, so that the launcher can divide them.
+"""Lists this machine's GPUs, so that `weightmesh run` can divide them among the scripts it starts.
 
-It asks the driver, because the files in /dev do not show that under WSL2, ROCm or MIG.
+The first of these sources that applies is used:
+
+1. CUDA_VISIBLE_DEVICES or HIP_VISIBLE_DEVICES, if the user has set it.
+2. `nvidia-smi -L`, if a GPU is partitioned into MIG instances.
+3. The driver's own count. The files in /dev do not show it under WSL2, ROCm or MIG.
 """
 
 from __future__ import annotations
@@ -57,10 +61,13 @@ def visible(environment: Mapping[str, str]) -> list[str]:
         return [name for name in given.split(",") if name]
     # CUDA does not count all MIG instances, and they have UUIDs instead of numbers.
     if "MIG-" in (listed := _output(environment, "nvidia-smi", "-L")):
+        # Take each MIG instance, and each GPU whose line is not followed by instances.
         return re.findall(r"UUID: (MIG-[^)]+|GPU-[^)]+(?=\)(?!\s+MIG )))", listed)
     torch = importlib.util.find_spec("torch")  # PyTorch for ROCm ships its own HIP library
-    own = Path(torch.origin).parent.glob("lib/libamdhip64.so*") if torch and torch.origin else ()
-    drivers = *map(str, own), "libcuda.so.1", "libamdhip64.so"
+    bundled = (
+        Path(torch.origin).parent.glob("lib/libamdhip64.so*") if torch and torch.origin else ()
+    )
+    drivers = *map(str, bundled), "libcuda.so.1", "libamdhip64.so"
     text = _output(environment, sys.executable, "-I", "-S", "-c", _COUNT, *drivers)
     found = re.search(r"GPUs: (\d+)", text)
     return [str(k) for k in range(int(found[1]) if found else 0)]

@@ -1,8 +1,12 @@
-"""Splits the launcher into two processes, so that either can clean up if the other is killed.
+"""Splits `weightmesh run` into two processes, so that either can clean up if the other is killed.
 
-The *outer* process is the one that the user has started. It only forwards signals, as one byte each
-on a pipe. The *inner* process does the work, in a session of its own, where the terminal's signals
-do not reach it. signals.py is the receiving side.
+A single process could not react to SIGKILL, and would leave the training scripts and the daemon
+running. So main.py calls run_guarded(), which forks:
+
+- The *outer* process is the one that the user has started. It only forwards signals, as one byte
+  each on a pipe. If the inner process is killed, the outer one adopts its children and ends them.
+- The *inner* process does the work, in a session of its own, where the terminal's signals do not
+  reach it. It treats the closing of the pipe as SIGTERM. signals.py is the receiving side.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) ->
         inherited = list_children()  # children of a shell that ran us with `exec`
         reader, writer = os.pipe()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # with SIG_IGN exit codes would be lost
+        # Hold signals back until each process has installed its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, forwarded_signals())
         inner = os.fork()
         adopt_orphans()
@@ -45,10 +50,12 @@ def run_guarded(work: Callable[[Signals], int], clean_up: Callable[[], None]) ->
             f"the launcher's second process {describe_end(-os.WTERMSIG(status))}; the job ends here"
         )
         end_children(spared=inherited)
-        return 128 + os.WTERMSIG(status)
+        return 128 + os.WTERMSIG(status)  # as a shell reports a signal
 
 
 def _pass_signals_to(pipe: int) -> None:
+    """Installs handlers that write each signal's number to `pipe`, and unblocks the signals."""
+
     def pass_on(number: int, _frame: object) -> None:
         with contextlib.suppress(OSError):  # the inner process has ended
             os.write(pipe, bytes([number]))

@@ -1,8 +1,11 @@
 """Tries a TLS handshake with another machine's daemon, to explain why a join fails.
 
-The daemon does the real join, but it only knows that it got no answer. A handshake tells apart a
-closed port, a firewall, a wrong token and a wrong clock. A successful one also reveals a few facts
-about the job, which are encoded in the name in the daemon's certificate.
+`weightmesh run --join` names a *member*: a machine that is already in the training job. All
+machines of a job share a secret *token*, from which their certificates are derived.
+
+The local daemon does the real join, but it only knows that it got no answer. A handshake tells
+apart a closed port, a firewall, a wrong token and a wrong clock. A successful one also reveals two
+facts about the job, which peer_name() has encoded in the name in the member's certificate.
 """
 
 from __future__ import annotations
@@ -29,13 +32,17 @@ class HandshakeResult(NamedTuple):
     is_final: bool = False  # retrying will not help
     is_closed: bool = False  # the machine answers, but nothing listens on the port
     own_host: str | None = None  # the local address of the connection
-    replicas: int = 0  # the job's initial number of replicas, from the certificate
-    start_over: str = ""  # the job's JOB_START_OVER_VARIABLE, from the certificate
+    replicas: int = 0  # the number of model copies with which the job begins; 0: unknown
+    start_over: str = ""  # identifies the job's --start-over request; empty if it has none
 
 
 def peer_name(machine: str, replicas: int, start_over: str = "") -> str:
-    """The name for our daemon's certificate. Other launchers parse it, so its form is fixed."""
-    machine += f".anew-{start_over}" if start_over else ""
+    """The name for our daemon's certificate. Other launchers parse it, so its form is fixed.
+
+    That form is MACHINE[.anew-START_OVER].of-REPLICAS, with "joins" as its end if `replicas` is 0.
+    """
+    if start_over:
+        machine += f".anew-{start_over}"
     return f"{machine}.of-{replicas}" if replicas else f"{machine}.joins"
 
 
@@ -56,20 +63,21 @@ class Handshakes:
         if not direct.problem or not proxy.serves(member):
             return direct
         try:
-            other = self._contact(member, proxy.connect)
+            proxied = self._contact(member, proxy.connect)
         except proxy.ProxyError as error:
             return direct._replace(problem=f"{direct.problem}; and {error}")
-        if not other.problem:
-            return other._replace(own_host=None)  # the proxy may be on loopback
+        if not proxied.problem:
+            return proxied._replace(own_host=None)  # the proxy may be on loopback
         if direct.is_final:
             return direct
         problem = f"{direct.problem}; and through the proxy, which must not inspect TLS, "
-        is_final = other.is_final and not direct.is_closed
-        return direct._replace(problem=problem + other.problem, is_final=is_final)
+        is_final = proxied.is_final and not direct.is_closed
+        return direct._replace(problem=problem + proxied.problem, is_final=is_final)
 
     def _contact(
         self, member: Address, connect: Callable[[Address, float], ContextManager[socket.socket]]
     ) -> HandshakeResult:
+        """One handshake over a socket from connect(). A failure is returned, not raised."""
         try:
             with connect(member, _ANSWER_SECONDS_MAX) as plain:
                 return self._shake_hands(member, plain)
@@ -85,6 +93,7 @@ class Handshakes:
             )
 
     def _shake_hands(self, member: Address, plain: socket.socket) -> HandshakeResult:
+        """Does the TLS handshake on the socket `plain`, and parses the member's peer_name()."""
         with self._context.wrap_socket(plain) as tls:
             certificate: Any = tls.getpeercert()
             own_host = tls.getsockname()[0]
@@ -92,9 +101,10 @@ class Handshakes:
                 tls.recv(1)  # the daemon greets when it has checked this side's certificate
         for _, name in certificate.get("subjectAltName", ()):
             if found := re.fullmatch(r"spiffe://.*/peer/.*\.(?:of-(\d+)|joins)", name):
+                replicas = int(found[1] or 0)
                 anew = re.search(r"\.anew-([0-9a-f]{8})\.[^.]+$", name)
-                contact = HandshakeResult(own_host=own_host, replicas=int(found[1] or 0))
-                return contact._replace(start_over=anew[1] if anew else "")
+                start_over = anew[1] if anew else ""
+                return HandshakeResult(own_host=own_host, replicas=replicas, start_over=start_over)
         return HandshakeResult(
             f"`weightmesh run` has not started the daemon at {member}: join through another one",
             is_final=True,
@@ -102,6 +112,7 @@ class Handshakes:
 
 
 def _explain_refusal(member: Address, verify_code: int) -> str:
+    """The cause and the fix if the member's certificate fails our check with this OpenSSL code."""
     if verify_code in _WRONG_TIME:
         return f"the clocks of this machine and of {member} differ by more than a day: set them"
     fix = "Check the token, and the address and port that the job's first machine has printed"
@@ -111,6 +122,7 @@ def _explain_refusal(member: Address, verify_code: int) -> str:
 
 
 def _explain_silence(error: OSError) -> str:
+    """The likely cause if the connection or the handshake has failed with `error`."""
     if isinstance(error, socket.gaierror):
         return f"the name is not found ({error.strerror}); give the address instead"
     if isinstance(error, ConnectionRefusedError):

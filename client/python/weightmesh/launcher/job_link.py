@@ -1,4 +1,8 @@
-"""The private channel between a launcher and its daemon: JSON messages on a socket pair.
+"""The private channel between `weightmesh run` and its daemon: JSON messages on a socket pair.
+
+A *launch* is one `weightmesh run`, and a *job* is the launches on all machines. *Trainers* are the
+processes that run the user's script, and a *run* is the training of one model. It starts when
+enough trainers have connected.
 
 The launcher sends the state of its launch, such as how many trainers are running. The daemons of
 all machines merge those, and each sends back the state of the whole job, such as whether it is
@@ -60,6 +64,9 @@ class JobLink:
 
     @property
     def _record(self) -> dict[str, Any]:
+        """The field JobState.record: what our daemon tells the others about this launch and the
+        job.
+        """
         return dict(self._state.get("record", {}))
 
     @property
@@ -74,11 +81,12 @@ class JobLink:
 
     @property
     def is_ending(self) -> bool:
+        """Whether a trainer on any machine has finished, so that the job is coming to its end."""
         return int(self._record.get("ends_at", 0)) > 0
 
     @property
     def replicas(self) -> int:
-        """The number of replicas with which the job begins. 0: not known."""
+        """The number of model copies with which the job begins. 0: not known."""
         return int(self._record.get("replicas", 0))
 
     @property
@@ -90,15 +98,18 @@ class JobLink:
     def awaited_failure(self) -> str:
         """Describes another machine's failure before the start, if it may still return."""
         is_own = self._record.get("failed_machine") == self._record.get("machine")
-        is_awaited = not (is_own or self.has_begun or self._launch.get("is_fixed"))
-        return str(self._record.get("failure", "")) if is_awaited else ""
+        is_irreplaceable = self._launch.get("is_fixed")  # as under Slurm, no machine comes back
+        if is_own or self.has_begun or is_irreplaceable:
+            return ""
+        return str(self._record.get("failure", ""))
 
     @property
     def final_failure(self) -> str:
         """Describes a trainer's failure before the start, if nothing can take its place."""
         failure = str(self._record.get("failure", ""))
+        # No machine can come in its place, or this launch has a failure of its own.
         is_final = self._launch.get("is_fixed") or self._launch.get("failure")
-        has_failed = not failure.endswith(describe_end(0))
+        has_failed = not failure.endswith(describe_end(0))  # an early exit with 0 is reported, too
         return failure if is_final and has_failed and not self.has_begun else ""
 
     def _send(self, message: dict[str, object]) -> None:

@@ -1,6 +1,10 @@
-"""The token: the secret that all machines of one job share.
+"""The token: the secret that all machines of one training job share.
 
-The job's certificate authority is derived from it (ctl.py), so whoever has it can join the job.
+The first machine's `weightmesh run` generates it, or the user does with `weightmesh token`. The
+other machines get it in --join, in a file or in an environment variable. The job's certificate
+authority is derived from it (ctl.py), so whoever has it can join the job.
+
+People copy tokens by hand, so reading one tolerates what editors and shells add around it.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ class Token:
 
     @classmethod
     def read(cls, path: str) -> Token:
-        """The file holds TOKEN or TOKEN@HOST:PORT."""
+        """Reads a file that holds TOKEN or TOKEN@HOST:PORT. Raises ValueError if that fails."""
         try:
             with open(path, "rb") as file:
                 content = file.read(_FILE_BYTES_MAX)
@@ -49,8 +53,9 @@ class Token:
                 f"cannot read the token in {path}: {error.strerror}. For a new job, make the file "
                 "with `weightmesh token FILE`"
             ) from None
-        is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's
-        text = content.decode("utf-16" if is_wide else "utf-8", errors="replace")
+        # PowerShell writes UTF-16.
+        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        text = content.decode("utf-16" if is_utf16 else "utf-8", errors="replace")
         return cls(text.partition("@")[0], path)
 
     def run_id(self) -> str:

@@ -1,12 +1,14 @@
 """Lets the tasks of one Slurm `srun` find each other through files in a shared folder.
 
-Task 0 generates the token, and writes one file for each other task. A batch script may run several
-launches in a row. Each takes its task's oldest file, so the nth launches of all tasks form one job.
-A file has one of three states:
+Each task is one *launch*, a `weightmesh run`. To train together as a *job*, they all need task 0's
+address and the job's secret *token*, which Slurm cannot pass on. So task 0 generates the token, and
+writes one file for each other task. A batch script may run several launches in a row. Each takes
+its task's oldest file, so the nth launches of all tasks form one job. A file has one of three
+states:
 
-  pending    It holds TOKEN@HOST:PORT. Its task has not joined yet.
-  withdrawn  It holds the reason why task 0 has ended. Its task fails with that reason.
-  removed    Its task has joined or given up, or a signal has stopped task 0.
+- Pending: it holds TOKEN@HOST:PORT. Its task has not joined yet.
+- Withdrawn: it holds the reason why task 0 has ended. Its task fails with that reason.
+- Removed: its task has joined or given up, or a signal has stopped task 0.
 
 Each launch also keeps a copy on its own node while it runs, and after a failure. So the same
 command, started again, returns to its job.
@@ -49,7 +51,7 @@ class JoinTarget(NamedTuple):
 
 
 def write_private(path: Path, text: str) -> None:
-    """Only the user can read the file."""
+    """Replaces `path` by a new file that only the user can read."""
     path.unlink(missing_ok=True)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(text)
@@ -70,27 +72,29 @@ class JoinFiles:
     def __init__(self, task: SlurmTask, command: Sequence[str]) -> None:
         self._task = task
         self._folder = Path(os.environ.get(VARIABLE) or os.path.expanduser("~")).absolute()
-        self._prefix = f".weightmesh-job.{task.step}.task-"
-        self._published: dict[int, Path] = {}
-        self._taken: Path | None = None
-        own = hashlib.sha256(repr((os.getuid(), list(command))).encode()).hexdigest()[:16]
-        self.kept = Path(tempfile.gettempdir(), f"weightmesh-job.{task.step}.{task.number}.{own}")
+        self._prefix = f".weightmesh-job.{task.step}.task-"  # the task's number and a time follow
+        self._published: dict[int, Path] = {}  # on task 0: the file for each other task
+        self._taken: Path | None = None  # on the others: the file that `take` has read
+        digest = hashlib.sha256(repr((os.getuid(), list(command))).encode()).hexdigest()[:16]
+        name = f"weightmesh-job.{task.step}.{task.number}.{digest}"
+        self.kept = Path(tempfile.gettempdir(), name)
 
     def of_earlier_launch(self) -> JoinTarget | None:
         """The job of an earlier launch of this command that has failed here, if any."""
         line = read_private(self.kept)
         return JoinTarget.parse(line, self.kept) if line else None
 
-    # --- task 0 ---
+    # --- Called on task 0 ---
 
     def publish(self, target: JoinTarget) -> None:
         """Writes a file for each other task, unless this launch returns to an earlier job."""
         is_new = self.of_earlier_launch() is None
         write_private(self.kept, target.line())
-        for number in range(1, self._task.count) if is_new else ():
-            path = self._published[number] = (
-                self._folder / f"{self._prefix}{number}.{time.time_ns()}"
-            )
+        if not is_new:
+            return
+        for number in range(1, self._task.count):
+            path = self._folder / f"{self._prefix}{number}.{time.time_ns()}"
+            self._published[number] = path
             try:
                 write_private(path, target.line())
             except OSError as error:
@@ -110,18 +114,19 @@ class JoinFiles:
                 with open(os.open(path, os.O_WRONLY | os.O_TRUNC), "w") as file:
                     print(_ENDED + " ".join(reason.split()), file=file)
 
-    # --- the others ---
+    # --- Called on the other tasks ---
 
     def take(self, seconds: int) -> JoinTarget:
         """Waits for this task's file, and raises Stop if it does not appear within `seconds`."""
         end = time.monotonic() + seconds
         while True:
             # Listing the folder also makes NFS forget that a file was missing.
-            for path in sorted(self._folder.glob(f"{self._prefix}{self._task.number}.*"))[:1]:
-                if line := read_private(path):
-                    self._taken = path
-                    self.raise_if_withdrawn()
-                    write_private(self.kept, line)
+            oldest = min(self._folder.glob(f"{self._prefix}{self._task.number}.*"), default=None)
+            if oldest is not None and (line := read_private(oldest)):
+                self._taken = oldest
+                self.raise_if_withdrawn()
+                write_private(self.kept, line)
+            # The local copy is now the one just written, or that of an earlier launch, or missing.
             if target := self.of_earlier_launch():
                 return target
             if time.monotonic() > end:

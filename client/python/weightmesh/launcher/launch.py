@@ -1,8 +1,12 @@
 """One `weightmesh run` on one machine: start the daemon, join the job, run the trainers, leave.
 
-The *first* machine opens a job, and the others join through any member. A job is *open* if other
-machines can take part. This module has the order of the steps, and the modules that it imports
-implement them.
+This module has the order of the steps, and the modules that it imports implement them. Its terms:
+
+- A *launch* is one `weightmesh run`, and a *job* is the launches on all machines, its *members*.
+- The *first* machine opens a job, and the others join through any member, with the job's secret
+  *token*. A job is *open* if other machines can take part.
+- A *trainer* is a process that runs the user's script, and trains a *replica* of the model.
+- The *daemon* exchanges the replicas' weights with the other machines. Node supervises it.
 """
 
 from __future__ import annotations
@@ -62,9 +66,10 @@ def _machine_id(request: Request, hosts: ports.Hosts) -> int:
         system = boot_id()
     except OSError:
         system = socket.gethostname()
-    outer_port = request.address.port if request.address else 0
-    place = f"{system} {hosts.advertised} {outer_port} {request.task and request.task.number}"
-    return int(hashlib.sha256(place.encode()).hexdigest()[:16], 16) or 1
+    public_port = request.address.port if request.address else 0
+    task_number = request.task.number if request.task else None
+    place = f"{system} {hosts.advertised} {public_port} {task_number}"
+    return int(hashlib.sha256(place.encode()).hexdigest()[:16], 16) or 1  # 0 is not a valid id
 
 
 class Launch:
@@ -82,16 +87,17 @@ class Launch:
         self._folder = folder
         self._task = task = request.slurm  # None unless this is one of several tasks of an srun
         self._join_files = JoinFiles(task, request.command) if task else None
-        self._is_first = not request.members and not (task and task.number)
+        self._is_later_task = task is not None and task.number != 0  # it prints no advice
+        self._is_first = not request.members and not self._is_later_task
         self._token = request.token or Token.draw()
+        # Whether the token is a new one, which the user must copy to the other machines.
         self._draws_token = self._is_first and request.is_open and not (request.token or task)
         self._start_over: dict[str, str] = {}  # environment variables for the trainers
-        self._job = JobLink()
+        self._job = JobLink()  # the daemon's view of the job; `_enter` replaces this empty one
         self._node: Node | None = None
         self._monitor: TrainerMonitor | None = None
-        # None on Slurm tasks but 0, which print no summary
-        self._client: DaemonClient | None = None
-        self._summary: list[str] = []
+        self._client: DaemonClient | None = None  # stays None on later tasks: they print no summary
+        self._summary: list[str] = []  # the lines to print at the very end
         self._console: Console | None = None
         self._reporter: Reporter | None = None
         host = re.sub(r"[^A-Za-z0-9_-]", "_", socket.gethostname().partition(".")[0]) or "machine"
@@ -100,7 +106,7 @@ class Launch:
         self._machine = f"{host}-{secrets.token_hex(3)}" if request.is_open else host
 
     def run(self, signals: Signals) -> int:
-        """Returns the exit code."""
+        """Runs all three phases, and returns the exit code."""
         failure = ""
         code = 1
         try:
@@ -119,6 +125,7 @@ class Launch:
         Returns the daemon, and the number of replicas with which the job begins.
         """
         request, join_files = self._request, self._join_files
+        # 1. Settle the token, and the members through which to join.
         if self._is_first and request.is_open and request.token_file:
             ended_job.raise_if_ended(request.token_file, self._token)
         if self._draws_token and (unused := unused_token.take(request)):
@@ -129,16 +136,21 @@ class Launch:
         if join_files and not self._is_first:
             target = join_files.take(request.join_seconds)
             members = [target.address]
-        self._token = target.token if target else self._token
+        if target:
+            self._token = target.token
+        # 2. Probe those members, and choose our own address.
         ctl = Ctl(self._programs.ctl, self._folder / "tls", self._token)
         handshakes = Handshakes(ctl.user_certificate)
         rendezvous = Rendezvous(members, handshakes, request.join_seconds) if members else None
         replicas = rendezvous.replicas if rendezvous else request.replicas or request.local
         hosts = ports.choose_hosts(request, rendezvous.own_host if rendezvous else None)
         # With a token that is not new, this launch may be a restart within a running job.
-        may_return = request.is_open and (earlier if join_files else request.token) is not None
-        if may_return and not join_files and (self._is_first or ports.fixed_port(request)):
+        known_token = earlier if join_files else request.token
+        may_return = request.is_open and known_token is not None
+        needs_same_port = self._is_first or ports.fixed_port(request)
+        if may_return and needs_same_port and not join_files:
             ports.await_predecessor(request, hosts, handshakes)
+        # 3. Start the daemon.
         self._job = JobLink(
             machine=str(_machine_id(request, hosts)),
             opens=self._is_first,
@@ -151,10 +163,11 @@ class Launch:
         name = peer_name(self._machine, replicas, self._learn_start_over(rendezvous))
         options = [f"--tls={ctl.certify('peer', name)}"]
         options += [f"--seed={member}" for member in members]
-        former = earlier.address.port if earlier and self._is_first else 0
-        free = ports.ports_to_try(request, hosts, self._token, former)
+        former_port = earlier.address.port if earlier and self._is_first else 0
+        free = ports.ports_to_try(request, hosts, self._token, former_port)
         node = Node(self._programs.daemon, self._folder, request, hosts, free, options, self._job)
         self._node = node
+        # 4. Wait until it has found the job. Slurm's task 0 tells the other tasks where to look.
         if rendezvous:
             rendezvous.await_job(node, self._job, join_files)
             if join_files:
@@ -166,12 +179,16 @@ class Launch:
         if self._job.flag("is_over"):
             raise Stop(STOPPED if self._job.flag("is_stopped") else TOO_LATE, JOB_IS_OVER)
         node.show_warnings()
-        if not (self._task and self._task.number):
+        if not self._is_later_task:
             self._announce(node, ctl, hosts, replicas)
         return node, replicas
 
     def _learn_start_over(self, rendezvous: Rendezvous | None) -> str:
-        """Takes over the job's start-over name from the member that we reached, and returns it."""
+        """Returns the id of the job's --start-over request, or "" if it has none.
+
+        A machine that joins learns the id from the member that it has reached, and keeps it for its
+        trainers.
+        """
         if rendezvous and rendezvous.start_over:
             self._start_over[JOB_START_OVER_VARIABLE] = rendezvous.start_over
         return self._start_over.get(JOB_START_OVER_VARIABLE, "")
@@ -183,7 +200,9 @@ class Launch:
     def _announce(self, node: Node, ctl: Ctl, hosts: ports.Hosts, replicas: int) -> None:
         """Prints the first lines: the run's name, the status page, and how others can join."""
         request = self._request
-        say(f"run {self._run_id} starts when it has {replicas} replica{'s' * (replicas > 1)}")
+        say(
+            f"run {self._run_id} starts when it has {replicas} replica{'s' if replicas > 1 else ''}"
+        )
         if node.page is not None:
             say(f"{node.page} shows the mesh live; in a terminal, use `weightmesh status`")
         client = DaemonClient(self._programs.ctl, node.inner_address, ctl.user_certificate)
@@ -194,7 +213,8 @@ class Launch:
                 say(unused)
             return
         port = node.inner_address.port
-        if self._is_first and request.port is None and port != CONTROL_PORT and not request.task:
+        is_port_taken = request.port is None and port != CONTROL_PORT
+        if self._is_first and is_port_taken and not request.task:
             say(
                 f"port {CONTROL_PORT} is in use, so this job uses port {port}: include it in --join"
             )
@@ -211,22 +231,29 @@ class Launch:
         file = str(self._join_files.kept) if self._join_files else request.token_file
         options = ["--join", str(node.address)]
         if file is not None:
-            how, options = "with a copy of the token's file", ["--token-file", file, *options]
+            how = "with a copy of the token's file"
+            options = ["--token-file", file, *options]
         elif request.token is not None:
             how = f"with the same {job_token.VARIABLE}"
         else:
-            how, options[1] = "keep the token secret", f"{self._token.digits}@{node.address}"
-        options += ["--local", str(request.local)] * (request.local > 1)
-        options += request.ddp.options() if request.ddp else []
-        options += ["--ranks"] * request.ranks
-        options += ["--max-restarts", str(request.restarts_max)] * (request.restarts_max > 0)
+            how = "keep the token secret"
+            options = ["--join", f"{self._token.digits}@{node.address}"]
+        if request.local > 1:
+            options += ["--local", str(request.local)]
+        if request.ddp:
+            options += request.ddp.options()
+        if request.ranks:
+            options.append("--ranks")
+        if request.restarts_max > 0:
+            options += ["--max-restarts", str(request.restarts_max)]
         command = list(map(without_url_secrets, request.command))
-        how += "; fill in the *** of the URL" * (command != list(request.command))
+        if command != list(request.command):
+            how += "; fill in the *** of the URL"
         line = shlex.join(["weightmesh", "run", *options, *command])
         return f"on each other machine ({how}):\n\n    {line}\n"
 
     def _variables(self, node: Node, replicas: int) -> dict[str, str]:
-        """The environment variables by which a Mesh finds its daemon and its run."""
+        """The variables by which the script's weightmesh.Mesh finds its daemon and run."""
         return {
             "WEIGHTMESH_SOCKET": node.daemon.socket,
             "WEIGHTMESH_RUN_ID": self._run_id,
@@ -242,10 +269,12 @@ class Launch:
         common = {**os.environ, **self._variables(node, replicas)}
         if request.local > 1:
             # The folder through which the trainers avoid printing the same warning: see _once.py.
-            (said := self._folder / "said").mkdir()
+            said = self._folder / "said"
+            said.mkdir()
             common[_once.VARIABLE] = str(said)
+        # Whether several copies of the script share a folder, and each takes itself for rank 0.
         has_copies = self._task is not None or (request.local > 1 and not request.ranks)
-        is_speaker = not (self._task and self._task.number)  # only one Slurm task prints advice
+        is_speaker = not self._is_later_task
         if request.ddp:
             common["TORCHELASTIC_MAX_RESTARTS"] = str(request.restarts_max)
             if request.ddp.nproc_per_node not in ("", "1"):  # as torchrun does
@@ -261,6 +290,7 @@ class Launch:
         late_at = time.monotonic() + request.join_seconds
 
         def absent() -> str:
+            """Describes a Slurm task that has not joined in time. Empty if there is none."""
             is_late = time.monotonic() > late_at
             tasks = self._join_files.pending() if self._join_files and is_late else []
             return (
@@ -276,7 +306,7 @@ class Launch:
         Before the daemon exits, it tells the other machines how this launch has ended.
         """
         monitor, job = self._monitor, self._job
-        is_stopped = monitor.is_stopped if monitor else not failure
+        is_stopped = monitor.is_stopped if monitor else not failure  # by a signal
         has_finished = code == JOB_IS_OVER or (code == 0 and not is_stopped)
         if monitor is None and failure and not has_finished:
             job.update(failure=f"the launcher of {self._title} has failed ({failure})")
@@ -293,25 +323,33 @@ class Launch:
                 self._summary += self._describe_others(self._node)
             job.update(trainers=0, has_finished=has_finished, leaves=True)
             self._await_daemon(self._node, signals)
-        # Decide the following only now, because only the daemon's last state is sure to show a run
-        # that has just started.
+        # Only the daemon's last state is sure to show a run that has just started.
+        self._prepare_next_launch(code, has_finished, is_stopped)
+        self._conclude(code == 0 and not is_stopped, signals)
+
+    def _prepare_next_launch(self, code: int, has_finished: bool, is_stopped: bool) -> None:
+        """Writes or removes the files that tell the next launch here which job it belongs to."""
+        monitor, job = self._monitor, self._job
+        # A Slurm task returns to its job only after a failure in training.
         if self._join_files and (has_finished or is_stopped or not job.has_begun):
             self._join_files.kept.unlink(missing_ok=True)
-        is_lost = not has_finished if self._is_first else job.flag("opener_is_lost")
+        # If the first machine has missed the job's end, its restart must not begin a new job. But a
+        # job that an operator or a scheduler has stopped is meant to be resumed.
+        first_missed_end = not has_finished if self._is_first else job.flag("opener_is_lost")
         was_steered = job.flag("is_stopped") or (monitor is not None and monitor.was_steered)
         was_preempted = self._reporter is not None and self._reporter.was_preempted
         has_ended = job.flag("is_over") and not (was_steered or was_preempted)
-        if has_ended and is_lost and self._request.token_file and not self._join_files:
+        if has_ended and first_missed_end and self._request.token_file and not self._join_files:
             ended_job.note_end(self._request.token_file, self._token)
-        has_mistake = monitor is not None and (job.awaited_failure or (code and not is_stopped))
-        if self._draws_token and has_mistake and not job.has_begun:
+        # After a failure before the start, the other machines still wait with this token.
+        has_failed = monitor is not None and (job.awaited_failure or (code and not is_stopped))
+        if self._draws_token and has_failed and not job.has_begun:
             unused_token.keep(self._request, self._token)
         if self._is_first and monitor is not None:
             start_over.conclude(self._request, code)
-        self._conclude(code == 0 and not is_stopped, signals)
 
     def _summarize(self, node: Node) -> list[str]:
-        """The summary of the longest run. A job has several with several models, or with FSDP2."""
+        """The summary of the longest training run. A job has one for each model, or FSDP2 shard."""
         if self._client is None:
             return []
         client = self._client._replace(address=node.inner_address)
@@ -326,16 +364,17 @@ class Launch:
         with contextlib.suppress(RuntimeError, OSError):
             if self._client is not None and self._task is None:
                 topology = self._client._replace(address=node.inner_address).query("topology")
-                return describe_survivors(topology, bool(self._request.ddp and self._is_first))
+                had_rank_0 = bool(self._request.ddp and self._is_first)
+                return describe_survivors(topology, had_rank_0)
         return []
 
     def _conclude(self, has_succeeded: bool, signals: Signals) -> None:
         """Prints the final messages, and waits until the trainers' output is flushed."""
         if self._reporter is None or self._console is None or self._node is None:
             return
-        knows_all = self._node.daemon.poll() == 0  # otherwise its last state may be missing
+        has_final_state = self._node.daemon.poll() == 0  # otherwise its last state may be missing
         asks_for_help = not {"-h", "--help"}.isdisjoint(self._request.command)
-        should_have_trained = has_succeeded and knows_all and not asks_for_help
+        should_have_trained = has_succeeded and has_final_state and not asks_for_help
         self._reporter.conclude(self._job.has_trained, should_have_trained, bool(self._request.ddp))
         for line in self._summary:
             say(line)
@@ -344,7 +383,9 @@ class Launch:
                 break
 
     def _await_daemon(self, node: Node, signals: Signals) -> None:
-        """Waits until the daemon has drained, and kills it after a timeout or an ending signal."""
+        """Waits until the daemon has left the job and exited. A timeout or an ending signal kills
+        it.
+        """
         end = time.monotonic() + _DRAIN_SECONDS_MAX
         has_logged = False
         while node.daemon.poll() is None and time.monotonic() < end:

@@ -1,7 +1,8 @@
-"""Merges the output of several trainers into one stream, without mixing their lines.
+"""Merges the output of several processes into one stream, without mixing their lines.
 
-This is the pure logic, without a clock or I/O. relay.py feeds it and writes its results. A *source*
-is one trainer, and the *status* is the launcher's progress line below all other output.
+`weightmesh run` uses it for the copies of a training script that share its terminal. This is the
+pure logic, without a clock or I/O: relay.py feeds it and writes its results. A *source* is one of
+the processes, and the *status* is the launcher's progress line below all other output.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class Lines:
 
     def __init__(self, prefixes: Sequence[bytes]) -> None:
         self._prefixes = prefixes
-        self._held = [b""] * len(prefixes)
+        self._held = [b""] * len(prefixes)  # each source's unfinished line, not written yet
         self._open: int | None = None  # the source whose unfinished line was written last
         # Sources whose open line we ended; their next newline is dropped.
         self._cut: set[int] = set()
@@ -36,16 +37,17 @@ class Lines:
         return {source: text for source, text in enumerate(self._held) if text}
 
     def add(self, source: int, data: bytes) -> bytes:
-        """Takes new output of a source."""
+        """Takes new output of a source, and returns what of it can be written now."""
         if source in self._cut:
             self._cut.remove(source)
             data = data[1:] if data.startswith(b"\n") else data
-        if len(self._prefixes) == 1:
+        if len(self._prefixes) == 1:  # no other source could write into its lines
             return self._emit(source, data)
-        whole, end, rest = (self._held[source] + data).rpartition(b"\n")
-        done = self._emit(source, whole + end)
+        whole, newline, rest = (self._held[source] + data).rpartition(b"\n")
+        done = self._emit(source, whole + newline)
         if self._open == source or len(rest) > LINE_BYTES_MAX:
-            done, rest = done + self._emit(source, rest), b""
+            done += self._emit(source, rest)
+            rest = b""
         elif (redrawn := rest.rfind(b"\r", 0, -1)) > 0:
             rest = rest[redrawn:]  # only the last state of a progress bar matters
         self._held[source] = rest
@@ -63,10 +65,12 @@ class Lines:
         held, self._held[source] = self._held[source], b""
         done = self._emit(source, held)
         is_shared = len(self._prefixes) > 1
-        return done + self._end_open_line() if self._open == source and is_shared else done
+        if self._open == source and is_shared:
+            done += self._end_open_line()
+        return done
 
     def say(self, line: bytes) -> bytes:
-        """A whole line of the launcher."""
+        """Takes a whole line of the launcher's own. It gets no prefix."""
         return self._emit(_LAUNCHER, line)
 
     def show_status(self, status: bytes) -> bytes:
@@ -77,16 +81,20 @@ class Lines:
         return _ERASE + status
 
     def forget_status(self) -> None:
-        """Another program has taken the terminal, and the line is no longer ours to erase."""
+        """Call it when another program has taken the terminal, so that its line is not erased."""
         self._status = b""
 
     def _emit(self, source: int, data: bytes) -> bytes:
+        """Returns `data` with its prefixes. First it erases the status, and ends another's open
+        line.
+        """
         if not data:
             return b""
         before = self.show_status(b"")
         if self._open not in (None, source):
             before += self._end_open_line()
         if source != _LAUNCHER and (prefix := self._prefixes[source]):
+            # Repeat the prefix after each newline or carriage return that more text follows.
             data = re.sub(rb"\n(?!\Z)|\r(?![\r\n]|\Z)", lambda end: end[0] + prefix, data)
             if self._open is None and not data.startswith(b"\r" + prefix):
                 data = prefix + data
@@ -94,6 +102,7 @@ class Lines:
         return before + data
 
     def _end_open_line(self) -> bytes:
+        """Breaks off the open line, and returns the newline that does so."""
         assert self._open is not None
         self._cut.add(self._open)
         self._open = None

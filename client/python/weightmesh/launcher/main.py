@@ -1,4 +1,12 @@
-"""The entry of the command `weightmesh`."""
+"""The entry point of the command `weightmesh`, which hands each subcommand to its module.
+
+- `run` starts a daemon and the user's training script on this machine (launch.py).
+- `token` makes the secret that the machines of one training job share.
+- `check` tests the machine and the network, and `status` shows the running jobs.
+- The others, such as `stop`, send a command to a running job (steering.py).
+
+Errors are printed as one message without a traceback, and become exit codes.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +29,7 @@ from .trainers import resolve_command
 
 
 def _write_token(path: str | None) -> None:
+    """Prints a new token, or writes it to a new file that only the user can read."""
     if path is None:
         print(Token.draw().digits)
         return
@@ -33,28 +42,35 @@ def _write_token(path: str | None) -> None:
 
 
 def _start_again_without(token: Token) -> None:
-    """Moves the token into the environment, because all users can read a command line."""
+    """Restarts this process with the token in its environment instead of its command line.
+
+    All users of a machine can read a command line. The token is in a word [--join=]TOKEN@HOST:PORT.
+    """
     words = Path("/proc/self/cmdline").read_bytes().split(b"\0")[:-1]
-    heads = [word.rpartition(b"@")[0].lower() for word in words]
-    k = next(k for k, head in enumerate(heads) if token.digits.encode() in head)
-    option = b"--join=" if words[k].startswith(b"--join=") else b""
-    words[k] = option + words[k].rpartition(b"@")[2]
+    before_at = [word.rpartition(b"@")[0].lower() for word in words]
+    index = next(k for k, head in enumerate(before_at) if token.digits.encode() in head)
+    option = b"--join=" if words[index].startswith(b"--join=") else b""
+    words[index] = option + words[index].rpartition(b"@")[2]
     words[0] = os.fsencode(sys.executable)
     os.execve(words[0], words, {**os.environ, job_token.VARIABLE: token.digits})
 
 
 def _run(request: command_line.Request) -> int:
+    """Does `weightmesh run`, and returns its exit code."""
     if request.ddp is not None and request.socket is not None:
+        # A daemon is already running. So this process becomes the agent that starts the ranks.
         agent = request.ddp.agent(resolve_command(request.command))
-        own = {
+        variables = {
             "WEIGHTMESH_SOCKET": request.socket,
             "WEIGHTMESH_REPLICAS_MIN": str(request.replicas),
         }
-        os.execve(agent[0], agent, {**slurm.hide_tasks(os.environ), **own})
+        os.execve(agent[0], agent, {**slurm.hide_tasks(os.environ), **variables})
     if request.token is not None and request.shows_token:
         _start_again_without(request.token)
     os.environ.pop(job_token.VARIABLE, None)  # no child needs it
-    if request.slurm is None:  # a Slurm task checks later, so that the others get its failure
+    # Fail early if the command does not exist. A Slurm task checks that later, so that the other
+    # tasks learn of its failure.
+    if request.slurm is None:
         resolve_command(request.command)
     programs = Programs.find()
     folder = PrivateFolder()
@@ -68,6 +84,7 @@ def _check(request: command_line.Request) -> int:
 
 
 def _act() -> int:
+    """Runs the subcommand on the command line, and returns its exit code."""
     options = command_line.parse(sys.argv[1:], VERSION)
     if options.action == "token":
         _write_token(options.file)
@@ -75,7 +92,8 @@ def _act() -> int:
     if options.action in ("check", "doctor"):
         return _check(command_line.make_check_request(options, os.environ))
     if options.action == "status":
-        (watch_status if options.watch else show_status)(Programs.find().ctl)
+        show = watch_status if options.watch else show_status
+        show(Programs.find().ctl)
         return 0
     if options.action != "run":
         return steering.steer(Programs.find().ctl, options)

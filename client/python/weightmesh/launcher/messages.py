@@ -1,4 +1,8 @@
-"""The launcher's messages and errors. They go to stderr, as stdout belongs to the trainers."""
+"""The messages, errors and exit codes of the `weightmesh` command.
+
+Messages go to stderr, because stdout belongs to the user's training script. Each begins with the
+name of its speaker, so that the user can tell it from the script's own output.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from typing import Callable
 # the command. Programs rarely use this number.
 JOB_IS_OVER = 80
 
+# Where say() writes: stderr, until redirect() is called.
 _write: Callable[[bytes], object] = functools.partial(os.write, 2)
 
 
@@ -24,7 +29,7 @@ class Stop(RuntimeError):
 
 
 def redirect(write: Callable[[bytes], object]) -> None:
-    """Sends all further messages through `write`, which merges them with the trainers' output."""
+    """Sends all further messages through `write`, which merges them with the script's output."""
     global _write
     _write = write
 

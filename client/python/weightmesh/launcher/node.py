@@ -1,7 +1,9 @@
-"""Supervises the daemon of one launch.
+"""Supervises the daemon (weightmeshd) that one `weightmesh run` starts on its machine.
 
-It chooses the daemon's options, restarts it when it dies or the machine's address changes, and
-copies the warnings from its log to the user's terminal.
+The daemon exchanges weights between this machine's *trainers*, which run the user's script, and the
+other machines of the job. Training can go on without it for a while, so its death is not fatal.
+This module chooses the daemon's options, restarts it when it dies or the machine's address changes,
+and copies the warnings from its log to the user's terminal.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ _RESTART_PAUSE_SECONDS_MAX = 30.0  # the limit of the backoff; a longer life res
 # addresses of its peers.
 _MOVE_SECONDS = 2
 _LOG_BYTES_AT_ONCE = 1 << 20  # limits one poll, so that a flood cannot stall the launcher
-# Any of these daemon options may need UCX, so the launcher then leaves UCX on.
+# UCX is the daemon's transport for RDMA and GPUs. Any of these daemon options may need it, so the
+# launcher then leaves it on.
 _OPTIONS_FOR_UCX = {
     "--config",
     "--data-ports",
@@ -43,14 +46,15 @@ _OPTIONS_FOR_UCX = {
 
 
 class Node:
-    """Starts the daemon on the first of `ports` that works.
+    """Starts the daemon on the first of `ports` that works. Raises RuntimeError if none does.
 
-    Raises RuntimeError if none does.
+    `options` are further daemon options, and `job` is the channel to the daemon. `address` is where
+    other machines reach it, and `inner_address` where this machine does.
 
-    `options` are further daemon options. watch() moves between two states, and keeps the port:
+    watch() moves between two states, and keeps the port:
 
-    started  `_restart_at` is None. The daemon runs, or its death has not been noticed yet.
-    backoff  The daemon is dead until `_restart_at`. Each early death doubles the pause.
+    - Started: `_restart_at` is None. The daemon runs, or its death has not been noticed yet.
+    - Backoff: the daemon is dead until `_restart_at`. Each early death doubles the pause.
     """
 
     def __init__(
@@ -65,12 +69,12 @@ class Node:
     ) -> None:
         self._job = job
         self._request = request
-        self._pause_seconds = 0.0
+        self._pause_seconds = 0.0  # the backoff after the next death
         self._restart_at: float | None = None
-        self._logged_at: dict[str, float] = {}
+        self._logged_at: dict[str, float] = {}  # when each kind of show-once warning was printed
         self._repeats = RepeatFilter()
         self._own_host = OwnHost(hosts.advertised, may_change_interface=request.address is None)
-        self._unmoved_at = time.monotonic()
+        self._unmoved_at = time.monotonic()  # when no new address was last in sight
         self.page: str | None = None  # the URL of the status page, once the log has shown it
         given = {each.partition("=")[0] for each in request.daemon_options}
         if not given & _OPTIONS_FOR_UCX and not Path("/dev/infiniband").exists():
@@ -78,10 +82,12 @@ class Node:
         self._make_daemon = functools.partial(Daemon, program, folder, log_path=request.log_file)
         failure = RuntimeError("no port is free")
         for attempt, port in enumerate(itertools.islice(ports, _STARTS_MAX)):
+            # The status page is the other port that may have been in use, so a retry takes any.
             page = try_port(LOOPBACK, PAGE_PORT) if attempt == 0 else 0
             http = [] if "--http" in given else [f"--http={LOOPBACK}:{page}"]
-            self._options = *http, *options, *request.daemon_options
+            self._options = (*http, *options, *request.daemon_options)
             self._configure(hosts, port)
+            # The offset up to which the log has been read. Skip what earlier launches have written.
             self._log_read = self.daemon.log.stat().st_size if self.daemon.log.exists() else 0
             try:
                 self._start()
@@ -96,21 +102,23 @@ class Node:
         """Prepares a daemon for these addresses, without starting it."""
         given = self._request.address
         self._hosts = hosts
-        self.address = Address(hosts.advertised, (given and given.port) or port)
+        public_port = given.port if given and given.port else port  # a NAT may map the port
+        self.address = Address(hosts.advertised, public_port)
         self.inner_address = Address(hosts.inner, port)
         options = "--launched", f"--advertise={self.address}", *self._options
         self.daemon = self._make_daemon(*options, listen=str(Address(hosts.listen, port)))
 
     def _follow_address(self) -> None:
         """Restarts the daemon if our address has changed. It keeps its identity, and reconnects."""
-        host, (listen, advertised) = self._own_host.find(), self._hosts
+        host = self._own_host.find()
+        listen, advertised = self._hosts
         if host is None or host == advertised:
             self._unmoved_at = time.monotonic()
         elif time.monotonic() > self._unmoved_at + _MOVE_SECONDS:
             self.daemon.kill()
-            self._configure(
-                Hosts(host if listen == advertised else listen, host), self.inner_address.port
-            )
+            if listen == advertised:  # otherwise it is a wildcard, which still works
+                listen = host
+            self._configure(Hosts(listen, host), self.inner_address.port)
             say(f"this machine has another address now; its daemon moves to {self.address}")
             self._restart()
 
@@ -133,8 +141,9 @@ class Node:
             self._restart()
 
     def _restart(self) -> None:
+        """Starts the daemon again. If that fails, the next watch() sees one more death."""
         self._restart_at = None
-        self._job.update(may_return=self._request.is_open)
+        self._job.update(may_return=self._request.is_open)  # the job may be running without us
         try:
             self._start()
         except RuntimeError as error:
@@ -155,6 +164,7 @@ class Node:
                 self.page = found[1]
             if " attach refused: " in line:  # usual before a join; the trainer logs real refusals
                 continue
+            # A log line is "TIME LEVEL TEXT", and a fatal error is "weightmeshd: TEXT".
             if found := re.fullmatch(r"\S+ ((?:warning|error) .*)|weightmeshd: (.*)", line):
                 self._show(found[1] or found[2])
         self.show_repeats(time.monotonic())
@@ -180,6 +190,7 @@ class Node:
                     "start the first machine with --token-file"
                 )
         elif self._request.local == 1 or "replica " not in warning:
+            # An ordinary warning. Its repeats are counted, and summarized later.
             if self._repeats.is_first(warning, time.monotonic()):
                 say(warning, speaker="weightmeshd")
             return
@@ -188,10 +199,12 @@ class Node:
         self._logged_at = {
             kind: at for kind, at in self._logged_at.items() if now < at + _once.SECONDS
         }
-        if self._logged_at.setdefault(_once.kind_of(warning), now) == now:
+        first_seen_at = self._logged_at.setdefault(_once.kind_of(warning), now)
+        if first_seen_at == now:
             say(warning, speaker="weightmeshd")
 
     def _start(self) -> None:
+        """Starts the daemon, and waits until it serves. It dies with us, but not of a Ctrl-C."""
         self._started_at = time.monotonic()
         with self._job.open() as link:
             self.daemon.start(

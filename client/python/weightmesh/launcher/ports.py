@@ -1,4 +1,14 @@
-"""Chooses the address and port on which a launch's daemon listens, and what it advertises."""
+"""Chooses the address and port on which the daemon of `weightmesh run` listens and is advertised.
+
+The machines of a training job connect to each other's daemons. The advertised address is:
+
+1. The one in --address, if given.
+2. Loopback, if no other machine takes part.
+3. Otherwise the local address of the connection to a machine of the job; or under Slurm that of the
+   host name; or that of the default route.
+
+The port should be the same after a restart, so that the other machines find the daemon again.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +29,13 @@ _PREDECESSOR_SECONDS = 10
 _PAUSE_SECONDS = 0.2  # between two tries of the port
 # The ports to use if the default one is taken. They lie below Linux's ephemeral ports.
 _SPARE_PORTS = range(20000, 30000)
+# The networks that the internet cannot reach: RFC 1918, carrier-grade NAT, and unique local IPv6.
 _PRIVATE = "10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"
 
 
 class Hosts(NamedTuple):
+    """The two addresses of a daemon, without its port."""
+
     listen: str  # the address to bind, which may be a wildcard
     advertised: str  # to other machines
 
@@ -33,10 +46,10 @@ class Hosts(NamedTuple):
 
 
 def choose_hosts(request: Request, routed: str | None) -> Hosts:
-    """`routed` is the local address of the connection to a member, if this machine joins."""
+    """Applies the rules above. `routed` is the local address of a connection to the job, if any."""
     if request.address is not None:
         host = addresses.address_of_interface(request.address.host) or request.address.host
-        if try_port(host, 0):
+        if try_port(host, 0):  # it is this machine's own address, not that of a NAT
             return Hosts(host, host)
     elif not request.is_open:
         host = LOOPBACK
@@ -67,7 +80,7 @@ def describe_reach(request: Request, hosts: Hosts) -> str:
 
 def fixed_port(request: Request) -> int:
     """The port that the user's options require, or 0 if any port will do."""
-    is_mapped = request.address is not None and request.address.port != 0
+    is_mapped = request.address is not None and request.address.port != 0  # a NAT forwards to us
     return request.port or (CONTROL_PORT if is_mapped else 0)
 
 
@@ -78,7 +91,8 @@ def ports_to_try(request: Request, hosts: Hosts, token: Token, former: int) -> I
     the default one, and then one that is derived from the token.
     """
     wanted = []
-    if request.port != 0 and (request.address or not addresses.is_loopback(hosts.listen)):
+    is_reachable = request.address or not addresses.is_loopback(hosts.listen)
+    if request.port != 0 and is_reachable:  # --port 0 asks for any port
         spare = _SPARE_PORTS[int(token.run_id()[-8:], 16) % len(_SPARE_PORTS)]
         wanted = [port for port in (former, CONTROL_PORT, spare) if port]
     while True:
@@ -87,11 +101,12 @@ def ports_to_try(request: Request, hosts: Hosts, token: Token, former: int) -> I
 
 
 def await_predecessor(request: Request, hosts: Hosts, handshakes: Handshakes) -> None:
-    """Waits while an earlier launch of the same job, which is ending, holds the port."""
+    """Waits while an earlier `weightmesh run` of the same job, which is ending, holds the port."""
     port = fixed_port(request) or (CONTROL_PORT if request.port is None else 0)
     if not port or try_port(hosts.listen, port):
         return
     contact = handshakes.contact(Address(hosts.inner, port))
+    # A final refusal shows that the port's holder is not of this job, so waiting would not help.
     end = time.monotonic() + (0 if contact.is_final else _PREDECESSOR_SECONDS)
     while not try_port(hosts.listen, port) and time.monotonic() < end:
         time.sleep(_PAUSE_SECONDS)

@@ -1,4 +1,9 @@
-"""Finds the programs weightmeshd and weightmeshctl, which are not part of this package."""
+"""Finds the two native programs that the `weightmesh` command runs.
+
+weightmeshd is the daemon that exchanges weights with other machines, and weightmeshctl is its
+command-line client. Neither is part of this package. They come from the separate wheel
+weightmesh_daemon, from a build of the source, or from a system package.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +17,8 @@ VARIABLE = "WEIGHTMESH_PROGRAMS"
 
 
 class Programs(NamedTuple):
-    daemon: Path
-    ctl: Path
+    daemon: Path  # weightmeshd
+    ctl: Path  # weightmeshctl
 
     @classmethod
     def find(cls) -> Programs:

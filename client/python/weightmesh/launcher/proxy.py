@@ -1,4 +1,8 @@
-"""Opens a tunnel through the HTTP proxy in `https_proxy`, for the probes of handshakes.py.
+"""Opens a CONNECT tunnel through the HTTP proxy in `https_proxy`.
+
+When `weightmesh run --join` cannot reach another machine, handshakes.py makes a test connection to
+find out why. Behind a proxy that test must take the same way as the daemon, and a refusal by the
+proxy must be explained to the user.
 
 The daemon makes its own connections. daemon/control/channel/proxy.cc accepts the same forms of
 `https_proxy` and `no_proxy`, so change both together.
@@ -42,10 +46,11 @@ def variable(name: str = "https_proxy") -> str:
 def _is_excepted(target: Address, entry: str) -> bool:
     """Whether this entry of `no_proxy`, a domain or an IP network, matches `target`."""
     if entry.count(":") == 1 or "]" in entry:
+        # The entry may end in a port. If that is the target's, only the host is left to compare.
         entry = re.sub(f":{target.port}$", "", entry).strip("[]")
     try:
         address = ipaddress.ip_address(target.host)
-    except ValueError:
+    except ValueError:  # the target is a name: it must be the entry's domain, or lie within it
         return f".{target.host.lower()}".endswith(f".{entry.lstrip('*.')}")
     try:
         return address in ipaddress.ip_network(entry, strict=False)
@@ -61,14 +66,14 @@ def serves(target: Address) -> bool:
 
 
 def _find() -> tuple[Address, bytes]:
-    """The proxy's address, and its credentials or none."""
+    """The proxy's address, and USER:PASSWORD or b"". Raises ProxyError for a malformed URL."""
     url = re.sub("(?i)^http://", "", variable())
     user, _, place = url.rpartition("@")
     credentials = unquote_to_bytes(os.fsencode(user))
     if credentials and b":" not in credentials:
         credentials += b":"
     with contextlib.suppress(ValueError):
-        if "://" not in url:
+        if "://" not in url:  # no other scheme, such as socks5://, is supported
             return parse_address(place.partition("/")[0], 80), credentials
     raise ProxyError(
         "https_proxy is not used: it must have the form http://[USER:PASSWORD@]HOST:PORT"
@@ -91,13 +96,15 @@ def connect(target: Address, seconds: float) -> Iterator[socket.socket]:
         head = b""
         with contextlib.suppress(OSError):
             connection.sendall(f"{request}\r\n".encode())
+            # Read single bytes, so that none of the tunnel's data is taken with the headers.
             while not head.endswith((b"\n\r\n", b"\n\n")) and len(head) < _HEAD_BYTES_MAX:
                 if not (byte := connection.recv(1)):
                     break
                 head += byte
         if not (found := re.match(rb"HTTP/\S+ (\d{3})", head)):
             raise ProxyError(f"the proxy {proxy} gives no answer for it in HTTP")
-        if (status := int(found[1])) // 100 != 2:
+        status = int(found[1])
+        if not 200 <= status < 300:
             fix = _FIXES.get(status, "does not reach it either")
             raise ProxyError(f"the proxy {proxy} (status {status}) {fix}")
         yield connection

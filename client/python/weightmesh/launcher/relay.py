@@ -1,7 +1,8 @@
-"""Copies the trainers' output to the launcher's stdout or stderr, on a thread of its own.
+"""Copies the training scripts' output to the launcher's stdout or stderr, on a thread of its own.
 
-Each trainer, a *source*, writes to a pipe or a pseudo-terminal. This module does the I/O, and
-lines.py decides how the output is merged.
+`weightmesh run` may start several processes, the *sources*, whose lines must not cut into each
+other or into its progress line. So each source writes to a pipe or a pseudo-terminal of its own,
+and a Relay reads them all. This module does the I/O, and lines.py decides how the output is merged.
 """
 
 from __future__ import annotations
@@ -49,15 +50,16 @@ class Relay:
         self._indent = max(map(len, prefixes))
         self._lock = threading.Lock()  # guards all that follows, and the writes to `target`
         self._readers: dict[int, int] = {}  # the source of each descriptor
-        self._held_since: dict[int, float] = {}
-        self._is_broken = False
+        self._held_since: dict[int, float] = {}  # when each source's unfinished line was first seen
+        self._is_broken = False  # writing to `target` has failed for good
         self._is_ending = False
+        # A byte written to `_waker` ends the thread's poll, which includes `_woken`.
         self._woken, self._waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def open(self, source: int) -> int:
-        """Returns a descriptor for a new process. The caller closes it."""
+        """The descriptor to which a new process of `source` writes. The caller closes it."""
         reader, writer = self._open_terminal() or os.pipe()
         os.set_blocking(reader, False)
         with self._lock:
@@ -85,8 +87,10 @@ class Relay:
             self._lock.release()
 
     def copy_window_size(self) -> None:
-        for reader in tuple(self._readers) if self._is_terminal else ():
-            self._copy_window_size(reader)
+        """Passes the real terminal's size on to all pseudo-terminals."""
+        if self._is_terminal:
+            for reader in tuple(self._readers):
+                self._copy_window_size(reader)
 
     def finish(self, seconds: float) -> bool:
         """Flushes all output. Returns False if a slow reader makes that take over `seconds`."""
@@ -100,7 +104,7 @@ class Relay:
             os.write(self._waker, b"x")
 
     def _open_terminal(self) -> tuple[int, int] | None:
-        """None for other targets, and in a container without pseudo-terminals."""
+        """Opens a pseudo-terminal. None if the target is no terminal, or a container forbids it."""
         if not self._is_terminal:
             return None
         try:
@@ -117,10 +121,14 @@ class Relay:
         with contextlib.suppress(OSError):
             size = fcntl.ioctl(self._target, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE.size))
             rows, columns, *pixels = _WINDOW_SIZE.unpack(size)
-            columns -= self._indent * (columns > self._indent)  # a progress bar fills its line
+            if (
+                columns > self._indent
+            ):  # a progress bar fills its line, so leave room for the prefix
+                columns -= self._indent
             fcntl.ioctl(reader, termios.TIOCSWINSZ, _WINDOW_SIZE.pack(rows, columns, *pixels))
 
     def _run(self) -> None:
+        """The thread: copies output as it arrives, and flushes everything after finish()."""
         seconds: float | None = None
         while not self._is_ending:
             ready = _await(select.POLLIN, (self._woken, *self._readers), seconds)
@@ -158,7 +166,7 @@ class Relay:
         if b"\n" in data:
             self._held_since.pop(source, None)
         self._write(self._lines.add(source, data))
-        # The trainer learns of a closed stream as it would without the relay.
+        # If the target is broken, close our end, so the source gets an error as without the relay.
         if not data or self._is_broken:
             self._close(reader)
         return reader in self._readers
@@ -176,6 +184,7 @@ class Relay:
                 self._write(self._lines.release(source))
 
     def _write(self, data: bytes) -> None:
+        """Writes all of `data` to the target. After an error the rest of it is dropped."""
         while data and not self._is_broken:
             try:
                 data = data[os.write(self._target, data) :]

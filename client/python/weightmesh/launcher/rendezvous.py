@@ -1,7 +1,12 @@
-"""Waits until a machine with --join has found its job, and explains why if it cannot.
+"""Waits until `weightmesh run --join` has found its training job, and explains why if it cannot.
 
-The daemon does the joining. Meanwhile this module probes the given members with TLS handshakes
-(handshakes.py), so that a wrong token fails at once and a timeout comes with its cause.
+*Members* are the machines named in --join, and the *token* is the job's shared secret. The local
+daemon does the joining, but cannot tell why it gets no answer. So meanwhile this module probes the
+members with TLS handshakes (handshakes.py). The wait ends in one of three ways:
+
+- The daemon has met the job, and the job's size is known.
+- All members refuse us for good, as with a wrong token. That fails within a few seconds.
+- The time limit passes. The error then has the cause that the last probes have shown.
 """
 
 from __future__ import annotations
@@ -32,8 +37,8 @@ class Rendezvous:
         self._handshakes = handshakes
         self._seconds = seconds
         self._began = time.monotonic()
-        self._contacts: dict[Address, HandshakeResult] = {}
-        self._logged: set[Address] = set()
+        self._contacts: dict[Address, HandshakeResult] = {}  # the last probe of each member
+        self._logged: set[Address] = set()  # the members whose problem has been printed
         self._try_members()
 
     @property
@@ -44,22 +49,22 @@ class Rendezvous:
 
     @property
     def replicas(self) -> int:
-        """The job's initial number of replicas; 0 if no member has said it."""
+        """The number of model copies with which the job begins; 0 if no member has said it."""
         return max(contact.replicas for contact in self._contacts.values())
 
     @property
     def start_over(self) -> str:
-        """The job's JOB_START_OVER_VARIABLE; empty if it has none, or no member has answered."""
+        """The job's --start-over id; empty if there is none or nobody has answered."""
         return max(contact.start_over for contact in self._contacts.values())
 
     def await_job(self, node: Node, job: JobLink, join_files: JoinFiles | None) -> None:
-        """Returns once the daemon has found the job, even one that is over.
+        """Returns once the daemon in `node` has found the job, even one that is over.
 
-        Otherwise raises Stop.
+        Otherwise raises Stop. Under Slurm, `join_files` shows whether task 0 has given up.
         """
         began = tried_at = time.monotonic()
         pause = self._pause_after(_HANDSHAKE_PAUSE_SECONDS)
-        awaits_next = False
+        awaits_next = False  # the members are still in a job that this machine has finished
         while not (job.flag("has_met") and (job.replicas or self.replicas)):
             time.sleep(_PAUSE_SECONDS)
             node.watch()
@@ -73,6 +78,7 @@ class Rendezvous:
             )
             if is_refused and now > began + min(_CALLED_SECONDS, self._seconds):
                 raise Stop(self._problems())
+            # The daemon gets at least a second, even if its start has used up the time.
             if now > max(self._began + self._seconds, began + 1):
                 self._try_members()
                 raise self._give_up(awaits_next)
@@ -86,8 +92,8 @@ class Rendezvous:
 
     def _pause_after(self, last_pause: float) -> float:
         """The next pause. All machines may probe one member, so back off if it is slow."""
-        is_clear = all(each.is_closed or each.is_final for each in self._contacts.values())
-        return _HANDSHAKE_PAUSE_SECONDS if is_clear else _PAUSE_GROWTH * last_pause
+        refuse_at_once = all(each.is_closed or each.is_final for each in self._contacts.values())
+        return _HANDSHAKE_PAUSE_SECONDS if refuse_at_once else _PAUSE_GROWTH * last_pause
 
     def _try_members(self) -> None:
         """Probes the members in turn until one accepts us. Prints each one's first problem."""
@@ -103,6 +109,7 @@ class Rendezvous:
         return ". ".join(each.problem for each in self._contacts.values() if each.problem)
 
     def _give_up(self, awaits_next: bool) -> Stop:
+        """The error at the time limit. JOB_IS_OVER tells a supervisor not to restart us."""
         contacts = self._contacts.values()
         if awaits_next:
             return Stop(f"the job has ended, and no other began in {self._seconds} s", JOB_IS_OVER)

@@ -1,7 +1,12 @@
 """Prints when training begins, how far it has come, and which checkpoints it has saved.
 
-Python trainers publish those events as small files (_trainer_events.py), which this module polls.
-Of a trainer in C or C++ it knows only the daemon's flag that it has joined a run.
+`weightmesh run` does not parse the output of its *trainers*, the processes that run the user's
+script. Instead the weightmesh package inside a Python trainer publishes each event as a small JSON
+file (_trainer_events.py), which this module polls. The event MESH says that a trainer has created a
+weightmesh.Mesh, and so will publish the others.
+
+Of a trainer in C or C++ only the daemon's flag `has_trained` is known: it has been in a training
+run.
 """
 
 from __future__ import annotations
@@ -46,7 +51,8 @@ def describe_progress(step: int, total: int, replicas: int, steps_per_second: fl
         parts.append(f"{steps_per_second:{digits}} steps/s")
     if steps_per_second > 0 and has_end:
         minutes, seconds = divmod(math.ceil((total - step) / steps_per_second), 60)
-        parts.append(f"{minutes // 60}:{minutes % 60:02}:{seconds:02} left")
+        hours, minutes = divmod(minutes, 60)
+        parts.append(f"{hours}:{minutes:02}:{seconds:02} left")
     return ", ".join([*parts, count(replicas, "replica") if replicas else "alone"])
 
 
@@ -57,15 +63,16 @@ class Reporter:
         self.folder = folder
         self._console = console
         self._has_reported_start = False
-        self._reported_save: object = None
+        self._reported_save: object = None  # the last SAVE event that was printed
         self._reported_save_at = -math.inf
+        # The latest PROGRESS events, each [step, total steps, replicas, time.monotonic()].
         self._reports: collections.deque[Any] = collections.deque(maxlen=_REPORTS_MAX)
         folder.mkdir()
         if console.shows_progress:
-            (folder / _trainer_events.PROGRESS).touch()
+            (folder / _trainer_events.PROGRESS).touch()  # trainers report only if this file exists
 
     def follow(self, has_trained: bool) -> None:
-        """Call it a few times a second. `has_trained` is the daemon's flag of that name."""
+        """Prints the new events, and redraws the progress line. Call it a few times a second."""
         save = self._read(_trainer_events.SAVE)  # first, so that the start before it is not missed
         self._report_start(has_trained)
         if time.monotonic() > self._reported_save_at + _SAVE_LINE_SECONDS:
@@ -90,23 +97,26 @@ class Reporter:
 
     @property
     def was_preempted(self) -> bool:
+        """Whether a signal to one machine has ended a --ddp script on all machines."""
         return bool(self._read(_trainer_events.PREEMPTED))
 
     def entered_at(self, trainer: str) -> float:
-        """When the trainer with this WEIGHTMESH_LOCAL_REPLICA last entered a run, in
-        CLOCK_BOOTTIME.
+        """When the trainer with this WEIGHTMESH_LOCAL_REPLICA last entered a run.
 
-        Returns -inf if it never has, and inf if the trainers publish no events.
+        The clock is CLOCK_BOOTTIME. Returns -inf if it never has, and inf if the trainers publish
+        no events.
         """
         if not self._read(_trainer_events.MESH):
             return math.inf
         return float(self._read(_trainer_events.ENTERED + trainer) or -math.inf)
 
     def _read(self, name: str) -> Any:
+        """The value of the event `name`, or None if it has not been published."""
         with contextlib.suppress(OSError):
             return read_json(self.folder / name)
 
     def _report_start(self, has_trained: bool) -> None:
+        """Prints once that training has begun: on the START event, or else on the daemon's flag."""
         if self._has_reported_start:
             return
         step = self._read(_trainer_events.START)
@@ -125,18 +135,20 @@ class Reporter:
             say(f"saved the model of step {step} to {path}")
 
     def _describe_progress(self) -> str:
+        """The progress line, with the mean speed over the latest reports. Empty at first."""
         report, reports = self._read(_trainer_events.PROGRESS), self._reports
         if report is None:
             return ""
         if not reports or report != reports[-1]:
             reports.append(report)
-        step, total, replicas, now = report
-        if step < reports[0][0]:  # the script has begun another training
+        step, total, replicas, reported_at = report
+        oldest_step = reports[0][0]
+        if step < oldest_step:  # the script has begun another training
             reports.clear()
             reports.append(report)
         first_step, _, _, began = reports[0]
-        speed = (step - first_step) / (now - began) if now > began else 0
-        # The script may evaluate, or wait for others.
-        if speed and time.monotonic() > now + max(_STALE_SECONDS, 2 / speed):
+        speed = (step - first_step) / (reported_at - began) if reported_at > began else 0
+        # Hide the speed if two steps are overdue. The script may evaluate, or wait for others.
+        if speed and time.monotonic() > reported_at + max(_STALE_SECONDS, 2 / speed):
             speed = 0
         return f"weightmesh: {describe_progress(step, total, replicas, speed)}"

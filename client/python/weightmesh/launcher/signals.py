@@ -1,7 +1,10 @@
-"""Receives signals in the launcher's inner process (see guard.py).
+"""Receives signals in the inner process of `weightmesh run`.
+
+The launcher has two processes (guard.py). The *outer* one is what the user has started. The *inner*
+one does the work, and passes signals on to the *trainers*, which run the user's script.
 
 The user signals the outer process, which forwards each signal as one byte on a pipe. Only those
-signals count. A signal that reaches the inner process directly shows that its sender, such as
+signals count. A signal that also reaches the inner process directly shows that its sender, such as
 Slurm, has signalled all processes of the job. The launcher must then not send it to the trainers
 again.
 """
@@ -20,7 +23,7 @@ from .children import ancestors, has_terminal, is_stopped
 
 ENDING = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT  # these end the launch
 WARNING = signal.SIGUSR1, signal.SIGUSR2  # a scheduler's advance warnings
-_OTHERS = *WARNING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH
+_OTHERS = *WARNING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH  # these are forwarded, too
 # A signal to all processes of a job reaches all within this time.
 _SPREAD_SECONDS = 0.3
 _BYTES_MAX = 4096  # per read of a pipe, which has one byte for each signal
@@ -42,6 +45,8 @@ class Signals:
     def __init__(self, pipe: int) -> None:
         self.is_orphaned = False  # the outer process has been killed
         self._pipe = pipe
+        # Python writes a byte to this pipe for each handled signal, so that wait() wakes at
+        # SIGCHLD.
         self._wakeups, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         for number in (*forwarded_signals(), signal.SIGCHLD, signal.SIGIO):
@@ -50,21 +55,23 @@ class Signals:
         self._blocked = [each for each in forwarded_signals() if each in ENDING + WARNING]
         self._reached_at: dict[int, float] = {}  # when each last came directly from a scheduler
         signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
+        # New data in the pipe raises SIGIO, which interrupting() uses.
         fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
 
     def wait(self, seconds: float) -> list[int]:
         """Waits up to `seconds` for a signal or a child's exit, and returns the new signals."""
         poll = select.poll()
-        for each in [self._wakeups] if self.is_orphaned else [self._wakeups, self._pipe]:
-            poll.register(each, select.POLLIN)
+        poll.register(self._wakeups, select.POLLIN)
+        if not self.is_orphaned:  # a closed pipe would always be ready
+            poll.register(self._pipe, select.POLLIN)
         poll.poll(1000 * seconds)
         with contextlib.suppress(BlockingIOError):
             os.read(self._wakeups, _BYTES_MAX)
-        while self._take_direct(0):
+        while self._take_direct(0):  # note all signals that have come directly
             pass
         numbers = self._take()
-        if numbers[-1:] == [signal.SIGTSTP]:
+        if numbers and numbers[-1] == signal.SIGTSTP:
             self._await_outer_stop()
         return numbers
 
@@ -79,10 +86,14 @@ class Signals:
             pass
 
     def has_reached_all(self, number: int) -> bool:
-        """Whether the sender of this new signal, such as Slurm, has sent it to the trainers."""
+        """Whether the sender of this new signal, such as Slurm, has also sent it to the trainers.
+
+        That is so if it reaches this process directly, shortly before or after the forwarded copy.
+        """
         now = time.monotonic()
-        end = now + _SPREAD_SECONDS * (number in self._blocked)
-        while self._reached_at.get(number, -1) < now - 2 * _SPREAD_SECONDS:
+        end = now + _SPREAD_SECONDS if number in self._blocked else now
+        earliest = now - 2 * _SPREAD_SECONDS  # an older direct signal was another one
+        while self._reached_at.get(number, -1) < earliest:
             if not self._take_direct(max(0, end - time.monotonic())):
                 return False
         del self._reached_at[number]
@@ -125,5 +136,5 @@ class Signals:
             numbers = list(os.read(self._pipe, _BYTES_MAX))
         except BlockingIOError:
             return []
-        self.is_orphaned = not numbers
+        self.is_orphaned = not numbers  # the end of the pipe
         return numbers or [signal.SIGTERM]

@@ -1,7 +1,10 @@
-"""Reads Slurm's environment: whether this launch is a task of srun, and its share of the node.
+"""Reads Slurm's environment: whether this process is a task of srun, and its share of the node.
 
-Each task of an `srun weightmesh run` is one launch. The variables alone can mislead, because a
-batch script or an interactive shell inherits them without being such a task.
+Under `srun weightmesh run train.py`, Slurm starts one `weightmesh run`, a *launch*, for each task.
+The launches then find each other without --join, and divide each node's cores and GPUs.
+
+The variables alone can mislead, because a batch script or an interactive shell inherits them
+without being such a task.
 """
 
 from __future__ import annotations
@@ -16,10 +19,12 @@ from urllib.parse import quote
 
 from .children import ancestors
 
+# Together these identify one srun, even on several clusters and after a requeue.
 _NAME_PARTS = "SLURM_CLUSTER_NAME", "SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_RESTART_COUNT"
 
 
 def _number(environment: Mapping[str, str], name: str) -> int:
+    """The variable as a number, or 0 if it is not set or not a number."""
     text = environment.get(name, "")
     return int(text) if text.isdecimal() else 0
 
@@ -47,14 +52,16 @@ class SlurmTask:
 
 
 def _tasks_on_node(environment: Mapping[str, str]) -> int:
-    """The number of tasks on this node, from a variable with a form like "2(x3),1"."""
+    """The number of tasks on this node. Slurm writes "2(x3),1" for three nodes with 2, then one
+    with 1.
+    """
     node = _number(environment, "SLURM_NODEID")
     text = environment.get("SLURM_STEP_TASKS_PER_NODE", "")
     for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", text):
         node -= int(nodes or 1)
         if node < 0:
             return int(tasks)
-    return environment.get("SLURM_GTIDS", "").count(",") + 1
+    return environment.get("SLURM_GTIDS", "").count(",") + 1  # the list of this node's tasks
 
 
 def _only_inherits(environment: Mapping[str, str]) -> bool:
@@ -64,12 +71,13 @@ def _only_inherits(environment: Mapping[str, str]) -> bool:
             title = Path(f"/proc/{ancestor}/cmdline").read_bytes()
             if re.match(rb"slurmstepd: \[\d+\.(batch|interactive|extern)", title):
                 return True
+    # What is left is `srun --pty bash`, which gives the terminal to task 0.
     if "SLURM_PTY_PORT" not in environment or _number(environment, "SLURM_PROCID") > 0:
         return False
-    # An interactive shell gives each command a process group of its own.
-    task = _number(environment, "SLURM_TASK_PID")
+    # An interactive shell gives each command a process group of its own, unlike the task's.
+    task_pid = _number(environment, "SLURM_TASK_PID")
     try:
-        return task == 0 or os.getpgid(task) != os.getpgrp()
+        return task_pid == 0 or os.getpgid(task_pid) != os.getpgrp()
     except OSError:
         return True
 
@@ -96,14 +104,15 @@ def cores_of_task(environment: Mapping[str, str], task: SlurmTask | None) -> int
 
 def shares_gpus(environment: Mapping[str, str], visible: int) -> bool:
     """Whether the other tasks of the node see the same GPUs. Slurm can also give each its own."""
-    per_task = environment.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2]
+    per_task = environment.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2]  # of "[TYPE:]COUNT"
     return visible >= _number(environment, "SLURM_GPUS_ON_NODE") and per_task != str(visible)
 
 
 def hide_tasks(environment: Mapping[str, str]) -> dict[str, str]:
     """The environment, changed so that no framework takes the tasks for ranks of one DDP job.
 
-    Lightning does so unless the job has this name, and accelerate if it finds PMI_SIZE.
+    Lightning does so unless the job is named "interactive", and accelerate if it finds PMI_SIZE.
+    The real name stays available in WEIGHTMESH_SLURM_JOB_NAME.
     """
     if "SLURM_NTASKS" not in environment:
         return dict(environment)

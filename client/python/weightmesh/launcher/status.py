@@ -1,7 +1,14 @@
-"""Implements `weightmesh status`, which shows the jobs that this user runs on this machine.
+"""Implements `weightmesh status`, which shows the training jobs that this user runs on this
+machine.
 
 It finds their daemons in /proc, queries each with weightmeshctl, and formats the JSON answers:
-`topology`, `runs`, `stats` and `links`, whose messages are defined in proto/weightmesh/v1.
+`topology`, `runs`, `stats` and `links`, whose messages are defined in proto/weightmesh/v1. For each
+job it prints a few lines on each run, and then a table of the machines.
+
+- A *run* is the training of one model, and a *replica* is one copy of that model.
+- A *trainer* is the process that trains a replica, and a *node* is one machine's daemon.
+- With mixing="auto", each replica *owns* a slice of the global model. It applies the updates that
+  all replicas send for that slice. The messages call the slice `global_part`.
 """
 
 from __future__ import annotations
@@ -28,23 +35,28 @@ NO_JOB = (
 # answers to arrive.
 _RENEWAL_SECONDS = 1.0
 _CLEAR_SCREEN = "\x1b[H\x1b[2J"
+# The words for a node's `readiness`. Other values are not shown.
 _STATES = {f"READINESS_{word.upper()}": word for word in ("draining", "drained", "ending")}
-# The columns on each machine's slice of the global model, shown only under "auto".
+# The columns on each machine's slice of the global model. Only runs with such slices have them.
 _PART_COLUMNS = "OWNS", "LOCAL STEPS", "LATE UPDATES", "REPAIRS"
 
 
 def find_daemons(ctl: Path) -> Iterator[DaemonClient]:
-    """Searches command lines, not folders, because a launcher may have a private TMPDIR."""
+    """Yields a client for each daemon that a `weightmesh run` of this user has started here.
+
+    It searches command lines, not folders, because a launcher may have a private TMPDIR.
+    """
     network = os.readlink("/proc/self/ns/net")
     for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
         with contextlib.suppress(OSError, KeyError):
             words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
             if "--launched" not in words or process.stat().st_uid != os.getuid():
                 continue
-            if os.readlink(process / "ns/net") != network:
+            if os.readlink(process / "ns/net") != network:  # its address would be out of reach
                 continue
             options = {name: value for name, _, value in (word.partition("=") for word in words)}
             listen = parse_address(options["--listen"], CONTROL_PORT)
+            # Through /proc/PID/root the path also works if the daemon has mounts of its own.
             folder = Path(f"{process}/root{options['--state-directory']}").parent
             address = Address(Hosts(listen.host, "").inner, listen.port)
             yield DaemonClient(ctl, address, folder / "tls" / USER_CERTIFICATE)
@@ -56,7 +68,7 @@ def whole_run_id(run_id: str) -> str:
 
 
 def _step(replicas: list[Json]) -> int:
-    """The highest step. Trainers in C may report no steps, and then their rounds are used."""
+    """The highest step. Trainers in C may report no steps, and then their syncs are counted."""
     step = max((int(each["info"]["step"]) for each in replicas), default=0)
     rounds = max((int(each["info"]["published_round"]) for each in replicas), default=0)
     return step or rounds
@@ -69,13 +81,15 @@ def _trainers(topology: Json, run_id: str) -> list[Json]:
 
 
 def _describe_run(run: Json, progress: Json | None, topology: Json, stats: Json) -> Iterator[str]:
+    """The lines on one run: its pace, bottlenecks, reported values and checkpoints."""
     name, live = run["run_id"], count(int(run["live_replicas"]), "replica")
     if not run["started"]:
         yield f"run {name} waits: {live} of {run['founding']['config']['replicas_min']}"
         return
     trainers = _trainers(topology, name)
     parts = [live, describe_pace(progress)] if progress else [live]
-    parts += ["stopping"] * any(each["stops"] for each in trainers)
+    if any(each["stops"] for each in trainers):
+        parts.append("stopping")
     yield f"run {name}: {', '.join(parts)}"
     reports = list(_describe_reports(stats, name))
     if progress:
@@ -89,7 +103,10 @@ def _describe_run(run: Json, progress: Json | None, topology: Json, stats: Json)
 
 
 def _describe_regime(topology: Json, run_id: str) -> Iterator[str]:
-    """Usually one line. The replicas can disagree on the regime only until their first syncs."""
+    """Says whether the outer optimizer assumes pretraining or fine-tuning, which is the *regime*.
+
+    That is usually one line. The replicas can disagree only until their first syncs.
+    """
     own = [each for each in topology["replicas"] if each["run_id"] == run_id and each["reachable"]]
     reported = {each["info"].get("global_part", {}).get("regime") for each in own}
     for name, number in _regime.NUMBERS.items():
@@ -98,13 +115,14 @@ def _describe_regime(topology: Json, run_id: str) -> Iterator[str]:
 
 
 def _describe_checkpoints(trainers: list[Json]) -> Iterator[str]:
+    """The latest checkpoint of any trainer, and the first error in saving one."""
     saved = [each for each in trainers if each["checkpoint_path"]]
     if saved:
         last = min(saved, key=lambda each: int(each["checkpoint_age_ms"]))
         age = describe_time(int(last["checkpoint_age_ms"]) / 1000)
         step, path = last["checkpoint_step"], last["checkpoint_path"]
         yield f"  last checkpoint: step {step}, {age} ago, in {path}"
-    elif any(each["is_steerable"] for each in trainers):
+    elif any(each["is_steerable"] for each in trainers):  # it could save on request
         yield "  no checkpoint yet"
     errors = [each["checkpoint_error"] for each in trainers if each["checkpoint_error"]]
     if errors:
@@ -112,7 +130,7 @@ def _describe_checkpoints(trainers: list[Json]) -> Iterator[str]:
 
 
 def _describe_reports(stats: Json, run_id: str) -> Iterator[str]:
-    """The values from Mesh.report, averaged over the replicas."""
+    """The values that the script has passed to Mesh.report, averaged over the replicas."""
     for each in stats.get("run_scalars", []):  # an older daemon has none
         if each["run_id"] == run_id:
             replicas = count(int(each["replicas"]), "replica")
@@ -136,12 +154,28 @@ def _describe_parts(replicas: list[Json]) -> list[str]:
     updates, late, repairs = (
         sum(int(part[name]) for part in parts) for name in ("updates", "late_updates", "repairs")
     )
+    is_left_out = all(part["is_left_out"] for part in parts)  # no slice is given to this machine
     return [
-        "too slow" if all(part["is_left_out"] for part in parts) else f"{100 * owned:.1f} %",
+        "too slow" if is_left_out else f"{100 * owned:.1f} %",
         str(max(part["local_steps"] for part in parts) or ""),
         f"{late} of {updates}",
         str(repairs),
     ]
+
+
+def _describe_path(node: Json, link: Json, is_self: bool) -> str:
+    """The cell PATH: the machine's state if it is special, and how weights travel to it."""
+    if is_self:
+        path = "this machine"
+    elif not node["reachable"]:
+        path = f"gone: {node['unreachable_reason']}"
+    else:
+        parts = link.get("transport"), link.get("device"), link.get("encrypted") and "encrypted"
+        path = ", ".join(filter(None, parts)) or "not used yet"
+    if node.get("is_evicted"):
+        return f"evicted; {path}"
+    state = _STATES.get(node.get("readiness", ""))
+    return f"{state}; {path}" if state and node["reachable"] else path
 
 
 def _describe_machines(topology: Json, links: Json, run_ids: set[str]) -> Iterator[list[str]]:
@@ -159,19 +193,10 @@ def _describe_machines(topology: Json, links: Json, run_ids: set[str]) -> Iterat
             for each in topology["replicas"]
             if each["node_id"] == node_id and each["run_id"] in run_ids and each["reachable"]
         ]
-        link = paths.get(node_id, {})
-        if node_id == topology["self"]:
-            path = "this machine"
-        elif not node["reachable"]:
-            path = f"gone: {node['unreachable_reason']}"
-        else:
-            parts = link.get("transport"), link.get("device"), link.get("encrypted") and "encrypted"
-            path = ", ".join(filter(None, parts)) or "not used yet"
+        path = _describe_path(node, paths.get(node_id, {}), node_id == topology["self"])
         names = " ".join(sorted({each["info"]["name"] for each in own})) or "none"
         step = str(_step(own)) if own else ""
         parts_cells = _describe_parts(own) if has_parts else []
-        state = "evicted" if node.get("is_evicted") else _STATES.get(node.get("readiness"))
-        path = f"{state}; {path}" if state and (node["reachable"] or state == "evicted") else path
         place = node["info"]["control_address"], node.get("host_name", ""), node_id[:8]
         yield [*place, names, step, *parts_cells, path]
 
@@ -180,21 +205,26 @@ def _describe(daemon: DaemonClient) -> str:
     """The whole status text of one job."""
     daemon.progress()  # triggers the refresh
     time.sleep(_RENEWAL_SECONDS)
-    progress, now = daemon.progress(), daemon.query("topology")
+    progress, topology = daemon.progress(), daemon.query("topology")
+    # A run with `is_transfer` only carries state to a machine that joins, and is not shown.
     runs = [
         run
         for run in daemon.query("runs")["runs"]
         if not run["founding"]["config"].get("is_transfer") and int(run["live_replicas"])
     ]
-    machines = count(sum(node["reachable"] for node in now["nodes"]), "machine")
+    machines = count(sum(node["reachable"] for node in topology["nodes"]), "machine")
     lines = [f"a job of {machines}"]
     stats = daemon.query("stats")
     for run in runs:
-        lines += _describe_run(run, progress.get(run["run_id"]), now, stats)
-    lines += [] if runs else ["no trainer has connected yet"]
+        lines += _describe_run(run, progress.get(run["run_id"]), topology, stats)
+    if not runs:
+        lines.append("no trainer has connected yet")
     page = daemon.query("config")["config"].get("http_address", "")
-    lines += [f"the page: http://{page}"] if page not in ("", "none") else []
-    rows = list(_describe_machines(now, daemon.query("links"), {run["run_id"] for run in runs}))
+    if page not in ("", "none"):
+        lines.append(f"the page: http://{page}")
+    rows = list(
+        _describe_machines(topology, daemon.query("links"), {run["run_id"] for run in runs})
+    )
     widths = [max(map(len, column)) for column in zip(*rows)]
     lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     return "\n".join(lines)
@@ -215,12 +245,12 @@ def _describe_jobs(ctl: Path) -> Iterator[str]:
 
 
 def show_status(ctl: Path) -> None:
-    """RuntimeError: there is no job, or no daemon answers."""
+    """Prints the status once. Raises RuntimeError if there is no job, or no daemon answers."""
     print(next(_describe_jobs(ctl)))
 
 
 def watch_status(ctl: Path) -> None:
-    """Returns at Ctrl-C, or when the jobs have ended. At the start it raises as show_status."""
+    """Prints the status until Ctrl-C or the jobs' end. At first it raises as show_status does."""
     texts = _describe_jobs(ctl)
     with contextlib.suppress(KeyboardInterrupt):
         text = next(texts)

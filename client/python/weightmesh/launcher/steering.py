@@ -1,7 +1,9 @@
 """Implements `weightmesh checkpoint`, `stop`, `evict`, `admit` and `undrain`.
 
-Each runs the weightmeshctl command of the same name. This module only finds the right daemon among
-those that the user's launchers run on this machine.
+These commands act on a training job that is already running. Each runs the weightmeshctl command of
+the same name, which needs a daemon's address and a certificate. This module spares the user both:
+it finds the right daemon among those that the user's `weightmesh run` commands have started on this
+machine. A *run*, which --run selects, is the training of one model within a job.
 """
 
 from __future__ import annotations
@@ -16,8 +18,8 @@ from .status import NO_JOB, find_daemons, whole_run_id
 
 def _choose_daemon(ctl: Path, run_id: str | None) -> DaemonClient:
     """The daemon of the only job, or of the job with `run_id`. Any daemon of a job will do."""
-    jobs: dict[DaemonClient, set[str]] = {}
-    nodes: set[str] = set()
+    jobs: dict[DaemonClient, set[str]] = {}  # one daemon of each job, with the job's run ids
+    nodes: set[str] = set()  # all daemons of those jobs, so that no job is counted twice
     problem = NO_JOB
     for daemon in find_daemons(ctl):
         try:
@@ -49,7 +51,8 @@ def steer(ctl: Path, options: argparse.Namespace) -> int:
         words.append(f"--wait-ms={1000 * options.wait_seconds}")
     if options.action == "stop" and options.at_next_save:
         words.append("--at-next-save")
-    words += ["--output=json"] * options.json
+    if options.json:
+        words.append("--output=json")
     if options.action in ON_RUNS and options.run is not None:
         words.append(f"--run={options.run}")
     if options.action in ON_MACHINES and options.machine is not None:

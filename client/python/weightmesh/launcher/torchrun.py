@@ -1,7 +1,8 @@
-"""Finds the workers of a torchrun that the launcher has started as its trainer.
+"""Finds the worker processes of a torchrun that `weightmesh run` has started as its command.
 
 Slurm warns of a time limit with SIGUSR1, which would kill torchrun itself. So the launcher sends
-that signal directly to the workers, which then save a checkpoint.
+that signal directly to the workers, which then save a checkpoint. A worker is recognized by a
+variable that torchrun puts into its environment.
 """
 
 from __future__ import annotations
@@ -22,13 +23,19 @@ def is_in(command: Sequence[str]) -> bool:
 
 
 def workers_of(trainer: int) -> list[int]:
-    """The pids of the torchrun workers below this process, without their own children."""
+    """The pids of the torchrun workers below the process `trainer`, without their own children.
+
+    If that process has the variable itself, then all below it have inherited it, and none counts.
+    """
     return [] if _is_worker(trainer) else list(_workers_below(trainer))
 
 
 def _workers_below(parent: int) -> Iterator[int]:
     for child in list_children(parent):
-        yield from [child] if _is_worker(child) else _workers_below(child)
+        if _is_worker(child):
+            yield child
+        else:
+            yield from _workers_below(child)
 
 
 def _is_worker(pid: int) -> bool:

@@ -1,7 +1,12 @@
 """Lets `weightmesh run --ddp` accept the flags of torchrun and `accelerate launch`.
 
-Flags that describe the job, such as --master-addr, are translated into the launcher's own options.
-Flags that have no meaning here are accepted and ignored, with a message that says why.
+A user should be able to replace `torchrun` by `weightmesh run --ddp`, and keep the rest of the
+line. But weightmesh has no rendezvous server: one machine *opens* the job, and the others *join* it
+with --join and a shared secret, the token. So command_line.py passes the options through this
+module:
+
+- Flags that describe the job, such as --master-addr, become the launcher's own options.
+- Flags that have no meaning here are accepted and ignored, with a message that says why.
 """
 
 from __future__ import annotations
@@ -14,6 +19,7 @@ from typing import Sequence
 from .addresses import CONTROL_PORT, Address, is_loopback, parse_address, try_port
 from .messages import say
 
+# Reasons for ignoring a flag, which complete "ignoring FLAG, because ...".
 _RENDEZVOUS = "the token identifies the job, and its daemons find each other"
 _OUTPUT = "all ranks write to the launcher's own output"
 _SUPERVISION = "weightmesh starts and watches the ranks in its own way"
@@ -28,11 +34,12 @@ _IGNORED = {
     "exit_barrier_timeout": _SUPERVISION,
     "virtual_local_rank": "each rank sees all GPUs, and must choose its own by LOCAL_RANK",
 }
-_ENDPOINT = "rdzv_endpoint", "master_addr", "master_port"
+_ENDPOINT = "rdzv_endpoint", "master_addr", "master_port"  # these say where the machines meet
 _FLAGS = *_ENDPOINT, "local_addr", "standalone", "no_python", *_IGNORED
 _SWITCHES = "standalone", "no_python", "run_path", "virtual_local_rank"  # flags without a value
 _SHORT = {"redirects": ["-r"], "tee": ["-t"]}
-# The flags of a launcher within our command that concern the whole job, with torchrun's names.
+# The user's command may itself begin with torchrun or accelerate. These are their flags that
+# concern the whole job, each with torchrun's name for it.
 _OF_JOB = {
     **{name: name for name in (*_ENDPOINT, "nnodes", "node_rank", "max_restarts", "local_addr")},
     "nproc_per_node": "nproc_per_node",
@@ -41,6 +48,7 @@ _OF_JOB = {
     "main_process_ip": "master_addr",
     "main_process_port": "master_port",
 }
+# The first words of such a command.
 _LAUNCHERS = (
     ["torchrun"],
     ["accelerate", "launch"],
@@ -65,20 +73,25 @@ def add_options(run: argparse.ArgumentParser) -> None:
 def of_inner_launcher(command: Sequence[str], has_join: bool) -> list[str]:
     """Extracts the job's flags from a command such as `torchrun --nnodes 2 train.py`.
 
-    Its rendezvous flags are dropped if the job has one machine, or if --join names another address.
+    The result is empty for any other command. The rendezvous flags are dropped if the job has one
+    machine, or if --join names another address.
     """
     words = [*map(os.path.basename, command[:1]), *command[1:]]
-    words = words[1:] if words and words[0].startswith("python") else words
+    if words and words[0].startswith("python"):
+        words = words[1:]
+    # Without a known launcher `head` is the whole command, which leaves no flags to read.
     head = next((each for each in _LAUNCHERS if words[: len(each)] == each), words)
-    found, rest = {}, words[len(head) :]
+    rest = words[len(head) :]
+    found = {}
     while rest and rest[0].startswith("-") and rest[0] not in ("-m", "--module"):
         flag, has_value, value = rest.pop(0).partition("=")
+        # The next word is this flag's value, unless it is another flag or the script.
         if not has_value and rest and not rest[0].startswith("-") and not rest[0].endswith(".py"):
             value = rest.pop(0)
         if name := _OF_JOB.get(flag.lstrip("-").replace("-", "_")):
             found[name] = value
-    meets = found.get("nnodes", "1") not in ("1", "1:1") and not has_join
-    kept = found if meets else found.keys() & {"nproc_per_node", "max_restarts"}
+    needs_rendezvous = found.get("nnodes", "1") not in ("1", "1:1") and not has_join
+    kept = found if needs_rendezvous else found.keys() & {"nproc_per_node", "max_restarts"}
     return [f"{_flag(name)}={found[name]}" for name in kept]
 
 
@@ -100,14 +113,17 @@ def translate(options: argparse.Namespace, has_scheduler: bool) -> None:
         _meet_at(_read_endpoint(options), options)
     if "local_addr" not in ignored:
         options.address = options.address or options.local_addr
+    # One message for each reason, with all flags to which it applies.
     for reason in dict.fromkeys(ignored[name] for name in given if name in ignored):
         flags = ", ".join(_flag(name) for name in given if ignored.get(name) == reason)
         say(f"ignoring {flags}, because {reason}")
 
 
 def _read_endpoint(options: argparse.Namespace) -> Address:
+    """The address in --rdzv-endpoint, or else in --master-addr and --master-port."""
     host = options.master_addr or "localhost"
-    host = f"[{host}]" if host.count(":") > 1 and not host.startswith("[") else host
+    if host.count(":") > 1 and not host.startswith("["):  # a bare IPv6 address
+        host = f"[{host}]"
     text = options.rdzv_endpoint or f"{host}:{options.master_port or CONTROL_PORT}"
     try:
         return parse_address(text, CONTROL_PORT)
@@ -119,6 +135,7 @@ def _read_endpoint(options: argparse.Namespace) -> Address:
 def _meet_at(endpoint: Address, options: argparse.Namespace) -> None:
     """Makes this launch open the job or join it. The first daemon listens on the `endpoint`."""
     if options.rdzv_endpoint and options.node_rank is None:
+        # All machines have the same command line. The one that owns the address opens the job.
         is_first = bool(try_port(endpoint.host, 0)) and _claim(endpoint.port)
     else:
         is_first = not options.node_rank
@@ -132,9 +149,15 @@ def _meet_at(endpoint: Address, options: argparse.Namespace) -> None:
 
 
 def _has_one_meaning(host: str) -> bool:
-    """False for a name that resolves to loopback only here, as a host's own does on Debian."""
+    """Whether other machines understand `host` as this one does, so that it can be advertised.
+
+    That is not so for a name that resolves to loopback only here, as a host's own does on Debian.
+    """
     try:
-        return is_loopback(host) or not is_loopback(str(socket.getaddrinfo(host, 0)[0][4][0]))
+        if is_loopback(host):
+            return True
+        *_, socket_address = socket.getaddrinfo(host, 0)[0]
+        return not is_loopback(str(socket_address[0]))
     except OSError:
         return False
 
@@ -143,8 +166,8 @@ def _claim(port: int) -> bool:
     """Takes a lock for this port, which lasts until we exit. Only one local launch gets it."""
     with socket.socket(socket.AF_UNIX) as lock:
         try:
-            lock.bind(f"\0weightmesh-endpoint-{port}")
+            lock.bind(f"\0weightmesh-endpoint-{port}")  # an abstract socket, which leaves no file
         except OSError:
             return False
-        lock.detach()
+        lock.detach()  # keeps the descriptor open
     return True

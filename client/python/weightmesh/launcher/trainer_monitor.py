@@ -1,8 +1,11 @@
-"""The launcher's main loop while trainers run.
+"""The main loop of `weightmesh run` while its trainers run.
 
-A few times a second it forwards signals to the trainers, restarts failed ones, reports their exits
-to the daemon, and ends them if the daemon says that the job is over. It also derives the launcher's
-exit code, from which a supervisor such as systemd learns whether to restart the command.
+*Trainers* are the processes that run the user's script. The *job* is the training on all machines,
+whose state the local daemon reports. An *operator* is a user who runs `weightmesh stop` or `evict`.
+
+A few times a second the loop forwards signals to the trainers, restarts failed ones, reports their
+exits to the daemon, and ends them if the daemon says that the job is over. It also derives the
+launcher's exit code, from which a supervisor such as systemd learns whether to restart the command.
 """
 
 from __future__ import annotations
@@ -46,20 +49,19 @@ def describe_wait(failure: str) -> str:
 
 
 class TrainerMonitor:
-    """Supervises the trainers of one launch.
+    """Supervises the trainers of one `weightmesh run`.
 
-    `machine` names this machine in messages.
+    `node` supervises the daemon, and `job` is the channel to it. `machine` names this machine in
+    messages. absent() describes a Slurm task that has not joined in time, and is otherwise empty.
 
-    absent() describes a Slurm task that has not joined in time, and is otherwise empty.
+    The monitor moves through these states, and never back. Only the first restarts trainers.
 
-    It moves through these states, and never back. Only the first restarts trainers.
+    1. Running: the normal state.
+    2. Refused: `_stop` is set, because the job is over. The trainers may still save their model.
+    3. Ending: `_endings` > 0, because the trainers have got a terminating signal. SIGKILL follows
+       with the third one, or after a grace period that begins at `_ended_at`.
 
-    running  The normal state.
-    refused  `_stop` is set, because the job is over. The trainers may still save their model.
-    ending   `_endings` > 0: the trainers have got a terminating signal. SIGKILL follows with the
-             third one, or after a grace period that begins at `_ended_at`.
-
-    At an operator's stop, the trainers that are in the run save and exit by themselves. Those that
+    At an operator's stop, the trainers that are training save and exit by themselves. Those that
     are still loading would miss the request, so the launcher *dismisses* them with SIGTERM.
     """
 
@@ -82,8 +84,8 @@ class TrainerMonitor:
         self._warned_at = -math.inf  # when SIGUSR1 or SIGUSR2 last came
         self._ended_at = math.inf  # when the launcher itself has sent SIGTERM
         self._seen: set[int] = set()  # the ended trainers that have been reported
-        self._finished = 0  # the trainers that ended as intended
-        self._dismissed_at: dict[int, float] = {}
+        self._finished = 0  # the number of trainers that ended as intended
+        self._dismissed_at: dict[int, float] = {}  # by the trainer's number
         self._reported_failure = ""  # the last failure of another machine that we printed
         self.was_steered = False  # a trainer has ended at an operator's stop
         self.is_interrupted = False  # by Ctrl-C
@@ -111,15 +113,18 @@ class TrainerMonitor:
             reap_orphans([self._node.daemon.pid, *(each.pid for each in trainers.running.values())])
         if self.was_steered:  # with any other code a supervisor would undo the stop
             raise Stop(_DDP_STOPPED if trainers.ddp else STOPPED, JOB_IS_OVER)
-        if self._stop is None or (self._finished and self._stop.exit_code == JOB_IS_OVER):
+        if self._stop is None:
+            return self._exit_code
+        if self._finished and self._stop.exit_code == JOB_IS_OVER:  # this machine has done its part
             return self._exit_code
         raise Stop(str(self._stop), self._exit_code or self._stop.exit_code)
 
     def _may_restart(self, code: int) -> bool:
         """Whether a trainer that has failed with `code` should be restarted."""
-        # The trainer has saved before a time limit. torchrun hides the exit code of its workers.
+        # A trainer that has saved before a scheduler's time limit exits with this code.
         if self._warned_at > -math.inf and code == 128 + signal.SIGUSR1:
             return False
+        # torchrun hides the exit code of its workers, so after a signal any code may mean that.
         if self.is_stopped and self._trainers.has_torchrun:
             return False
         self._job.poll()
@@ -127,15 +132,22 @@ class TrainerMonitor:
         return not (self._endings or self._stop or has_ended or self.was_steered)
 
     def _pass_signals_on(self) -> None:
+        """Waits for one pass of the loop, forwards new signals, and kills trainers that are
+        overdue.
+        """
         for number in self._signals.wait(_WATCH_SECONDS):
-            self._endings += number in ENDING
-            self.is_interrupted |= number == signal.SIGINT
+            if number in ENDING:
+                self._endings += 1
+            if number == signal.SIGINT:
+                self.is_interrupted = True
             if number in WARNING:
                 self._warned_at = time.monotonic()
             if not self._signals.has_reached_all(number):
                 self._trainers.send(number)
             if number in ENDING and self._endings == _SIGNALS_UNTIL_KILL - 1:
                 say("the next such signal kills the trainers")
+        # If the process that the user started was killed, no further signal can come. So the grace
+        # period begins now.
         if self._signals.is_orphaned:
             self._ended_at = min(self._ended_at, time.monotonic())
         waited = time.monotonic() - self._ended_at
@@ -148,6 +160,7 @@ class TrainerMonitor:
         job = self._job
         if self._stop is not None or self._endings:
             return
+        # Under --ddp a trainer is an agent, which may be waiting for the other machines' ranks.
         awaits_ranks = self._trainers.ddp and self._trainers.running
         if job.flag("is_evicted"):
             self._trainers.announce_eviction()
@@ -158,7 +171,7 @@ class TrainerMonitor:
             self._end_trainers(Stop(_NOT_BACK, code))
         elif job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
-        elif job.flag("has_refused"):  # the others here may still save their model
+        elif job.flag("has_refused"):  # one trainer came too late, but the others may still save
             self._stop = Stop(TOO_LATE, JOB_IS_OVER)
         elif error := job.start_error or (awaits_ranks and job.final_failure):
             text = f"{error} before the run's start, so the others would wait forever"
@@ -183,6 +196,7 @@ class TrainerMonitor:
                 trainers.send(signal.SIGTERM, only=[k])
 
     def _end_trainers(self, stop: Stop) -> None:
+        """Sends SIGTERM to all trainers, and keeps `stop` as the reason to report at the end."""
         self._stop = stop
         self._endings += 1
         self._trainers.send(signal.SIGTERM)
@@ -190,7 +204,7 @@ class TrainerMonitor:
 
     def _report_exits(self) -> None:
         """Tells the daemon how many trainers are running, have finished, or have failed."""
-        self._seen.intersection_update(self._trainers.ended)
+        self._seen.intersection_update(self._trainers.ended)  # forget those that were restarted
         for k, code in self._trainers.ended.items():
             if k in self._seen:
                 continue
@@ -199,10 +213,14 @@ class TrainerMonitor:
                 self.was_steered = True
                 self._finished += 1
                 continue
-            self._finished += code == 0 and not self.is_stopped
-            if self._stop is None:
-                self._exit_code = self._exit_code or (code if code >= 0 else 128 - code)
-            if self._stop is None and not self.failure and (code or not self._job.has_begun):
+            if code == 0 and not self.is_stopped:
+                self._finished += 1
+            if self._stop is not None:  # the launcher has caused this exit, or knows its cause
+                continue
+            if not self._exit_code:
+                self._exit_code = code if code >= 0 else 128 - code  # a signal N gives 128 + N
+            # Before the start even a clean exit is a failure, because the others wait for it.
+            if not self.failure and (code or not self._job.has_begun):
                 self.failure = f"{self._trainers.name(k)} of {self._machine} {describe_end(code)}"
         # An exit that a signal has caused is no failure, because a supervisor may restart us.
         failure = {} if self._endings else {"failure": self.failure}

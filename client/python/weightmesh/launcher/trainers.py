@@ -1,7 +1,8 @@
 """Starts, restarts and signals the *trainers*: the processes that run the user's command.
 
-`weightmesh run --local N` has N of them. Under --ddp each trainer is an agent that starts the
-script's ranks. trainer_monitor.py decides when to call the methods here.
+`weightmesh run --local N` has N of them. Under --ddp each trainer is an *agent*, which starts the
+script's ranks as torchrun would. A trainer has *entered a run* once its script has connected to the
+daemon and joined the training. trainer_monitor.py decides when to call the methods here.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ _TOGETHER_SECONDS = 1.0
 
 
 def resolve_command(command: Sequence[str]) -> list[str]:
-    """A Python script or module runs in the launcher's own Python, which has the package.
+    """The command to execute. A script or module runs in our own Python, which has this package.
 
-    The exit codes of a failure are those of a shell.
+    Raises Stop with a shell's exit code: 126 if the file is not executable, 127 if it is missing.
     """
     first = command[0]
     if first == "-m" or (first.endswith(".py") and os.path.isfile(first)):
@@ -58,6 +59,8 @@ class Trainers:
 
     Trainers are numbered `k` from 0. One that fails may be restarted. With --ranks all are
     restarted together, because they form a process group.
+
+    `common` is the environment that all get, and `machine` is the prefix of their names.
     """
 
     def __init__(
@@ -79,17 +82,18 @@ class Trainers:
         self._environments = self._make_environments()
         self._ranks = request.ranks
         self._restarts_max = request.restarts_max
-        self._restarts = [0] * len(self._environments)
+        self._restarts = [0] * len(self._environments)  # how often each was restarted
         self._crashes: dict[int, int] = {}  # the return code that caused each one's last restart
-        self._started_at: dict[int, float] = {}
+        self._started_at: dict[int, float] = {}  # in CLOCK_BOOTTIME, like Reporter.entered_at
         self._unlogged: dict[str, list[int]] = {}  # failed trainers, by their message
-        self._log_at = 0.0
+        self._log_at = 0.0  # when to print those; 0 if there are none
         self.running: dict[int, subprocess.Popen[bytes]] = {}
         self.ended: dict[int, int] = {}  # final return codes, the earliest first
         for k in range(len(self._environments)):
             self._start(k)
 
     def name(self, *numbers: int) -> str:
+        """How messages refer to these trainers."""
         if len(self._environments) == 1:
             return "the trainer"
         return ", ".join(f"trainer {k}" for k in sorted(numbers))
@@ -104,6 +108,7 @@ class Trainers:
             process = self.running.pop(k)
             text = describe_end(code)
             if self.ddp and code == JOB_IS_OVER:  # the agent has said why
+                # If the job ended before a crashed trainer was back, the crash is its result.
                 self.ended[k] = self._crashes.get(k, code) if self.is_waiting(k) else code
                 continue
             if code != 0 and self._restarts[k] < self._restarts_max and may_restart(code):
@@ -117,7 +122,8 @@ class Trainers:
                 self._unlogged.setdefault(text, []).append(k)
         if len(self._environments) == 1 or not self.running or time.monotonic() > self._log_at:
             for text, numbers in self._unlogged.items():
-                say(f"{self.name(*numbers)}{': each' * (len(numbers) > 1)} {text}")
+                each = ": each" if len(numbers) > 1 else ""
+                say(f"{self.name(*numbers)}{each} {text}")
             self._unlogged, self._log_at = {}, 0.0
 
     def is_loading(self, k: int) -> bool:
@@ -129,17 +135,15 @@ class Trainers:
     def is_waiting(self, k: int) -> bool:
         """Whether trainer `k` has crashed, and has not entered a run since its restart."""
         entered = self._reporter.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"])
-        return k in self._crashes and not self._started_at[k] < entered < math.inf
+        has_entered_again = self._started_at[k] < entered < math.inf  # inf: unknown
+        return k in self._crashes and not has_entered_again
 
     def crash_code(self) -> int:
-        """The exit code of the last crash if all running trainers are still waiting.
-
-        Otherwise 0.
-        """
+        """The exit code of a crash, if all running trainers are waiting after one. Otherwise 0."""
         if not self.running or not all(map(self.is_waiting, self.running)):
             return 0
         code = self._crashes[min(self.running)]
-        return code if code >= 0 else 128 - code
+        return code if code >= 0 else 128 - code  # a signal N gives 128 + N
 
     def announce_eviction(self) -> None:
         """Lets the trainers see that the coming SIGTERM is due to an eviction."""
@@ -150,29 +154,37 @@ class Trainers:
         """Sends a signal to all running trainers, or to those in `only`."""
         if number == signal.SIGWINCH:
             self._console.follow_window()
-        # The kernel drops SIGTSTP for a process without a terminal.
-        number = signal.SIGSTOP if number == signal.SIGTSTP else number
-        for process in (each for k, each in self.running.items() if only is None or k in only):
+        if number == signal.SIGTSTP:  # the kernel drops that for a process without a terminal
+            number = signal.SIGSTOP
+        kill = os.kill if number in _NOT_FOR_GROUPS else os.killpg
+        for k, process in self.running.items():
+            if only is not None and k not in only:
+                continue
+            # A scheduler's warning would kill torchrun, so it goes to torchrun's workers instead.
             workers = torchrun.workers_of(process.pid) if number in WARNING else []
-            self.has_torchrun |= bool(workers)
+            if workers:
+                self.has_torchrun = True
             for pid in workers or [process.pid]:
                 with contextlib.suppress(ProcessLookupError, PermissionError):
-                    (os.kill if number in _NOT_FOR_GROUPS else os.killpg)(pid, number)
+                    kill(pid, number)
 
     def _restart(self, k: int, failed: subprocess.Popen[bytes]) -> None:
+        """Kills what is left of trainer `k`, and starts it again. With --ranks all restart."""
         others = list(self.running.values()) if self._ranks else []
         for process in (failed, *others):  # its workers may hold GPUs and the daemon's socket
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
         if self._ranks:
-            self._environments = self._make_environments()
+            self._environments = self._make_environments()  # with a new MASTER_PORT
             self.ended.clear()
-        for each in range(len(self._environments)) if self._ranks else [k]:
+        restarted = range(len(self._environments)) if self._ranks else [k]
+        for each in restarted:
             self._restarts[each] += 1
             self._start(each)
 
     def _command_of(self, k: int) -> list[str]:
+        """The user's command, or under --ddp the agent's, in which each trainer is one node."""
         if self.ddp is None:
             return self._command
         node_rank = None if self.ddp.node_rank is None else self.ddp.node_rank + k
@@ -181,6 +193,8 @@ class Trainers:
     def _start(self, k: int) -> None:
         environment = {**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])}
         self._started_at[k] = time.clock_gettime(time.CLOCK_BOOTTIME)
+        # torchrun must ignore a scheduler's warnings, which may reach it directly and would kill
+        # it.
         prepare = ends_with_parent(signal.SIGTERM, WARNING if self.has_torchrun else ())
         with self._console.streams(k) as (output, errors):
             try:

@@ -1,7 +1,10 @@
-"""Saves a generated token if the first machine fails before its job has begun.
+"""Saves a generated token if the first machine fails before training has begun.
 
-The user has already copied the join command to the other machines, which are still waiting. So the
-next start of the same program in the same folder reuses that token, once.
+The *token* is the secret that all machines of a job share. If the user gives none, the first
+machine's `weightmesh run` generates one, and prints a join command with it.
+
+After such a failure the user has already copied that command to the other machines, which are still
+waiting. So the next start of the same program in the same folder reuses the token, once.
 """
 
 from __future__ import annotations
@@ -22,12 +25,14 @@ _KEPT_SECONDS = 3600
 
 
 def _path(request: Request) -> Path:
+    """The token's file. Its name depends on the user, the folder, the port and the program."""
     place = repr((os.getuid(), os.getcwd(), request.port, request.command[0]))
     name = hashlib.sha256(place.encode()).hexdigest()[:16]
     return Path(tempfile.gettempdir(), f"weightmesh-token.{name}")
 
 
 def keep(request: Request, token: Token) -> None:
+    """Saves the token in a file that only the user can read. A failure is ignored."""
     with contextlib.suppress(OSError):
         write_private(_path(request), f"{token.digits}\n")
 
