@@ -1,8 +1,11 @@
-"""Compresses the optimizer state that a running replica sends to a joiner under "auto".
+"""Compresses the optimizer state that a running copy of the model sends to one that joins late.
 
-A *stand-in* is a small description that replaces a tensor which the joiner can rebuild:
+Adam's state is at least twice as large as the model, and the *joiner* cannot train until it has
+arrived. So with mixing="auto" the sender replaces tensors by *stand-ins*: small descriptions from
+which the joiner rebuilds them. *Synced weights* are those that the joiner receives anyway.
 
-- A copy of synced weights, such as an optimizer's float32 master weights, always becomes one.
+- A copy of synced weights, such as an optimizer's float32 master weights, always becomes a
+  stand-in.
 - On a slow link the joiner asks for *brief* state. Then Adam's first moment is also replaced by
   zeros, and its second moment by row and column means, as in Adafactor. A few steps of training
   restore both.
@@ -18,7 +21,7 @@ from .encoding import decode, encode, is_plain_tensor
 from .values import local_part, torch_dtype
 
 _STAND_IN = ".stand-in"  # a stand-in is a dict with only this key
-_FIRST, _SECOND, _LARGEST_SECOND = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"
+_FIRST, _SECOND, _LARGEST_SECOND = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"  # Adam's keys
 # Large moments are processed in bands of rows of about this size, to bound temporary memory.
 _BAND_ELEMENTS = 1 << 20
 
@@ -35,16 +38,17 @@ class Shortener:
     def shorten(self, data: Any, notes: Container[str], path: str = "") -> Any:
         """Returns `data` with stand-ins, leaving the original unchanged.
 
-        `data` and `notes` come from a Split (objects.py). `path` is the position within the state.
+        `data` is a nested state of plain values. `path` is the position of `data` within the whole
+        state, and `notes` has the paths at which objects.py has replaced an object by plain values.
         """
         if _is_dense(data) and (number := self._find_weight(local_part(data))) is not None:
             return _stand_in(data, "weight", number)
         data = _mapped(data, lambda key, item: self.shorten(item, notes, f"{path}[{key!r}]"))
-        if self._is_brief and isinstance(data, dict) and "param_groups" in data:
-            states = data.get("state")
-            for key, state in states.items() if isinstance(states, dict) else ():
+        is_optimizer = isinstance(data, dict) and "param_groups" in data
+        if self._is_brief and is_optimizer and isinstance(states := data.get("state"), dict):
+            for key, state in states.items():
                 # A note here means a Tensor subclass, such as 8-bit moments. Its values may mean
-                # anything.
+                # anything, so they are sent as they are.
                 is_noted = f"{path}['state'][{key!r}][{_SECOND!r}]" in notes
                 if isinstance(state, dict) and not is_noted:
                     state.update(_brief_moments(state))
@@ -52,13 +56,18 @@ class Shortener:
 
 
 def fill_up(data: Any, weight: Callable[[int], torch.Tensor], device_mesh: Any = None) -> Any:
-    """The joiner's side, which rebuilds the tensors. weight(k) returns synced weight k."""
+    """The joiner's side, which rebuilds the tensors. weight(k) returns synced weight k.
+
+    `device_mesh` is PyTorch's DeviceMesh, for tensors that are sharded.
+    """
     if not isinstance(data, dict) or _STAND_IN not in data:
         return _mapped(data, lambda _, item: fill_up(item, weight, device_mesh))
     outline, kind, *details = data[_STAND_IN]
 
     def make(form: list[Any]) -> torch.Tensor:
-        tensor = torch.empty(form[1:], dtype=torch_dtype(form[0]), device="cpu")
+        """Builds the values of a tensor whose outline is `form`, as `_stand_in` has written it."""
+        dtype, *shape = form
+        tensor = torch.empty(shape, dtype=torch_dtype(dtype), device="cpu")
         if kind == "weight":
             return tensor.copy_(weight(*details))
         return tensor.zero_() if kind == "zeros" else _multiply(tensor, *details)
@@ -68,16 +77,23 @@ def fill_up(data: Any, weight: Callable[[int], torch.Tensor], device_mesh: Any =
 
 def keys_of_weights(data: Any) -> Iterator[Any]:
     """Yields the dict keys, at any depth, whose values are stand-ins for synced weights."""
-    for item in data if isinstance(data, (list, tuple)) else ():
-        yield from keys_of_weights(item)
-    for key, item in data.items() if isinstance(data, dict) else ():
-        if isinstance(item, dict) and _STAND_IN in item and item[_STAND_IN][1] == "weight":
-            yield key
-        yield from keys_of_weights(item)
+    if isinstance(data, (list, tuple)):
+        for item in data:
+            yield from keys_of_weights(item)
+    elif isinstance(data, dict):
+        for key, item in data.items():
+            if isinstance(item, dict) and _STAND_IN in item:
+                _, kind, *_ = item[_STAND_IN]
+                if kind == "weight":
+                    yield key
+            yield from keys_of_weights(item)
 
 
 def _stand_in(tensor: torch.Tensor, kind: str, *details: Any) -> dict[str, Any]:
-    """`kind` is "weight", "zeros" or "product". The outline keeps the dtype, shape and sharding."""
+    """The stand-in [outline, kind, *details]. The outline keeps the dtype, shape and sharding.
+
+    `kind` is "weight" with the weight's index, "zeros", or "product" with the two factors.
+    """
     outline = encode(tensor, "a tensor", lambda own: [str(own.dtype), *own.shape])
     return {_STAND_IN: [outline, kind, *details]}
 
@@ -106,12 +122,13 @@ def _means(moment: torch.Tensor) -> list[torch.Tensor]:
     the columns' means. So within each row, the joiner's squared updates are on average as large as
     the sender's. With plain row means they would be huge where a small row meets a small column.
     """
-    columns = moment.new_zeros(moment[0].numel(), dtype=_wide(moment))
+    columns = moment.new_zeros(moment[0].numel(), dtype=_at_least_float32(moment))
     for band in _bands(moment):
         columns += band.sum(0)
     columns /= len(moment)
-    units, used = columns.masked_fill(columns == 0, 1), columns.count_nonzero().clamp(min=1)
-    rows = torch.cat([(band / units).sum(1) for band in _bands(moment)]) / used
+    divisors = columns.masked_fill(columns == 0, 1)  # a column of zeros adds nothing to a row
+    used_columns = columns.count_nonzero().clamp(min=1)
+    rows = torch.cat([(band / divisors).sum(1) for band in _bands(moment)]) / used_columns
     return [rows.cpu(), columns.cpu()]
 
 
@@ -119,21 +136,24 @@ def _multiply(moment: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -
     """Fills `moment` with the outer product of the two factors."""
     matrix, limits = moment.view(len(rows), len(columns)), torch.finfo(moment.dtype)
     # In float16 Adam's epsilon may be 0, so a product that is rounded to 0 would cause infinity.
-    least = limits.tiny * limits.eps if moment.dtype == torch.float16 else 0
+    least = limits.tiny * limits.eps if moment.dtype == torch.float16 else 0  # least subnormal
     for band, means in zip(matrix.split(_band_rows(matrix)), rows.split(_band_rows(matrix))):
         band.copy_(torch.outer(means, columns).clamp_(least, limits.max))
     return moment
 
 
 def _bands(moment: torch.Tensor) -> Iterator[torch.Tensor]:
-    return (band.flatten(1).to(_wide(moment)) for band in moment.split(_band_rows(moment)))
+    """Yields the moment as matrices of a few rows each, in at least float32."""
+    return (
+        band.flatten(1).to(_at_least_float32(moment)) for band in moment.split(_band_rows(moment))
+    )
 
 
 def _band_rows(moment: torch.Tensor) -> int:
     return max(_BAND_ELEMENTS // moment[0].numel(), 1)
 
 
-def _wide(moment: torch.Tensor) -> torch.dtype:
+def _at_least_float32(moment: torch.Tensor) -> torch.dtype:
     return torch.promote_types(moment.dtype, torch.float32)
 
 

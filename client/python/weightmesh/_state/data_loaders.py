@@ -1,8 +1,14 @@
 """Decides whether a data loader in Mesh's `state` may load state from a peer or a file.
 
-An optimizer should take a peer's state, but a data loader usually should not: with the peer's seed
-and position, both replicas would train on the same batches. The script does not say which objects
-are loaders, so this module guesses that from their names, classes and state.
+A *replica* is one copy of the model in training. When it joins a job or resumes, the objects that
+the script has passed as `state` load a peer's or a checkpoint's state. An optimizer should do that,
+but a data loader usually should not: with another replica's seed and position, both would train on
+the same batches. The script does not say which objects are loaders, so this module guesses that
+from their names, classes and state. The rules for a loader are:
+
+- It loads a checkpoint that is this replica's to continue.
+- Otherwise it keeps its own state if the other has a data order, or if it has a position already.
+- Otherwise it loads the state, with a warning if that comes from a peer.
 """
 
 from __future__ import annotations
@@ -23,7 +29,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("weightmesh")
 
-_SHARED = ".shared"  # marks a file that several replicas write: see _checkpoint/format.py
+# A key in a checkpoint's state. It says that several replicas write this file.
+_SHARED = ".shared"
 # An object is a loader if its key in `state` or its class name matches this.
 _LOADER = re.compile("(?i)loader|sampler|dataset|reader|stream")
 # Keys in a state_dict that determine the order of the data. PyTorch's loaders have a _base_seed and
@@ -43,12 +50,17 @@ class DataLoaders:
     """
 
     def __init__(self, parts: Mapping[Any, Any]) -> None:
-        others = "param_groups", "named_parameters", "last_epoch"  # optimizers, modules, schedulers
-        self._parts = {k: x for k, x in parts.items() if not any(hasattr(x, n) for n in others)}
+        # Optimizers, modules and schedulers have these attributes, and are never loaders.
+        others = "param_groups", "named_parameters", "last_epoch"
+        self._parts = {
+            name: part
+            for name, part in parts.items()
+            if not any(hasattr(part, attribute) for attribute in others)
+        }
         self._positioned: set[Any] = set()  # these have read data, or loaded a position
         self._lock: FolderLock | UrlLock | None = None
         self._owns_file = True  # the loaders in the checkpoint are ours to continue
-        self._ranks = 1
+        self._ranks = 1  # the number of processes that form this replica
         self._fresh: dict[Any, Any] = {}  # the states before a shared file was loaded
         self._first: dict[Any, Any] = {}  # the states before any file was loaded
 
@@ -61,8 +73,9 @@ class DataLoaders:
         self._ranks = ranks.count
 
     def _take_lock(self, lock: FolderLock | UrlLock) -> bool:
+        """Whether this replica gets the file's loaders. It does if no lock applies."""
         self.release()
-        if any(self._is_loader(k, x.state_dict()) for k, x in self._parts.items()):
+        if any(self._is_loader(name, part.state_dict()) for name, part in self._parts.items()):
             self._lock = lock
             weakref.finalize(self, self._lock.release)
             with contextlib.suppress(OSError):  # the folder may be read-only
@@ -92,12 +105,17 @@ class DataLoaders:
 
     def before_resume(self, states: Mapping[Any, Any]) -> None:
         """Saves the states that `before_join` restores, if `states` come from a shared file."""
-        for name, part in self._parts.items() if _SHARED in states else ():
+        if _SHARED not in states:
+            return
+        for name, part in self._parts.items():
             if self._is_loader(name, states.get(name)) and _order_of(states.get(name)):
                 self._fresh[name] = copy.deepcopy(part.state_dict())
 
     def before_join(self) -> None:
-        """Undoes the load of a shared file, because its writer may still read those batches."""
+        """Undoes the load of a shared file when this replica joins a job that is already running.
+
+        The replica that has written the file may still be reading those batches.
+        """
         while self._fresh:
             name, state = self._fresh.popitem()
             self._parts[name].load_state_dict(state)
@@ -130,11 +148,13 @@ class DataLoaders:
             _log.warning(
                 "state[%r] has taken the place in the data of %s. Both read the same batches, "
                 "unless each has data or an order of its own: shuffle with mesh.seed",
-                *(name, "another replica" if is_from_peer else "rank 0 on each rank"),
+                name,
+                "another replica" if is_from_peer else "rank 0 on each rank",
             )
         return False
 
     def _is_loader(self, name: Any, state: object) -> bool:
+        """Guesses whether `name` reads data: it iterates, or its name or class says so."""
         part = self._parts[name]
         names = f"{name} {type(part).__name__}"
         iterates = hasattr(part, "__iter__") or hasattr(part, "__next__")
@@ -145,8 +165,10 @@ class DataLoaders:
 
 def _order_of(state: object) -> list[str]:
     """The values in a nested state that may determine the order of the data, as strings."""
+    if not isinstance(state, Mapping):
+        return []
     found = []
-    for key, value in state.items() if isinstance(state, Mapping) else ():
+    for key, value in state.items():
         is_order = value is not None and _ORDER.search(str(key))
         found += [reprlib.repr(value)] if is_order else _order_of(value)
     return found
