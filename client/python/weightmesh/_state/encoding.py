@@ -1,9 +1,9 @@
 """Encodes nested state as JSON, without pickle, so that decoding can never run code.
 
-It is used for state that goes to other replicas, and for checkpoint formats that store only named
-tensors. Numbers, strings and None stand for themselves. Every other value becomes a list that
-begins with the name of its type, such as `["tuple", [1, 2]]`. Large tensors are stored elsewhere,
-and only a reference to them appears in the JSON. That skeleton is called an *outline*.
+It is used for state that goes to other machines, and for checkpoint formats that store only named
+tensors. Numbers, strings and None stand for themselves. Every other value becomes a *node*: a list
+`[type, content, *details]`, such as `["tuple", [1, 2]]`. Large tensors are stored elsewhere, and
+only a reference to them appears in the JSON. That skeleton is called an *outline*.
 
 Checkpoints and older releases use this encoding, so a type's name must never change its meaning.
 """
@@ -19,8 +19,9 @@ from .values import Simplifier, is_array, is_tensor, make, torch_dtype, unfit
 if TYPE_CHECKING:
     import torch
 
-# The largest tensor that is written into the JSON itself. A number takes roughly 8 characters or
-# more, so a larger tensor would not fit into the small *blob* that a replica keeps for joiners.
+# The largest tensor that is written into the JSON itself. Such JSON must fit into the *blob*, the
+# small record that the daemon keeps for machines that join. A number takes roughly 8 characters or
+# more, so a larger tensor could never fit.
 _INLINE_NUMBERS_MAX = _library.BLOB_BYTES_MAX // 8
 _SEQUENCES = {"list": list, "tuple": tuple, "set": set, "bytes": bytes}
 
@@ -57,19 +58,24 @@ def encode(value: object, path: str, attach: Callable[[Any], Any] | None = None)
     simplifier, numbers = Simplifier(uses_torch=None), itertools.count()
 
     def of_array(array: Any) -> Any:
+        """A DTensor or a sparse tensor becomes a node with the nodes of its dense parts."""
         if hasattr(array, "placements"):  # a DTensor
-            cuts = [getattr(placement, "dim", None) for placement in array.placements]
-            return ["shard", of_array(array._local_tensor), cuts, list(array.shape), array.stride()]
+            # For each dimension of the device mesh: the sharded dimension, or None if replicated.
+            shard_dims = [getattr(placement, "dim", None) for placement in array.placements]
+            local = of_array(array._local_tensor)
+            return ["shard", local, shard_dims, list(array.shape), array.stride()]
         if is_tensor(array) and array.is_sparse:
-            return ["sparse", *map(of_array, (array._indices(), array._values())), [*array.shape]]
+            return ["sparse", of_array(array._indices()), of_array(array._values()), [*array.shape]]
         if is_tensor(array) and not is_plain_tensor(array):
             raise unfit(f"a part of {path}", "tensor without ordinary memory")
         return _inline(array) if attach is None else ["attached", attach(array)]
 
     def finish(_name: str, node: Any) -> Any:
-        node = of_array(node) if is_tensor(node) or is_array(node) else node
-        kind = simplifier.types.get(next(numbers))
-        return node if kind is None else _with_type(node, *kind)
+        """Encodes an array, and records the value's original type if the Simplifier changed it."""
+        if is_tensor(node) or is_array(node):
+            node = of_array(node)
+        original_type = simplifier.types.get(next(numbers))
+        return node if original_type is None else _with_type(node, *original_type)
 
     return to_outline(simplifier.simplify(value, path), finish)
 
@@ -87,9 +93,11 @@ def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any =
         return decode(item, fetch, device_mesh)
 
     kind, content, *details = node
+    # For containers, `details` names the original type, which `make` rebuilds from the plain one.
     if kind in ("dict", "counter"):
         pairs = {inner(key): inner(item) for key, item in content}
-        details = ["Counter"] if kind == "counter" else details
+        if kind == "counter":
+            details = ["Counter"]
         return make(pairs, *details) if details else pairs
     if kind in _SEQUENCES:
         items = _SEQUENCES[kind](map(inner, content))
@@ -101,7 +109,10 @@ def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any =
     if kind == "array":
         import numpy
 
-        return numpy.array(content, details[0])[... if details[1:] else ()]
+        dtype, *no_scalar = details
+        array = numpy.array(content, dtype)
+        # Indexing with () turns an array without dimensions into a scalar, and `...` does not.
+        return array[...] if no_scalar else array[()]
     if kind not in ("tensor", "sparse", "shard"):
         raise ValueError(f"another replica has sent a {kind!r}: give all trainers the same release")
     import torch
@@ -115,8 +126,8 @@ def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any =
         return torch.sparse_coo_tensor(inner(content), inner(details[0]), details[1], **check)
     from torch.distributed.tensor import DTensor, Replicate, Shard
 
-    cuts, shape, stride = details
-    places = [Replicate() if cut is None else Shard(cut) for cut in cuts]
+    shard_dims, shape, stride = details
+    places = [Replicate() if dim is None else Shard(dim) for dim in shard_dims]
     whole: dict[str, Any] = {"shape": torch.Size(shape), "stride": tuple(stride)}
     return DTensor.from_local(inner(content), device_mesh, places, **whole)
 
@@ -124,13 +135,16 @@ def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any =
 def is_plain_tensor(tensor: torch.Tensor) -> bool:
     """Whether the tensor is dense, not quantized, and backed by real memory."""
     is_strided = str(tensor.layout) == "torch.strided" and not tensor.is_quantized
-    return bool(is_strided and not tensor.is_meta and (tensor.data_ptr() or not tensor.numel()))
+    if not is_strided or tensor.is_meta:
+        return False
+    return bool(tensor.data_ptr() or not tensor.numel())  # a wrapper subclass has no address
 
 
 def _with_type(node: Any, kind: str, *details: Any) -> list[Any]:
     """Tags a node with its original type. "made" is the general form; the others predate it."""
     if kind in ("Counter", "set", "tuple"):
-        return [kind.lower(), node[1]]
+        content = node[1]
+        return [kind.lower(), content]
     if kind in ("OrderedDict", "torch.Size"):
         return [*node, kind]
     if kind == "bytes":
@@ -146,5 +160,7 @@ def _inline(array: Any) -> list[Any]:
         if 0 < array.numel() <= _INLINE_NUMBERS_MAX and not array.is_complex():
             return ["tensor", array.tolist(), str(array.dtype)]
     elif 0 < array.size <= _INLINE_NUMBERS_MAX and array.dtype.kind in "biufU":
-        return ["array", array.tolist(), str(array.dtype), *([] if array.ndim else ["no scalar"])]
+        # Without this marker, an array without dimensions would be decoded as a NumPy scalar.
+        marker = [] if array.ndim else ["no scalar"]
+        return ["array", array.tolist(), str(array.dtype), *marker]
     raise NeedsTransfer

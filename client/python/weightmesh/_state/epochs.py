@@ -1,16 +1,20 @@
 """Keeps per-epoch learning rate schedulers at the run's epoch after a resume or a join.
 
-A typical script steps such a scheduler between two loops:
+A typical script steps such a scheduler between two loops. mesh.until(n) yields steps until the
+whole run has done n, so it is empty if the run is already there:
 
     for epoch in range(10):
         for step in mesh.until(500 * (epoch + 1)):
             ...
         scheduler.step()
 
-The end of each inner loop is a *stop*. After a resume in epoch 3 the first three inner loops are
-empty, but the script still steps the scheduler three times, on top of the loaded state. This module
-detects such repeated steps and undoes them. It also handles loaded state that was saved just before
-the scheduler's step, and a global average that moves the run back to before a stop.
+The end of each inner loop is a *stop*. This module corrects three cases:
+
+- After a resume in epoch 3 the first three inner loops are empty, but the script still steps the
+  scheduler three times, on top of the loaded state. Those *repeated* steps are undone.
+- The loaded state may have been saved just before the scheduler's step. Then that step counts.
+- A global average may move the run back to before a stop that the schedulers have passed. Their
+  state is then *held* until the run gets there again, so that they do not step twice.
 """
 
 from __future__ import annotations
@@ -43,20 +47,24 @@ class EpochSchedules:
         inner = {name: unwrap(part) for name, part in parts.items()}
         needed = "last_epoch", "step", "optimizer", "state_dict"
         # All schedulers, by their key in `state`.
-        self._all = {k: x for k, x in inner.items() if all(hasattr(x, each) for each in needed)}
+        self._all = {
+            name: part
+            for name, part in inner.items()
+            if all(hasattr(part, attribute) for attribute in needed)
+        }
         self._schedules = schedules  # leaves out those like ReduceLROnPlateau
         self._followers: list[Any] = []  # whose `last_epoch` was equal to the present epoch
+        # For undoing repeated steps:
         self._loaded: dict[Any, _Snapshot] = {}  # as loaded; kept until a loop trains
         self._is_resumed = False  # they were loaded from a file, not from a peer
         self._repeated: dict[Any, int] | None = None  # how often each has stepped at past stops
         self._has_earlier_stop = False  # one of those stops lies before the present step
         self._expected: dict[Any, int] = {}  # `last_epoch` after our last correction
         self._warned: set[Any] = set()
+        # For a run that has gone back:
         self._passed = 0  # the last stop for which the schedulers have stepped
         self._moved: list[Any] = []  # in the loaded state: the schedulers that step at stops
-        # The run has gone back to before `_passed`. These states are kept until it gets there
-        # again.
-        self._held: dict[Any, _Snapshot] = {}
+        self._held: dict[Any, _Snapshot] = {}  # kept until the run is at `_passed` again
 
     def counts(self) -> tuple[int, ...]:
         """The `last_epoch` of each scheduler."""
@@ -72,9 +80,13 @@ class EpochSchedules:
 
     def dump(self) -> dict[str, Any]:
         """What a checkpoint must store for `note_load`, besides the schedulers' own states."""
-        moved = [*self._held] or [name for name in self._all if not self._counts_steps(name)]
-        passed = [self._passed, moved] if self._passed and moved else None
-        return {k: x for k, x in (("epochs", self.followers()), ("passed", passed)) if x}
+        moved = list(self._held) or [name for name in self._all if not self._counts_steps(name)]
+        dump: dict[str, Any] = {}
+        if followers := self.followers():
+            dump["epochs"] = followers
+        if self._passed and moved:
+            dump["passed"] = [self._passed, moved]
+        return dump
 
     def note_load(self, names: Collection[Any], dump: dict[str, Any], is_from_peer: bool) -> None:
         """The parts with these `names` have loaded state, which came with this `dump`."""
@@ -82,10 +94,13 @@ class EpochSchedules:
         self._passed, self._moved = dump.get("passed", (0, []))
         self._held = {}
         followers = dump.get("epochs", [])
-        self._followers = [x for x in followers if x in self._loaded and x in self._schedules]
-        for name in self._followers:
+        self._followers = [
+            name for name in followers if name in self._loaded and name in self._schedules
+        ]
+        for name in self._followers:  # mark them as known not to step with the optimizer
             self._schedules[name].moves = min(self._schedules[name].moves, -1)
-        self._is_resumed |= not is_from_peer
+        if not is_from_peer:
+            self._is_resumed = True
         self._repeated = None
 
     def begin_epoch(self, epoch: int) -> None:
@@ -101,21 +116,25 @@ class EpochSchedules:
         ]
 
     def begin_loop(self, step: int, last_stop: int) -> None:
-        """A loop is about to train. The script has done the work that follows `last_stop`."""
+        """A loop is about to train from `step`. The script has done the work after `last_stop`."""
         self.undo_repeats()
-        if step < self._passed and self._loaded:
+        if step < self._passed and self._loaded:  # the loaded schedulers are ahead of the run
             self._held = {name: self._snapshot(name) for name in self._moved if name in self._all}
         self._passed = max(self._passed, last_stop)
         self.forget_load()
 
     def note_step(self, step: int) -> None:
-        """Mesh.step is called at `step`."""
+        """Mesh.step is called at `step`. Releases the held states once the run has caught up."""
         if step >= self._passed:
             self._held = {}
 
     def note_past_stop(self, is_present_step: bool) -> None:
-        """A loop has ended at a stop that the run had already reached."""
-        self._has_earlier_stop |= not is_present_step
+        """A loop has ended at a stop that the run had already reached. Begins to count repeats.
+
+        `is_present_step` says that the run is exactly at that stop, and not beyond it.
+        """
+        if not is_present_step:
+            self._has_earlier_stop = True
         if self._repeated is None and (self._is_resumed or not is_present_step):
             self._loaded = {name: self._snapshot(name) for name in self._loaded}
             self._expected = {name: each.last_epoch for name, each in self._loaded.items()}
@@ -124,8 +143,9 @@ class EpochSchedules:
     def undo_repeats(self) -> None:
         """Undoes the scheduler steps at past stops that the loaded state already contains."""
         self._restore_held()
-        targets = {}
-        for name in (repeated := self._repeated or {}):
+        targets = {}  # the `last_epoch` that each scheduler should have
+        repeated = self._repeated or {}
+        for name in repeated:
             if moves := self._all[name].last_epoch - self._expected[name]:
                 repeated[name] += moves
                 loaded = self._loaded[name].last_epoch
@@ -150,6 +170,7 @@ class EpochSchedules:
         self._loaded, self._repeated, self._is_resumed = {}, None, False
 
     def _counts_steps(self, name: Any) -> bool:
+        """Whether the scheduler is known to step with each optimizer step."""
         return name in self._schedules and self._schedules[name].moves > 0
 
     def _snapshot(self, name: Any) -> _Snapshot:
@@ -161,6 +182,7 @@ class EpochSchedules:
         set_rates(self._all[name], snapshot.rates)
 
     def _restore_held(self) -> None:
+        """Takes back what the script has done to the held schedulers."""
         for name, snapshot in self._held.items():
             if self._all[name].last_epoch != snapshot.last_epoch:
                 self._restore(name, snapshot)
@@ -176,7 +198,8 @@ class EpochSchedules:
                 self._restore(name, self._loaded[name])
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # PyTorch warns that no optimizer step came first
-            for name in (name for name in targets if name in self._schedules):
-                for _ in range(int(targets[name] - self._all[name].last_epoch)):
-                    self._all[name].step()
-                self._schedules[name].skip(0)
+            for name, target in targets.items():
+                if name in self._schedules:
+                    for _ in range(int(target - self._all[name].last_epoch)):
+                        self._all[name].step()
+                    self._schedules[name].skip(0)  # so that it does not count these as the script's

@@ -1,8 +1,9 @@
-"""Keeps bytes from another replica away from a layer's `set_extra_state`.
+"""Keeps bytes from another machine away from a layer's `set_extra_state`.
 
-Layers such as those of Transformer Engine and ModelOpt unpickle their extra state, from the memory
-of whatever tensor they get. Unpickling can run any code, so extra state that may be a pickle is
-never taken from a peer.
+A machine that joins a training run loads a peer's state_dict. That includes *extra state*: whatever
+a layer returns from get_extra_state(). Layers such as those of Transformer Engine and ModelOpt
+unpickle their extra state, from the memory of whatever tensor they get. Unpickling can run any
+code, so extra state that may be a pickle is never taken from a peer. The layer keeps its own.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Mapping, MutableMapping
 _log = logging.getLogger("weightmesh")
 
 EXTRA = "_extra_state"  # the suffix of extra state's key in a state_dict
-_BYTES = "bytes"
+_BYTES = "bytes"  # stands for all element types that could carry a pickle
 
 
 def holds_bytes(value: object) -> bool:
@@ -29,15 +30,15 @@ def may_replace(name: str, own: object, received: object) -> bool:
     """
     if holds_bytes(own):
         return False
-    strange = _element_types(received) - _element_types(own)
-    if strange:
+    new_types = _element_types(received) - _element_types(own)
+    if new_types:
         _log.warning(
             "%s stays as it is: the run's holds %s and this replica's does not, and a layer might "
             "unpickle that. Let get_extra_state return tensors of the same types from the start",
             name,
-            " and ".join(sorted(strange)),
+            " and ".join(sorted(new_types)),
         )
-    return not strange
+    return not new_types
 
 
 def keep_own(received: object, own: object) -> None:
@@ -59,8 +60,9 @@ def _element_types(value: object) -> set[str]:
     if isinstance(value, (bytes, bytearray)):
         return {_BYTES}
     if hasattr(value, "dtype") and not isinstance(value, (str, float)):
-        name = str(value.dtype).rpartition(".")[2]
-        return {_BYTES if name in ("uint8", "int8") or name.startswith("|S") else name}
+        name = str(value.dtype).rpartition(".")[2]  # without "torch."
+        is_bytes = name in ("uint8", "int8") or name.startswith("|S")  # the last is NumPy's bytes
+        return {_BYTES if is_bytes else name}
     if isinstance(value, Mapping):
         value = list(value.items())
     if isinstance(value, (list, tuple, set, frozenset, collections.deque)):

@@ -1,11 +1,14 @@
 """Copies between replicas what is never averaged: `state`, buffers and frozen parameters.
 
-There are two channels. Small state is in the replica's *blob*, a JSON record of up to 64 KiB that
-its daemon serves at any time. Everything else goes by a bulk *transfer* (_native/transfer.py):
+A *replica* is one copy of the model in training. The library syncs only trained weights. The
+model's other tensors are *unmixed*, and `state` has the optimizers and schedulers. Mesh uses a
+Handover to make those equal, too. Small state is in the replica's *blob*, a JSON record of up to 64
+KiB that its daemon serves at any time. Everything else goes by a bulk *transfer*
+(_native/transfer.py):
 
-- from one running replica to a joiner;
+- from one running replica to a *joiner*, which enters the run late;
 - among all replicas, after the run's start and after a global average (a *consensus*). Each replica
-  gives a priority, called its `rank`, and all get the values of the highest one.
+  gives a priority, and all get the values of the highest one, the *winner*.
 
 Within a replica of several processes only the first one transfers, and it passes the result on.
 """
@@ -30,14 +33,18 @@ from .pretrained import SIGNAL_STEP, TAKEN, Pretrained
 _log = logging.getLogger("weightmesh")
 
 # Keys for values that travel with the model's tensors. No tensor's name begins with a dot.
-_SCORE, _COURSE, _NAMES, _MASTERS = ".score", ".course", ".names", ".masters"
+_SCORE = ".score"  # in `take_best`
+_COURSE = ".course"  # the saved state of the schedule of syncs
+_NAMES = ".names"  # the value of `add_names` and `broadcast`
+_MASTERS = ".masters"  # the keys under which the sender's optimizer has float32 master weights
 
 
 class Handover:
     """Sends and receives the state of one Mesh.
 
-    `needs_job` says that the replica has checkpoint files, so as a joiner it must learn from a blob
-    which job the run belongs to.
+    `tracker` knows the model's version, and to which *job* it belongs: a job is the whole training,
+    across restarts. `needs_job` says that the replica has checkpoint files, so as a joiner it must
+    learn that job from a blob.
     """
 
     def __init__(
@@ -55,18 +62,20 @@ class Handover:
         self._fetched: Packed | None = None  # what a join's transfer has received
         self._needs_transfer = False  # the blob is not enough for this join
         self._fetch_error: Exception | None = None
-        self.has_set_weights = False  # `start` has replaced those that the entry gave to all
-        self._for_blob = Tries(RetryReason.NO_BLOB)  # counts the joins that found no blob
+        self.has_set_weights = False  # `start` has replaced the weights that the library gave
+        self._blob_tries = Tries(RetryReason.NO_BLOB)  # counts the joins that found no blob
         # Frozen parameters have changed during a transfer, as those of an EMA teacher do. From then
         # on they are copied before they are sent.
         self._has_moving_frozen = False
         self.best_score: float | None = None  # the winner's in the last `take_best`
 
-    # --- a replica of the run ---
+    # --- As a running replica ---
 
-    # --- as a running replica ---
     def blob(self, record: dict[str, Any], in_step: bool) -> bytes:
-        """Builds this replica's blob. `record` has at least the keys "id" and "step"."""
+        """Builds this replica's blob. `record` has at least the keys "id" and "step".
+
+        `in_step` says that the script has yet to step its schedulers.
+        """
         if self._weights.holders.rank > 0:
             return b""
         job = self._tracker.job, self._tracker.is_resumed
@@ -86,7 +95,11 @@ class Handover:
         return packed is not None
 
     def _shortens(self) -> bool:
-        """Whether to use brief.py. Under "auto" all trainers have one release, so all know it."""
+        """Whether to compress the optimizer's state (brief.py).
+
+        That is done only with mixing="auto". There all machines have one release, so all can read
+        it.
+        """
         return self._options.has_global_model and self._weights.optimizers is not None
 
     def _snapshot(self, is_brief: bool) -> Packed | None:
@@ -107,29 +120,31 @@ class Handover:
 
     def _end_send(self, error: Exception | None) -> None:
         """Called on the library's thread when a transfer to a joiner has ended."""
-        self._has_moving_frozen |= isinstance(error, InvalidTransfer)
+        if isinstance(error, InvalidTransfer):  # a tensor has changed while it was being sent
+            self._has_moving_frozen = True
         if isinstance(error, TransferError):  # the joiner asks again
             _log.info("a replica that joins has not got the state: %s", error)
         elif error is not None:
             _log.warning("a replica cannot join: %s", error)
 
-    # --- a replica that joins ---
+    # --- As a joiner ---
 
-    # --- as a joiner ---
     def prepare_join(self, blob: bytes) -> bool:
         """Reads the run's blob to see whether a transfer is needed. False: retry the join."""
         self._needs_transfer = False
         record = read_blob(blob)
         if record is None:
             needs_blob = self._weights.has_unmixed or not self._state.is_empty or self._needs_job
-            return not needs_blob or not self._for_blob.note_failure()
-        self._for_blob = Tries(RetryReason.NO_BLOB)
+            # Wait for a blob if there is anything to get, until the tries are used up.
+            return not needs_blob or not self._blob_tries.note_failure()
+        self._blob_tries = Tries(RetryReason.NO_BLOB)
         self._needs_transfer = self._weights.has_unmixed or bool(record["state"]["large"])
         return True
 
     def _begin_fetch(self) -> Packed | None:
         """Returns where the transfer puts its values, or None if no transfer is needed."""
-        error, self._fetch_error, self._fetched = self._fetch_error, None, None
+        error = self._fetch_error  # of the previous attempt
+        self._fetch_error = self._fetched = None
         if error is not None and not isinstance(error, (TransferError, UnfitReplicas)):
             raise error  # such as a lack of memory, which a retry does not fix
         if self._needs_transfer:
@@ -137,10 +152,12 @@ class Handover:
         return self._fetched
 
     def _end_fetch(self, error: Exception | None) -> None:
+        """Called when the joiner's transfer has ended. An error is kept for the next attempt."""
         if error is not None:
             self._fetched, self._fetch_error = None, error
 
     def _unpack(self, packed: Packed) -> dict[str, Any]:
+        """The received values by name, with the compressed tensors of brief.py rebuilt."""
         weights = self._weights
         values = packed.received(weights.device_mesh)
         if self._shortens():
@@ -157,24 +174,26 @@ class Handover:
         """
         packed, self._fetched = self._fetched or Packed({}), None
         fetched = self._weights.holders.on_first(lambda: self._unpack(packed))
-        large = fetched.pop(STATE, None) or {}
+        large = fetched.pop(STATE, None) or {}  # the objects that were too large for the blob
         if self._weights.optimizers is not None:
             self._weights.optimizers.masters.of_donor = fetched.pop(_MASTERS, set())
         self._weights.take(fetched)
         if record is not None and "job" in record:
-            self._tracker.take_job(Job(*record["job"][0]), record["job"][1])
+            job, is_resumed = record["job"]
+            self._tracker.take_job(Job(*job), is_resumed)
         if record is not None:
-            with self._weights.masters_follow():
-                self._state.load(record["state"], large, max(step - record["step"], 0), in_step)
+            steps_since = max(step - record["step"], 0)
+            with self._weights.masters_follow():  # float32 masters must not undo the new weights
+                self._state.load(record["state"], large, steps_since, in_step)
         elif self._weights.has_unmixed or not self._state.is_empty:
             _log.warning(
                 "the other replicas sent no state: `state`, buffers and frozen parameters stay as "
                 "they are"
             )
 
-    # --- all replicas together; these raise TransferError ---
+    # --- Collective calls among `replicas` replicas, which raise TransferError. All pass the same
+    # `transfer_id`. ---
 
-    # --- collective calls among replicas, which raise TransferError ---
     def start(
         self,
         transfer_id: int,
@@ -185,20 +204,25 @@ class Handover:
         course: dict[str, Any] | None,
         pretrained: Pretrained | None = None,
     ) -> Any:
-        """Equalizes the state of the replicas that start a run, which all have the weights of
-        `step`.
+        """Equalizes the state of the replicas that start a run. All have the weights of `step`.
 
         This replica has entered with `own_step`, and with `course`, the saved state of its sync
-        schedule. Returns the schedule state that belongs to the weights. `may_differ` allows frozen
-        parameters to differ between replicas. For `pretrained`, see pretrained.py.
+        schedule. The replica with the highest step wins. Returns the schedule state that belongs to
+        the weights. `may_differ` allows frozen parameters to differ between replicas.
+
+        `pretrained` is given if the script has loaded trained weights without saying their step.
+        Then `step` is only SIGNAL_STEP, the optimizer with the most steps wins, and its weights are
+        sent too.
         """
-        rank, offered = own_step, {}
+        priority = own_step
+        offered = {}  # our pretrained weights, where the run's have overwritten them
         if pretrained is not None and step == SIGNAL_STEP:
             offered = self._weights.holders.on_first(pretrained.replaced)
             # Among equal optimizer counts, prefer the weights that all replicas have already.
-            rank = step + 2 * pretrained.taken + (not offered)
+            tie_breaker = 0 if offered else 1
+            priority = step + 2 * pretrained.taken + tie_breaker
             course = {"step": 0, TAKEN: pretrained.taken}
-        if replicas < 2 or not (self._weights.has_unmixed or step):
+        if replicas < 2 or not (self._weights.has_unmixed or step):  # nothing to exchange
             self._weights.take(offered, is_expected=True)
             self.has_set_weights = bool(offered)
             return course
@@ -206,17 +230,18 @@ class Handover:
         if step:
             values[STATE] = self._state.for_transfer() if own_step == step else {}
             values[_COURSE] = course
-        received = self._copy(transfer_id, replicas, rank, values, takes_state=own_step < step)
+        received = self._copy(transfer_id, replicas, priority, values, takes_state=own_step < step)
         state = received.pop(STATE, None)
         record = received.pop(_COURSE, course)
-        if record and TAKEN in record:
-            # The winner does not offer the weights that the entry has given to all.
+        if record and TAKEN in record:  # the winner is a pretrained replica
+            # What it has not sent is equal to our own offer. What neither has offered stays.
             mixed = self._weights.unmixed(with_mixed=True).keys() - self._weights.unmixed().keys()
             won = {name: received.pop(name, offered.get(name)) for name in mixed}
+            won = {name: tensor for name, tensor in won.items() if tensor is not None}
             with self._weights.masters_follow():
-                self._weights.take({k: x for k, x in won.items() if x is not None}, True, True)
-            self.has_set_weights = any(each is not None for each in won.values())
-            step = 0
+                self._weights.take(won, may_differ=True, is_expected=True)
+            self.has_set_weights = bool(won)
+            step = 0  # SIGNAL_STEP was not a real step
         self._weights.take(received, may_differ)
         if own_step < step:
             with self._weights.masters_follow():
@@ -232,7 +257,9 @@ class Handover:
     def take_best(self, transfer_id: int, replicas: int, score: float | None) -> None:
         """Gives all replicas the whole model of the one with the highest score."""
         values = {**self._weights.unmixed(with_mixed=True), _SCORE: [score]}
-        received = self._copy(transfer_id, replicas, _rank(score), values) if replicas > 1 else {}
+        received = (
+            self._copy(transfer_id, replicas, _priority_of(score), values) if replicas > 1 else {}
+        )
         (self.best_score,) = received.pop(_SCORE, [score])
         with self._weights.masters_follow():  # the winner may have loaded a checkpoint
             self._weights.take(received, is_expected=True)
@@ -244,10 +271,10 @@ class Handover:
             new = self._copy(transfer_id, replicas, len(new), {_NAMES: new}).get(_NAMES, new)
         common.update(new)
 
-    def broadcast(self, transfer_id: int, replicas: int, rank: int, value: list[Any]) -> Any:
-        """Returns the `value` of the replica with the highest `rank`. Only process 0 calls it."""
+    def broadcast(self, transfer_id: int, replicas: int, priority: int, value: list[Any]) -> Any:
+        """Returns the `value` of the replica with the top priority. Only process 0 calls it."""
         packed = Packed({_NAMES: value})
-        transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=rank)
+        transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=priority)
         transfer.run(self._options, packed.parts())
         return packed.received().get(_NAMES, value)
 
@@ -255,14 +282,14 @@ class Handover:
         self,
         transfer_id: int,
         replicas: int,
-        rank: int,
+        priority: int,
         values: dict[str, Any],
         takes_state: bool = True,
     ) -> dict[str, Any]:
         """One transfer. Returns those of the winner's values that may differ from ours."""
 
         def copy() -> dict[str, Any]:
-            transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=rank)
+            transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=priority)
             packed = Packed(values)
             transfer.run(self._options, packed.parts(takes_state))
             return packed.received(self._weights.device_mesh)
@@ -279,9 +306,9 @@ def read_blob(blob: bytes) -> dict[str, Any] | None:
         return None
 
 
-def _rank(score: float | None) -> int:
+def _priority_of(score: float | None) -> int:
     """Maps a score to a positive integer with the same order. None and NaN become 0."""
-    if score is None or score != score:
+    if score is None or score != score:  # only NaN differs from itself
         return 0
     (bits,) = struct.unpack("<Q", struct.pack("<d", score))
     # The usual trick to sort IEEE floats as integers. The shift keeps it below the library's limit.

@@ -1,12 +1,20 @@
 """Separates the functions and classes in a state_dict from its data, and puts them back.
 
-A state_dict may contain code: a lambda, an enum, a named tuple or a Tensor subclass. Code is never
-stored or sent, because loading it would need pickle. `Split` replaces it by plain data, and writes
-a *note* for each replacement. `CodeRestorer` rebuilds the value, using the code that the loading
-process has itself. Notes are stored next to the data, so the data is usable without them.
+A state_dict goes into checkpoints and to other machines. It may contain code: a lambda, an enum, a
+named tuple or a Tensor subclass. Code is never stored or sent, because loading it would need
+pickle. `Split` replaces it by plain data, and writes a *note* for each replacement. `CodeRestorer`
+rebuilds the value, using the code that the loading process has itself. Notes are stored next to the
+data, so the data is usable without them.
 
 A note is `[kind, qualified name, *details]`. Its key is the *path* of the value within the
-state_dict, such as "['groups'][0]".
+state_dict, such as "['groups'][0]". The kinds are:
+
+- "enum": the data is the member's value if the detail is True, and otherwise its name.
+- "function": any callable. The detail has its plain attributes, and the data is None.
+- "named tuple", "container", "defaultdict": the data is the plain tuple, list or dict.
+- "tensor": a Tensor subclass. The detail has its plain attributes.
+- "wrapper": a Tensor subclass that wraps other tensors. The details are its shape and stride.
+- "gaps": the details are [position, key] of each function that was removed from a dict.
 """
 
 from __future__ import annotations
@@ -44,10 +52,11 @@ class Split:
         self.data = self._visit(value, "")
 
     def _note(self, path: str, kind: str, code: Any, *details: Any) -> None:
-        self.notes[path], self.code[path] = [kind, _name(code), *details], code
+        self.notes[path] = [kind, _name(code), *details]
+        self.code[path] = code
 
     def _visit(self, value: Any, path: str) -> Any:
-        """Returns `value` without code. What it cannot split stays, for Simplifier to refuse."""
+        """Returns `value` without code. What it cannot split stays, for values.py to refuse."""
         kind = type(value)
         if kind in _SCALARS or _name(kind) == "torch.Size":
             return value
@@ -63,11 +72,12 @@ class Split:
         if isinstance(value, Mapping):
             return self._visit_mapping(value, path)
         base = next((each for each in _COLLECTIONS if isinstance(value, each)), None)
-        if base is None or base in _SETS and any(map(_is_function, value)):
+        if base is None or (base in _SETS and any(map(_is_function, value))):
             return value
         if kind is not base:
             self._note(path, "named tuple" if hasattr(kind, "_fields") else "container", kind)
-        return _like(value, base, [self._visit(*each) for each in _items(value, path)])
+        items = [self._visit(item, item_path) for item, item_path in _items(value, path)]
+        return _like(value, base, items)
 
     def _visit_mapping(self, mapping: Mapping[Any, Any], path: str) -> Any:
         base = next((each for each in _MAPPINGS if isinstance(mapping, each)), dict)
@@ -76,11 +86,12 @@ class Split:
         elif type(mapping) is not base:
             self._note(path, "container", type(mapping))
         keys = [Split(key, keeps_tensors=True).data for key in mapping]
-        if len(set(keys)) < len(keys) or any(map(_is_function, mapping)):
-            return mapping  # Simplifier will raise an error that names the key
+        have_keys_collided = len(set(keys)) < len(keys)
+        if have_keys_collided or any(map(_is_function, mapping)):
+            return mapping  # values.py will raise an error that names the key
         data: Any = base()
         for position, (key, (own_key, item)) in enumerate(zip(keys, mapping.items())):
-            self._visit(own_key, f"{path}[{key!r}]{_KEY}")
+            self._visit(own_key, f"{path}[{key!r}]{_KEY}")  # only for its notes
             data[key] = self._visit(item, f"{path}[{key!r}]")
             if _is_function(item):
                 del data[key]
@@ -88,6 +99,7 @@ class Split:
         return data
 
     def _visit_tensor(self, tensor: Any, path: str) -> Any:
+        """Replaces a Tensor subclass by plain tensors, if it can be rebuilt. DTensors stay."""
         torch, kind = sys.modules["torch"], type(tensor)
         if kind in (torch.Tensor, torch.nn.Parameter) or hasattr(tensor, "placements"):
             return tensor
@@ -109,25 +121,29 @@ class CodeRestorer:
     def __init__(self, own: Any, keeps_tensors: bool = False) -> None:
         split = Split(own, keeps_tensors)
         self.has_code = bool(split.code)
-        self._by_name: dict[tuple[str, str], Any] = {}
-        self._by_kind: dict[str, dict[str, Any]] = {}
+        self._by_name: dict[tuple[str, str], Any] = {}  # a cache, by kind and qualified name
+        self._by_kind: dict[str, dict[str, Any]] = {}  # our own code, by kind and path
         for path, code in split.code.items():
-            self._by_kind.setdefault(split.notes[path][0], {})[path] = code
+            kind = split.notes[path][0]
+            self._by_kind.setdefault(kind, {})[path] = code
         self.faults: list[str] = []  # descriptions of what `join` could not restore
         # Data without notes is taken to have the functions and classes of `own`.
-        self._own_notes = {
-            path: [*note[:2], {}] if note[0] == "function" else note
-            for path, note in split.notes.items()
-            if note[0] not in ("tensor", "wrapper")
-        }
+        self._own_notes: dict[str, list[Any]] = {}
+        for path, note in split.notes.items():
+            kind, name, *_ = note
+            if kind == "function":
+                self._own_notes[path] = [kind, name, {}]  # there are no attributes to restore
+            elif kind not in ("tensor", "wrapper"):
+                self._own_notes[path] = note
 
     def lacks(self, later: Split) -> list[str]:
         """Describes the code in a `later` Split that `join` would not be able to restore."""
-        return [
-            _describe(path, later.notes[path])
-            for path, code in later.code.items()
-            if _identity(self._find(path, *later.notes[path][:2])) != _identity(code)
-        ]
+        lacking = []
+        for path, code in later.code.items():
+            kind, name, *_ = later.notes[path]
+            if _identity(self._find(path, kind, name)) != _identity(code):
+                lacking.append(_describe(path, later.notes[path]))
+        return lacking
 
     def join(self, data: Any, notes: Mapping[str, Any] | None, path: str = "") -> Any:
         """Returns `data` with its code put back. Callable objects get their saved attributes."""
@@ -136,12 +152,13 @@ class CodeRestorer:
             return data
         if isinstance(data, dict):
             pairs, joined = list(data.items()), type(data)()
-            for position, key in notes.get(path + _GAPS, ())[2:]:
+            # Put the removed functions' keys back, each with None as its data.
+            for position, key in notes.get(path + _GAPS, ())[2:]:  # after the kind and the name
                 if key not in data:
                     pairs.insert(position, (key, None))
             for key, item in pairs:
                 item = self.join(item, notes, f"{path}[{key!r}]")
-                if key in data or item is not None:
+                if key in data or item is not None:  # a function that we lack stays out
                     joined[self.join(key, notes, f"{path}[{key!r}]{_KEY}")] = item
             data = joined
         elif type(data) in _COLLECTIONS:
@@ -181,7 +198,8 @@ def _make(data: Any, kind: str, code: Any, *details: Any) -> Any:
     if code is None:
         raise LookupError(kind)
     if kind == "enum":
-        return code(data) if details[0] else code[data]
+        (is_by_value, *_) = details
+        return code(data) if is_by_value else code[data]
     if kind == "named tuple" and len(data) == len(getattr(code, "_fields", ())):
         return tuple.__new__(code, data)
     if kind == "defaultdict":
@@ -190,11 +208,12 @@ def _make(data: Any, kind: str, code: Any, *details: Any) -> Any:
         return container
     if kind == "wrapper":
         return code.__tensor_unflatten__(*data, *map(tuple, details))
-    if kind == "tensor" or kind == "function" and data is None:
+    if kind == "tensor" or (kind == "function" and data is None):
         made = code if data is None else data.as_subclass(code)
-        for name, value in details[0].items() if _has_attributes(made) else ():
+        attributes = details[0] if _has_attributes(made) else {}
+        for name, value in attributes.items():
             own = getattr(made, name, None)
-            if _is_data(own):
+            if _is_data(own):  # never overwrite a method or another object
                 are_tensors = is_tensor(own) and is_tensor(value)
                 vars(made)[name] = value.to(own) if are_tensors else value
         return made
@@ -212,15 +231,18 @@ def _has_attributes(value: object) -> bool:
 
 
 def _attributes(value: Any) -> dict[str, Any]:
+    """Those attributes of a callable object or a tensor that are plain data."""
     attributes = vars(value) if _has_attributes(value) else {}
     return {name: item for name, item in attributes.items() if _is_data(item)}
 
 
 def _is_data(value: Any) -> bool:
+    """Whether the value consists only of numbers, strings, plain arrays and plain containers."""
     if type(value) in (*_MAPPINGS, *_COLLECTIONS):
         return all(map(_is_data, value.items() if isinstance(value, dict) else value))
-    if is_array(value) or isinstance(value, getattr(sys.modules.get("numpy"), "generic", ())):
-        return value.dtype.kind in "biuf"
+    numpy_scalar = getattr(sys.modules.get("numpy"), "generic", ())
+    if is_array(value) or isinstance(value, numpy_scalar):
+        return value.dtype.kind in "biuf"  # booleans, integers and floats
     of_torch = "torch.Tensor", "torch.Size", "torch.dtype"
     return type(value) in _SCALARS or _name(type(value)) in of_torch
 
@@ -242,6 +264,7 @@ def _name(code: Any) -> str:
     if isinstance(code, functools.partial):
         return _name(code.func)
     named = code if hasattr(code, "__qualname__") else type(code)
+    # A process that multiprocessing has spawned knows the script by another name.
     module = str(getattr(named, "__module__", "")).replace("__mp_main__", "__main__")
     return f"{module}.{named.__qualname__}"
 
@@ -251,15 +274,17 @@ def _identity(code: Any) -> Any:
     if isinstance(code, functools.partial):
         arguments = *code.args, *code.keywords.values()
         return _identity(code.func), [each for each in arguments if type(each) in _SCALARS]
-    return getattr(code, "__code__", None) or code is not None and _name(code)
+    return getattr(code, "__code__", None) or (code is not None and _name(code))
 
 
 def _subclasses(base: type) -> list[Any]:
+    """`base` and all classes below it that this process has defined."""
     kinds = [base]
-    for kind in kinds:
+    for kind in kinds:  # the list grows meanwhile
         kinds += kind.__subclasses__()
     return kinds
 
 
 def _describe(path: str, note: list[Any]) -> str:
-    return f"{path} ({note[0]} {note[1]})"
+    kind, name, *_ = note
+    return f"{path} ({kind} {name})"

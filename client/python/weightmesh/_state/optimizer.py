@@ -1,9 +1,13 @@
 """Loads the state of a PyTorch optimizer exactly, and into its existing tensors.
 
-Optimizer.load_state_dict does neither. It casts state to the dtype of its parameter, which ruins
-8-bit moments and float32 master weights. It rebuilds containers and strings, and copies callable
-objects. It also replaces all tensors, which breaks CUDA graphs and compiled steps. The functions
-here call it, and then repair those effects.
+That is needed when a script resumes from a checkpoint, or takes over another machine's state in the
+middle of its training. Optimizer.load_state_dict does neither. It casts state to the dtype of its
+parameter, which ruins 8-bit moments and float32 master weights. It rebuilds containers and strings,
+and copies callable objects. It also replaces all tensors, which breaks CUDA graphs and compiled
+steps. The functions here call it, and then repair those effects.
+
+A state is stored without its functions and classes. objects.py *splits* those off, and describes
+them in *notes*, a dict that is stored next to the state. This module adds one note of its own.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from .values import is_array, is_tensor, local_part, tensors_in
 if TYPE_CHECKING:
     import torch
 
-_TYPES = "types of parameters"  # our key among the notes of a Split (objects.py)
+_TYPES = "types of parameters"  # the key of that note
 
 
 def is_optimizer(part: Any, state: Any) -> bool:
@@ -29,7 +33,10 @@ def is_optimizer(part: Any, state: Any) -> bool:
 
 
 def note_types(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns notes with the dtype of each parameter whose state has a different dtype."""
+    """Returns notes with the dtype of each parameter whose state has a different dtype.
+
+    With it, `load_optimizer` can tell whether that difference is still intended.
+    """
     types = {}
     for number, parameter in _numbered(optimizer, state):
         values = [value for key, value in optimizer.state[parameter].items() if key != "step"]
@@ -44,13 +51,17 @@ def load_optimizer(
     state: dict[str, Any],
     notes: Mapping[str, Any],
 ) -> None:
-    """Loads `state`. `data` is the same without functions and classes, as from a Split."""
+    """Loads `state`. `data` is the same state without its functions and classes."""
     groups = [dict(group) for group in data["param_groups"]]
     default = sys.modules["torch"].optim.Optimizer.load_state_dict
-    plain = _plain(state["state"], hides=type(optimizer).load_state_dict is default)
+    has_default_load = type(optimizer).load_state_dict is default
+    plain = _plain(state["state"], hides=has_default_load)
     optimizer.load_state_dict({**state, "state": plain, "param_groups": groups})
+    # PyTorch copies the groups, so their functions and classes are put in only now.
     for k, (group, saved) in enumerate(zip(optimizer.param_groups, state["param_groups"])):
-        group.update({key: x for key, x in saved.items() if _has_code(x, groups[k].get(key))})
+        for key, value in saved.items():
+            if _has_code(value, groups[k].get(key)):
+                group[key] = value
     for number, parameter in _numbered(optimizer, state):
         # If the parameter's dtype has changed, the script resumes in another precision. Then
         # PyTorch's cast is right.
@@ -66,6 +77,7 @@ def keeping_tensors(part: Any) -> Iterator[None]:
     The new values are copied into them, because a CUDA graph or a compiled step has their
     addresses.
     """
+    # `part` may be an optimizer, or hold some: directly, or in a list or dict.
     inside = [part]
     for value in getattr(part, "__dict__", {}).values():
         value = list(value.values()) if isinstance(value, dict) else value
@@ -76,8 +88,8 @@ def keeping_tensors(part: Any) -> Iterator[None]:
     for optimizer, old in zip(optimizers, before):
         # State may be a view of its parameter, which must not be overwritten.
         parameters = [local_part(x) for group in optimizer.param_groups for x in group["params"]]
-        written = {each.data_ptr() for each in parameters if is_plain_tensor(each)}
-        _refill(old, [optimizer.param_groups, optimizer.state], written)
+        protected = {each.data_ptr() for each in parameters if is_plain_tensor(each)}
+        _refill(old, [optimizer.param_groups, optimizer.state], protected)
 
 
 def _has_groups(part: Any) -> bool:
@@ -97,7 +109,7 @@ def _numbered(
 
 
 def _has_code(value: Any, data: Any) -> bool:
-    """Whether a Split has changed anything when it turned `value` into `data`."""
+    """Whether `value` differs in structure from `data`, its copy without functions and classes."""
     if type(value) is not type(data):
         return True
     if isinstance(value, dict):
@@ -116,9 +128,10 @@ def _plain(value: Any, hides: bool = False) -> Any:
     if isinstance(value, dict):
         return {key: _plain(item, hides) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return (list if isinstance(value, list) else tuple)(_plain(x, hides) for x in value)
-    is_odd = is_array(value) or isinstance(value, str) and type(value) is not str
-    return None if hides and is_odd else value
+        kind = list if isinstance(value, list) else tuple
+        return kind(_plain(item, hides) for item in value)
+    is_str_subclass = isinstance(value, str) and type(value) is not str
+    return None if hides and (is_array(value) or is_str_subclass) else value
 
 
 def _exact(loaded: Any, saved: Any, keeps_types: bool) -> Any:
@@ -131,34 +144,35 @@ def _exact(loaded: Any, saved: Any, keeps_types: bool) -> Any:
         return saved.to(loaded.device) if is_cast and keeps_types else loaded
     if isinstance(saved, dict) and isinstance(loaded, dict):
         items = {key: _exact(item, saved.get(key), keeps_types) for key, item in loaded.items()}
-        if type(saved) is dict:
-            saved = loaded
+        result = loaded if type(saved) is dict else saved  # a subclass of dict is kept
         for key, item in items.items():
-            saved[key] = item
-        return saved
-    if _are_rows(saved, loaded):
+            result[key] = item
+        return result
+    if _are_parallel(saved, loaded):
         return _with_items(saved, [_exact(*pair, keeps_types) for pair in zip(loaded, saved)])
+    # PyTorch garbles a string, and None may be a value that `_plain` has hidden.
     return saved if isinstance(saved, str) or loaded is None else loaded
 
 
-def _refill(old: Any, new: Any, written: set[int]) -> Any:
+def _refill(old: Any, new: Any, protected: set[int]) -> Any:
     """Returns `new`, with its values moved into the tensors of `old` wherever those fit.
 
-    `written` has the addresses that must not be written, or not a second time.
+    `protected` has the addresses that must not be protected, or not a second time.
     """
     if isinstance(old, dict) and isinstance(new, dict):
         for key in new.keys() & old.keys():
-            new[key] = _refill(old[key], new[key], written)
-    elif _are_rows(old, new):
-        return _with_items(new, [_refill(*pair, written) for pair in zip(old, new)])
+            new[key] = _refill(old[key], new[key], protected)
+    elif _are_parallel(old, new):
+        return _with_items(new, [_refill(*pair, protected) for pair in zip(old, new)])
     elif is_tensor(old) and old is not new:
+        # The state may have a plain number where the optimizer has a tensor, as for `step` or `lr`.
         if isinstance(new, (int, float)) and old.numel() == 1 and old.is_floating_point():
             new = old.new_full(old.shape, new)
         if is_tensor(new) and _fits(local_part(old), local_part(new)):
             target, source = local_part(old).detach(), local_part(new).detach()
-            if target.data_ptr() in written:  # groups may share a learning rate tensor
+            if target.data_ptr() in protected:  # groups may share a learning rate tensor
                 return old if target.equal(source.to(target)) else new.to(old.device)
-            written.add(target.data_ptr())
+            protected.add(target.data_ptr())
             with sys.modules["torch"].inference_mode(target.is_inference()):
                 target.copy_(source)
             return old
@@ -167,23 +181,25 @@ def _refill(old: Any, new: Any, written: set[int]) -> Any:
 
 def _fits(old: torch.Tensor, new: torch.Tensor) -> bool:
     """Whether `new` can be copied into `old` in place."""
-    are_numbers = not old.shape and old.is_floating_point()
-    is_like = old.shape == new.shape and (old.dtype == new.dtype or are_numbers)
-    return is_like and is_plain_tensor(old) and is_plain_tensor(new) and 0 not in old.stride()
+    is_float_scalar = not old.shape and old.is_floating_point()  # its dtype does not matter
+    is_like = old.shape == new.shape and (old.dtype == new.dtype or is_float_scalar)
+    if not (is_like and is_plain_tensor(old) and is_plain_tensor(new)):
+        return False
+    return 0 not in old.stride()  # the elements of an expanded tensor share their memory
 
 
-def _are_rows(first: Any, second: Any) -> bool:
+def _are_parallel(first: Any, second: Any) -> bool:
     """Whether both are sequences of the same length."""
     kinds = list, tuple, collections.deque
     return isinstance(first, kinds) and isinstance(second, kinds) and len(first) == len(second)
 
 
-def _with_items(row: Any, items: list[Any]) -> Any:
+def _with_items(sequence: Any, items: list[Any]) -> Any:
     """Gives a sequence these items: in place if it is mutable, and otherwise as a new tuple."""
-    if all(old is new for old, new in zip(row, items)):
-        return row
-    if isinstance(row, tuple):
-        return getattr(row, "_make", tuple)(items)
-    row.clear()
-    row.extend(items)
-    return row
+    if all(old is new for old, new in zip(sequence, items)):
+        return sequence
+    if isinstance(sequence, tuple):
+        return getattr(sequence, "_make", tuple)(items)
+    sequence.clear()
+    sequence.extend(items)
+    return sequence

@@ -1,11 +1,13 @@
-"""Serializes named values, such as a state_dict, for a bulk transfer between replicas.
+"""Serializes named values, such as a state_dict, for a bulk transfer between machines.
 
-A transfer (_native/transfer.py) consists of numbered *parts*. All replicas end up with the parts of
-one of them, the *winner*, and parts that are already equal are not sent. A hash of each value's
-name chooses its part, so all replicas agree on the layout without talking.
+Each *replica*, one copy of the model in training, offers its own values, and all end up with those
+of one of them, the *winner*. A transfer (_native/transfer.py) consists of numbered *parts*, and
+parts that are already equal are not sent. A hash of each value's name chooses its part, so all
+replicas agree on the layout without talking.
 
 A part is a sequence of values. Each value is an 8-byte length, a JSON text of that length
-(encoding.py), and then the raw memory of its tensors.
+(encoding.py), and then the raw memory of its tensors, which the JSON calls "attached". A part is
+read and written in *pieces*, which are views of that memory, so that it is never copied as a whole.
 """
 
 from __future__ import annotations
@@ -34,8 +36,8 @@ STATE = ""
 # one changed tensor causes few others to be sent.
 PARTS = 1024
 _LENGTH = struct.Struct("<Q")
-# NumPy asks for huge pages from the same size on. 14 is Linux's MADV_HUGEPAGE.
-_HUGE_BYTES_MIN, _MADV_HUGEPAGE = 4 << 20, 14
+_HUGE_BYTES_MIN = 4 << 20  # NumPy asks for huge pages from the same size on
+_MADV_HUGEPAGE = 14  # Linux's number
 
 
 class Packed:
@@ -47,7 +49,7 @@ class Packed:
     def __init__(self, values: Mapping[str, Any], may_change: Container[str] = ()) -> None:
         self._names = list(values)
         self._parts: list[list[Any]] = [[] for _ in range(PARTS)]  # each has JSON texts and arrays
-        self._readers: dict[int, _Reader] = {}
+        self._readers: dict[int, _Reader] = {}  # for each part that the winner sends
         for name in sorted(values):
             self._parts[_part_of(name)] += _pack(name, values[name], name in may_change)
 
@@ -55,12 +57,14 @@ class Packed:
         """The callbacks for the transfer. With `takes_state=False` the STATE part is skipped."""
 
         def sink(part: int, size: int) -> Pieces | None:
+            """Where to put the winner's `part` of `size` bytes. None: skip it."""
             if part == 0 and not takes_state:
                 return None
             self._readers[part] = _Reader(size)
             return self._readers[part].pieces
 
-        return Parts([sum(map(_size, part)) for part in self._parts], self._pieces, sink)
+        sizes = [sum(map(_size, part)) for part in self._parts]
+        return Parts(sizes, self._pieces, sink)
 
     def received(self, device_mesh: Any = None) -> dict[str, Any]:
         """After a successful transfer, returns the winner's values in the parts that differed.
@@ -69,15 +73,17 @@ class Packed:
         """
         values = {name: None for name in self._names if _part_of(name) in self._readers}
         while self._readers:
-            values.update(self._readers.popitem()[1].values(device_mesh))
+            _, reader = self._readers.popitem()
+            values.update(reader.values(device_mesh))
         return values
 
     def _pieces(self, part: int) -> Pieces:
+        """Yields the memory of our own `part`. Tensors are moved to the CPU one at a time."""
         for item in self._parts[part]:
             if isinstance(item, memoryview):
                 yield item
             else:
-                dense = _dense(item)
+                dense = _dense(item)  # the name keeps it alive while its memory is read
                 yield _memory(dense)
 
 
@@ -93,13 +99,17 @@ class _Reader:
         self.pieces = _read(size, self._texts, self._arrays)
 
     def values(self, device_mesh: Any) -> list[Any]:
+        """The received pairs [name, value]. Call it when the transfer has filled all pieces."""
         list(self.pieces)  # runs the generator to its end
         arrays = iter(self._arrays)
         return [decode(x, {"attached": lambda _: next(arrays)}, device_mesh) for x in self._texts]
 
 
 def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
-    """Yields the buffers for a part of `left` bytes. Each is filled before the next is made."""
+    """Yields the buffers for a part of `left` bytes, and appends its content to the two lists.
+
+    The caller fills each buffer before it asks for the next, whose size depends on that content.
+    """
 
     def consume(size: int) -> int:
         nonlocal left
@@ -109,12 +119,15 @@ def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
         return size
 
     while left:
-        yield memoryview(length := bytearray(consume(_LENGTH.size)))
-        yield memoryview(text := bytearray(consume(*_LENGTH.unpack(length))))
+        length = bytearray(consume(_LENGTH.size))
+        yield memoryview(length)
+        text = bytearray(consume(*_LENGTH.unpack(length)))
+        yield memoryview(text)
         texts.append(json.loads(text))
-        for for_torch, name, shape in _attached(texts[-1]):
-            consume(math.prod(shape) * _size(_empty(for_torch, name, [])))
-            arrays.append(_empty(for_torch, name, shape))
+        for for_torch, dtype, shape in _attached(texts[-1]):
+            element_bytes = _size(_empty(for_torch, dtype, []))
+            consume(math.prod(shape) * element_bytes)  # check the size before allocating it
+            arrays.append(_empty(for_torch, dtype, shape))
             yield _memory(arrays[-1])
 
 
@@ -122,6 +135,7 @@ def _attached(node: Any) -> Iterator[Any]:
     """Yields `[is_tensor, dtype, shape]` for each array that a JSON text refers to, in order."""
     if not isinstance(node, list):
         return
+    # The boolean tells a reference from a dict entry of the user's whose key is "attached".
     if node[:1] == ["attached"] and isinstance(node[-1], list) and isinstance(node[-1][0], bool):
         yield node[-1]
     for item in node:
@@ -148,8 +162,9 @@ def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
         import numpy
 
         array = numpy.empty(shape, name)
-    # The bytes of an array of objects would be taken for pointers.
-    if array.is_quantized if for_torch else array.dtype.kind not in "biufcSU":
+    # Allow only numbers and strings. The bytes of an array of objects would be taken for pointers.
+    is_unsafe = array.is_quantized if for_torch else array.dtype.kind not in "biufcSU"
+    if is_unsafe:
         raise ValueError(f"another replica has sent an array of type {name}")
     return array
 
@@ -158,7 +173,8 @@ def fingerprint(value: object, samples: int) -> int:
     """A cheap hash that detects changes. It reads about `samples` elements of each array."""
 
     def attach(array: Any) -> list[Any]:
-        sample = _dense(array.reshape(-1)[:: math.prod(array.shape) // samples | 1])
+        stride = (math.prod(array.shape) // samples) | 1  # odd, and so never 0
+        sample = _dense(array.reshape(-1)[::stride])
         return [*array.shape, zlib.crc32(_memory(sample))]
 
     return hash(json.dumps(encode(value, "a value", attach)))
@@ -191,7 +207,8 @@ def _pack(name: str, value: object, may_change: bool) -> list[Any]:
         elif may_change:
             array = array.copy()
         arrays.append(array)
-        return [is_tensor(array), str(array.dtype).rpartition(".")[2], list(array.shape)]
+        dtype = str(array.dtype).rpartition(".")[2]  # without "torch."
+        return [is_tensor(array), dtype, list(array.shape)]
 
     text = json.dumps(encode([name, value], name, attach)).encode()
     return [memoryview(_LENGTH.pack(len(text)) + text), *arrays]
@@ -202,10 +219,12 @@ def _part_of(name: str) -> int:
 
 
 def _size(item: Any) -> int:
+    """The size in bytes of a tensor, an array or a memoryview."""
     return int(item.numel() * item.element_size() if is_tensor(item) else item.nbytes)
 
 
 def _dense(array: Any) -> Any:
+    """The tensor or array in contiguous CPU memory. It is copied only if necessary."""
     return array.cpu().resolve_conj().contiguous() if is_tensor(array) else array.ravel()
 
 

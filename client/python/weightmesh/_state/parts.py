@@ -1,11 +1,23 @@
-"""What a replica needs besides the model: the state of its optimizer, its scheduler, and so on."""
+"""Saves and loads the objects that a script gives to Mesh as `state`, such as its optimizer.
+
+Each such object is a *part*. A *replica*, one copy of the model in training, needs their state when
+it resumes from a checkpoint or joins a running job. State goes three ways:
+
+- into a checkpoint: `for_checkpoint`, and back by `resume`;
+- into the *blob*, a JSON record of up to 64 KiB that the daemon serves to joiners: `dump`, `load`;
+- into a bulk transfer to other replicas, for parts too large for the blob: `for_transfer`.
+
+Functions and classes are never stored. objects.py *splits* them off, and leaves *notes* from which
+the loading side puts its own code back. Notes are stored beside each part, under `_notes_of(name)`.
+"""
+
 from __future__ import annotations
 
 import json
 import logging
 import math
 import sys
-from typing import TYPE_CHECKING, Mapping
+from typing import TYPE_CHECKING, Any, Callable, Container, Iterable, Iterator, Mapping
 
 from .._native import library as _library
 from .encoding import NeedsTransfer, decode, encode
@@ -23,83 +35,119 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("weightmesh")
 
-# What the blob needs besides the parts and their rates.
+# The room in the blob for the parts and their learning rates. 8 KiB are left for its other fields.
 _ROOM = _library.BLOB_BYTES_MAX - 8192
-_SCHEDULES = ".schedules"  # see _checkpoint/format.py
+_SCHEDULES = ".schedules"  # the key of `_about_schedules` in a checkpoint's state
 
 
 class State:
-    """The objects of Mesh's `state`, which have `state_dict` and `load_state_dict`."""
+    """The parts by their names. Each has `state_dict` and `load_state_dict`.
+
+    The constructor raises TypeError for a part whose state cannot be stored. `device_mesh` is that
+    of a sharded model, and `checkpoint` is the argument of Mesh. Everywhere, `in_step` says that
+    the caller is Mesh.step, after which the script may have yet to step its schedulers.
+    """
 
     def __init__(self, parts: Mapping | None, device_mesh=None, checkpoint=None):
         self._parts = dict(parts or {})
         self._device_mesh = device_mesh
-        # What the script has built, and so will have before a resume: the code, and the parameter groups.
-        self._first_code, self._first_groups = {}, {}
-        self._told_lost = set()
+        # The code and the sizes of the parameter groups that each part has now. The script builds
+        # the same before a resume, so anything that is added later cannot be restored.
+        self._first_code: dict[Any, CodeRestorer] = {}
+        self._first_groups: dict[Any, list[int]] = {}
+        self._logged_losses: set[tuple[Any, str]] = set()
         for name, part in self._parts.items():
             if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
                 raise TypeError(
-                    f"state[{name!r}] is a {type(part).__name__}; it needs the methods state_dict and "
-                    "load_state_dict, as a learning rate scheduler has them"
+                    f"state[{name!r}] is a {type(part).__name__}; it needs the methods state_dict "
+                    "and load_state_dict, as a learning rate scheduler has them"
                 )
             own = part.state_dict()
-            Simplifier(None).simplify(Split(own).data, f"state[{name!r}]")
-            self._first_code[name], self._first_groups[name] = CodeRestorer(own), _group_sizes(part, own)
-        self._schedules = {k: Schedule(part) for k, part in self._parts.items() if Schedule.fits(unwrap(part))}
+            _check_storable(name, Split(own))
+            self._first_code[name] = CodeRestorer(own)
+            self._first_groups[name] = _group_sizes(part, own)
+        # A Schedule watches one scheduler, and moves it when the replica skips steps.
+        self._schedules = {
+            name: Schedule(part)
+            for name, part in self._parts.items()
+            if Schedule.fits(unwrap(part))
+        }
         self.has_scheduler = bool(self._schedules)
         self.epochs = EpochSchedules(self._parts, self._schedules)
         self.readers = DataLoaders(self._parts)
-        self._settings = Settings(self._parts, checkpoint)
-        self._large = []  # the names of parts that have outgrown the blob
-        self._told_unfit = set()
+        self._settings = Settings(self._parts, checkpoint)  # to notice edits, as of learning rates
+        self._large: list[Any] = []  # the names of parts that have outgrown the blob
+        self._logged_unfit: set[Any] = set()
         self.is_empty = not self._parts
 
     def for_checkpoint(self, model=None, in_step: bool = False) -> dict:
-        """The state_dicts that can be stored, and their notes. A part that cannot must not cost the
-        checkpoint. Logs what a resume would not bring back. `in_step`: the caller is Mesh.step."""
+        """The state_dicts that can be stored, and their notes.
+
+        A part that cannot be stored is left out, so that the checkpoint is still written. Whatever
+        a resume would not bring back is logged as an error.
+        """
         dicts = {**self._about_schedules(in_step), **self.readers.for_checkpoint()}
         dicts.update(self._settings.for_checkpoint())
         for name, part in self._parts.items():
             own = part.state_dict()
             # Subclasses of Tensor stay whole if torch.load takes them.
-            split = Split(own, keeps_tensors=self._device_mesh is None and _is_module(model) and _is_readable(own))
+            keeps_tensors = self._device_mesh is None and _is_module(model) and _is_readable(own)
+            split = Split(own, keeps_tensors)
             try:
-                Simplifier(None).simplify(split.data, f"state[{name!r}]")
+                _check_storable(name, split)
                 if not _is_readable(split.data):
-                    raise unfit(f"a part of state[{name!r}]", "kind of tensor that torch.load refuses")
+                    raise unfit(
+                        f"a part of state[{name!r}]", "kind of tensor that torch.load refuses"
+                    )
             except TypeError as error:
-                _log.error("the checkpoint lacks state[%r], so a resume will not restore it: %s", name, error)
+                _log.error(
+                    "the checkpoint lacks state[%r], so a resume will not restore it: %s",
+                    name,
+                    error,
+                )
                 continue
             dicts.update(self._with_notes(name, split))
             for loss in self._losses(name, split, model):
-                if (name, loss) not in self._told_lost:
-                    self._told_lost.add((name, loss))
+                if (name, loss) not in self._logged_losses:
+                    self._logged_losses.add((name, loss))
                     _log.error("a resume cannot restore state[%r]%s", name, loss)
         return dicts
 
     def _about_schedules(self, in_step: bool) -> dict:
-        owed = [
-            [name, each.dump(in_step)]
-            for name, each in self._schedules.items()
-            if each.ahead or (in_step and each.lag and each.moves >= 0)
-        ]
+        """What the schedulers' own states do not show: how far each is from the run's step."""
+        owed = []
+        for name, schedule in self._schedules.items():
+            # It may step with the optimizer, and the script steps it only after Mesh.step.
+            is_behind = in_step and schedule.lag and schedule.moves >= 0
+            if schedule.ahead or is_behind:
+                owed.append([name, schedule.dump(in_step)])
         epochs = self.epochs.dump()
         return {_SCHEDULES: {"owed": owed, **epochs}} if owed or epochs else {}
 
-    def _losses(self, name, split: Split, model):
-        for code in self._first_code[name].lacks(split)[:1]:
+    def _losses(self, name, split: Split, model) -> Iterator[str]:
+        """Describes what a resume could not restore of this part. Each text follows its name."""
+        if lacking := self._first_code[name].lacks(split):
             yield (
-                f"{code}: code is not stored, and the part lacked this when the Mesh was made. Set it before "
-                "that, or store a name in its place"
+                f"{lacking[0]}: code is not stored, and the part lacked this when the Mesh was "
+                "made. Set it before that, or store a name in its place"
             )
         if _group_sizes(self._parts[name], split.data) != self._first_groups[name]:
-            yield ": its parameter groups have changed since the Mesh was made. Add all of them before that"
+            yield (
+                ": its parameter groups have changed since the Mesh was made. Add all of them "
+                "before that"
+            )
         for place, code in split.code.items():
-            if _is_module(code) and _tensor_ids([code]) - _tensor_ids([model, *self._parts.values()]):
-                yield f"{place}: it is a module. Return its state_dict() there, or name it in `state` itself"
+            # A module is callable, so it counts as code. Its parameters must be saved elsewhere.
+            if _is_module(code) and _tensor_ids([code]) - _tensor_ids(
+                [model, *self._parts.values()]
+            ):
+                yield (
+                    f"{place}: it is a module. Return its state_dict() there, or name it in "
+                    "`state` itself"
+                )
 
     def _with_notes(self, name, split: Split) -> dict:
+        """The entries for one part: its data, and its notes unless it has never had any."""
         part, notes = self._parts[name], split.notes
         if is_optimizer(part, split.data):
             notes = {**notes, **note_types(part, split.data)}
@@ -114,14 +162,17 @@ class State:
         dicts = self._about_schedules(in_step=False)
         for name in self._parts:
             values = self._read(name)
-            if self._encode(name, values, lambda _: 0):
+            if self._encode(name, values, attach=lambda _: 0):  # a trial, which ignores the tensors
                 dicts.update(values)
                 if shortener is not None:
                     dicts[name] = shortener.shorten(values[name], values.get(_notes_of(name), ()))
         return dicts
 
     def dump(self, in_step: bool) -> dict:
-        """The small parts for JSON, and the names of the others. `in_step`: the caller is Mesh.step."""
+        """The state for the blob: the small parts as JSON, and the names of the large ones.
+
+        A part that has been too large once stays among the large ones.
+        """
         rates = [[name, get_rates(part)] for name, part in self._parts.items()]
         small, room = [], _ROOM - len(json.dumps(rates))
         for name in self._parts:
@@ -136,20 +187,36 @@ class State:
                 small += entry
                 room -= size
         schedules = [[name, each.dump(in_step)] for name, each in self._schedules.items()]
-        return {"small": small, "large": self._large, "rates": rates, "schedules": schedules, **self.epochs.dump()}
+        return {
+            "small": small,
+            "large": self._large,
+            "rates": rates,
+            "schedules": schedules,
+            **self.epochs.dump(),
+        }
 
-    def _encode(self, name, values, attach=None):
-        """None if the part cannot travel. That is no reason to end a training, and it may pass."""
+    def _encode(
+        self, name, values: dict, attach: Callable[[Any], Any] | None = None
+    ) -> list | None:
+        """Encodes a part's entries as pairs [key, JSON], or returns None if they cannot be sent.
+
+        That is only a warning, because training can go on, and the cause may go away.
+        """
         try:
-            return [[key, encode(value, f"state[{name!r}]", attach)] for key, value in values.items()]
+            return [
+                [key, encode(value, f"state[{name!r}]", attach)] for key, value in values.items()
+            ]
         except TypeError as error:
-            if name not in self._told_unfit:
-                self._told_unfit.add(name)
+            if name not in self._logged_unfit:
+                self._logged_unfit.add(name)
                 _log.warning("replicas that join will keep their own state[%r]: %s", name, error)
             return None
 
     def load(self, dump: dict, large: dict, steps_since: int, in_step: bool) -> None:
-        """Gives each part its state. The run has done `steps_since` steps since the dump."""
+        """Loads a peer's state on a joiner: the blob's `dump`, and the `large` parts.
+
+        The run has done `steps_since` steps since the dump, so the schedulers move on by that much.
+        """
         small = {name: decode(encoded, None, self._device_mesh) for name, encoded in dump["small"]}
         self.readers.before_join()
         self._load({**large, **small}, is_from_peer=True)
@@ -161,14 +228,18 @@ class State:
         self.epochs.note_load({*large, *small}, dump, is_from_peer=True)
 
     def resume(self, dicts: dict, follows_edits: bool) -> None:
-        """Restores a checkpoint. `follows_edits`: what the user has edited in the script since then
-        takes effect. ValueError if it cannot."""
+        """Restores a checkpoint's state.
+
+        With `follows_edits`, settings that the user has edited in the script since then take
+        effect. That raises ValueError if it is impossible.
+        """
         self.readers.keep_first()
         self.restore(dicts, is_from_peer=False, follows_edits=follows_edits)
 
     def restore(self, dicts: dict, is_from_peer: bool, follows_edits: bool = False) -> None:
-        """Gives each part its state, which is from between two steps."""
+        """Loads state that was taken between two steps, from a checkpoint or a starting peer."""
         self.readers.before_resume(dicts)
+        # A scheduler whose class the user has changed does not load its old state.
         replaced = self._settings.replaced(dicts) if follows_edits else ()
         self._load(dicts, is_from_peer, left_out=replaced)
         loaded = [part for name, part in self._parts.items() if name in dicts]
@@ -176,19 +247,21 @@ class State:
         for part in loaded:
             # A scheduler's load_state_dict leaves the optimizer with the rate of its first step.
             set_rates(part, getattr(unwrap(part), "_last_lr", ()))
-        for optimizer, rates in own_rates:  # of two schedulers only one knows the last rate
+        # A loaded optimizer has the last word, because of two schedulers only one knows the rate.
+        for optimizer, rates in own_rates:
             set_rates(optimizer, rates)
         if follows_edits:
             self._settings.follow_edits(dicts)
         for schedule in self._schedules.values():
-            schedule.skip(0)
+            schedule.skip(0)  # so that it does not take the load for a step by the script
         about = dicts.get(_SCHEDULES, {})
         for name, dumped in about.get("owed", ()):
             if name in self._schedules:
                 self._schedules[name].load(dumped, 0, in_step=False)
         self.epochs.note_load(dicts, about, is_from_peer)
 
-    def _load(self, dicts, is_from_peer: bool, left_out=()) -> None:
+    def _load(self, dicts: dict, is_from_peer: bool, left_out: Container = ()) -> None:
+        """Calls load_state_dict on the parts. One that is missing or does not fit only warns."""
         for name, part in self._parts.items():
             if name in left_out:
                 continue
@@ -198,12 +271,17 @@ class State:
             if self.readers.keeps_own(name, dicts[name], is_from_peer):
                 continue
             own, notes = part.state_dict(), dicts.get(_notes_of(name))
-            joiner = CodeRestorer(own)
-            state = joiner.join(dicts[name], notes)
-            for fault in joiner.faults[:1]:
-                _log.warning("the run's state[%r]%s is code that this replica lacks: set it before the Mesh is made", name, fault)
+            restorer = CodeRestorer(own)
+            state = restorer.join(dicts[name], notes)
+            if restorer.faults:
+                _log.warning(
+                    "the run's state[%r]%s is code that this replica lacks: set it before the "
+                    "Mesh is made",
+                    name,
+                    restorer.faults[0],
+                )
             if is_from_peer:
-                keep_own(state, own)
+                keep_own(state, own)  # a layer might unpickle the peer's extra state
             try:
                 with keeping_tensors(part):
                     if is_optimizer(part, state):
@@ -211,38 +289,60 @@ class State:
                     else:
                         _load_part(part, state, own)
             except (ValueError, KeyError) as error:  # such as an optimizer with other groups
-                _log.warning("the run's state[%r] does not fit, so it stays as it is: %s", name, error)
+                _log.warning(
+                    "the run's state[%r] does not fit, so it stays as it is: %s", name, error
+                )
 
     def watch(self) -> None:
-        """Call it in each step."""
+        """Call it in each step, so that it learns which schedulers step with the optimizer."""
         self.readers.note_step()
         for schedule in self._schedules.values():
             schedule.watch()
 
     def skip(self, steps: int) -> None:
-        """The replica leaves out so many steps of the run, or takes them again if that is negative."""
-        for schedule in self._schedules.values() if steps else ():
-            schedule.skip(steps)
+        """Moves the schedulers over `steps` steps that this replica skips, or repeats if < 0."""
+        if steps:
+            for schedule in self._schedules.values():
+                schedule.skip(steps)
 
     def parts(self) -> Mapping:
         return self._parts
 
     def prepare_rewind(self) -> None:
-        """The step has jumped in a loop with its own counter, which may thus pass the run's end."""
+        """From now on the schedulers really go back when the step does, instead of pausing.
+
+        Call it when the step has jumped in a loop with its own counter, which may thus pass the
+        run's end.
+        """
         for schedule in self._schedules.values():
             schedule.prepare_rewind()
 
     def is_warming_up(self) -> bool:
-        return any([schedule.is_warming_up() for schedule in self._schedules.values()])
+        """Whether any scheduler has just raised its learning rate. Call it in each step."""
+        # Ask all of them, because each Schedule records its rate in that call.
+        are_rising = [schedule.is_warming_up() for schedule in self._schedules.values()]
+        return any(are_rising)
+
+
+def _check_storable(name, split: Split) -> None:
+    """Raises a TypeError that names the first value in the part that cannot be stored."""
+    Simplifier(uses_torch=None).simplify(split.data, f"state[{name!r}]")
 
 
 def _load_part(part, state, own) -> None:
-    if _is_module(part) and type(part).load_state_dict is sys.modules["torch"].nn.Module.load_state_dict:
+    """Loads `state` into a part that is not an optimizer. `own` is its present state_dict."""
+    if (
+        _is_module(part)
+        and type(part).load_state_dict is sys.modules["torch"].nn.Module.load_state_dict
+    ):
         from .._model.entries import assign, buffers_of, hidden_parameters
 
-        if own.keys() <= state.keys() <= {*own, *buffers_of(part)} and not hidden_parameters(part, own):
+        # Unlike load_state_dict, `assign` also fills buffers that are None or of another shape.
+        keys_fit = own.keys() <= state.keys() <= {*own, *buffers_of(part)}
+        if keys_fit and not hidden_parameters(part, own):
             return assign(part, state)
-    if hasattr(own, "_metadata") and hasattr(state, "__dict__"):  # the versions of a module's layers
+    # `_metadata` has the versions of a module's layers.
+    if hasattr(own, "_metadata") and hasattr(state, "__dict__"):
         state._metadata = own._metadata
     part.load_state_dict(state)
 
@@ -255,15 +355,20 @@ def _is_module(value) -> bool:
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].nn.Module)
 
 
-def _tensor_ids(values) -> set:
-    return {id(x) for each in filter(_is_module, values) for x in each.parameters()}
+def _tensor_ids(values: Iterable) -> set[int]:
+    """The ids of all parameters of the modules among `values`."""
+    return {id(each) for module in filter(_is_module, values) for each in module.parameters()}
 
 
 def _group_sizes(part, state) -> list:
-    return [len(group["params"]) for group in part.param_groups] if is_optimizer(part, state) else []
+    """The number of parameters in each group of an optimizer. Empty for other parts."""
+    return (
+        [len(group["params"]) for group in part.param_groups] if is_optimizer(part, state) else []
+    )
 
 
 def _is_readable(state) -> bool:
+    """Whether torch.load could read the state back without running code."""
     if "torch" not in sys.modules:
         return True
     from .._checkpoint.module import find_unreadable

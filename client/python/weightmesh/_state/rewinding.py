@@ -1,7 +1,8 @@
 """Moves a learning rate scheduler back to an earlier step, which it cannot do by itself.
 
-This is needed when a script counts its own steps, and the replica rejoins a run that is at an
-earlier step. The scheduler is restored from a snapshot, and stepped forwards to the target.
+This is needed when a script counts its own steps, and its machine rejoins a training run that is at
+an earlier step. The scheduler must then follow the run's step. It is restored from a snapshot, and
+stepped forwards to the target. schedules.py creates a Rewinder for each scheduler.
 """
 
 from __future__ import annotations
@@ -15,11 +16,15 @@ _MOVES_KEPT = 16
 
 
 class Rewinder:
-    """take() makes a snapshot, and returns a function that restores the scheduler from it."""
+    """Moves `scheduler` to any step from its present one on.
+
+    take() makes a snapshot, and returns a function that restores the scheduler from it.
+    """
 
     def __init__(self, scheduler: Any, take: Callable[[], Callable[[], None]]) -> None:
         self._scheduler, self._take = scheduler, take
-        self._earliest, self._restore = scheduler.last_epoch, take()  # `last_epoch` of the snapshot
+        self._earliest = scheduler.last_epoch  # the step of the snapshot, despite PyTorch's name
+        self._restore = take()
         self._behind = 0  # steps that were held back, to stay before the scheduler's end
 
     def move(self, moves: int) -> bool:
@@ -37,8 +42,8 @@ class Rewinder:
             self._restore()
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # PyTorch warns that no optimizer step came first
-            for left in range(reachable - scheduler.last_epoch, 0, -1):
-                if goes_back and left == _MOVES_KEPT:
+            for steps_left in range(reachable - scheduler.last_epoch, 0, -1):
+                if goes_back and steps_left == _MOVES_KEPT:
                     self._earliest, self._restore = scheduler.last_epoch, self._take()
                 scheduler.step()
         return True

@@ -1,15 +1,16 @@
 """Lets edits of the learning rate, the schedule and other settings take effect on a resume.
 
+A user may stop a training, change the script's optimizer or scheduler, and resume it. But
 load_state_dict would bring back the old learning rate and run length. So a checkpoint also stores
 the settings as the script *built* them, before any training. A setting counts as edited if the
 script now builds another value. The code uses five versions of the settings:
 
-  was    as the script that wrote the checkpoint built them.
-  built  as the present script builds them.
-  saved  as the checkpoint has them, at its step.
-  old    what `was` leads to at that step. If `saved` differs, the script changed the value while it
-         ran, and that change is kept.
-  new    what `built` leads to at that step.
+- `was`: as the script that wrote the checkpoint built them.
+- `built`: as the present script builds them.
+- `saved`: as the checkpoint has them, at its step.
+- `old`: what `was` leads to at that step. If `saved` differs, the script changed the value while it
+  ran, and that change is kept.
+- `new`: what `built` leads to at that step.
 
 `old` and `new` are found by replaying all steps of the schedulers. That happens only after an edit.
 """
@@ -28,7 +29,7 @@ from .values import is_tensor, tensors_in
 
 _log = logging.getLogger("weightmesh")
 
-_SETTINGS = ".settings"  # our key in a checkpoint's state: see _checkpoint/format.py
+_SETTINGS = ".settings"  # the key of `built` in a checkpoint's state
 # Keys of a parameter group that never count as edits. The flags choose an implementation, and the
 # loaded tensors are on the device that the saved one needs.
 _NO_SETTINGS = "params", "param_names", "foreach", "fused", "capturable", "differentiable"
@@ -71,8 +72,10 @@ class Settings:
         for name, part in parts.items():
             optimizer = getattr(scheduler := unwrap(part), "optimizer", None)
             if _has_groups(optimizer) and _is_scheduler(scheduler):
-                if (unit := self._unit_of(optimizer)) is None:
-                    self._units.append(unit := _Unit(name, optimizer, {}))
+                unit = self._unit_of(optimizer)
+                if unit is None:  # only the scheduler is in `state`
+                    unit = _Unit(name, optimizer, {})
+                    self._units.append(unit)
                 unit.schedulers[name] = scheduler
         for unit in self._units:
             unit.note_first(str(checkpoint))
@@ -106,6 +109,7 @@ class _Unit:
 
     def __init__(self, name: Any, optimizer: Any, schedulers: dict[Any, Any]) -> None:
         self.name, self.optimizer, self.schedulers = name, optimizer, schedulers
+        # The fields of _Values, the optimizer's class as "kind", and the schedulers' as "kinds".
         self.built: dict[str, Any] = {}
 
     def note_first(self, checkpoint: str) -> None:
@@ -114,22 +118,27 @@ class _Unit:
         inner = getattr(self.optimizer, "optimizer", self.optimizer)
         self.built = {"kind": type(inner).__name__, "kinds": kinds, **self._read()._asdict()}
         try:
-            own = [checkpoint, *map(weakref.ref, self.schedulers.values())]
-            seen, built = _first_seen.get(self.optimizer, ([], self.built))
-            if seen == own and built["kinds"] == kinds and self._fits(built["groups"]):
+            identity = [checkpoint, *map(weakref.ref, self.schedulers.values())]
+            seen_identity, built = _first_seen.get(self.optimizer, ([], self.built))
+            is_same_job = seen_identity == identity and built["kinds"] == kinds
+            if is_same_job and self._fits(built["groups"]):
                 self.built = built
-            _first_seen[self.optimizer] = own, self.built
+            _first_seen[self.optimizer] = identity, self.built
         except TypeError:  # an object that allows no weak reference
             pass
 
     def replaced(self, stored: Mapping[str, Any]) -> list[Any]:
+        """The schedulers whose class differs from that in `stored`, the checkpoint's `built`."""
         if stored["kind"] != self.built["kind"]:
             raise self._refusal(f"its class was {stored['kind']}, and is {self.built['kind']} now")
         kinds = self.built["kinds"]
         return [name for name in kinds if stored["kinds"].get(name, kinds[name]) != kinds[name]]
 
     def follow_edits(self, stored: Mapping[str, Any] | None, dicts: Mapping[Any, Any]) -> None:
-        """`stored` is the checkpoint's copy of `built`; None for a file of release 0.5 or older."""
+        """Finds the edits, and applies them to the optimizer and schedulers that loaded `dicts`.
+
+        `stored` is the checkpoint's copy of `built`; None for a file of release 0.5 or older.
+        """
         names = [name for name in self.schedulers if name in dicts]  # a new scheduler starts now
         built = _Values(self.built["groups"], {k: self.built["schedulers"][k] for k in names})
         saved = self._read()
@@ -142,18 +151,22 @@ class _Unit:
         replaced = [name for name in self.replaced(stored) if name in names] if stored else []
         edits = list(_differences(was, built, replaced))
         has_new_function = any(_has_new_function(self.schedulers[name]) for name in names)
-        edits += ["the function of the rate"] * has_new_function
+        if has_new_function:
+            edits.append("the function of the rate")
         if not edits:
             return
         self._check_tensors(was, built)
+        # How often to step each scheduler in a replay. None: it cannot be replayed.
         counts = {name: _count(dicts[name]) for name in names}
         for name in replaced:
             if _count(built.schedulers[name]) is None:
                 counts[name] = None
             elif counts[name] is None:
                 raise self._refusal(f"the earlier class of state[{name!r}] counts no steps")
-        is_known = not (replaced or has_new_function or was.schedulers.keys() - set(names))
-        old = self._replay(was, counts) if is_known else None
+        # The old schedule can be replayed only if all its classes and functions are still here.
+        is_removed = was.schedulers.keys() - set(names)
+        can_replay_old = not (replaced or has_new_function or is_removed)
+        old = self._replay(was, counts) if can_replay_old else None
         try:
             new = self._replay(built, counts)
         except (ValueError, ArithmeticError) as error:
@@ -169,25 +182,24 @@ class _Unit:
     def _merge(
         self, was: _Values, built: _Values, old: _Values | None, new: _Values, saved: _Values
     ) -> _Values:
-        """Merges all groups and schedulers.
-
-        `old` is None if the old schedule cannot be replayed.
-        """
+        """The settings to go on with. `old` is None if the old schedule cannot be replayed."""
         groups = []
-        for k, now in enumerate(saved.groups):
-            before = old.groups[k] if old else {**was.groups[k], "lr": now.get("lr")}
-            group = _merge(was.groups[k], built.groups[k], before, new.groups[k], now)
-            rates = now.get("lr"), before.get("lr"), new.groups[k].get("lr")
+        for k, saved_group in enumerate(saved.groups):
+            # Without a replay, assume that the script has not changed the rate at run time.
+            old_group = old.groups[k] if old else {**was.groups[k], "lr": saved_group.get("lr")}
+            group = _merge(was.groups[k], built.groups[k], old_group, new.groups[k], saved_group)
+            rates = saved_group.get("lr"), old_group.get("lr"), new.groups[k].get("lr")
             if all(isinstance(each, (int, float)) for each in rates):
                 group["lr"] = _merge_rate(*rates)
             groups.append(group)
         states = {}
-        for name, state in new.schedulers.items():
-            first, now = was.schedulers.get(name, {}), saved.schedulers[name]
-            before = old.schedulers.get(name, now) if old else now
-            if _count(now) is None:  # its steps could not be repeated
-                before = first
-            states[name] = _merge(first, built.schedulers[name], before, state, now)
+        for name, new_state in new.schedulers.items():
+            was_state, saved_state = was.schedulers.get(name, {}), saved.schedulers[name]
+            old_state = old.schedulers.get(name, saved_state) if old else saved_state
+            if _count(saved_state) is None:  # its steps could not be replayed
+                old_state = was_state
+            built_state = built.schedulers[name]
+            states[name] = _merge(was_state, built_state, old_state, new_state, saved_state)
         return _Values(groups, states)
 
     def _guess(self, built: _Values, saved: _Values) -> _Values:
@@ -196,17 +208,22 @@ class _Unit:
             return built
         groups = [_with_constants(*pair) for pair in zip(built.groups, saved.groups)]
         states = {k: _with_constants(x, saved.schedulers[k]) for k, x in built.schedulers.items()}
-        unclear = set()
-        for first, own, now in zip(groups, built.groups, saved.groups):
-            if own.get("initial_lr") and own.get("lr") is not None and first["initial_lr"]:
-                first["lr"] = own["lr"] * first["initial_lr"] / own["initial_lr"]
-            keys = {"weight_decay", "eps"} | ({"lr", "betas", "momentum"} if not states else set())
-            unclear |= {k for k in keys & own.keys() & now.keys() if not _is_same(own[k], now[k])}
+        unclear = set()  # settings that differ, either by an edit or by a change at run time
+        keys = {"weight_decay", "eps"}
+        if not states:  # a scheduler would explain a difference in these
+            keys |= {"lr", "betas", "momentum"}
+        for guessed, own, loaded in zip(groups, built.groups, saved.groups):
+            # A warm-up begins at a fraction of `initial_lr`. Assume that the fraction was the same.
+            if own.get("initial_lr") and own.get("lr") is not None and guessed["initial_lr"]:
+                guessed["lr"] = own["lr"] * guessed["initial_lr"] / own["initial_lr"]
+            common = keys & own.keys() & loaded.keys()
+            unclear |= {key for key in common if not _is_same(own[key], loaded[key])}
         if unclear:
             _log.warning(
                 "state[%r] takes its %s from a checkpoint of an earlier release, which does not "
                 "show whether the script was edited. If it was, set that after the Mesh is made",
-                *(self.name, " and ".join(sorted(unclear))),
+                self.name,
+                " and ".join(sorted(unclear)),
             )
         return _Values(groups, states)
 
@@ -214,8 +231,8 @@ class _Unit:
         """Refuses an edit that needs optimizer state which the checkpoint lacks."""
         for old, new in zip(was.groups, built.groups):
             for key in _NEED_TENSORS:
-                is_new = new.get(key) and not old.get(key, True)
-                if is_new and (key, self.built["kind"]) != ("momentum", "SGD"):
+                is_turned_on = new.get(key) and not old.get(key, True)
+                if is_turned_on and (key, self.built["kind"]) != ("momentum", "SGD"):
                     raise self._refusal(f"its {key} was {old[key]}, and is {new[key]} now")
 
     def _refusal(self, cause: str) -> ValueError:
@@ -225,9 +242,11 @@ class _Unit:
         )
 
     def _fits(self, groups: list[Any]) -> bool:
+        """Whether the optimizer has as many parameter groups as `groups`."""
         return len(groups) == len(self.optimizer.param_groups)
 
     def _read(self) -> _Values:
+        """A plain copy of the present settings of the optimizer and its schedulers."""
         groups = [
             {k: x for k, x in _plain(_without(group, _NO_SETTINGS)).items() if _is_setting(x)}
             for group in self.optimizer.param_groups
@@ -236,6 +255,7 @@ class _Unit:
         return _Values(groups, states)
 
     def _write(self, values: _Values) -> None:
+        """The inverse of `_read`. The schedulers keep their own functions and tensors."""
         for name, state in values.schedulers.items():
             if name in self.schedulers:
                 own = self.schedulers[name].state_dict()
@@ -286,7 +306,8 @@ def _merge_rate(saved: Any, old: Any, new: Any) -> Any:
     """
     if _is_same(old, new):
         return saved
-    return new if _is_same(saved, old) or _is_same(saved, new) or not old else new * saved / old
+    is_unscaled = _is_same(saved, old) or _is_same(saved, new)
+    return new if is_unscaled or not old else new * saved / old
 
 
 def _differences(was: _Values, built: _Values, replaced: list[Any]) -> Iterator[str]:
@@ -307,6 +328,7 @@ def _has_new_function(scheduler: Any) -> bool:
         return True
     if "LambdaLR" not in (kind.__name__ for kind in type(scheduler).__mro__):
         return False
+    # The scheduler has loaded the checkpoint, so `_last_lr` is the old function's result.
     rows = zip(scheduler.lr_lambdas, scheduler.base_lrs, getattr(scheduler, "_last_lr", ()))
     return scheduler.last_epoch > 0 and any(
         not _is_same(float(base * function(scheduler.last_epoch)), float(rate))
@@ -325,6 +347,7 @@ def _count(state: Any) -> int | None:
 
 
 def _kind(scheduler: Any) -> str:
+    """The name of the scheduler's class, with those of the schedulers that it combines."""
     inner = ", ".join(map(_kind, getattr(scheduler, "_schedulers", ())))
     return type(scheduler).__name__ + (f"({inner})" if inner else "")
 
@@ -338,6 +361,7 @@ def _with_constants(own: Any, saved: Any) -> Any:
 
 
 def _has_groups(part: object) -> bool:
+    """Whether the object has parameter groups, as an optimizer does."""
     groups = getattr(part, "param_groups", None)
     return isinstance(groups, list) and all(isinstance(each, dict) for each in groups)
 
@@ -357,6 +381,7 @@ def _without(values: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]
 
 
 def _is_setting(value: Any) -> bool:
+    """Whether the value is a number, a string, None, or a sequence of those."""
     if type(value) in (list, tuple):
         return all(map(_is_setting, value))
     return value is None or type(value) in (bool, int, float, str)
@@ -388,12 +413,14 @@ def _with_tensors(value: Any, own: Any) -> Any:
 
 
 def _is_same(first: Any, second: Any) -> bool:
+    """Compares nested values, with a tolerance for floats. Two NaNs count as the same."""
     if isinstance(first, Mapping) and isinstance(second, Mapping):
         return first.keys() == second.keys() and all(_is_same(first[k], second[k]) for k in first)
     if isinstance(first, (list, tuple)) and isinstance(second, (list, tuple)):
         return len(first) == len(second) and all(map(_is_same, first, second))
     if isinstance(first, float) and isinstance(second, (int, float)):
-        return math.isclose(first, second, rel_tol=_CLOSE) or (first != first and second != second)
+        are_nan = first != first and second != second
+        return math.isclose(first, second, rel_tol=_CLOSE) or are_nan
     if hasattr(first, "tolist") or hasattr(second, "tolist"):
         return _is_same(*(x.tolist() if hasattr(x, "tolist") else x for x in (first, second)))
     return bool(first == second)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Callable, Iterable, Iterator, Mapping
 if TYPE_CHECKING:
     import torch
 
-# NumPy's types that every supported PyTorch has too.
+# The NumPy dtypes, as in `dtype.str`, that every supported PyTorch has too.
 _TENSOR_TYPES = {"|b1", "|u1", "|i1", "<i2", "<i4", "<i8", "<f2", "<f4", "<f8", "<c8", "<c16"}
 
 # Rebuilds a value from its plain form, for the names in `types` that need neither library.
@@ -85,7 +85,7 @@ class Simplifier:
         self._uses_torch = uses_torch
         self._copies = copies
         self._copied: dict[int, Any] = {}  # for deepcopy, which keeps tied weights tied
-        self._numbers = itertools.count()
+        self._numbers = itertools.count()  # numbers the values, for the keys of `types`
         self._on_cpu: dict[tuple[object, ...], torch.Tensor] = {}  # keeps tied weights tied
 
     def simplify(self, value: Any, path: str) -> Any:
@@ -107,9 +107,8 @@ class Simplifier:
             if self._uses_torch:
                 return (self._to_cpu(value.detach()),)
             return self._to_cpu(value.detach()).numpy(), "torch.Tensor"
-        if "numpy" in sys.modules and (
-            is_array(value) or isinstance(value, sys.modules["numpy"].generic)
-        ):
+        numpy = sys.modules.get("numpy")
+        if numpy is not None and isinstance(value, (numpy.ndarray, numpy.generic)):
             return self._convert_numpy(value, path)
         if value is None or isinstance(value, bool):
             return (value,)
@@ -143,6 +142,7 @@ class Simplifier:
         for key, item in mapping.items():
             if not callable(item):
                 plain_key = self.simplify(key, f"a key of {path}")
+                # A plain key must still be hashable, and must not collide with another.
                 if _may_hold_tensors(plain_key) or plain_key in plain:
                     raise unfit(f"a key of {path}", type(key).__name__)
                 plain[plain_key] = self.simplify(item, f"{path}[{key!r}]")
@@ -152,6 +152,7 @@ class Simplifier:
         return (plain,)
 
     def _convert_collection(self, collection: Any, path: str) -> tuple[Any, ...]:
+        """A list, a deque or a tuple with tensors becomes a list, and all else a tuple."""
         items = self._simplify_all(collection, path)
         if isinstance(collection, list):
             return (list(items),)
@@ -166,13 +167,15 @@ class Simplifier:
         return items, "set" if isinstance(collection, set) else "frozenset"
 
     def _convert_numpy(self, value: Any, path: str) -> tuple[Any, ...]:
+        """A scalar becomes a Python value. For PyTorch an array becomes a tensor, or a tuple."""
         dtype = value.dtype
-        is_simple = dtype.kind in "SU" or dtype.kind in "biuf" and dtype.itemsize <= 8
+        # Whether Python has a type for its elements: strings, and numbers of up to 64 bits.
+        is_simple = dtype.kind in "SU" or (dtype.kind in "biuf" and dtype.itemsize <= 8)
         if not is_simple and dtype.str not in _TENSOR_TYPES:
             raise unfit(path, f"NumPy value of type {dtype}")
         if not is_array(value):
-            plain = self._convert(value.item(), path)
-            return plain[0], "numpy.generic", dtype.str, *plain[1:]
+            plain, *inner_kind = self._convert(value.item(), path)
+            return plain, "numpy.generic", dtype.str, *inner_kind
         if not self._uses_torch:
             return (value.copy() if self._copies else value,)
         if dtype.str in _TENSOR_TYPES:
@@ -182,10 +185,7 @@ class Simplifier:
         return plain, "numpy.ndarray", dtype.str, value.shape
 
     def _to_cpu(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Moves or copies a tensor to the CPU.
-
-        Tied tensors stay tied, and DTensors stay in place.
-        """
+        """Brings a tensor to the CPU. Tied tensors stay tied, and DTensors stay in place."""
         if tensor.device.type == "cpu" and self._copies:
             torch = sys.modules["torch"]
             is_plain = type(tensor) is torch.Tensor and tensor.layout == torch.strided
@@ -232,7 +232,9 @@ def make(plain: Any, kind: str, *details: Any) -> Any:
     if kind == "numpy.generic":
         import numpy
 
-        return numpy.array(make(plain, *details[1:]) if details[1:] else plain, details[0])[()]
+        dtype, *inner_kind = details
+        item = make(plain, *inner_kind) if inner_kind else plain
+        return numpy.array(item, dtype)[()]  # the index () gives a scalar
     if kind == "numpy.ndarray":
         import numpy
 
