@@ -1,5 +1,7 @@
 """Callbacks that turn the Trainer of transformers or Lightning into a weightmesh replica.
 
+A *replica* is one of several copies of a model that train together, usually one on each machine.
+
     from weightmesh.integrations.transformers import MeshCallback
     from weightmesh.integrations.lightning import MeshCallback
 

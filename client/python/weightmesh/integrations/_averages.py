@@ -1,8 +1,9 @@
-"""Handles callbacks that keep a second copy of the weights, as for SWA and EMA.
+"""Handles Trainer callbacks that keep a second copy of the weights, as for SWA and EMA.
 
-Such a copy lies outside the model, so Mesh would not sync it, and each replica would evaluate and
-save a different one. Lightning's own averaging callbacks are supported through `Average`. Any other
-callback with a copy gets a warning.
+Several Trainers, the *replicas*, train one model, and each one's Mesh syncs that model with the
+others. Such a copy lies outside the model, so it would not be synced, and each replica would
+evaluate and save a different one. Lightning's own averaging callbacks are supported through
+`Average`. Any other callback with a copy gets a warning.
 """
 
 from __future__ import annotations
@@ -29,13 +30,15 @@ _ITEMS_MAX = 10_000  # per list or dict
 class Average(ChangingState):
     """Exposes the weights of a WeightAveraging or StochasticWeightAveraging callback to Mesh.
 
-    It is added to the model as a module whose extra state is those weights. So a joiner receives
-    them, and a global average gives all replicas the same ones. `local` is the argument of Mesh.
+    It is added to the model as a module whose extra state is those weights. So a replica that joins
+    receives them, and a global average gives all replicas the same ones. `local` is the argument of
+    Mesh: patterns for the names of tensors that each replica keeps to itself.
     """
 
     def __init__(self, callback: Any, local: Sequence[str]) -> None:
         super().__init__()
         self._callback = callback
+        # An AveragedModel has the original names behind "module.".
         self._local = [prefix + pattern for pattern in local for prefix in ("", "module.")]
 
     @staticmethod
@@ -79,12 +82,12 @@ def warn_of_copies(callbacks: Iterable[object], model: torch.nn.Module) -> list[
     """
     own = {each.data_ptr() for each in model.parameters()}
     trained = [each for each in model.parameters() if each.requires_grad]
-    shapes, others = {each.shape for each in trained}, []
+    shapes, without_copy = {each.shape for each in trained}, []
     for callback in callbacks:
         found = [each for each in _tensors_in(callback, _DEPTH_MAX) if each.shape in shapes]
         copies = {each.data_ptr() for each in found} - own
         if len(copies) <= len(trained) // 2:
-            others.append(callback)
+            without_copy.append(callback)
             continue
         _log.warning(
             "the callback %s keeps a copy of the weights, which the mesh leaves alone. If that is "
@@ -92,19 +95,19 @@ def warn_of_copies(callbacks: Iterable[object], model: torch.nn.Module) -> list[
             "the model, without gradients: a consensus then gives all replicas the same",
             type(callback).__name__,
         )
-    return others
+    return without_copy
 
 
 def _tensors_in(value: Any, depth: int) -> Iterator[torch.Tensor]:
+    """Yields the dense tensors within `depth` levels of containers and attributes."""
     if isinstance(value, torch.Tensor):
-        yield from [value] * (value.layout == torch.strided)
+        if value.layout == torch.strided:
+            yield value
     elif isinstance(value, torch.nn.Module):
         yield from _tensors_in([*value.parameters(), *value.buffers()], 1)
     elif depth:
-        value = (
-            value if isinstance(value, (Mapping, list, tuple)) else getattr(value, "__dict__", ())
-        )
-        for item in itertools.islice(
-            value.values() if isinstance(value, Mapping) else value, _ITEMS_MAX
-        ):
+        if not isinstance(value, (Mapping, list, tuple)):
+            value = getattr(value, "__dict__", ())
+        items = value.values() if isinstance(value, Mapping) else value
+        for item in itertools.islice(items, _ITEMS_MAX):
             yield from _tensors_in(item, depth - 1)

@@ -1,8 +1,13 @@
 """Makes each replica's DataLoader yield different batches.
 
-All replicas run the same script with the same seed, so they would otherwise train on identical
-data. In order of preference, the loader's sampler gets another seed, its dataset or its batches are
-shuffled, or its stream is read in an interleaved order.
+*Replicas* are the Trainers, on several machines, that train one model together. All run the same
+script with the same seed, so they would otherwise train on identical data. The callbacks for
+Lightning and transformers therefore change the loader, in the first of these ways that applies:
+
+1. Its sampler has a seed: the replica's own seed is added to it.
+2. Its sampler has none: the batches are shuffled, if the user has allowed that.
+3. It streams a Hugging Face dataset with enough shards: that dataset is shuffled.
+4. It streams anything else: the stream is read in several passes, each with a random share.
 """
 
 from __future__ import annotations
@@ -33,10 +38,17 @@ def give_own_order(loader: Any, seed: int, step: int, replicas: int, shuffles: b
     loader = getattr(loader, "base_dataloader", loader)  # accelerate's wrapper
     if not isinstance(loader, DataLoader):
         return False
-    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    name = "dataset" if isinstance(loader.dataset, IterableDataset) else name
-    source, passes = getattr(loader, name), min(max(replicas, 2), _PASSES_MAX)
-    if name == "dataset" or not _reseed(source, seed, step):
+    # The loader's attribute that determines the order of the data.
+    if isinstance(loader.dataset, IterableDataset):
+        name = "dataset"
+    elif loader.batch_sampler is None:
+        name = "sampler"
+    else:
+        name = "batch_sampler"
+    source = getattr(loader, name)
+    passes = min(max(replicas, 2), _PASSES_MAX)
+    is_reseeded = name != "dataset" and _reseed(source, seed, step)
+    if not is_reseeded:
         is_fixed = hasattr(loader, "state_dict") or isinstance(source, (_Reordered, IterDataPipe))
         if replicas == 1 or is_fixed or (name != "dataset" and not shuffles):
             return False
@@ -77,6 +89,7 @@ def _reseed(sampler: Any, seed: int, step: int) -> bool:
             if type(sampler).__iter__ is DistributedSampler.__iter__:
                 sampler.seed += seed
                 return True
+            # None means the global generator, so a sampler without the attribute gets a string.
             generator = getattr(sampler, "generator", "none of PyTorch")
             if generator is None or isinstance(generator, torch.Generator):
                 old = torch.initial_seed() if generator is None else generator.initial_seed()
@@ -96,12 +109,13 @@ class _Reordered(IterableDataset):  # type: ignore[type-arg]
     """
 
     def __init__(self, source: Any, seed: int, passes: int) -> None:
+        # Not by assignment, because __setattr__ forwards to the stream.
         vars(self).update(_source=source, _random=random.Random(seed), _passes=passes)
 
     def __iter__(self) -> Iterator[Any]:
         seed = self._random.random()
         for number in range(self._passes):
-            draws = random.Random(seed)
+            draws = random.Random(seed)  # the same in each pass, so each item gets exactly one
             yield from (item for item in self._source if draws.randrange(self._passes) == number)
 
     def __len__(self) -> int:

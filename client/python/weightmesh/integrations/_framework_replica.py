@@ -1,8 +1,12 @@
 """The logic that the Lightning and transformers callbacks share.
 
-In a framework, the Trainer owns the loop and the checkpoints. FrameworkReplica wraps a Mesh for
-that case. It syncs after each step, does a global average (a *consensus*) before evaluations and
-checkpoints, and spreads an early stop to the other replicas.
+A *replica* is one Trainer among several that train one model, in a *run* whose step they all share.
+A plain script drives its replica through a Mesh. In a framework the Trainer owns the loop and the
+checkpoints, so FrameworkReplica wraps a Mesh for that case. It syncs after each step, does a global
+average (a *consensus*) before evaluations and checkpoints, and spreads an early stop to the others.
+
+A Trainer may have loaded a checkpoint of another run. If our run already has a model, that replaces
+the checkpoint's weights, and the other run is called *dropped*.
 """
 
 from __future__ import annotations
@@ -39,8 +43,8 @@ class Settings(NamedTuple):
     """The arguments of a MeshCallback."""
 
     options: Mapping[str, Any]  # for the Mesh
-    averages_checkpoints: bool  # average_checkpoints
-    own_order: bool | None
+    averages_checkpoints: bool  # whether a global average precedes each checkpoint
+    own_order: bool | None  # False: leave the data order alone; True: shuffle even without a seed
 
     @property
     def start_over(self) -> str:
@@ -60,13 +64,13 @@ class ResumedMesh(Mesh):
     def __init__(self, model: torch.nn.Module, record: Any, **arguments: Any) -> None:
         self._given_record, self._given_step = record, arguments["start_step"]
         has_version = self._given_step and "version" in (record or ())
-        self._given_version = version = ModelVersion(*record["version"]) if has_version else None
+        version = ModelVersion(*record["version"]) if has_version else None
+        self._given_version = version
         self._starts_quantized = version is not None and version.is_quantized
         super().__init__(model, **arguments)
         resumed, training = cast(Any, self._resumed), cast(Any, self._training)
         is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
-        # The checkpoint's run, if that is another run and our run's weights have replaced its
-        # weights.
+        # The name of the dropped run, or None.
         self.dropped_run: str | None = resumed.run_id if is_foreign else None
 
     @staticmethod
@@ -75,16 +79,22 @@ class ResumedMesh(Mesh):
         return ""
 
     def _start(self, *arguments: Any) -> None:
+        """Mesh calls this to enter the run. It first gets the record, as from a checkpoint of its
+        own.
+        """
         self._record = self._given_record if self.steps == self._given_step else None
         if self._given_version is not None:
             cast(Any, self)._resumed = self._given_version._replace(step=self.steps)
         super()._start(*arguments)  # type: ignore[no-untyped-call]
 
     def record(self) -> Record:
+        """What the framework must store in its checkpoint, for the constructor's `record`."""
         course = cast(Any, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
-        version = self.version()  # release 0.6 does not know its last field
-        return {**record, "version": list(version if version.is_quantized else version[:-1])}
+        version = self.version()
+        # Release 0.6 cannot read the last field, `is_quantized`, so it is stored only if it is set.
+        fields = list(version) if version.is_quantized else list(version[:-1])
+        return {**record, "version": fields}
 
     def show_loss(self, loss: float) -> None:
         """Shows the loss to operators. Unlike `report`, it does not feed the sync schedule."""
@@ -92,15 +102,18 @@ class ResumedMesh(Mesh):
             cast(Any, self._replica).report("loss", loss)
 
     def poll_request(self) -> Request:
+        """The open request of an operator, as from `weightmesh checkpoint` or `stop`."""
         request: Request = cast(Any, self._replica).poll_request()
         return request
 
     def report_checkpoint(
         self, ticket: int, step: int, path: str, error: str | None = None
     ) -> None:
+        """Tells the daemon of a checkpoint. `ticket` names the request that it answers, or 0."""
         cast(Any, self._replica).report_checkpoint(ticket, step, path, error)
 
     def version(self) -> ModelVersion:
+        """Which run and step this process's weights are from, and whether all agree on them."""
         version: ModelVersion = cast(Any, self._training).version_tracker.version()
         is_quantized = not version.is_agreed and cast(Any, self._replica).is_quantized()
         return version._replace(is_quantized=is_quantized)
@@ -135,7 +148,10 @@ class FrameworkReplica:
                 "the run keeps its own model, because the checkpoint is of another run (run %s, "
                 "step %d). Checkpoints that are in the way move to the subfolder %s. To make this "
                 "one replace the run's model, give MeshCallback start_step=%d",
-                *(self.mesh.dropped_run, step, self.dropped_folder, step),
+                self.mesh.dropped_run,
+                step,
+                self.dropped_folder,
+                step,
             )
         self._run_steps = run_steps
         self.record = self.mesh.record
@@ -164,8 +180,9 @@ class FrameworkReplica:
         """The version of a checkpoint that is saved now. This is a collective among the ranks."""
         own = self.mesh.version()
         is_quantized = not self.has_averaged and self.ranks.holds_on_any(own.is_quantized)
-        steps = min(own.shared_step, self.steps), self.steps
-        return ModelVersion(self.mesh.run_id, *steps, self.has_averaged, is_quantized)
+        shared_step = min(own.shared_step, self.steps)
+        run_id = self.mesh.run_id
+        return ModelVersion(run_id, shared_step, self.steps, self.has_averaged, is_quantized)
 
     @property
     def dropped_folder(self) -> str:
@@ -197,11 +214,13 @@ class FrameworkReplica:
         replica skips ahead at most to there. Only rejoining the run can move it further.
         """
         was_due, was_stopping = self.mesh.consensus_is_due, self.mesh.should_stop
+        # One pass of a loop to `stop`, because only within a loop does the Mesh know where to halt.
         for _ in self._until(max(stop, self.mesh.steps + 1)):
             done = self.mesh.step(loss)
             break
         self._has_averaged = None
-        self._note_stop(was_stopping, has_exchanged=done.round != 0 or done.rejoined)
+        has_exchanged = done.round != 0 or done.rejoined  # round 0 is a step without a sync
+        self._note_stop(was_stopping, has_exchanged)
         # A replica hears of the others' average one step early, so that it can first reach their
         # step.
         if self.mesh.consensus_is_due and (was_due or self.mesh.steps >= stop):
@@ -244,6 +263,7 @@ class FrameworkReplica:
         return self.ranks.on_first(lambda: best if is_better else None)
 
     def _until(self, stop: int) -> Iterator[int]:
+        """A loop of the Mesh to `stop`, which also tells it the length of the whole run."""
         return self.mesh.until(stop, total=max(stop, self._run_steps()))
 
     def _note_stop(self, was_stopping: bool, has_exchanged: bool) -> None:
@@ -287,4 +307,4 @@ def check_options(options: Mapping[str, Any]) -> None:
 
 def next_multiple(number: int, interval: int) -> int:
     """The first multiple of `interval` from `number` on."""
-    return number + -number % interval
+    return number + (-number) % interval

@@ -1,7 +1,9 @@
 """At the end of a Lightning run, finds the best checkpoint across all replicas.
 
-A replica that joined late has missed some validations, so its ModelCheckpoint may not have the
-run's best model. It receives that model, and saves it as `best-of-run-METRIC.ckpt`.
+*Replicas* are the Trainers that train one model together. One that joined late has missed some
+validations, so its ModelCheckpoint may not have the run's best model. So each replica loads its own
+best checkpoint, and all receive the one with the top score. A replica whose own was worse saves
+that model as `best-of-run-METRIC.ckpt`, and points its ModelCheckpoint at the file.
 """
 
 from __future__ import annotations
@@ -22,26 +24,29 @@ _log = logging.getLogger("weightmesh")
 
 
 def take_best(trainer: pl.Trainer, saver: Any, replica: FrameworkReplica) -> None:
-    """All replicas call it. It may update `saver`, and leaves the module with its last weights."""
+    """Does that for the ModelCheckpoint `saver`. All replicas and ranks call it together.
+
+    Afterwards the module has its last weights again.
+    """
     module = trainer.lightning_module
     if replica.mesh.replicas() < 2:
         return
-    last = {
+    last_weights = {
         name: value.to("cpu", copy=True) if isinstance(value, torch.Tensor) else value
         for name, value in module.state_dict().items()
     }
     try:
-        sign = 1 if saver.mode == "max" else -1
+        sign = 1 if saver.mode == "max" else -1  # makes a higher score better
         has_own = trainer.is_global_zero and _load_best(trainer, saver)
-        own = sign * float(saver.best_model_score) if has_own else None
-        better = replica.take_best(own)
-        if better is not None:
+        own_score = sign * float(saver.best_model_score) if has_own else None
+        better_score = replica.take_best(own_score)  # None unless another replica's is better
+        if better_score is not None:
             name = f"{BEST_NAME}-{saver.monitor.replace('/', '-')}{saver.FILE_EXTENSION}"
             saver.best_model_path = os.path.join(saver.dirpath, name)
-            saver.best_model_score = torch.tensor(sign * better)
+            saver.best_model_score = torch.tensor(sign * better_score)
             trainer.save_checkpoint(saver.best_model_path, weights_only=True)
     finally:
-        module.load_state_dict(last)
+        module.load_state_dict(last_weights)
 
 
 def _load_best(trainer: pl.Trainer, saver: pl.callbacks.ModelCheckpoint) -> bool:

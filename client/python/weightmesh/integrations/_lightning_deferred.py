@@ -1,8 +1,10 @@
-"""Delays loading a joiner's optimizer state until its Lightning Trainer is ready for it.
+"""Delays loading a peer's optimizer state until a Lightning Trainer is ready for it.
 
-A replica that joins in a later epoch skips the earlier ones. Their `on_train_epoch_start` hooks may
-unfreeze layers, add parameter groups and change learning rates. The state that it receives fits the
-optimizer only after those hooks have run.
+A Trainer that joins a running job receives the optimizer state of another machine, and skips the
+epochs that are over. Their `on_train_epoch_start` hooks may unfreeze layers, add parameter groups
+and change learning rates. The received state fits the optimizer only after those hooks have run.
+
+So lightning.py wraps the optimizer in a Deferred, runs the hooks, and then calls `load`.
 """
 
 from __future__ import annotations
@@ -14,14 +16,14 @@ _log = logging.getLogger("weightmesh")
 
 
 class Deferred:
-    """Wraps one object of Mesh's `state`. load_state_dict only stores the state for `load`.
+    """Wraps an optimizer or a callback. load_state_dict only stores the state for `load`.
 
-    `is_tuner` says that the object is a BaseFinetuning callback.
+    `name` is for messages. `is_tuner` says that `part` is a BaseFinetuning callback.
     """
 
     def __init__(self, name: str, part: Any, is_tuner: bool) -> None:
         self._name, self._part, self._is_tuner = name, part, is_tuner
-        self._waiting: Any = None
+        self._waiting: Any = None  # the state that has arrived, and is not loaded yet
 
     def state_dict(self) -> Any:
         return self._part.state_dict() if self._waiting is None else self._waiting

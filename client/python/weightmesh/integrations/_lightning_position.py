@@ -1,9 +1,10 @@
 """Reads and sets the position of a Lightning Trainer: its step, epoch and batch counters.
 
-A replica's step can jump: forwards when it joins or skips steps, and backwards when it rejoins a
-run that is behind it. Lightning has no public way to follow that, so this module writes the private
-counters of its loops. No other module does. Where Lightning's own annotations do not describe
-those, `trainer` is typed as Any.
+Several Trainers train one model in a *run*, whose step they share. So a Trainer's step can jump:
+forwards when it joins late or skips steps to keep up, and backwards when it rejoins a run that is
+behind it. Lightning has no public way to follow that, so this module writes the private counters of
+its loops. No other module does. Where Lightning's own annotations do not describe those, `trainer`
+is typed as Any.
 """
 
 from __future__ import annotations
@@ -30,13 +31,15 @@ def read_position(trainer: Any) -> Position:
     loop = trainer.fit_loop.epoch_loop
     epochs, batches = trainer.fit_loop.epoch_progress.current, loop.batch_progress
     # Between two epochs, as in most checkpoints, the count of batches is still the last epoch's.
-    is_inside = epochs.started > epochs.processed or (loop.restarting and not batches.is_last_batch)
+    is_inside_epoch = epochs.started > epochs.processed or (
+        loop.restarting and not batches.is_last_batch
+    )
     is_automatic = trainer.lightning_module.automatic_optimization
     return Position(
         step=trainer.global_step if is_automatic else batches.total.processed,
         global_step=trainer.global_step,
         epoch=trainer.current_epoch,
-        batch=batches.current.processed if is_inside else 0,
+        batch=batches.current.processed if is_inside_epoch else 0,
         total_batch=batches.total.processed,
         accumulation=trainer.accumulate_grad_batches,
     )
@@ -52,14 +55,16 @@ def position_at(step: int, known: Position, epoch_batches: float) -> Position:
         return known
     if step == 0:
         return Position(0, 0, 0, 0, 0, accumulation)
+    # With several optimizers, global_step grows faster than the step. Keep their ratio.
     global_step = round(known.global_step * step / known.step) if known.step else step
     if math.isinf(epoch_batches):
         epochs, batches = 0, steps * accumulation
         batch = max(known.batch + batches, 0)
     else:
-        last = math.ceil(known.batch / accumulation) + steps - 1
-        epochs, last = divmod(last, math.ceil(epoch_batches / accumulation))
-        batch = min((last + 1) * accumulation, int(epoch_batches))
+        # Count the target's step from 0 at the start of the known epoch, then split off epochs.
+        step_index = math.ceil(known.batch / accumulation) + steps - 1
+        epochs, step_in_epoch = divmod(step_index, math.ceil(epoch_batches / accumulation))
+        batch = min((step_in_epoch + 1) * accumulation, int(epoch_batches))
         batches = epochs * int(epoch_batches) + batch - known.batch
     epoch, total_batch = known.epoch + epochs, known.total_batch + batches
     return Position(step, global_step, epoch, batch, total_batch, accumulation)
@@ -67,17 +72,18 @@ def position_at(step: int, known: Position, epoch_batches: float) -> Position:
 
 def epochs_ended(position: Position, epoch_batches: float) -> int:
     """How many epochs are complete at this position."""
-    return position.epoch + (position.batch >= epoch_batches)
+    return position.epoch + 1 if position.batch >= epoch_batches else position.epoch
 
 
 def last_step(trainer: Any, now: Position) -> float:
     """The step at which max_steps or max_epochs ends the training. Infinite if neither does."""
     ends, batches = [math.inf], trainer.num_training_batches
-    if trainer.max_steps >= 0:
+    if trainer.max_steps >= 0:  # it counts in units of global_step
         ends.append(math.ceil(trainer.max_steps * max(now.step, 1) / max(now.global_step, 1)))
     if trainer.max_epochs >= 0 and not math.isinf(batches):
-        steps = (trainer.max_epochs - now.epoch) * math.ceil(batches / now.accumulation)
-        ends.append(now.step - math.ceil(now.batch / now.accumulation) + steps)
+        epoch_start = now.step - math.ceil(now.batch / now.accumulation)
+        steps_left = (trainer.max_epochs - now.epoch) * math.ceil(batches / now.accumulation)
+        ends.append(epoch_start + steps_left)
     return min(ends)
 
 
@@ -91,15 +97,17 @@ def move(trainer: Any, target: Position, is_before_batch: bool) -> None:
         target = target._replace(epoch=target.epoch + 1, batch=0)
     begin_epochs(trainer, last=target.epoch)
     set_counts(trainer, target)
-    loop._batches_that_stepped = target.step - (not is_before_batch)  # the loggers' step
+    # The loggers' step. After a batch, Lightning has yet to count that batch.
+    loop._batches_that_stepped = target.step if is_before_batch else target.step - 1
     _set_tracker(loop.batch_progress.total, target.total_batch, is_before_batch)
     if math.isinf(batches):  # a stream just continues from where it is
         return
     fetcher = trainer.fit_loop._data_fetcher
-    if target.batch + is_before_batch < fetcher.fetched:
-        iter(fetcher)  # the present pass over the data could end too early
+    fetched = target.batch + 1 if is_before_batch else target.batch  # the coming batch is fetched
+    if fetched < fetcher.fetched:
+        iter(fetcher)  # restart it, because the present pass over the data could end too early
     _set_tracker(loop.batch_progress.current, target.batch, is_before_batch)
-    fetcher.fetched = target.batch + is_before_batch
+    fetcher.fetched = fetched
     fetcher.done = loop.batch_progress.is_last_batch = fetcher.fetched >= batches
 
 
@@ -126,16 +134,18 @@ def step_epoch_schedulers(trainer: pl.Trainer, epochs: range) -> None:
 def begin_epochs(trainer: Any, last: int) -> None:
     """Advances to epoch `last`, and runs each epoch's start hooks, which may unfreeze layers."""
     module = trainer.lightning_module
-    hook, module._current_fx_name = module._current_fx_name, "on_train_epoch_start"  # for self.log
+    present_hook = module._current_fx_name
+    module._current_fx_name = "on_train_epoch_start"  # self.log checks in which hook it is called
     for epoch in range(trainer.current_epoch + 1, last + 1):
         _set_epoch(trainer, epoch)
         for callback in trainer.callbacks:
             callback.on_train_epoch_start(trainer, module)
         module.on_train_epoch_start()
-    module._current_fx_name = hook
+    module._current_fx_name = present_hook
 
 
 def _set_epoch(trainer: pl.Trainer, epoch: int) -> None:
+    """Shifts all of Lightning's epoch counters, so that trainer.current_epoch is `epoch`."""
     progress, jump = trainer.fit_loop.epoch_progress, epoch - trainer.current_epoch
     for tracker in progress.total, progress.current:
         for stage in "ready", "started", "processed", "completed":
@@ -144,6 +154,6 @@ def _set_epoch(trainer: pl.Trainer, epoch: int) -> None:
 
 def _set_tracker(tracker: Any, batches: int, is_before_batch: bool) -> None:
     """Sets one of Lightning's batch counters as it would be within the calling hook."""
-    tracker.ready = batches + is_before_batch
+    tracker.ready = batches + 1 if is_before_batch else batches
     tracker.started = tracker.processed = batches
-    tracker.completed = batches - (not is_before_batch)
+    tracker.completed = batches if is_before_batch else batches - 1

@@ -1,8 +1,9 @@
-"""Lets the ModelCheckpoint callbacks of several replicas share one folder.
+"""Lets the ModelCheckpoint callbacks of several Lightning Trainers share one folder.
 
-Each replica would otherwise write the same files, and delete those that another considers the best.
-With SharedFolder only one replica does each save. It leaves *notes* with its ModelCheckpoint's
-bookkeeping, such as the best score, and the other replicas copy them into their own.
+Those Trainers, the *replicas*, train one model together. Each would otherwise write the same files,
+and delete those that another considers the best. With SharedFolder only one replica does each save.
+It leaves *notes* with its ModelCheckpoint's bookkeeping, such as the best score, and the other
+replicas copy them into their own. A ModelCheckpoint is called a *saver* here.
 """
 
 from __future__ import annotations
@@ -43,12 +44,14 @@ class SharedSaver:
         self._folder = SharedFolder(saver.dirpath, ranks)
 
     def begin(self) -> None:
+        """Wraps the saver's methods. Call it once this replica has joined the run."""
         self._folder.begin(self._version().step)
         for name in _NOTED:
             method = getattr(self._saver, name)
             setattr(self._saver, name, functools.partial(self._save, name, method))
 
     def release(self) -> None:
+        """Gives the saver its original methods back."""
         for name in _NOTED:
             vars(self._saver).pop(name, None)
 
@@ -72,10 +75,13 @@ class SharedSaver:
             return {key: _convert(getattr(saver, key), float, relative) for key in _NOTED[name]}
 
         def write() -> Notes | None:
+            """Saves, and returns the new notes, or None if the method has found nothing to save."""
             before = note(), saver._last_global_step_saved
             method(trainer, metrics)
-            is_last = name == "_save_last_checkpoint" and saver.save_last
-            return note() if is_last or (note(), saver._last_global_step_saved) != before else None
+            has_changed = (note(), saver._last_global_step_saved) != before
+            # The file `last.ckpt` keeps its name, so a save of it may change no attribute.
+            has_saved_last = name == "_save_last_checkpoint" and saver.save_last
+            return note() if has_saved_last or has_changed else None
 
         def follow(notes: Notes) -> None:
             score = functools.partial(torch.tensor, device=trainer.lightning_module.device)
@@ -83,7 +89,8 @@ class SharedSaver:
             for key in _NOTED[name]:
                 setattr(saver, key, _convert(notes[key], score, absolute))
 
-        if not self._folder.save(f"{saver.state_key} {name}", self._version(), write, follow):
+        has_written = self._folder.save(f"{saver.state_key} {name}", self._version(), write, follow)
+        if not has_written:  # a peer has saved this step, so the saver must count it as done
             saver._last_global_step_saved = trainer.global_step
             saver._last_checkpoint_saved = saver._last_checkpoint_saved or saver.last_model_path
 

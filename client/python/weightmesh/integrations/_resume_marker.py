@@ -1,11 +1,14 @@
 """Lets an interrupted Trainer resume from its checkpoint without a change to the script.
 
-When a signal or an operator's stop interrupts the training, a small JSON *marker* file is written
-into the output folder. It names the latest checkpoint, and later checkpoints update it. The next
-start finds the marker and resumes from there. A training that finishes removes the marker, so the
-script then starts at step 0 again, as it would without the callback.
+The callbacks for Lightning and transformers use it. When a signal or `weightmesh stop` interrupts
+the training, a small JSON *marker* file is written into the output folder. The next start finds the
+marker and resumes from there. A training that finishes removes the marker, so the script then
+starts at step 0 again, as it would without the callback. The marker has these fields:
 
-The marker also stores the script's learning rates, so that an edit of them can take effect.
+- "checkpoints": up to two entries [step, path, stamp], the newest first. Later checkpoints update
+  them. The *stamp* is a hash that shows whether the file is still the same.
+- "model": a hash of the parameters' names and shapes, so that another model does not resume.
+- "rates": the script's learning rates, so that an edit of them can take effect.
 """
 
 from __future__ import annotations
@@ -37,8 +40,9 @@ _finished: collections.Counter[tuple[Path, str]] = collections.Counter()
 class ResumeMarker:
     """The marker of one training. `name` tells it from other trainings in `folder`.
 
-    All `ranks` create the object before the framework loads a checkpoint, and call `find`. Only
-    rank 0 touches the file. Several replicas may share it.
+    All `ranks` of the Trainer create the object before the framework loads a checkpoint, and call
+    `find`. Only rank 0 touches the file. Trainers on several machines, the *replicas*, may share
+    it.
     """
 
     def __init__(self, folder: str, name: str, model: torch.nn.Module, ranks: Ranks) -> None:
@@ -49,10 +53,10 @@ class ResumeMarker:
         # The later paths are fallbacks, in case the folder refuses a write.
         self._files = [self._file, *local_locations(self._file)]
         self._file = next(filter(os.path.exists, reversed(self._files)), self._file)
-        self._ranks, self._writes = ranks, ranks.rank == 0 and "://" not in folder
-        self._model = _digest(
-            repr([_describe(*each) for each in model.named_parameters()]).encode()
-        )
+        self._ranks = ranks
+        self._writes = ranks.rank == 0 and "://" not in folder  # a URL gets no marker
+        shapes = [_describe(*each) for each in model.named_parameters()]
+        self._model = _digest(repr(shapes).encode())
         self._at_start = self._read()  # the marker's content before this training
         # The step and path of this replica's last checkpoint.
         self._last: tuple[int, str] | None = None
@@ -70,6 +74,7 @@ class ResumeMarker:
         aside = folder / f"before-{_digest(request.encode())}"
 
         def act() -> bool:
+            """Runs on rank 0. Returns whether the `given` checkpoint has been moved aside."""
             if self._writes:
                 with FolderLock(folder, "saver").held():
                     self._move_aside(patterns, aside, request)
@@ -119,11 +124,13 @@ class ResumeMarker:
             self._remove()
 
     def _remove(self) -> None:
-        for file in self._files if self._writes else ():
-            with contextlib.suppress(OSError):
-                file.unlink()
+        if self._writes:
+            for file in self._files:
+                with contextlib.suppress(OSError):
+                    file.unlink()
 
     def _move_aside(self, patterns: Sequence[str], aside: Path, request: str) -> None:
+        """Starts this training over, unless the folder's record shows that it has for `request`."""
         folder = self._folder
         file = folder / ".weightmesh-started-over"
         note = read_json(file)
@@ -134,7 +141,7 @@ class ResumeMarker:
         self._remove()
         for path in list(folder.glob(f".weightmesh-stopped-{self._label}-*")):
             path.unlink()
-        old = [path for pattern in patterns for path in folder.glob(pattern) if not labels]
+        old = [] if labels else [path for pattern in patterns for path in folder.glob(pattern)]
         moves = {path: aside / path.relative_to(folder) for path in old}
         if any(new.exists() for new in moves.values()):
             raise FileExistsError(f"{aside} holds checkpoints of an earlier job: move it away")
@@ -154,19 +161,23 @@ class ResumeMarker:
         return None
 
     def _resolve(self, path: str) -> str:
+        """The full path for a path in the marker, which is relative to the folder, or a URL."""
         return path if "://" in path else os.path.normpath(self._folder / path)
 
     def _intact(self, note: dict[str, Any] | None) -> list[list[Any]]:
-        """The marker's checkpoints that are unchanged on disk, as [step, path, stamp], newest
-        first.
-        """
+        """The entries of the marker `note` whose checkpoints are unchanged on disk."""
         entries = note["checkpoints"] if note and note["model"] == self._model else []
-        return [each for each in entries if _stamp(self._resolve(each[1])) == each[2]]
+        return [
+            [step, path, stamp]
+            for step, path, stamp in entries
+            if _stamp(self._resolve(path)) == stamp
+        ]
 
     def _find(self, after_step: int) -> str | None:
         if self._at_start is None:
             return None
-        for step, path, _ in self._intact(self._at_start)[:1]:
+        if intact := self._intact(self._at_start):
+            step, path, _ = intact[0]
             _log.info("the training was stopped, and goes on from %s", without_url_secrets(path))
             return self._resolve(path) if step > after_step else None
         is_other = self._at_start["model"] != self._model
@@ -180,17 +191,19 @@ class ResumeMarker:
     def _write(self, step: int, path: str) -> None:
         """Writes the marker, unless another replica has marked a later step."""
         stamp, note = _stamp(path), self._read()
-        is_of_this_job = self._has_resumed or note != self._at_start
-        entries = self._intact(note) if is_of_this_job else []
-        if stamp is None or (note != self._at_start and entries and entries[0][0] > step):
+        has_changed = note != self._at_start  # a replica of this job has written it
+        entries = self._intact(note) if self._has_resumed or has_changed else []
+        has_later_step = has_changed and entries and entries[0][0] > step
+        if stamp is None or has_later_step:
             return
         if "://" not in path:  # another machine may have the folder elsewhere
             path = os.path.relpath(path, self._folder)
         # Keep one older checkpoint as well, because the framework may delete a checkpoint before
         # the next one is recorded here.
-        entries = [[step, path, stamp], *[each for each in entries if each[1] != path][-1:]]
+        older = [each for each in entries if each[1] != path]
+        entries = [[step, path, stamp], *older[-1:]]
         note = {"model": self._model, "rates": self._rates, "checkpoints": entries}
-        for file in self._files[self._files.index(self._file) :]:
+        for file in self._files[self._files.index(self._file) :]:  # this one, then the fallbacks
             with contextlib.suppress(OSError):
                 file.parent.mkdir(parents=True, exist_ok=True)
                 write_json(file, note, secrets.randbits(32))
@@ -216,7 +229,7 @@ def scale_rates(
     for group, factor in zip(groups, factors):
         for key in group.keys() & {"lr", "initial_lr", "max_lr", "min_lr"}:
             group[key] = group[key] * factor
-    pending = list(schedulers) if factors else []
+    pending = list(schedulers) if factors else []  # grows by the schedulers inside each one
     while pending:
         scheduler = pending.pop()
         scheduler = getattr(scheduler, "scheduler", scheduler)  # inside accelerate's wrapper
@@ -242,9 +255,9 @@ def _digest(data: bytes) -> str:
 
 
 def _stamp(path: str) -> str | None:
-    """A hash that tells a checkpoint from a later one at the same path.
+    """A hash that tells a checkpoint from a later one at the same path. None if it is incomplete.
 
-    None: gone or incomplete.
+    A URL is not read, so it always has the empty stamp.
     """
     if "://" in path:
         return ""

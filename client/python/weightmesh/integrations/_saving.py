@@ -1,4 +1,7 @@
-"""Makes a framework write a checkpoint on our request. The callbacks and `--ddp` both use it.
+"""Makes Lightning or transformers write a checkpoint on our request, as after SIGTERM.
+
+The MeshCallbacks and `weightmesh run --ddp` both use it. `ranks` are the processes that save
+together. ranks.on_all(f) runs f on each, and raises on all of them if it fails on any.
 
 The frameworks' own saving has a barrier after the write, so an error on one rank would hang the
 others. These wrappers raise the error on all ranks. They also make sure that a failed save is
@@ -41,6 +44,7 @@ def save_with_transformers(trainer: Any, ranks: Ranks, save: Callable[[], None])
         with replaced(trainer, save_model=save_model_together):
             ranks.on_all(save)
     except BaseException:
+        # trainer_state.json is written last, so without it the checkpoint is incomplete.
         if is_new and not _has_content(os.path.join(path, "trainer_state.json")):
             shutil.rmtree(path, ignore_errors=True)
         raise
@@ -53,7 +57,7 @@ def save_with_lightning(trainer: Any, ranks: Ranks, path: str) -> None:
     # Lightning writes only on global rank 0. If that is on another machine, our first rank does it.
     stands_in = ranks.rank == 0 and not trainer.is_global_zero
     write = strategy.checkpoint_io.save_checkpoint if stands_in else strategy.save_checkpoint
-
+    # Only the default plugin is known to have written exactly `path` when it returns.
     is_checked = ranks.rank == 0 and type(strategy.checkpoint_io).__name__ == "TorchCheckpointIO"
 
     def write_and_check(*arguments: object, **named: object) -> None:

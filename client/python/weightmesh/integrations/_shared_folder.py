@@ -1,8 +1,12 @@
-"""Coordinates replicas whose frameworks save checkpoints into the same folder.
+"""Coordinates Trainers that save their checkpoints into the same folder.
 
-All replicas reach each save at about the same time. The first takes a lock and writes, and the
-others wait and then skip the save. If the writer dies, the next one writes. The file
-`.weightmesh-saved` records the last save of each kind, with its model version and notes.
+Those Trainers, the *replicas*, train one model together, and all reach each save at about the same
+time. The first takes a lock and writes, and the others wait and then skip the save. If the writer
+dies, the next one writes.
+
+The file `.weightmesh-saved` records the last save of each *kind*, such as "checkpoint". A record
+has the model's *version*, which begins with the run's name and says how far it has trained, and the
+writer's *notes*, which the other replicas need in order to go on as if they had saved.
 """
 
 from __future__ import annotations
@@ -27,17 +31,18 @@ Notes = Dict[str, Any]
 class SharedFolder:
     """All `ranks` of a Trainer create it and call its methods together.
 
-    Create it before the Mesh, and call `begin` after that.
+    Create it before this replica joins its run, and call `begin` after that.
     """
 
     def __init__(self, path: str | os.PathLike[str], ranks: Ranks) -> None:
         self._file = Path(path).absolute() / ".weightmesh-saved"
         self._lock = FolderLock(self._file.parent, "saver")
         self._ranks, self._is_first = ranks, ranks.rank == 0
-        self._known = self._read()  # by kind: the saves that are not a peer's in this job
+        # By kind: the record that is not a peer's news, because it is ours or an earlier job's.
+        self._known = self._read()
 
     def begin(self, step: int) -> None:
-        """Decides which of the saves from before the Mesh belong to this run, which is at `step`.
+        """Decides which of the saves from before the join belong to this run, which is at `step`.
 
         A save of a later step must be from an earlier job of the same name, so it is ignored.
         """
@@ -62,9 +67,11 @@ class SharedFolder:
         with self.held():
             saves = self._read()
             last = saves.get(kind)
-            if last and last != self._known.get(kind) and last["version"][0] == version[0]:
+            is_news = last != self._known.get(kind)
+            if last and is_news and last["version"][0] == version.run_id:
                 follow(last["notes"])
                 if not version.is_ahead_of(ModelVersion(*last["version"])):
+                    # Warn if this replica has trained alone, because those steps are not saved.
                     if version.steps_outside(version.run_id):
                         _log.warning(
                             "%s stays as it is: another replica has saved a later step there than "
@@ -74,6 +81,7 @@ class SharedFolder:
                     return False
             notes = write()
             if notes is not None and self._is_first:
+                # The id makes the record differ from any earlier one.
                 saves[kind] = {"version": version, "notes": notes, "id": secrets.token_hex(8)}
                 write_json(self._file, saves)
             if notes is not None:

@@ -1,8 +1,12 @@
-"""Makes a framework's Trainer save and exit on signals and on operators' requests.
+"""Makes a framework's Trainer save and exit on signals and on commands like `weightmesh stop`.
 
-This is the adapter between the callbacks and _lifecycle/controller.py. After each step the callback
-calls `decide`. If the resulting `plan` has a write, the framework saves in a later hook, through
-`save`. Then `conclude` ends the script or the loop if the plan says so.
+The MeshCallbacks of Lightning and transformers use it. _lifecycle/controller.py holds the policy,
+but a callback cannot save at any moment, so the work is split over the framework's hooks:
+
+1. After each step, `decide` makes a `plan`: whether to write a checkpoint, whether to average the
+   weights with the other machines first, and the *sequel*, which is what happens afterwards.
+2. If the plan has a write, the framework saves in a later hook, through `save`.
+3. Then `conclude` carries out the sequel: it goes on, ends the loop, or ends the script.
 """
 
 from __future__ import annotations
@@ -32,12 +36,15 @@ _RETURN_ADVICE = f". The script ends here; with {RETURN_VARIABLE}=1 the training
 
 
 class StopHandler:
-    """Serves one training. All ranks call `decide`, `save` and `conclude` together."""
+    """Serves one training. All ranks call `decide`, `save` and `conclude` together.
+
+    `operator` is the source of the user's commands, and is told of each checkpoint.
+    """
 
     def __init__(self, ranks: Ranks, operator: Operator) -> None:
         self._ranks, self._controller = ranks, Controller(ranks, operator)
         self.plan = SavePlan()  # valid from the end of one step to the end of the next
-        signals.hold(self, ENDING)
+        signals.hold(self, ENDING)  # from now on these signals wait for the end of a step
 
     @property
     def is_urgent(self) -> bool:
@@ -59,20 +66,19 @@ class StopHandler:
         signals.interrupt.is_saving = self.plan.sequel == Sequel.INTERRUPT
 
     def save(self, folder: str, save: Callable[[str], Saved]) -> None:
-        """Calls save(folder).
-
-        If that fails before a forced exit, it saves to a local disk instead.
-        """
+        """Calls save(folder). If that fails before a forced exit, it saves to a local disk."""
 
         def save_somewhere(_: object) -> Saved:
             try:
                 return save(folder)
             except Exception as error:
+                # The training goes on after these failures, so no emergency copy is needed.
                 if self.plan.write == WriteKind.OWN or self.plan.sequel == Sequel.STOP:
                     raise
                 for fallback in local_locations(Path(without_url_secrets(folder))):
                     with contextlib.suppress(Exception):
-                        saved, cause = save(str(fallback)), without_url_secrets(str(error))
+                        saved = save(str(fallback))
+                        cause = without_url_secrets(str(error))
                         _log.error(
                             "the checkpoint is on the local disk, in %s: %s", fallback, cause
                         )
@@ -89,8 +95,9 @@ class StopHandler:
         """
         controller, sequel = self._controller, self.plan.sequel
         signals.interrupt.is_saving = False
-        if sequel == Sequel.STOP and os.environ.get(RETURN_VARIABLE, "") not in ("", "0"):
-            sequel = Sequel.RETURN if controller.writes.error is None else sequel
+        wants_return = os.environ.get(RETURN_VARIABLE, "") not in ("", "0")
+        if sequel == Sequel.STOP and wants_return and controller.writes.error is None:
+            sequel = Sequel.RETURN
         if sequel == Sequel.CALL_HANDLER and make_exit is not None:
             sequel = Sequel.EXIT
         advice = _RETURN_ADVICE if sequel == Sequel.STOP else ""
@@ -116,6 +123,7 @@ class StopHandler:
 
         The callback's exception hook then saves the checkpoint.
         """
+        # If the script has a handler of its own, that decides whether the script ends.
         is_unhandled = not (signals.has_deferred_handler() or self.has_run_script_handler)
         if signals.received() and is_unhandled and self.may_save_at_error():
             signals.run_script_handlers()
@@ -125,10 +133,10 @@ class StopHandler:
         signals.interrupt.is_saving = False
         signals.detach(self)
 
-    # --- as a holder of signals ---
+    # --- The protocol signals.Holder, through which the signal handlers call back ---
 
-    # --- the protocol signals.Holder ---
     def is_busy(self) -> bool:
+        """Always, because only the framework's hooks can save, and a signal handler cannot."""
         return True
 
     def write_unsaved_steps(self) -> None:

@@ -1,7 +1,8 @@
-"""Catches SIGUSR1, which Slurm can send before a job's time limit, for the callbacks.
+"""Catches SIGUSR1, which Slurm can send before a job's time limit, for the Trainer callbacks.
 
-By default that signal would kill the trainer. Here it only sets a flag, and _stop_handler.py then
-makes the Trainer save and end its loop.
+By default that signal would kill the training script, and lose all steps since its last checkpoint.
+Here it only sets a flag. _stop_handler.py polls the flag after each step, and then makes the
+Trainer save and end its loop.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import signal
 import threading
 
-_received: list[int] = []
+_received: list[int] = []  # the flag; the handler appends to it
 
 
 def watch() -> None:
@@ -29,7 +30,10 @@ def leave_to_framework() -> None:
 
 
 def _is_unhandled() -> bool:
-    """An ignored signal counts, because workers inherit that from torchrun under the launcher."""
+    """Whether SIGUSR1 has no handler, and this thread may install one.
+
+    An ignored signal counts, because under `weightmesh run` torchrun's workers inherit it that way.
+    """
     is_main = threading.current_thread() is threading.main_thread()
     return is_main and signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, signal.SIG_IGN)
 

@@ -1,8 +1,8 @@
-"""Lets the transformers Trainers of several replicas share one output_dir.
+"""Lets several transformers Trainers, which train one model together, share one output_dir.
 
-Each replica would otherwise write the same checkpoints, and delete those that another considers the
-best. With SharedFolder only one replica does each save. It leaves *notes* on which checkpoint is
-the best, and the other replicas copy them into their TrainerState.
+Each of these *replicas* would otherwise write the same checkpoints, and delete those that another
+considers the best. With SharedFolder only one replica does each save. It leaves *notes* on which
+checkpoint is the best, and the other replicas copy them into their TrainerState.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from ._framework_replica import BEST_NAME, FrameworkReplica
 from ._saving import save_with_transformers
 from ._shared_folder import Notes, SharedFolder
 
-# The key in TrainerState.stateful_callbacks under which a checkpoint stores our record.
+# The key in TrainerState.stateful_callbacks under which a checkpoint stores what weightmesh needs
+# for a resume: the run's name, the model's version, and the state of the sync schedule.
 RECORD = "weightmesh"
 
 
@@ -29,7 +30,7 @@ class Saver:
         self._trainer, self._folder, self._replica = trainer, folder, replica
         self._args, self._state = trainer.args, trainer.state
         self._sign = 1 if self._args.greater_is_better else -1  # makes a higher score better
-        self._trainers_save = trainer._save_checkpoint
+        self._trainers_save = trainer._save_checkpoint  # the original, before it is replaced
         folder.begin(replica.steps)
         # The name of another run whose checkpoint we loaded but did not continue. It is cleared
         # once that run's checkpoints have been moved aside.
@@ -48,7 +49,8 @@ class Saver:
 
     def remove_all_but_best(self) -> None:
         """Does the Trainer's final clean-up under the lock. Its own fails if replicas race."""
-        # A replica that has joined after the last save has not yet learned which one is the best.
+        # This writes nothing. It only reads the notes, because a replica that has joined after the
+        # last save has not yet learned which checkpoint is the best.
         self._folder.save("checkpoint", self._replica.version, lambda: None, self._follow)
         best = self._state.best_model_checkpoint
         if self._args.save_total_limit != 1 or best is None or not self._args.should_save:
@@ -82,6 +84,7 @@ class Saver:
         self._dropped_run = None
 
     def _write(self, *arguments: object, **named: object) -> Notes:
+        """Saves as the replica whose turn it is, and returns the notes for the others."""
         state = self._state
         if self._dropped_run is not None and self._args.should_save:
             self._move_dropped_run()
@@ -100,8 +103,10 @@ class Saver:
         state = self._state
         if notes["metric"] is None:
             return
+        # Our own best stays only if it is better, and from an evaluation after the peer's save.
         is_newer = (state.best_global_step or 0) > notes["step"]
-        if not (is_newer and self._sign * state.best_metric > self._sign * notes["metric"]):
+        keeps_own = is_newer and self._sign * state.best_metric > self._sign * notes["metric"]
+        if not keeps_own:
             state.best_metric, state.best_global_step = notes["metric"], notes["best_step"]
         best = notes["best"] and os.path.join(self._args.output_dir, notes["best"])
         state.best_model_checkpoint = best

@@ -1,11 +1,12 @@
 """MeshCallback for PyTorch Lightning, which makes a Trainer one replica of a run.
 
-The callback forwards Lightning's hooks to a _Training, which lasts for one `fit`. That object
+A *run* is one model's training on several machines. Each has a copy, a *replica*, and all share the
+run's step. The callback forwards Lightning's hooks to a _Training, which lasts for one `fit`, and
 
 - syncs after each optimizer step, through _framework_replica.py;
 - does a global average (a *consensus*) before Lightning validates or saves;
 - moves the Trainer's counters when the run's step jumps, as after a join (_lightning_position.py);
-- saves on signals and stops, and leaves a marker from which the next `fit` resumes.
+- saves on signals and stops, and leaves a *marker* file from which the next `fit` resumes.
 """
 
 from __future__ import annotations
@@ -27,13 +28,7 @@ from .._ranks.process_group import world_ranks
 from . import _lightning_position as positions
 from . import _time_limit
 from ._averages import Average
-from ._framework_replica import (
-    NO_STOP,
-    FrameworkReplica,
-    Record,
-    Settings,
-    check_options,
-)
+from ._framework_replica import NO_STOP, FrameworkReplica, Record, Settings, check_options
 from ._lightning_best import take_best
 from ._lightning_deferred import Deferred
 from ._lightning_position import Position
@@ -88,7 +83,7 @@ class MeshCallback(pl.Callback):
     ) -> None:
         check_options(options)
         self._settings = Settings({"run_id": run_id, **options}, average_checkpoints, own_order)
-        self._record: Record | None = None  # from a checkpoint, or from the last training
+        self._record: Record | None = None  # the Mesh's state, from a checkpoint or the last fit
         self._training: _Training | None = None
         self._marker: ResumeMarker | None = None  # of the present call of Trainer.fit
         self._rates: list[float] = []  # the script's learning rates
@@ -194,16 +189,16 @@ class _Training:
         self._noted_save = 0  # the global_step of the savers' last reported checkpoint
         self._averaged_savers = self._savers if settings.averages_checkpoints else []
         self._stoppers = self._callbacks(pl.callbacks.EarlyStopping)
-        self._deferred: list[Deferred] = []
+        self._deferred: list[Deferred] = []  # objects that load a peer's state late
         # `_own` is the Trainer's position. `_known` is the schedulers' position. They are equal,
         # except after state has arrived from a peer, when `_known` is that peer's position.
         self._own = self._known = positions.read_position(trainer)
         self._has_stepped = False
-        # A loaded checkpoint that must not be overwritten.
-        self._dropped_file: os.stat_result | None = None
+        self._dropped_file: os.stat_result | None = None  # another run's loaded checkpoint, to keep
         self._show_loss_at = 0  # the next step at which to report the loss
         self._loaders: Any = None  # the loaders that already have their own order
         self._ranks = world_ranks(trainer.world_size)
+        # For each saver: the wrapper that lets only one replica write each file.
         self._shared = {
             id(saver): SharedSaver(saver, self._ranks, lambda: self._replica.version)
             for saver in self._savers
@@ -220,7 +215,7 @@ class _Training:
         self.give_own_data_order()
         if self._is_consensus_step():  # the others may be about to save
             self._replica.average()
-        if self._has_run_ended():
+        if self._has_run_ended():  # this replica has joined too late to train
             target = self._target()
             positions.set_counts(trainer, target._replace(epoch=self._epochs_ended(target)))
             trainer.should_stop |= self.mesh.should_stop
@@ -236,7 +231,8 @@ class _Training:
         loop = self._trainer.fit_loop
         if loop._combined_loader is not self._loaders:
             self._loaders = loop._combined_loader
-            if sum(map(self._replica.give_own_data_order, self._loaders.flattened)):
+            changed = [self._replica.give_own_data_order(each) for each in self._loaders.flattened]
+            if any(changed):
                 iter(loop._data_fetcher)  # its workers have drawn the first order already
 
     def _show_loss(self, loss: Any, step: int) -> None:
@@ -269,12 +265,13 @@ class _Training:
             if self._is_consensus_step() and not self._replica.stop_handler.is_urgent:
                 self._replica.average()  # before `follow_run`, because it may change the step
             self.follow_run(is_before_batch=False)
-            if (plan := self._replica.stop_handler.plan).write == WriteKind.LAST:
+            plan = self._replica.stop_handler.plan
+            if plan.write == WriteKind.LAST:  # a signal or a stop ends the training
                 self._activate_marker()
                 self._save_for_resume(plan.averages)
                 own_exit = functools.partial(make_exit, self._trainer)
                 self._trainer.should_stop |= self._replica.stop_handler.conclude(own_exit)
-            elif plan.write:
+            elif plan.write:  # an operator has asked for a checkpoint
                 self._save_for_resume(self._averages_checkpoints)
         if any(map(self._is_time_to_save, self._averaged_savers)):
             self.average()
@@ -318,9 +315,9 @@ class _Training:
         if has_triggered and not self._has_run_ended():
             self._replica.stop_run()
         self._replica.average()
-        whole = pl.strategies.SingleDeviceStrategy, pl.strategies.DDPStrategy
-        is_whole = isinstance(self._trainer.strategy, whole)
-        if is_whole and self._has_run_ended() and self._replica.has_averaged:
+        unsharded = pl.strategies.SingleDeviceStrategy, pl.strategies.DDPStrategy
+        is_unsharded = isinstance(self._trainer.strategy, unsharded)
+        if is_unsharded and self._has_run_ended() and self._replica.has_averaged:
             for saver in self._savers:
                 if saver.monitor is not None and saver.save_top_k != 0:
                     take_best(self._trainer, saver, self._replica)
@@ -328,7 +325,7 @@ class _Training:
             # The signal will end the script before its last lines have run.
             self._activate_marker()
         elif self._marker is not None and self._has_run_ended():
-            self._marker.is_active = False
+            self._marker.is_active = False  # it has finished, so the next `fit` starts anew
 
     def abort(self) -> None:
         """An exception ends the training. Saves first if a signal has caused it."""
@@ -338,6 +335,9 @@ class _Training:
                 self._save_for_resume(averages=False)
 
     def _activate_marker(self) -> None:
+        """The training is being interrupted, so the next `fit` must resume from its last
+        checkpoint.
+        """
         self._note_saves()
         if self._marker is not None:
             self._marker.activate()
@@ -376,7 +376,10 @@ class _Training:
                 move_aside(path, self._dropped_file, self._replica.dropped_folder)
             write = functools.partial(save_with_lightning, trainer, self._ranks, path)
             shared = self._shared.get(id(saver)) if folder == usual else None
-            shared.save_as(path, write) if shared else write()
+            if shared:
+                shared.save_as(path, write)
+            else:
+                write()
             if self._marker is not None:
                 self._marker.note_checkpoint(trainer.global_step, path)
             return Saved.at(self._replica.steps, path)
@@ -424,7 +427,8 @@ class _Training:
         """
         optimizers = [config.scheduler.optimizer for config in self._trainer.lr_scheduler_configs]
         rates = [[group["lr"] for group in each.param_groups] for each in optimizers]
-        positions.begin_epochs(self._trainer, last=self._known.epoch - (self._known.batch == 0))
+        last_begun = self._known.epoch - 1 if self._known.batch == 0 else self._known.epoch
+        positions.begin_epochs(self._trainer, last=last_begun)
         for part in parts:
             part.load(is_last_try=False)
         for optimizer, own_rates in zip(optimizers, rates):
@@ -442,13 +446,16 @@ class _Training:
     def _has_run_ended(self) -> bool:
         trainer, target = self._trainer, self._target()
         epochs = max(self._epochs_ended(target), trainer.current_epoch)
-        is_over = 0 <= trainer.max_steps <= target.global_step or 0 <= trainer.max_epochs <= epochs
-        return is_over or self.mesh.should_stop
+        has_all_steps = 0 <= trainer.max_steps <= target.global_step  # -1 means no limit
+        has_all_epochs = 0 <= trainer.max_epochs <= epochs
+        return has_all_steps or has_all_epochs or self.mesh.should_stop
 
     def _run_steps(self) -> int:
+        """The length of the whole run, or NO_STOP if it has no end."""
         return int(min(positions.last_step(self._trainer, self._known), NO_STOP))
 
     def _next_stop(self, now: Position) -> int:
+        """The next step at which Lightning validates, saves or ends an epoch. It is not skipped."""
         return next_stop(self._trainer, now, [each._every_n_train_steps for each in self._savers])
 
     def _is_consensus_step(self) -> bool:

@@ -1,12 +1,13 @@
 """MeshCallback for Hugging Face transformers, which makes a Trainer one replica of a run.
 
-Importing this module wraps Trainer.train, so that a stopped training can resume by itself. During
-each `train` call a _Training
+A *run* is one model's training on several machines. Each has a copy, a *replica*, and all share the
+run's step. Importing this module wraps Trainer.train, so that a stopped training can resume by
+itself. During each `train` call a _Training
 
 - syncs after each optimizer step, through _framework_replica.py;
 - does a global average (a *consensus*) before the Trainer evaluates or saves;
 - moves the Trainer's step and epoch when the run's step jumps, as after a join;
-- saves on signals and stops, and leaves a marker from which the next `train` resumes.
+- saves on signals and stops, and leaves a *marker* file from which the next `train` resumes.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class MeshCallback(transformers.TrainerCallback):
             )
         self._training: _Training | None = None
         self._marker: ResumeMarker | None = None  # of the present call of Trainer.train
-        self._rate_factors: list[float] = []
+        self._rate_factors: list[float] = []  # by which the user has edited the learning rates
 
     def _train(self, trainer: Any, train: Callable[..., Any], given: dict[str, Any]) -> Any:
         """Wraps Trainer.train to choose its checkpoint, because no hook runs early enough."""
@@ -153,9 +154,9 @@ class _Training(transformers.TrainerCallback):
         self._epoch_steps = math.ceil(self._batches / self._args.gradient_accumulation_steps)
         self._needs_loss = settings.options.get("local_steps") is not None
         self._loss_sum: Any = None  # the Trainer's sum of losses before the step
-        # Whether the step has ever jumped, whether it has jumped backwards, and whether the Trainer
-        # was about to stop before the present evaluation.
-        self._has_jumped = self._has_gone_back = self._was_ending = False
+        self._has_jumped = False  # the run's step has differed from the Trainer's own count
+        self._has_gone_back = False  # it has even been lower
+        self._was_ending = False  # the Trainer was about to stop before the present evaluation
         state = {"optimizer": trainer.optimizer, "scheduler": trainer.lr_scheduler}
         start = self._state.global_step, self._state.stateful_callbacks.get(RECORD)
         ranks, callbacks = world_ranks(self._args.world_size), trainer.callback_handler.callbacks
@@ -170,7 +171,7 @@ class _Training(transformers.TrainerCallback):
         if self._args.max_steps <= 0:
             self._replica.explain_epochs(self._args.num_train_epochs)
         self._saver = Saver(trainer, folder, self._replica)
-        self._trainers_epoch: Any = getattr(trainer, "_run_epoch", None)
+        self._trainers_epoch: Any = getattr(trainer, "_run_epoch", None)  # None in old releases
         if self._trainers_epoch is not None:
             trainer._run_epoch = self._run_epoch
         trainer._save_checkpoint = self._save_checkpoint
@@ -182,6 +183,7 @@ class _Training(transformers.TrainerCallback):
         elif self.mesh.steps > 0 and self._is_consensus_step():  # the others may be about to save
             self._replica.average()
             self._set_step()
+        # After a final checkpoint the Trainer runs no epoch, although the run may be behind it.
         has_no_epoch = variables.get("epochs_trained", -1) >= self._state.num_train_epochs
         if has_no_epoch and self._has_gone_back and self._trainers_epoch is not None:
             trainer._finalize_training = functools.partial(self._train_and_finalize, variables)
@@ -202,23 +204,21 @@ class _Training(transformers.TrainerCallback):
                 # The signal will end the script before its last lines have run.
                 self._activate_marker()
             elif self._marker is not None:
-                self._marker.is_active &= not has_run_ended
+                if has_run_ended:  # then the next `train` starts anew
+                    self._marker.is_active = False
                 self._marker.finish()
         finally:
             self.leave()
 
     def abort(self) -> None:
         """An exception ends the training. Saves first if a signal has caused it."""
+        stop_handler = self._replica.stop_handler
         try:
-            if (
-                self in self._trainer.callback_handler.callbacks
-                and self._replica.stop_handler.is_signalled()
-            ):
+            has_left = self not in self._trainer.callback_handler.callbacks
+            if not has_left and stop_handler.is_signalled():
                 self._activate_marker()
-                if (
-                    self._replica.stop_handler.may_save_at_error()
-                    and self._saved_step != self._state.global_step
-                ):
+                is_unsaved = self._saved_step != self._state.global_step
+                if stop_handler.may_save_at_error() and is_unsaved:
                     self._trainer._save_checkpoint(self._trainer.model, None)
         finally:
             self.leave()
@@ -243,28 +243,24 @@ class _Training(transformers.TrainerCallback):
             self._loss_sum = self._trainer._tr_loss.clone()
 
     def on_step_end(self, *unused: object, **unused_too: object) -> None:
-        """Makes the Trainer save if a signal or an operator asks, after an average if there is
-        time.
-        """
+        """Makes the Trainer save for a signal or an operator, after an average if there is time."""
         control, stop_handler = self._trainer.control, self._replica.stop_handler
-        if (
-            stop_handler.is_urgent
-            and stop_handler.has_run_script_handler
-            and control.should_training_stop
-        ):
+        has_script_handled = stop_handler.is_urgent and stop_handler.has_run_script_handler
+        if has_script_handled and control.should_training_stop:
             stop_handler.plan = SavePlan()  # the script ends the training by itself
         plan = stop_handler.plan
-        if plan.write == WriteKind.LAST:
+        if plan.write == WriteKind.LAST:  # a signal or a stop ends the training
             self._activate_marker()
         if not stop_handler.is_urgent:
             control.should_save |= bool(plan.write)
             self._average_if_needed()
-        # again, because the average may have moved the step
+        # Set it again, because an average that moves the step makes the Trainer decide anew.
         control.should_save |= bool(plan.write)
         if plan.write == WriteKind.LAST:  # an evaluation may take too long, and may veto the save
             control.should_evaluate = False
 
     def on_save(self, *unused: object, **unused_too: object) -> None:
+        """After a save for a signal or a stop, ends the script or the loop."""
         if not self._is_cut_short and self._replica.stop_handler.conclude():
             self._is_cut_short = self._trainer.control.should_training_stop = True
             if self._args.save_total_limit == 1:
@@ -274,7 +270,8 @@ class _Training(transformers.TrainerCallback):
     def on_epoch_end(self, *unused: object, **unused_too: object) -> None:
         control = self._trainer.control
         is_wanted = control.should_epoch_stop or control.should_training_stop
-        if self._is_cut_short or self._has_jumped and self._epoch_steps and not is_wanted:
+        has_run_out = self._has_jumped and self._epoch_steps and not is_wanted
+        if self._is_cut_short or has_run_out:
             # This replica's time or data has run out in the middle of the run's epoch.
             control.should_log = control.should_evaluate = control.should_save = False
         self._average_if_needed()
@@ -313,6 +310,7 @@ class _Training(transformers.TrainerCallback):
             self.mesh.report_checkpoint(0, *save(usual))
 
     def _activate_marker(self) -> None:
+        """The training is being interrupted, so the next `train` must resume it."""
         if self._marker is not None:
             self._marker.activate()
 
@@ -336,7 +334,8 @@ class _Training(transformers.TrainerCallback):
         if saves_average or control.should_evaluate or control.should_training_stop:
             self._replica.average()
             self._follow_run()
-        if self._replica.stopped_at is not None:  # that step has had its evaluation and checkpoint
+        # Other replicas have stopped early, at a step that has had its evaluation and checkpoint.
+        if self._replica.stopped_at is not None:
             control.should_log = control.should_evaluate = control.should_save = False
         self._was_ending = control.should_training_stop
 
@@ -352,14 +351,12 @@ class _Training(transformers.TrainerCallback):
         return [int(each) for each in intervals if each]
 
     def _is_consensus_step(self) -> bool:
+        """Whether the Trainer evaluates or saves at the run's step, and so needs an average."""
         intervals = self._intervals(with_saves=self._averages_checkpoints)
         return any(self.mesh.steps % each == 0 for each in intervals)
 
     def _next_stop(self) -> int:
-        """The next step at which the Trainer evaluates, saves or ends an epoch.
-
-        It is never skipped.
-        """
+        """The next step that must not be skipped: an evaluation, a save or an epoch's end."""
         intervals = [self._epoch_steps, *self._intervals(with_saves=True)]
         stops = [next_multiple(self._state.global_step, each) for each in intervals if each]
         return int(min([self._state.max_steps, *stops]))
@@ -370,7 +367,7 @@ class _Training(transformers.TrainerCallback):
         counted, steps = state.global_step, self._replica.steps
         if counted != steps:
             flow = transformers.DefaultFlowCallback()
-            outdated = flow.on_step_end(args, state, TrainerControl())
+            outdated = flow.on_step_end(args, state, TrainerControl())  # what the old step caused
             for flag in "should_evaluate", "should_save", "should_training_stop":
                 if getattr(outdated, flag):
                     setattr(control, flag, False)
@@ -384,6 +381,7 @@ class _Training(transformers.TrainerCallback):
         control.should_training_stop |= self.mesh.should_stop
 
     def _set_step(self) -> None:
+        """Sets the Trainer's step and epoch to the run's."""
         jump = self._replica.steps - self._state.global_step
         if jump == 0:
             return
@@ -403,8 +401,7 @@ class _Training(transformers.TrainerCallback):
             self._state.epoch = epochs + batches / self._batches
 
     def _run_epoch(self, *, epoch: int, **arguments: Any) -> None:
-        """Replaces the Trainer's method, because the Trainer fixes its number of epochs at the
-        start.
+        """Replaces the Trainer's method, because that fixes its number of epochs at the start.
 
         A replica needs more epochs if its step has gone back, and none if the run has ended.
         """
@@ -449,8 +446,9 @@ def _wrap_train() -> None:
         own = [
             each for each in trainer.callback_handler.callbacks if isinstance(each, MeshCallback)
         ]
-        given = dict(zip(list(inspect.signature(train).parameters)[1:], arguments), **named)
-        if not own or given.get("trial") is not None:
+        names = list(inspect.signature(train).parameters)[1:]  # without `self`
+        given = dict(zip(names, arguments), **named)
+        if not own or given.get("trial") is not None:  # a trial is part of a hyperparameter search
             return train(trainer, *arguments, **named)
         return own[0]._train(trainer, functools.partial(train, trainer), given)
 
