@@ -1,9 +1,11 @@
-"""Binds include/weightmesh/course.h, the library's sync schedule.
+"""Binds include/weightmesh/course.h, the C library's schedule of syncs.
 
-The *course* counts the run's steps, and decides when a replica syncs, skips steps or ends its
-warm-up. Python describes what has happened in an Event, calls `drive`, and reads the resulting
-Plan. If a sync is due, the library performs it within that call, and calls back at each *stage* so
-that Python can prepare the weights and apply the result.
+A *replica* is one copy of the model in a training *run*. It may take several *local steps* between
+two *rounds*, in which it syncs with the others. The *course* counts the run's steps, and decides
+when a replica syncs, skips steps to keep up, or ends its warm-up. Mesh describes what has happened
+in an Event, calls `drive`, and reads the resulting Plan. If a round is due, the library performs it
+within that call, and calls back at each *stage* so that Python can prepare the weights and apply
+the result.
 
 The structs here must match the header, which documents their fields.
 """
@@ -24,12 +26,20 @@ _log = logging.getLogger("weightmesh")
 
 AUTO = "auto"
 STEP_MAX = 2**47  # the limit that the library sets for steps
-ALREADY_EQUAL, MISSED, LOOP_LAGS = 2, 3, 4  # weightmesh_advice
-_PREPARE, _RECORD, _NOTICE = 1, 5, 6  # weightmesh_stage
+# weightmesh_advice: why a global average (a *consensus*) should not be done now.
+ALREADY_EQUAL = 2  # the run has resumed or agreed at a later step than the loop's end
+MISSED = 3  # the replica has passed the loop's end
+LOOP_LAGS = 4  # the loop has no known end, and the run has had the consensus that it means
+# weightmesh_stage: the stages that this module treats specially.
+_PREPARE = 1  # a round is about to begin
+_RECORD = 5  # the library needs another replica's record
+_NOTICE = 6  # the library has a message for the user
+_AUTO_STEPS = 2**64 - 1  # "auto" in CourseOptions.local_steps
 _ON_STAGE = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.py_object)
 _MARKS = c_uint64 * _library.MARKS
 
-Saved = Dict[str, Any]  # a weightmesh_record as JSON, as in blobs and checkpoints
+# A *record* is the saved state of a course. This is its JSON, for checkpoints and for joiners.
+Saved = Dict[str, Any]
 
 
 class Mark(enum.IntEnum):
@@ -38,21 +48,30 @@ class Mark(enum.IntEnum):
     Every replica keeps the largest value that it has seen. The first three marks are the library's.
     """
 
-    RATE_HIGH = 3  # see _lr_monitor.py
-    RATE_LOW = 4
+    RATE_HIGH = 3  # the highest learning rate among the replicas, as _lr_monitor.py encodes it
+    RATE_LOW = 4  # the lowest
     STOP = 5  # 1: a replica has asked all to stop
 
 
-# The highest bit of RATE_HIGH, which no step reaches. It says that some replica has shadow weights
-# in its `state` (_model/shadows.py).
+# The highest bit of RATE_HIGH, which the rate's encoding never reaches. It says that some replica
+# keeps *shadow* weights, such as an EMA of the model, in its `state`.
 HAS_SHADOWS = 2**63
 
 
 class Kind(enum.IntEnum):
     """What an Event reports: weightmesh_event_kind."""
 
-    RESUME, LOSS, MARKS, RECORD, STEP, BEFORE_ROUND, BEFORE_CONSENSUS = range(1, 8)
-    AFTER_ENTRY, AFTER_ROUND, AFTER_CONSENSUS, MEASURED = range(8, 12)
+    RESUME = 1  # the weights are from a checkpoint
+    LOSS = 2
+    MARKS = 3  # marks have been raised
+    RECORD = 4  # another replica's record has arrived
+    STEP = 5  # the trainer has taken a step
+    BEFORE_ROUND = 6
+    BEFORE_CONSENSUS = 7
+    AFTER_ENTRY = 8  # the replica has started or joined its run
+    AFTER_ROUND = 9
+    AFTER_CONSENSUS = 10
+    MEASURED = 11  # timings, after each of the last three
 
 
 def _struct(name: str, *groups: tuple[str, Any]) -> Any:
@@ -105,6 +124,7 @@ Drive = _struct(
     ("context", ctypes.py_object),
 )
 _NO_EVENT = Event()
+# The one C callback for all calls. Its context is the Python function to run.
 _on_stage = _ON_STAGE(lambda stage, function: function(stage))
 
 
@@ -129,28 +149,31 @@ class Course:
             )
         if begin is not None and not _is_whole(begin, 0):
             raise ValueError(f"local_steps_from is {begin!r}; it must be a whole number, 0 or more")
+        # One bit for each of these that the user has given. The library chooses the others.
+        optional = begin, rate, momentum
+        given_bits = sum(1 << bit for bit, each in enumerate(optional) if each is not None)
         given = CourseOptions(
-            local_steps=2**64 - 1 if steps == AUTO else int(steps or 0),
-            given=sum(1 << k for k, each in enumerate((begin, rate, momentum)) if each is not None),
+            local_steps=_AUTO_STEPS if steps == AUTO else int(steps or 0),
+            given=given_bits,
             local_steps_from=int(begin or 0),
             outer_rate=float(rate or 0),
             outer_momentum=float(momentum or 0),
         )
         self.has_local_steps, self.is_auto = steps is not None, steps == AUTO
         options.has_global_model = self.is_auto
-        # The owner sets these two callbacks. The first gets the schedule's state from other
-        # replicas.
+        # The owner sets these two callbacks. The first gets records from other replicas.
         self.fetch_records: Callable[[], Iterable[Saved | None]] = list
         self.show_notice: Callable[[str], None] = _log.warning
         self._course = (c_uint64 * 512)()  # opaque memory for the library's state
         self._lap_began = monotonic()
         self._raised = _MARKS()  # the marks raised since the last event
-        # The library overwrites these three in each call. ctypes would keep the last context
-        # alive if None replaced it.
+        # The library overwrites these three in each call. The empty context is 0, because ctypes
+        # would keep the last context alive if None replaced it.
         self.event, self.plan, self.call = Event(), Plan(), Drive(on_stage=_on_stage, context=0)
         self.call.event, self.call.plan = ctypes.addressof(self.event), ctypes.addressof(self.plan)
         _check(_library.library().weightmesh_course_init(self._course, given, options))
-        options.settings = options.settings  # a copy that `options` owns
+        # The library has pointed `settings` into its own memory. Assigning it makes a copy.
+        options.settings = options.settings
         self.drive(Kind.MARKS)
 
     def drive(
@@ -171,15 +194,16 @@ class Course:
                 errors.append(error)
             return bool(errors)
 
-        call, outer = self.call, self.call.context
+        call, outer_context = self.call, self.call.context
+        # Clear the event in place, because the library has its address.
         ctypes.memmove(ctypes.byref(self.event), ctypes.byref(_NO_EVENT), ctypes.sizeof(Event))
         self.describe(kind=kind, has_stop=stop is not None, **more)
         self.event.stop = math.ceil(min(max(stop or 0, 0), STEP_MAX))
-        if kind < Kind.AFTER_ENTRY:
-            self.event.marks, self._raised = self._raised, _MARKS()
+        if kind < Kind.AFTER_ENTRY:  # the later kinds bring the marks of their own result
+            self._hand_over_marks()
         call.context = on_stage
         status = _library.library().weightmesh_course_drive(self._course, call)
-        call.context = outer  # calls nest if a signal handler saves within a step
+        call.context = outer_context  # calls nest if a signal handler saves within a step
         if errors:
             raise errors.pop()
         _check(status)
@@ -195,15 +219,21 @@ class Course:
     def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
         if stage == _NOTICE:
             self.show_notice(self.plan.notice.decode())
-        elif stage == _RECORD:  # the library needs the run's record; each shard fetches one
-            if records := list(map(_read_record, filter(None, self.fetch_records()))):
+        elif stage == _RECORD:  # a sharded model gives one record for each shard
+            records = [_read_record(saved) for saved in self.fetch_records() if saved]
+            if records:
                 marks = [max(each.marks[0] for each in records)]
                 warm_up = max(each.warm_up_steps for each in records)
                 self.describe({"step": 0, "marks": marks, "warm_up": warm_up})
         elif stages is not None:
             next(stages, None)
         if stage == _PREPARE:
-            self.event.marks, self._raised = self._raised, _MARKS()
+            self._hand_over_marks()
+
+    def _hand_over_marks(self) -> None:
+        """Moves the newly raised marks into the present event."""
+        self.event.marks = self._raised
+        self._raised = _MARKS()
 
     @property
     def step(self) -> int:
@@ -211,6 +241,7 @@ class Course:
 
     @property
     def marks(self) -> list[int]:
+        """The present marks, including those that the library has not been told of yet."""
         return list(map(max, self.plan.marks[:], self._raised[:]))
 
     def raise_mark(self, mark: Mark, value: int) -> None:
@@ -223,6 +254,7 @@ class Course:
         return max(self._lap_began - began, 0)
 
     def add_to_lap(self, seconds: float) -> None:
+        """Makes the next `lap` longer by `seconds`."""
         self._lap_began -= seconds
 
     def streaming(self) -> _library.Streaming:
@@ -257,6 +289,7 @@ def _read_record(saved: Saved) -> Any:
 
 
 def _is_whole(value: Any, least: int) -> bool:
+    """Whether the value is a whole number from `least` on that fits into the library's fields."""
     return bool(int(value) == value and least <= value < 2**63)
 
 

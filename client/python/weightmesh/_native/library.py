@@ -1,4 +1,14 @@
-"""libweightmesh.so, as include/weightmesh/weightmesh.h declares it."""
+"""Loads libweightmesh.so, and declares its constants, structs and functions for ctypes.
+
+That C library connects a training process to the local daemon, and mixes other machines' weights
+into the model. Everything here must match the headers in include/weightmesh, which document each
+field. A struct's docstring is exactly its C name, by which a test compares the two.
+
+A *replica* is one copy of the model in a training *run*. In a *round* it publishes its weights, and
+*pulls* those of its peers, one *segment* at a time. A *consensus* is a global average. The *blob*
+is a small record that a replica leaves for those that join later.
+"""
+
 from __future__ import annotations
 
 import ctypes
@@ -10,50 +20,64 @@ from typing import Any
 
 from .._version import VERSION
 
-PROGRESS = ctypes.CFUNCTYPE(c_int, c_char_p, c_void_p)
-PREPARE_JOIN = ctypes.CFUNCTYPE(c_int, c_void_p, c_size_t, c_void_p)
-TOUCH = ctypes.CFUNCTYPE(None, c_uint64, c_uint64, c_int, c_void_p)
-OPEN_STATE = ctypes.CFUNCTYPE(c_int, c_int, c_void_p, c_void_p)
+# The callbacks in Options.
+PROGRESS = ctypes.CFUNCTYPE(c_int, c_char_p, c_void_p)  # once a second during a wait
+PREPARE_JOIN = ctypes.CFUNCTYPE(c_int, c_void_p, c_size_t, c_void_p)  # with the run's blob
+TOUCH = ctypes.CFUNCTYPE(None, c_uint64, c_uint64, c_int, c_void_p)  # before weights are accessed
+OPEN_STATE = ctypes.CFUNCTYPE(c_int, c_int, c_void_p, c_void_p)  # before a join copies state
 
+# weightmesh_status: the result of a call.
 OK = 0
-ALONE = 1
-INVALID = 2
-REFUSED = 3
-DRAINED = 6
-NO_CONSENSUS = 7
-INTERRUPTED = 8
+ALONE = 1  # there is no daemon; the weights are unchanged, and training can go on
+INVALID = 2  # the arguments or the order of calls are wrong
+REFUSED = 3  # the daemon does not accept this replica
+DRAINED = 6  # the daemon is shutting down, and the replica has left the run
+NO_CONSENSUS = 7  # the replicas did not all agree in time
+INTERRUPTED = 8  # the PROGRESS callback has ended the wait
 
+# weightmesh_kind: how a tensor is mixed.
 WEIGHT = 1
-STATISTIC = 2
+STATISTIC = 2  # a running statistic, as of batch normalization
+
+# weightmesh_memory: where values are stored.
 HOST = 1
 CUDA = 2
 
-LOCKSTEP = 1
+# weightmesh_format: the number format on the network, the *wire*.
 FP32 = 1
-MOD8 = 4
+MOD8 = 4  # only the low 8 or 4 bits of each weight, which the reader completes from its own
 MOD4 = 5
 WIRES = {FP32: "fp32", 2: "bf16", 3: "int8", MOD8: "mod8", MOD4: "mod4"}
-NEVER_REJOIN = 0xFFFFFFFF
-SEGMENTS_AUTO = 2**64 - 1
-COPY_FIRST = 3
-CHOOSE_RATE, CHOOSE_MOMENTUM = 1, 2  # weightmesh_choice
-TELL_LOSS, TELL_COLLECTIVE, TELL_FAILURE = 1, 2, 3
 
+# Special values of fields in Options.
+LOCKSTEP = 1  # mode: each call waits for its round
+NEVER_REJOIN = 0xFFFFFFFF  # rejoin_timeout_ms: a replica that has lost its run stays alone
+SEGMENTS_AUTO = 2**64 - 1  # segments: as many as suit the model's size
+COPY_FIRST = 3  # allow_different_init: all begin with the weights of one replica
+
+CHOOSE_RATE, CHOOSE_MOMENTUM = 1, 2  # weightmesh_choice, for Streaming.chosen
+TELL_LOSS, TELL_COLLECTIVE, TELL_FAILURE = 1, 2, 3  # facts for operators, for weightmesh_tell
+
+# weightmesh_outcome: how a pull has ended. These are indices into Round.pulls.
 ARRIVED = 1
 LATE = 2
 PEER_REFUSED = 8
-MARKS = 6
-OUTCOMES_MAX = 16
+OUTCOMES_MAX = 16  # the length of that array
+
+MARKS = 6  # so many numbers travel with the weights; each replica keeps their maxima
 BLOB_BYTES_MAX = 65536
 
 
 def fields(*groups: tuple[str, Any]) -> list[tuple[str, Any]]:
-    """Each group has the names of consecutive fields, and their type."""
+    """A struct's `_fields_`. Each group has the names of consecutive fields, and their type."""
     return [(name, kind) for names, kind in groups for name in names.split()]
 
 
 class Sized(ctypes.Structure):
-    """A struct that begins with its own size. The fields of a subclass follow it."""
+    """A struct that begins with its own size, so that it can grow in later releases.
+
+    The fields of a subclass follow that size.
+    """
 
     _fields_ = [("struct_size", c_size_t)]
 
@@ -61,6 +85,7 @@ class Sized(ctypes.Structure):
         super().__init__(ctypes.sizeof(self), **values)
 
 
+# Describes one tensor of the model when a replica enters its run.
 class Tensor(ctypes.Structure):
     """weightmesh_tensor"""
 
@@ -73,15 +98,19 @@ class Tensor(ctypes.Structure):
     )
 
 
+# The argument of Weights.orthogonalize, which the library never calls. It keeps the layout.
 class Matrix(Sized):
     """weightmesh_matrix"""
 
-    _fields_ = fields(("tensor rows columns", c_uint64), ("weights outer", c_void_p), ("share", c_double))
+    _fields_ = fields(
+        ("tensor rows columns", c_uint64), ("weights outer", c_void_p), ("share", c_double)
+    )
 
 
 ORTHOGONALIZE = ctypes.CFUNCTYPE(None, POINTER(Matrix), c_void_p)
 
 
+# The present addresses of the model's tensors, for each call that uses them.
 class Weights(Sized):
     """weightmesh_weights"""
 
@@ -98,6 +127,7 @@ class Weights(Sized):
     )
 
 
+# All settings of a replica.
 class Options(Sized):
     """weightmesh_options"""
 
@@ -113,7 +143,8 @@ class Options(Sized):
         ("start_timeout_ms", c_uint64),
         ("progress", PROGRESS),
         ("progress_context", c_void_p),
-        ("staleness_rounds_max rejoin_timeout_ms replicas_max memory snapshot_memory peers", c_uint32),
+        ("staleness_rounds_max rejoin_timeout_ms replicas_max", c_uint32),
+        ("memory snapshot_memory peers", c_uint32),
         ("start_patience_ms", c_uint64),
         ("counts_steps is_transfer", c_uint32),
         ("start_step guest", c_uint64),
@@ -128,9 +159,11 @@ class Options(Sized):
         ("requires_daemon global_memory regime", c_uint64),
     )
 
-    has_global_model = False  # a Course sets it
+    # Not a C field. Course sets it for local_steps="auto", where the run keeps one global model.
+    has_global_model = False
 
 
+# The settings of the outer optimizer, which works on the averages of local steps.
 class Streaming(Sized):
     """weightmesh_streaming"""
 
@@ -142,6 +175,7 @@ class Streaming(Sized):
     )
 
 
+# The result of one round.
 class Round(Sized):
     """weightmesh_round"""
 
@@ -162,6 +196,7 @@ class Round(Sized):
     )
 
 
+# Counters since the replica has entered, and its present state.
 class Totals(Sized):
     """weightmesh_totals"""
 
@@ -171,11 +206,13 @@ class Totals(Sized):
         ("replicas last_round step heard_step", c_uint64),
         ("marks", c_uint64 * MARKS),
         ("id invitation lineage shared_step is_awaited is_apart shared_replicas", c_uint64),
-        ("local_steps bits owned_parameters updates late_updates repairs bytes_sent bytes_received", c_uint64),
+        ("local_steps bits owned_parameters updates late_updates repairs", c_uint64),
+        ("bytes_sent bytes_received", c_uint64),
         ("is_from_scratch dropped_updates regime", c_uint64),
     )
 
 
+# The result of entering a run.
 class Joined(Sized):
     """weightmesh_joined"""
 
@@ -187,6 +224,7 @@ class Joined(Sized):
     )
 
 
+# The result of a consensus.
 class Agreement(Sized):
     """weightmesh_agreement"""
 
@@ -200,6 +238,7 @@ class Agreement(Sized):
     )
 
 
+# What an operator has asked for, as with `weightmesh stop`.
 class Requests(Sized):
     """weightmesh_requests"""
 
@@ -207,10 +246,11 @@ class Requests(Sized):
 
 
 _HANDLE = c_void_p
-_OTHER = POINTER(Sized)  # a struct of another module
+_OTHER = POINTER(Sized)  # a struct that another module of this folder declares
 _WEIGHTS = POINTER(Weights)
 _ENTER = [POINTER(Options), POINTER(Tensor), _WEIGHTS, POINTER(Joined), POINTER(_HANDLE)]
 _ROUND = [_HANDLE, _WEIGHTS, POINTER(Round)]
+# The argument types of each function.
 _FUNCTIONS = {
     "weightmesh_enter": _ENTER,
     "weightmesh_enter_yielding": _ENTER,
@@ -251,8 +291,12 @@ _FUNCTIONS = {
     "weightmesh_choose_start": [c_void_p, c_size_t, c_uint64, _OTHER, c_void_p],
     "weightmesh_count_steps": [_OTHER, _OTHER, POINTER(c_uint64)],
 }
-# Of the functions that return no status.
-_RESULTS = {"weightmesh_message": c_char_p, "weightmesh_outer_new": c_void_p, "weightmesh_outer_places": c_size_t}
+# The result types of the functions that return no weightmesh_status.
+_RESULTS = {
+    "weightmesh_message": c_char_p,
+    "weightmesh_outer_new": c_void_p,
+    "weightmesh_outer_places": c_size_t,
+}
 
 
 @functools.lru_cache(maxsize=None)
@@ -263,26 +307,27 @@ def library() -> ctypes.CDLL:
     return _load(os.environ.get("WEIGHTMESH_LIBRARY") or usual)
 
 
-def message(handle) -> str:
+def message(handle: c_void_p | None) -> str:
     """Why the last call on the handle did not return OK, and what to do."""
     return library().weightmesh_message(handle).decode(errors="replace")
 
 
 def _load(path: str) -> ctypes.CDLL:
+    """Loads the library, and declares its functions. Raises ImportError if it is missing or old."""
     try:
         loaded = ctypes.CDLL(path)
         loaded.weightmesh_version.restype = c_char_p
         version = loaded.weightmesh_version().decode()
     except (OSError, AttributeError) as error:
         raise ImportError(
-            f"cannot use {path}: {error}. Install the wheel of weightmesh for this platform, or build "
-            "libweightmesh and set WEIGHTMESH_LIBRARY to the path of libweightmesh.so"
+            f"cannot use {path}: {error}. Install the wheel of weightmesh for this platform, or "
+            "build libweightmesh and set WEIGHTMESH_LIBRARY to the path of libweightmesh.so"
         ) from error
     complete = all(hasattr(loaded, name) for name in _FUNCTIONS)
     if not complete or _release(version) < _release(VERSION):
         raise ImportError(
-            f"{path} is libweightmesh {version} and older than the Python package ({VERSION}). Install "
-            "the library of the same release, or unset WEIGHTMESH_LIBRARY if that names it"
+            f"{path} is libweightmesh {version} and older than the Python package ({VERSION}). "
+            "Install the library of the same release, or unset WEIGHTMESH_LIBRARY if that names it"
         )
     for name, arguments in _FUNCTIONS.items():
         function = getattr(loaded, name)

@@ -1,8 +1,9 @@
 """Binds include/weightmesh/outer.h, which chooses the outer momentum for each tensor.
 
-_outer_optimizer.py applies the outer step, but the library decides its size. It does not see the
-tensors, which may be on a GPU. This module sends it a summary of each instead: a few sampled
-elements and the extremes.
+With local steps, machines average their weights only now and then. An *outer step* then applies
+momentum to the move from the last result to the new average. _outer_optimizer.py computes that
+step, but the C library decides its size. The library does not see the tensors, which may be on a
+GPU. This module sends it a summary of each instead: a few sampled elements and the extremes.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from .._state.values import address_of, is_tensor
 from . import library as _library
 
 _SAMPLES_MAX = 512  # the most positions that weightmesh_outer_places returns
+_FLOAT_BYTES = 4  # all tensors are float32
 
 Label = Tuple[str, bool]  # a tensor's name, and whether it is untrained
 
@@ -65,13 +67,16 @@ class OuterRule:
 
         A pair has a tensor's values after the last outer step, and their new average.
         """
-        samples, extremes, are_nonzero, ends = [], [], [], [0]
+        samples, extremes, are_nonzero = [], [], []
+        ends = [0]  # the extremes of the nth tensor are extremes[ends[n] : ends[n + 1]]
         for key, (before, after) in pairs.items():
             arrays = importlib.import_module("torch" if is_tensor(after) else "numpy")
             if key not in self._known:
                 self._known[key] = len(self._known), self._sample_positions(arrays, after)
-            samples += [each[self._known[key][1]] for each in (before, after)]
+            _, positions = self._known[key]
+            samples += [before[positions], after[positions]]
             extremes += _extremes(after)
+            # Subtract in batches, so that the temporary difference stays small.
             for [(_, begin, end)] in batches([(key, 0, len(after))]):
                 extremes += _extremes(before[begin:end] - after[begin:end])
             ends.append(len(extremes))
@@ -82,25 +87,25 @@ class OuterRule:
         parts = arrays.stack(extremes), arrays.stack(are_nonzero), arrays.hstack(samples)
         found = arrays.hstack(parts)
         found = found.cpu() if is_tensor(found) else found  # the only wait for a GPU
-        numbers = found[: len(extremes) + len(pairs)].tolist()
-        address = address_of(found[len(numbers) :])
+        numbers = found[: len(extremes) + len(pairs)].tolist()  # the extremes and are_nonzero
+        address = address_of(found[len(numbers) :])  # of the next tensor's samples
         for n, (key, (_, after)) in enumerate(pairs.items()):
             name, is_untrained = labels[key] if labels else (str(key), False)
             number, positions = self._known[key]
             summary = TensorSummary(tensor=number, name=name.encode(), parameters=len(after))
-            summary.before, summary.after, address = (
-                address + 4 * len(positions) * k for k in range(3)
-            )
+            sample_bytes = _FLOAT_BYTES * len(positions)
+            summary.before = address
+            summary.after = address + sample_bytes
+            address += 2 * sample_bytes
             summary.lowest, summary.highest, *moves = numbers[ends[n] : ends[n + 1]]
             summary.largest_move = math.nan if any(map(math.isnan, moves)) else max(map(abs, moves))
             summary.untrained = is_untrained
             step = Step()
-            if (
-                self._calls.weightmesh_outer_choose(self._outer, options, summary, step)
-                != _library.OK
-            ):
+            status = self._calls.weightmesh_outer_choose(self._outer, options, summary, step)
+            if status != _library.OK:
                 raise RuntimeError((step.warning or b"no memory for the outer step").decode())
-            yield key, step, not numbers[len(extremes) + n]
+            has_zero = not numbers[len(extremes) + n]
+            yield key, step, has_zero
 
     def _sample_positions(self, arrays: Any, value: Any) -> Any:
         """The positions to sample, as an index for `value`. `arrays` is torch or numpy."""
@@ -112,4 +117,5 @@ class OuterRule:
 
 
 def _extremes(value: Any) -> Any:
+    """The minimum and the maximum. They stay on the tensor's device."""
     return value.aminmax() if is_tensor(value) else (value.min(), value.max())

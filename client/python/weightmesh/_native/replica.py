@@ -1,8 +1,16 @@
-"""The attachment of one process to its run: the calls of the library, and what their status means.
+"""One process's membership in a training run: the C library's calls, and what their status means.
 
-The library joins the run again by itself, whenever that is needed. An argument `position` has the `step`
-and the `marks` of the weights: it is a Course, its plan, or a Result.
+Mesh uses a Replica for everything that involves other machines. A *replica* is one copy of the
+model. It *enters* its run, as one of the *founders* that start it or by joining later. Then it
+syncs in *rounds*, each of which pulls *segments* of the peers' weights and mixes them into its own.
+A *consensus* is a global average. Without a daemon the replica trains on *alone*, and the library
+joins the run again by itself when it can.
+
+An argument `position` says where the weights are in the training. It has their `step`, and their
+`marks`: numbers that travel with them, of which all replicas keep the maxima. It is the
+schedule of syncs (a Course), its plan, or an earlier Result.
 """
+
 from __future__ import annotations
 
 import ctypes
@@ -21,6 +29,7 @@ _log = logging.getLogger("weightmesh")
 
 # A replica that stays alone says so again after this time, if the reason has changed.
 _ALONE_SECONDS = 20
+_DEFAULT_EPSILON = 1e-6  # a consensus by gossip ends at this mean squared distance to the average
 
 
 class Result(NamedTuple):
@@ -37,37 +46,40 @@ class Result(NamedTuple):
     is_apart: bool = True  # the weights are not those of the run
     shared_step: int = 0  # the last step at which they were mixed with the run
     # Of an entry.
-    start_id: int = 0  # the same on all founders; 0: the replica is none
-    rounds_before: int = 0  # that the others still exchange before its first round
+    start_id: int = 0  # the same on all founders; 0: this replica has joined instead
+    rounds_before: int = 0  # the rounds that the others still exchange before its first one
     # Of an exchange.
-    segments: int = 0
+    segments: int = 0  # how many it has pulled; the next three count their outcomes
     arrived: int = 0
     late: int = 0
     refused: int = 0
     mixed: bytes = b""  # only if pulls failed: for each segment, whether anything was mixed into it
-    difference_squared: float = 0.0
+    difference_squared: float = 0.0  # between the peers' weights and ours, summed
     wait_seconds: float = 0.0
     in_flight: bool = False  # the last round goes on, so nothing was mixed or published
-    out_of_reach: float = 0.0  # the share of the arrived weights that a modulo wire could not read
-    transfer_seconds: float = 0.0  # with fragments: for how long data was on its way
+    out_of_reach: float = 0.0  # with wire mod8 or mod4: the share of weights too far away to read
+    transfer_seconds: float = 0.0  # if a round overlaps training: how long data was on its way
     # Of a consensus.
     agreed: bool = False  # the replicas that took part have one model
     agreed_replicas: int = 0
-    agreed_step: int = 0  # these as in weightmesh_agreement
-    is_half: bool = False
-    is_early: bool = False
-    is_unchanged: bool = False
+    agreed_step: int = 0  # training goes on from here, which may be before this replica's step
+    is_half: bool = False  # only half of the run has this model
+    is_early: bool = False  # the others have called at an earlier step, so call again
+    is_unchanged: bool = False  # the others have not called; this is the last call's result
 
 
 class Request(NamedTuple):
     """What an operator asks of a replica, as in weightmesh_requests."""
 
-    ticket: int = 0  # 0: nothing
+    ticket: int = 0  # identifies a request for a checkpoint; 0: there is none
     stops: bool = False
 
 
 def _on_first(call):
-    """All ranks of a group make such a call together, and get the result of rank 0."""
+    """Decorates a method that only rank 0 runs, if the replica consists of several processes.
+
+    All ranks call it together, and get rank 0's result, `status`, `blob` and `totals`.
+    """
 
     def together(self, *arguments, **more) -> Result:
         if self._holders.count == 1:
@@ -75,7 +87,8 @@ def _on_first(call):
 
         def lead():
             result = call(self, *arguments, **more)
-            return result, self.status, self.blob if result.rejoined else b"", bytes(self.totals)
+            blob = self.blob if result.rejoined else b""
+            return result, self.status, blob, bytes(self.totals)
 
         result, self.status, self.blob, totals = self._holders.on_first(lead)
         ctypes.memmove(ctypes.byref(self.totals), totals, len(totals))
@@ -86,39 +99,46 @@ def _on_first(call):
 
 
 class Replica:
-    """Owns the library's handle. The caller loads `weights` before a call, and stores them after it.
+    """Owns the library's handle. The caller loads `weights` before a call, and stores them after.
 
-    Of a group only rank 0 has a handle. Yet all ranks run the same training, so each moves its own
-    optimizers and schedulers.
+    Of several processes only rank 0 has a handle. Yet all ranks run the same training, so each
+    moves its own optimizers and schedulers.
+
+    `waiting` surrounds each call that may block: it shows progress, and defers signals. `status` is
+    "new" until the entry, and then "training", "alone", or "drained" if the daemon shuts down.
     """
 
-    def __init__(self, options, weights, waiting):
+    def __init__(self, options: _library.Options, weights, waiting):
         self.status = "new"
         self.options = options
-        self.blob = b""  # that came with the last weights of the others
+        self.blob = b""  # the record for joiners that came with the last weights of the others
         self.totals = _library.Totals()  # of the last call
         self.on_all = weights.ranks.on_all
-        self._weights, self._holders = weights, weights.holders
-        self._replicas_of_group = None  # at the last call of all ranks
+        self._weights = weights
+        self._holders = weights.holders  # the ranks that have a copy of these very weights
+        self._replicas_of_group = None  # the run's size at the last call of all ranks
         self.waiting = waiting
         self._handle = None
-        self._close = lambda: None
-        self._why_alone = ""
+        self._close = lambda: None  # ends the handle
+        self._why_alone = ""  # the last reason that was logged
         self._told_alone_at = 0.0
-        self._round = 0
+        self._round = 0  # the last round in which this replica has taken part
         self._marks = (ctypes.c_uint64 * _library.MARKS)()
         self._done = _library.Round()  # the library overwrites it in each call
         self._requests = _library.Requests()  # the same
         self._is_quantized = ctypes.c_int()
-        self._in_lockstep = options.mode in (0, _library.LOCKSTEP)
+        self._in_lockstep = options.mode in (0, _library.LOCKSTEP)  # 0 is the default
+        # weightmesh_exchange waits for its round, and weightmesh_step lets it overlap training.
         waits = self._in_lockstep and not options.fragments
         self._exchange = library().weightmesh_exchange if waits else library().weightmesh_step
 
     @_on_first
     def enter(self, position, yields: bool = False) -> Result:
-        """Founds or joins the run. The daemon may come up a little later. If the run needs several
-        replicas, this one waits for it, because the others cannot start without this one.
-        `yields`: as a joiner it takes the run's weights, whatever its step."""
+        """Founds or joins the run. With `yields` a joiner takes the run's weights at any step.
+
+        The daemon may come up a little later. If the run needs several replicas, this one waits for
+        the daemon, because the others cannot start without it.
+        """
         function = library().weightmesh_enter_yielding if yields else library().weightmesh_enter
         result = self._attach(function, position)
         if not result.in_mesh and self.options.replicas_min > 1:
@@ -127,21 +147,26 @@ class Replica:
             tries = Tries(RetryReason.NO_DAEMON)
             while not result.in_mesh and tries.await_next():
                 result = self._attach(function, position)
-        self._settle(_library.OK if result.in_mesh else _library.ALONE)
+        self._update_status(_library.OK if result.in_mesh else _library.ALONE)
+        # All founders have copied one replica's weights, so NaN there would ruin the whole run.
         has_copied = self.options.allow_different_init == _library.COPY_FIRST and result.start_id
-        if has_copied and self.totals.replicas > 1 and any((value != value).any() for value in self._weights.all()):
+        if has_copied and self.totals.replicas > 1 and any(map(_has_nan, self._weights.all())):
             self.leave()
             raise RuntimeError(
-                "the initial weights hold NaN. They are those of the replica with the highest step and "
-                "the lowest name: look at its checkpoint or its initialization, and start the replicas again"
+                "the initial weights hold NaN. They are those of the replica with the highest step "
+                "and the lowest name: look at its checkpoint or its initialization, and start the "
+                "replicas again"
             )
         return result
 
     def come_back(self, position, timeout_ms: int, patience_ms: int) -> Result:
-        """For a replica that may not rejoin by itself: does that on a new handle. The arguments are
-        start_timeout_ms and start_patience_ms."""
+        """Joins the run again on a new handle, for a replica that may not rejoin by itself.
+
+        The two limits replace the options start_timeout_ms and start_patience_ms.
+        """
         options = type(self.options).from_buffer_copy(self.options)
         options.start_timeout_ms, options.start_patience_ms = timeout_ms, patience_ms
+        # With the old handle's history, the library treats this join as a rejoin.
         options.lineage, options.shared_step = self.totals.lineage or 1, self.totals.shared_step
         options.shared_replicas = self.totals.shared_replicas
         try:
@@ -153,6 +178,7 @@ class Replica:
             return Result(False)
 
     def _attach(self, function, position, options=None) -> Result:
+        """Replaces the handle by one from `function`, the library's call to enter or join."""
         self.leave()
         joined, handle = _library.Joined(), ctypes.c_void_p()
         options = options or self.options
@@ -167,49 +193,61 @@ class Replica:
             library().weightmesh_detach(handle)
             raise
         self._handle = handle
-        # Runs at the end of the program, too. The callbacks in `waiting` must live as long as the handle.
+        # This also runs at the program's end. It keeps the callbacks in `waiting` alive, which must
+        # last as long as the handle.
         self._close = weakref.finalize(self, _leave, handle, os.getpid(), self.waiting)
         self.blob, self._round = _blob(joined), 0
-        if not joined.round and not joined.start_id:  # the replica keeps its weights, and so its marks
-            self._give(position)
+        # Without either, the replica keeps its own weights, and so also its own marks.
+        if not joined.round and not joined.start_id:
+            self._tell_position(position)
         self.look()
-        entry = {"start_id": joined.start_id, "rounds_before": joined.rounds_before}
-        return self._result(status == _library.OK, rejoined=bool(joined.round), **entry)
+        return self._result(
+            status == _library.OK,
+            rejoined=bool(joined.round),
+            start_id=joined.start_id,
+            rounds_before=joined.rounds_before,
+        )
 
     def lend_handle(self, drive) -> None:
-        """Lets a weightmesh_drive make the next round."""
+        """Fills in a weightmesh_drive, so that the library's schedule makes the next round."""
         drive.handle, drive.weights = self._handle, ctypes.addressof(self._weights.loaded)
         drive.round, drive.totals = ctypes.addressof(self._done), ctypes.addressof(self.totals)
 
     def exchange(self, position, is_idle: bool = False, status: int | None = None) -> Result:
-        """`is_idle`: no training follows, so in lockstep no fragment stays in flight. With `status`
-        the library's driver has made the round already."""
+        """Takes part in one round.
+
+        `is_idle` says that no training follows, so in lockstep nothing may stay in flight. If
+        `status` is given, the library's schedule has made the round already, with that result.
+        """
         was_alone = self.status != "training"
         result = self._take_round(position, is_idle, status)
+        # If the weights are unchanged, rank 0 need not pass them on to the other ranks.
         stays_alone = was_alone and not result.in_mesh and not result.round
-        self._weights.is_unchanged = (stays_alone or result.in_flight) and not (result.rejoined or result.healed)
+        has_mixed_nothing = stays_alone or result.in_flight
+        self._weights.is_unchanged = has_mixed_nothing and not (result.rejoined or result.healed)
         return result
 
     @_on_first
     def _take_round(self, position, is_idle: bool, status: int | None) -> Result:
         done = self._done
         if status is None:
-            call = library().weightmesh_exchange if is_idle and self._in_lockstep else self._exchange
+            must_wait = is_idle and self._in_lockstep
+            call = library().weightmesh_exchange if must_wait else self._exchange
             with self.waiting:
-                status = call(self._handle, self._give(position), done)
+                status = call(self._handle, self._tell_position(position), done)
             self.look()
-        self.waiting.deliver()
+        self.waiting.deliver()  # the signals and errors that came during the call
         if done.warning:
             _log.warning("%s", done.warning.decode())
         self.waiting.note_round(done.wait_seconds)
         if done.rejoined:
             self.blob = _blob(done)
         arrived = done.pulls[_library.ARRIVED]
-        fell_behind = self._in_lockstep and 0 < self._round < done.round - 1
+        fell_behind = self._in_lockstep and 0 < self._round < done.round - 1  # a round was missed
         if done.round or done.published or not self.options.has_global_model:
             self._round = done.round
         return self._result(
-            self._settle(status),
+            self._update_status(status),
             done.round,
             rejoined=bool(done.rejoined),
             fell_behind=fell_behind,
@@ -228,45 +266,67 @@ class Replica:
 
     @_on_first
     def agree(self, position, epsilon: float | None, seconds: float | None) -> Result:
+        """Takes part in a consensus. It waits `seconds` for the others, or a default time."""
         if epsilon is None:
-            epsilon = 1e-6
+            epsilon = _DEFAULT_EPSILON
         done = _library.Agreement()
         with self.waiting:
+            weights, timeout_ms = self._tell_position(position), int((seconds or 0) * 1000)
             status = library().weightmesh_consensus(
-                self._handle, self._give(position), epsilon, int((seconds or 0) * 1000), done
+                self._handle, weights, epsilon, timeout_ms, done
             )
         if status == _library.NO_CONSENSUS:
             _log.warning("no consensus: %s", _library.message(self._handle))
         if done.warning:
             _log.warning("%s", done.warning.decode())
-        in_mesh, agreed = self._settle(status), status == _library.OK or bool(done.is_partial)
+        in_mesh = self._update_status(status)
+        # A partial consensus is one among replicas that are cut off from the rest of the run.
+        agreed = status == _library.OK or bool(done.is_partial)
         self.blob, self._round = b"", done.last_round or self._round
         self.look()
-        healed = bool(done.rejoined and not done.joined)
-        result = self._result(in_mesh, done.last_round, rejoined=bool(done.joined), fell_behind=not agreed, healed=healed)
+        result = self._result(
+            in_mesh,
+            done.last_round,
+            rejoined=bool(done.joined),
+            fell_behind=not agreed,
+            healed=bool(done.rejoined and not done.joined),  # values were replaced without a join
+        )
         if not agreed:
             return result
-        more = {name: bool(getattr(done, name)) for name in ("is_half", "is_early", "is_unchanged")}
-        more.update(agreed_replicas=done.replicas, agreed_step=done.step, is_apart=bool(done.is_partial))
-        return result._replace(agreed=True, **more)
+        return result._replace(
+            agreed=True,
+            agreed_replicas=done.replicas,
+            agreed_step=done.step,
+            is_apart=bool(done.is_partial),
+            is_half=bool(done.is_half),
+            is_early=bool(done.is_early),
+            is_unchanged=bool(done.is_unchanged),
+        )
 
     def set_streaming(self, streaming: _library.Streaming) -> None:
-        """For the next rounds of fragments."""
+        """Sets the library's outer optimizer for the next rounds."""
         library().weightmesh_set_streaming(self._handle, streaming)
 
     def reset_outer(self, replaced: Collection[int] | None) -> None:
-        """The trainer has replaced these tensors; None: all. A failure shows in the next round."""
+        """Tells the outer optimizer that the script has overwritten these tensors; None: all.
+
+        A failure shows in the next round.
+        """
         with self.waiting, self._weights.naming(replaced):
             library().weightmesh_reset_outer(self._handle, self._weights.loaded)
 
     def serve(self) -> None:
-        """Between two rounds: begins to serve a replica that joins, if one waits."""
+        """Between two rounds: begins to send the weights to a replica that joins, if one waits."""
         if self.totals.is_awaited and self._handle is not None:
             with self._weights.shown(by_touch=bool(self.options.touch)), self.waiting:
                 library().weightmesh_serve(self._handle, self._weights.loaded)
 
     def read_global(self, first: int, count: int, address: int) -> bool:
-        """weightmesh_read_global. Returns whether the global model is worth saving."""
+        """Copies `count` values of the run's global model, from `first` on, to `address`.
+
+        Returns whether that model is a better checkpoint than our own weights. With a `count` of 0
+        it only answers that.
+        """
         is_worth = ctypes.c_int()
         status = library().weightmesh_read_global(self._handle, first, count, address, is_worth)
         if count and status != _library.OK:  # without a handle the answer is only False
@@ -274,17 +334,17 @@ class Replica:
         return bool(is_worth.value)
 
     def is_quantized(self) -> bool:
-        """weightmesh_is_quantized. After `leave` it gives the last answer."""
+        """Whether we train from an 8-bit copy of the model. After `leave` it is the last answer."""
         if self._handle is not None:
             library().weightmesh_is_quantized(self._handle, self._is_quantized)
         return bool(self._is_quantized)
 
     def share(self, blob: bytes) -> None:
-        """Stores bytes for replicas that join."""
+        """Sets this replica's blob: the bytes that replicas get when they join."""
         library().weightmesh_set_blob(self._handle, blob, len(blob))
 
     def fetch(self) -> bytes:
-        """What another replica has shared last; empty if there is nothing."""
+        """The latest blob of another replica; empty if there is none."""
 
         def ask():
             blob, size = ctypes.c_void_p(), ctypes.c_size_t()
@@ -295,24 +355,27 @@ class Replica:
         return self._holders.on_first(ask)
 
     def report(self, name: str, value: float) -> None:
+        """Publishes a named number, of which `reported` gives the run's mean."""
         status = library().weightmesh_report(self._handle, name.encode(), value)
         if status == _library.INVALID and self._holders.rank == 0:
             raise ValueError(_library.message(self._handle))
 
     def tell(self, fact: int, value: float) -> None:
-        """For operators: see weightmesh_tell."""
+        """Passes a fact to the status display. `fact` is one of the library's TELL_ constants."""
         if self._handle is not None:
             library().weightmesh_tell(self._handle, fact, value)
 
     def reported(self, name: str) -> float | None:
+        """The run's mean of a reported number, or None if no value is known."""
         mean, replicas = ctypes.c_double(), ctypes.c_uint32()
         if self._handle is not None:
             library().weightmesh_reported(self._handle, name.encode(), mean, replicas)
         return mean.value if replicas.value else None
 
     def poll_request(self) -> Request:
-        """Of this rank's daemon. The first call promises to follow such requests."""
-        if self._handle is None or library().weightmesh_poll_requests(self._handle, self._requests) != _library.OK:
+        """Asks this rank's daemon what an operator wants. The first call promises to obey."""
+        poll = library().weightmesh_poll_requests
+        if self._handle is None or poll(self._handle, self._requests) != _library.OK:
             self._requests.at_next_save = 0
             return Request()
         return Request(self._requests.checkpoint, bool(self._requests.stop))
@@ -322,15 +385,22 @@ class Replica:
         return bool(self._requests.at_next_save)
 
     def report_resume_step(self, step: int) -> None:
-        """The next reported file has only weights, and the script resumes from `step`; 0: it has no checkpoint."""
+        """Says that the next reported file has only weights, and the script resumes from `step`.
+
+        A `step` of 0 means that the script has no checkpoint.
+        """
         if self._handle is not None:
             library().weightmesh_report_resume_step(self._handle, step)
 
-    def report_checkpoint(self, ticket: int, step: int, path: str, error: str | None = None) -> None:
+    def report_checkpoint(
+        self, ticket: int, step: int, path: str, error: str | None = None
+    ) -> None:
         """Tells operators of a write, and answers the request of `ticket` unless that is 0."""
         if self._handle is not None:
             reason = error and error.encode(errors="replace")
-            library().weightmesh_report_checkpoint(self._handle, ticket, step, os.fsencode(path), reason)
+            library().weightmesh_report_checkpoint(
+                self._handle, ticket, step, os.fsencode(path), reason
+            )
 
     def look(self) -> _library.Totals:
         """Renews `totals`."""
@@ -339,28 +409,35 @@ class Replica:
         return self.totals
 
     def replicas(self) -> int:
+        """The number of replicas in the run, or 0 when alone. It is equal on all ranks."""
         if self._replicas_of_group is not None:
             return self._replicas_of_group
         return 0 if self._handle is None else self.look().replicas
 
     def leave(self) -> None:
-        self.is_quantized()
+        """Leaves the run, and ends the handle."""
+        self.is_quantized()  # keeps the last answer
         self._close()
         self._handle = None
 
     def _result(self, in_mesh: bool, round: int = 0, **more) -> Result:
+        """A Result with the step and the marks from `totals`. `round` is the one that was mixed."""
         totals = self.totals
+        heard = totals.heard_step if round else 0
         more.update(is_apart=bool(totals.is_apart), shared_step=totals.shared_step)
-        return Result(in_mesh, totals.step, totals.marks[:], totals.heard_step if round else 0, round, **more)
+        return Result(in_mesh, totals.step, totals.marks[:], heard, round, **more)
 
-    def _give(self, position):
+    def _tell_position(self, position) -> _library.Weights:
+        """Gives the library the step and the marks. Returns the weights for its next call."""
         self._marks[:] = position.marks
         library().weightmesh_set_step(self._handle, position.step, self._marks)
         return self._weights.loaded
 
-    def _settle(self, status) -> bool:
-        """Notes what a call says of the mesh, and tells the user when that changes. Returns whether
-        the replica has taken part in rounds, even if they brought nothing."""
+    def _update_status(self, status: int) -> bool:
+        """Sets `self.status` from a call's result, logs a change, and raises for an error.
+
+        Returns whether the replica has taken part in rounds, even if they brought nothing.
+        """
         if status in (_library.OK, _library.INTERRUPTED, _library.NO_CONSENSUS):
             if self.status not in ("new", "training"):
                 _log.warning("%s is back in its run", self.options.replica_name.decode())
@@ -378,8 +455,16 @@ class Replica:
         return False
 
 
-def _averaged_segments(done: Any) -> bytes:
-    """For each segment whether it suits an outer step. Empty if all do."""
+def _has_nan(value: Any) -> bool:
+    return bool((value != value).any())  # this works for tensors and for NumPy arrays
+
+
+def _averaged_segments(done: _library.Round) -> bytes:
+    """For each segment, whether it was averaged as usual. Empty if all were.
+
+    Only such segments suit an outer step. An *uneven* one involves a replica on a slow link, which
+    takes part in fewer rounds.
+    """
     if not done.mixed or (done.pulls[_library.ARRIVED] == done.segments and not done.uneven):
         return b""
     mixed = ctypes.string_at(done.mixed, done.mixed_count)
@@ -387,11 +472,11 @@ def _averaged_segments(done: Any) -> bytes:
     return bytes(is_mixed and not is_uneven for is_mixed, is_uneven in zip(mixed, uneven))
 
 
-def _blob(result) -> bytes:
+def _blob(result: _library.Joined | _library.Round) -> bytes:
     return ctypes.string_at(result.blob, result.blob_bytes) if result.blob else b""
 
 
-def _error(status, why):
+def _error(status: int, why: str) -> Exception:
     if status == _library.INVALID:
         return ValueError(why)
     if status == _library.INTERRUPTED:
@@ -399,11 +484,12 @@ def _error(status, why):
     return RuntimeError(why)
 
 
-def _leave(handle, process, waiting):
-    """Ends a handle. A fork of the process must not: the replica is its parent's."""
+def _leave(handle: ctypes.c_void_p, process: int, waiting) -> None:
+    """Ends a handle, unless this is a fork of `process`: then the replica is the parent's."""
     if os.getpid() != process:
         return
     with waiting:
+        # An exception is being handled, or has ended the script.
         if isinstance(sys.exc_info()[1] or getattr(sys, "last_value", None), Exception):
             library().weightmesh_tell(handle, _library.TELL_FAILURE, 0)
         library().weightmesh_leave(handle)

@@ -1,7 +1,10 @@
 """Binds include/weightmesh/resume.h, which chooses the checkpoint that a run resumes from.
 
-The library reads no files. Each replica describes what it has loaded in a Holder, and the functions
-here rank those. _checkpoint/resumption.py acts on the result. The header documents all fields.
+When a training run starts, each of its *replicas* (copies of the model) may have loaded another
+file, or none. They may even belong to different *jobs*, that is, to unrelated trainings. The C
+library ranks them, but reads no files. Each replica describes what it has loaded in a Holder, and
+the functions here compare those. _checkpoint/resumption.py acts on the result. The header documents
+all fields.
 """
 
 from __future__ import annotations
@@ -44,6 +47,8 @@ class Holder(Sized):
 
 
 class _Start(Sized):
+    """The library's answer for choose_start: weightmesh_start."""
+
     _fields_ = fields(("verdict best enters_again", ctypes.c_uint64))
 
 
@@ -57,7 +62,10 @@ class Choice(NamedTuple):
 
 
 def choose_start(founders: Sequence[Holder], run_step: int) -> Choice:
-    """Decides for the replicas that start a run, to which the daemons have given `run_step`."""
+    """Decides whose weights count among the `founders`, the replicas that start a run.
+
+    `run_step` is the step of the weights that the daemons have provisionally given to all of them.
+    """
     count, start = len(founders), _Start()
     pointers = (ctypes.c_void_p * count)(*map(ctypes.addressof, founders))
     yields = (ctypes.c_uint8 * count)()
@@ -67,7 +75,7 @@ def choose_start(founders: Sequence[Holder], run_step: int) -> Choice:
 
 
 def count_steps(joiner: Holder, run: Holder) -> int:
-    """How many of a joiner's steps count when it is compared with a run that is training."""
+    """How many of a joining replica's steps count against those of a run that is training."""
     steps = ctypes.c_uint64()
     _check(library().weightmesh_count_steps(joiner, run, steps))
     return steps.value

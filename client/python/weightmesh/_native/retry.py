@@ -1,7 +1,8 @@
-"""Binds include/weightmesh/retry.h, the library's backoff policy for joining a run.
+"""Binds include/weightmesh/retry.h, the C library's backoff policy for joining a training run.
 
-Some attempts can only be repeated from Python, such as those that involve several ranks. They use
-the same pauses and limits as the library's own.
+The library repeats most failed attempts by itself. Some can only be repeated from Python, such as
+those that involve several processes of one *replica*, a copy of the model. With this module they
+use the same pauses and limits as the library's own.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ class Tries:
     def note_failure(self, seconds: float = 0) -> bool:
         """Records a failed attempt that took `seconds`. Returns whether to try again."""
         now = time.monotonic()
-        self._first_failure = self._first_failure if self.failures else now
+        if not self.failures:
+            self._first_failure = now
         self.failures += 1
         self._query_policy(now - self._first_failure, seconds)
         return bool(self.next.again)
@@ -55,5 +57,8 @@ class Tries:
         return bool(self.next.again)
 
     def _query_policy(self, elapsed: float, seconds: float) -> None:
+        """Renews `next`. `elapsed` is the time since the first failure; the last try took
+        `seconds`.
+        """
         numbers = self.failures, int(1000 * elapsed), int(1000 * seconds)
         library().weightmesh_next_try(self._reason, *numbers, self.next)

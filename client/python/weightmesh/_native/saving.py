@@ -1,7 +1,11 @@
-"""Binds include/weightmesh/saving.h, the policy for when a trainer saves and exits.
+"""Binds include/weightmesh/saving.h, the policy for when a training script saves and exits.
 
-`plan_save` is a pure function from the trainer's situation to a SavePlan. _lifecycle/controller.py
-collects its inputs and carries the plan out.
+Signals, time limits, periodic checkpoints and the commands of an *operator*, such as `weightmesh
+stop`, may all come at once. The C library ranks them, so that scripts in C++ and Python behave
+alike. `plan_save` is a pure function from the script's situation to a SavePlan.
+_lifecycle/controller.py collects its inputs between two steps, and carries the plan out.
+
+A *replica* is one copy of the model, and may consist of several processes, its *ranks*.
 """
 
 from __future__ import annotations
@@ -80,19 +84,25 @@ class SavePlan(NamedTuple):
     sequel: Sequel = Sequel.CONTINUE
 
 
-_FACTS = "boundary", *Events._fields, *WriteState._fields
+_FACTS = "boundary", *Events._fields, *WriteState._fields  # in the order of the C struct
 
 
+# weightmesh_save_facts
 class _Facts(Sized):
     _fields_ = fields((" ".join(_FACTS), ctypes.c_uint64))
 
 
+# weightmesh_save_plan
 class _Plan(Sized):
     _fields_ = fields((" ".join(SavePlan._fields), ctypes.c_uint64))
 
 
 def plan_save(boundary: Boundary, events: Events, state: WriteState) -> SavePlan:
-    facts, plan = _Facts(**dict(zip(_FACTS, (boundary, *events, *state)))), _Plan()
-    if (status := library().weightmesh_plan_save(facts, plan)) != OK:
+    """Asks the library what to do now."""
+    values = boundary, *events, *state
+    facts = _Facts(**dict(zip(_FACTS, values)))
+    plan = _Plan()
+    status = library().weightmesh_plan_save(facts, plan)
+    if status != OK:
         raise RuntimeError(f"the library cannot plan a checkpoint (status {status})")
     return SavePlan(bool(plan.averages), WriteKind(plan.write), Sequel(plan.sequel))

@@ -1,9 +1,10 @@
-"""Binds include/weightmesh/transfer.h, which copies bulk state between replicas.
+"""Binds include/weightmesh/transfer.h, which copies bulk state between machines.
 
-The state consists of numbered *parts*, each a sequence of bytes. One replica is the *winner*, and
-the others receive those of its parts that differ from their own. The library streams the bytes
-through callbacks, so no second copy of the state is needed. _state/packing.py turns tensors into
-parts.
+It is for what is never averaged, such as an optimizer's state for a machine that joins. The state
+of each *replica*, a copy of the model, consists of numbered *parts*, each a sequence of bytes. One
+replica is the *winner*, and the others receive those of its parts that differ from their own. The C
+library streams the bytes through callbacks, so no second copy of the state is needed.
+_state/packing.py turns tensors into parts.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from typing import Any, Callable, Iterator, Sequence
 
 from . import library as _library
 
-_NUMBER, _CONTEXT = ctypes.c_uint64, ctypes.py_object
+_NUMBER = ctypes.c_uint64
+_CONTEXT = ctypes.py_object  # the Parts object, which the library passes to each callback
 _COPY = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, ctypes.c_void_p, ctypes.c_size_t, _CONTEXT)
 _WANTS = ctypes.CFUNCTYPE(ctypes.c_int, _NUMBER, _NUMBER, _CONTEXT)
 _END = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, _CONTEXT)
@@ -34,6 +36,14 @@ class UnfitReplicas(RuntimeError):
     """The replicas are incompatible, as with different releases. Retrying does not help."""
 
 
+class _Cursor:
+    """How far one direction of a transfer has come within its present part."""
+
+    def __init__(self, pieces: Pieces) -> None:
+        self.pieces = pieces  # the buffers that are still to come
+        self.rest = memoryview(b"")  # what is left of the present buffer
+
+
 class Parts:
     """One replica's side of a transfer. `sizes` has the bytes of each of its parts.
 
@@ -51,26 +61,31 @@ class Parts:
         self.error: Exception | None = None  # a TransferError, or what `source` or `sink` raised
         self.on_end: Callable[[Exception | None], None] = lambda _error: None
         self._source, self._sink = source, sink
-        self._sinks: dict[int, Pieces] = {}
-        # For reading (True) and writing (False): the present part, and the rest of its buffer.
-        self._open: dict[bool, tuple[Pieces, memoryview]] = {}
+        self._sinks: dict[int, Pieces] = {}  # for each part that we receive
+        self._cursors: dict[str, _Cursor] = {}  # for "read" and for "write"
 
     def copy(self, reads: bool, part: int, offset: int, address: int, size: int) -> bool:
         """The library's read and write callback. It copies `size` bytes to or from `address`.
 
-        Returns whether it has failed, because an exception cannot unwind through C.
+        The library goes through each part in order, from `offset` 0 on. Returns whether the copy
+        has failed, because an exception cannot unwind through C.
         """
         window = memoryview((ctypes.c_ubyte * size).from_address(address)).cast("B")
+        direction = "read" if reads else "write"
         try:
             if offset == 0:
-                self._open[reads] = self._source(part) if reads else self._sinks[part], window[:0]
-            pieces, rest = self._open[reads]
+                self._cursors[direction] = _Cursor(
+                    self._source(part) if reads else self._sinks[part]
+                )
+            cursor = self._cursors[direction]
             while window:
-                rest = rest or next(pieces)
-                size = min(len(window), len(rest))
-                (window if reads else rest)[:size] = (rest if reads else window)[:size]
-                window, rest = window[size:], rest[size:]
-            self._open[reads] = pieces, rest
+                rest = cursor.rest or next(cursor.pieces)
+                count = min(len(window), len(rest))
+                if reads:
+                    window[:count] = rest[:count]
+                else:
+                    rest[:count] = window[:count]
+                window, cursor.rest = window[count:], rest[count:]
         except Exception as error:
             self.error = error
         return self.error is not None
@@ -90,11 +105,20 @@ class Parts:
         self.on_end(self.error)
 
 
+def _read(part: int, offset: int, address: int, size: int, parts: Parts) -> bool:
+    return parts.copy(True, part, offset, address, size)
+
+
+def _write(part: int, offset: int, address: int, size: int, parts: Parts) -> bool:
+    return parts.copy(False, part, offset, address, size)
+
+
 _under_way: set[Parts] = set()  # keeps them alive while the library has their addresses
+# By field of Transfer. All transfers share these C functions, and differ by their context.
 _CALLBACKS: dict[str, Any] = {
-    "read": _COPY(lambda *given: given[-1].copy(True, *given[:-1])),
+    "read": _COPY(_read),
     "wants": _WANTS(lambda part, size, parts: parts.wants(part, size)),
-    "write": _COPY(lambda *given: given[-1].copy(False, *given[:-1])),
+    "write": _COPY(_write),
     "end": _END(lambda status, message, parts: parts.end(status, message)),
 }
 
@@ -122,6 +146,7 @@ class Transfer(_library.Sized):
         return bool(self.struct_size > Transfer.is_brief.offset and self.is_brief)
 
     def describe(self, parts: Parts) -> None:
+        """Points this struct at `parts`, which then stays alive until its `end` is called."""
         _under_way.add(parts)
         self.parts, self.sizes, self.context = len(parts.sizes), parts.sizes, parts
         for name, callback in _CALLBACKS.items():

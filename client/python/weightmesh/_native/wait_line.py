@@ -1,4 +1,9 @@
-"""Tells the user what a replica is waiting for when a wait in the library takes unusually long."""
+"""Tells the user what the training is waiting for when a call of the C library takes long.
+
+A script blocks in the library while it waits for other machines, as at its start or in a sync. It
+would then seem to hang. The library calls back about once a second with a message, and this module
+decides whether and how to show that. Waits that are usual on this network stay silent.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +40,12 @@ class WaitLine:
         """Shows the library's message after `seconds` of waiting. It may end with "[progress]"."""
         if seconds < max(_QUIET_SECONDS, _USUAL_FACTOR * self._usual_seconds):
             return
-        reason, figures = message, ""
+        reason, figures = message, ""  # `figures` is the progress, still with its "]"
         if message.endswith("]"):
             reason, _, figures = message.rpartition(" [")
         if figures and _goes_to_a_terminal():
-            line = f"weightmesh: {figures[:-1]}; {reason}"[: shutil.get_terminal_size().columns - 1]
+            columns = shutil.get_terminal_size().columns
+            line = f"weightmesh: {figures[:-1]}; {reason}"[: columns - 1]  # it must not wrap
             print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
             self._is_on_screen = True
         elif reason != self._reason or (figures and seconds >= self._logged_at + _LOG_SECONDS):
