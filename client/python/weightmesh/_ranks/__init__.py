@@ -1,1 +1,5 @@
-"""Lets several processes act as one replica, as under DDP or FSDP2 within a machine."""
+"""Lets several processes, or *ranks*, act as one *replica*: one copy of the model in a run.
+
+That is the case under DDP or FSDP2 within a machine. ranks.py has the interface for acting
+together, process_group.py implements it, and shards.py joins the shards of one model.
+"""

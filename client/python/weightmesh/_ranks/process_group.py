@@ -1,5 +1,9 @@
 """Implements Ranks (ranks.py) for a process group of torch.distributed.
 
+Under DDP or FSDP2 several processes, the *ranks*, form one *replica*: one copy of the model, which
+syncs with those on other machines. They must act together and fail together. So this class runs a
+function on one rank or on all, and shares the results and the errors.
+
 Control messages go over a gloo group with the same ranks. NCCL is unsuitable for them: it sends
 objects through the current GPU and syncs it, takes no CPU tensors, and times out after ten minutes.
 """
@@ -32,7 +36,7 @@ _POLL_SECONDS = 0.005  # short, because this wait is within a training step
 # The gloo group for each of the script's groups.
 _gloo_groups: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
-_thread = threading.local()
+_thread = threading.local()  # `is_mute` is set within `only_first_logs`
 # Implements `only_first_logs`. This filter must come first, or the filter that removes duplicates
 # (_once.py) would count a muted line as printed.
 logging.getLogger("weightmesh").filters.insert(0, lambda _: not getattr(_thread, "is_mute", False))
@@ -52,14 +56,21 @@ class ProcessGroupRanks(Ranks):
                 "this process is not in the group: make the Mesh on the ranks of the group"
             )
         self._group = group
-        self._first = dist.distributed_c10d.get_global_rank(group, 0)
+        self._first = dist.distributed_c10d.get_global_rank(
+            group, 0
+        )  # rank 0's number in the world
         if group not in _gloo_groups:
             _gloo_groups[group] = _new_gloo_group(group, self.count)
         self.gloo = _gloo_groups[group]
-        self._wants_stop = self._has_new_request = False
+        self._wants_stop = False  # this rank has called request_stop
+        self._has_new_request = False  # and all_request_stop has not seen that yet
         self._name = self.on_all(secrets.token_hex)[0]  # a common prefix for keys in the store
 
     def on_all(self, act: Callable[[], T]) -> list[T]:
+        """Calls act() on each rank, and returns all results. An error on one is raised on all.
+
+        The same message carries each rank's request for a stop.
+        """
         result = error = None
         try:
             result = act()
@@ -75,8 +86,11 @@ class ProcessGroupRanks(Ranks):
         return list(results)
 
     def on_first(self, act: Callable[[], T]) -> T:
-        """The result is pickled without its tensors, which are then broadcast directly."""
-        own: list[T] = []
+        """Calls act() on rank 0, and returns its result on all ranks.
+
+        The result is pickled without its tensors, which are then broadcast directly.
+        """
+        own: list[T] = []  # the result, on rank 0
         tensors: list[torch.Tensor] = []
 
         def describe() -> bytes:
@@ -96,21 +110,27 @@ class ProcessGroupRanks(Ranks):
         return bool(count)
 
     def request_stop(self) -> None:
-        self._has_new_request |= not self._wants_stop
+        """Notes that this rank wants the training to stop. It sends nothing."""
+        if not self._wants_stop:
+            self._has_new_request = True
         self._wants_stop = True
-        self.knows_of_stop |= self.count == 1
+        if self.count == 1:
+            self.knows_of_stop = True
 
     def all_request_stop(self, step: int) -> bool:
-        """This cannot be a collective, because the other ranks may never call it.
+        """Whether all ranks have newly called request_stop in this step.
 
-        It counts the requests in the store of torch.distributed instead. The first rank to finish
-        waiting publishes its result, and all ranks use that.
+        This cannot be a collective, because the other ranks may never call it. It counts the
+        requests in the store of torch.distributed instead. The first rank to finish waiting
+        publishes its result, and all ranks use that.
         """
         is_new, self._has_new_request = self._has_new_request, False
         if not is_new or self.knows_of_stop:
             return False
-        store, key = dist.distributed_c10d._get_default_store(), f"weightmesh {self._name} {step}"
-        requests, end = store.add(key, 1), time.monotonic() + _STOP_WAIT_SECONDS
+        store = dist.distributed_c10d._get_default_store()
+        key = f"weightmesh {self._name} {step}"
+        requests = store.add(key, 1)
+        end = time.monotonic() + _STOP_WAIT_SECONDS
         while requests < self.count and time.monotonic() < end:
             time.sleep(_POLL_SECONDS)
             requests = store.add(key, 0)
@@ -120,7 +140,9 @@ class ProcessGroupRanks(Ranks):
 
     @contextlib.contextmanager
     def only_first_logs(self) -> Iterator[None]:
-        was_mute, _thread.is_mute = getattr(_thread, "is_mute", False), self.rank > 0
+        """Mutes the logger on this thread of all ranks but 0."""
+        was_mute = getattr(_thread, "is_mute", False)
+        _thread.is_mute = self.rank > 0
         try:
             yield
         finally:
@@ -157,6 +179,7 @@ def add_gloo_group(group: dist.ProcessGroup, ranks: list[int]) -> None:
 
 
 def _new_gloo_group(group: dist.ProcessGroup, count: int) -> Any:
+    """A gloo group with the ranks of `group`, created without the processes outside it."""
     ranks = [dist.distributed_c10d.get_global_rank(group, k) for k in range(count)]
     options: Any = {} if count == dist.get_world_size() else {"use_local_synchronization": True}
     if options.keys() - inspect.signature(dist.new_group).parameters:
@@ -207,7 +230,8 @@ def _unpickle_with_empty_tensors(data: bytes, tensors: list[torch.Tensor]) -> An
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, about: Any) -> torch.Tensor:
-            tensors.append(torch.empty(about[0], dtype=about[1], device="cpu"))
+            shape, dtype = about
+            tensors.append(torch.empty(shape, dtype=dtype, device="cpu"))
             return tensors[-1]
 
     return Unpickler(io.BytesIO(data)).load()

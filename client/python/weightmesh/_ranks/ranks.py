@@ -1,7 +1,11 @@
 """The interface for code that must run in step on all processes of one replica.
 
-A replica is one process, or several *ranks* under DDP or FSDP2. Code that uses Ranks works for
-both. This base class is the trivial case of one process, and process_group.py has the other.
+A *replica* is one copy of the model in a training run. It is one process, or several *ranks* under
+DDP or FSDP2. Code that uses Ranks works for both, and need not import PyTorch. This base class is
+the trivial case of one process, and process_group.py has the other.
+
+A script may ask on any one rank for the training to stop early. All ranks must learn of that in the
+same step, or some would wait in a collective for the others. The methods on stops ensure that.
 """
 
 from __future__ import annotations
