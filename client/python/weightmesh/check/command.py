@@ -1,4 +1,12 @@
-"""The command `weightmesh check`: prepares the settings, runs the checks, prints the report."""
+"""The command `weightmesh check`, which tests a machine before the user spends GPU time on it.
+
+The checks cover the GPUs, NCCL and the network paths, and optionally the link to a second machine.
+This module prepares their settings, lets scheduler.py run them in worker processes, and prints the
+report. The report is meant to be pasted into a bug report, so secrets and host names are removed.
+
+With two machines, the first runs `check --serve`, and the second joins it with a shared secret, the
+*token*, as for `weightmesh run`.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +32,13 @@ from .results import FAILED, Report, render
 _SECONDS_MAX = 110
 # What the checks of the link get once the second machine has come, also after a long wait for it.
 _LINK_SECONDS = 50
-_DETAIL_CHARACTERS_MAX = 600
+_DETAIL_CHARACTERS_MAX = 600  # of one result in the report; an error may quote a whole log
 
 
 def run_checks(request: Request) -> int:
     """Returns the exit code. `request` describes the machines as it would for `weightmesh run`."""
     began = time.monotonic()
-    for number in signal.SIGTERM, signal.SIGHUP:
+    for number in signal.SIGTERM, signal.SIGHUP:  # treat these like Ctrl-C, which prints a report
         signal.signal(number, signal.default_int_handler)
     settings = _make_settings(request)
     seconds = max(_SECONDS_MAX, settings.join_seconds + _LINK_SECONDS)
@@ -43,17 +51,19 @@ def run_checks(request: Request) -> int:
     print(f"\n{render(_without_secrets(report, settings), time.monotonic() - began)}", flush=True)
     if was_interrupted:
         return 128 + signal.SIGINT
-    return int(any(result.outcome == FAILED for result in report.results))
+    return 1 if any(result.outcome == FAILED for result in report.results) else 0
 
 
 def _make_settings(request: Request) -> Settings:
+    """With a second machine it also chooses our address. The first machine prints it."""
     token = request.token or Token.draw()
     settings = Settings(token.digits, request.daemon_options)
     if not request.is_open:
         return settings
     hosts = ports.choose_hosts(request, addresses.address_towards(request.members))
     port = next(ports.ports_to_try(request, hosts, token, former=0))
-    advertise = Address(hosts.advertised, (request.address and request.address.port) or port)
+    public_port = request.address.port if request.address and request.address.port else port
+    advertise = Address(hosts.advertised, public_port)
     if not request.members:
         if reach := ports.describe_reach(request, hosts):
             say(reach)
@@ -68,7 +78,10 @@ def _make_settings(request: Request) -> Settings:
 
 
 def _print_join_line(request: Request, token: Token, address: Address) -> None:
-    """A token that the user has given may belong to a job, so only a new one is printed."""
+    """Prints the command for the second machine.
+
+    A token that the user has given may belong to a training job, so only a new one is printed.
+    """
     how = "with the same token" if request.token else "and keep the token out of bug reports"
     target = str(address) if request.token else f"{token.digits}@{address}"
     line = shlex.join(["weightmesh", "check", "--join", target])
@@ -76,17 +89,19 @@ def _print_join_line(request: Request, token: Token, address: Address) -> None:
 
 
 def _without_secrets(report: Report, settings: Settings) -> Report:
-    """Errors may quote the token, a proxy's URL, addresses, the host's name or the user's."""
+    """The report without the token, passwords in URLs, addresses, the host's name or the user's."""
     replacements = {settings.token: "***", os.path.expanduser("~") + "/": "~/"}
     for address, role in (settings.seed, "OTHER-HOST"), (settings.advertise, "THIS-HOST"):
-        replacements[address and addresses.parse_address(address, 0).host] = role
+        if address:
+            replacements[addresses.parse_address(address, 0).host] = role
     replacements[socket.gethostname()] = "THIS-HOST"
-    replacements = {old: new for old, new in replacements.items() if len(old) > 3}  # not "a"
+    # A very short host name, such as "a", would also match ordinary words.
+    replacements = {old: new for old, new in replacements.items() if len(old) > 3}
 
     def clean(text: str) -> str:
         text = without_url_secrets(text)
         for old, new in replacements.items():
-            end = "" if old.endswith("/") else r"(?!\w)"
+            end = "" if old.endswith("/") else r"(?!\w)"  # replace only whole words
             text = re.sub(rf"(?<!\w){re.escape(old)}{end}", new, text)
         text = "".join(character if character.isprintable() else " " for character in text)
         return text[:_DETAIL_CHARACTERS_MAX]

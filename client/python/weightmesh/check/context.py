@@ -1,4 +1,10 @@
-"""What a worker gives to its checks: the settings, the recorder, and daemons to test with."""
+"""What each check of `weightmesh check` works with: the settings, a recorder, and daemons.
+
+The checks run in worker processes, each of which creates one Context. Most checks need a real
+weightmeshd, the daemon that exchanges weights, and the Context starts such daemons in its private
+folder. They use TLS with certificates from the settings' secret *token*, so that a second machine
+with the same token can connect.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +30,8 @@ _UNSPECIFIED_HOSTS = "0.0.0.0", "::"
 
 
 class RunningDaemon(NamedTuple):
+    """A daemon's process, and a client for querying it."""
+
     process: Daemon
     client: DaemonClient
 
@@ -32,10 +40,13 @@ class RunningDaemon(NamedTuple):
         return self.process.socket
 
     def examine(self) -> Examination:
+        """Runs `weightmeshctl doctor`, which measures the daemon's paths and looks for problems."""
         return examine(self.client)
 
 
 class _GpuWarnings(logging.Handler):
+    """Collects the library's warnings that it has fallen back from the GPU to the CPU."""
+
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
         self.texts: list[str] = []
@@ -57,6 +68,7 @@ class Context:
         logging.getLogger("weightmesh").addHandler(self._warnings)
 
     def make_ctl(self) -> Ctl:
+        """A new issuer of certificates from the token, with a folder of its own."""
         token = Token(self.settings.token, "the settings")
         return Ctl(Programs.find().ctl, self.folder / f"tls{next(self._daemon_numbers)}", token)
 
@@ -70,6 +82,7 @@ class Context:
         tls = ctl.certify("peer", peer_name("check", 2))
         daemon = Daemon(programs.daemon, folder, f"--tls={tls}", *options, listen=listen)
         daemon.start(preexec_fn=ends_with_parent(signal.SIGKILL))
+        # With port 0, only the daemon knows which port it has got.
         address = parse_address(daemon.address if listen.endswith(":0") else listen, 0)
         if address.host in _UNSPECIFIED_HOSTS:
             address = address._replace(host="127.0.0.1")

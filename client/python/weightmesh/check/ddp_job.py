@@ -1,4 +1,10 @@
-"""Runs `ddp_script.py` under `weightmesh run --ddp`, as two machines on this one."""
+"""The check of `weightmesh check` that trains a tiny DDP script under `weightmesh run --ddp`.
+
+It simulates two machines on this one, and so tests PyTorch, NCCL or gloo, the launcher and the
+daemon together. In the script (ddp_script.py) each rank trains one weight of its own from 0 to 1,
+and keeps *notes* on its progress in a JSON file. The check passes if all ranks end with the same
+model, in which every weight is near 1.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +32,7 @@ _MACHINES = 2
 _RANKS_PER_MACHINE_MAX = 2  # Two ranks make NCCL communicate, and more only take longer to start.
 # A weight stays 1 away from its target if its rank's training is lost, and ends near 0 otherwise.
 _ERROR_MAX = 0.3
-_POLL_SECONDS = 1
+_POLL_SECONDS = 1  # how often the ranks' notes are read
 
 
 def check_ddp(context: Context) -> None:
@@ -49,27 +55,30 @@ def check_ddp(context: Context) -> None:
 
 
 def _run_job(context: Context, backend: str, ranks: int) -> str:
+    """Runs the job with `ranks` ranks on each machine, and returns the text for the report."""
     if not importlib.util.find_spec("torch"):
         raise NotTested("PyTorch is not installed")
     folder = context.folder / backend
     folder.mkdir()
     code = _launch(context, folder, backend, ranks)
     notes = _read_notes(folder)
-    if reason := notes[0].get("unsupported") if notes else None:
-        raise NotTested(reason)
+    if notes and notes[0].get("unsupported"):
+        raise NotTested(notes[0]["unsupported"])
     if code != 0:
         raise RuntimeError(_find_cause((folder / "log").read_text(errors="replace"), code))
     context.recorder.fact("PyTorch", notes[0]["versions"])
-    if len(notes) != _MACHINES * ranks or any(n["weights"] != notes[0]["weights"] for n in notes):
+    are_equal = all(note["weights"] == notes[0]["weights"] for note in notes)
+    if len(notes) != _MACHINES * ranks or not are_equal:
         raise RuntimeError("the ranks have ended with different weights")
     if not all(abs(weight - 1) <= _ERROR_MAX for weight in notes[0]["weights"]):
         raise RuntimeError("the final model lacks the training of a rank")
-    job = f"{_MACHINES} simulated machines of {ranks} rank{'s' * (ranks > 1)}"
+    job = f"{_MACHINES} simulated machines of {ranks} rank{'s' if ranks > 1 else ''}"
     step = f"a step takes {1000 * notes[0]['step_seconds']:.1f} ms"
     return f"{job} trained one model; {step}"
 
 
 def _launch(context: Context, folder: Path, backend: str, ranks: int) -> int:
+    """Runs the launcher, and returns its exit code. Meanwhile it records what the ranks do."""
     command = [sys.executable, "-m", "weightmesh", "run", "--ddp", f"--local={_MACHINES}"]
     command += [f"--nproc-per-node={ranks}", "--daemon-option=--paths=stream"]
     if backend == "nccl":  # The launcher would give each simulated machine only half of the GPUs.

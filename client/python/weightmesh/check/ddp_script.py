@@ -1,4 +1,7 @@
-"""An ordinary DDP script. Its arguments are a backend, and a folder for each rank's notes.
+"""The tiny DDP script that `weightmesh check` trains, to test `weightmesh run --ddp`.
+
+It is ordinary PyTorch code. Its arguments are a backend, and a folder. There each rank keeps its
+*notes* in RANK.json, from which ddp_job.py learns what it is doing, and its result.
 
 The model has one weight for each rank. Only that rank's data moves it from 0 to 1, so the final
 weights show whose training has arrived.
@@ -17,18 +20,19 @@ from typing import TypedDict
 import torch
 from torch import distributed as dist
 
-_STEPS = 12
+_STEPS = 12  # enough to bring each weight close to 1
 
 
 class Notes(TypedDict, total=False):
-    activity: str
+    activity: str  # what the rank is doing; the report names it if the rank hangs
     unsupported: str  # why this PyTorch cannot run the backend
-    versions: str
+    versions: str  # this and the rest are set at the end
     step_seconds: float
     weights: list[float]
 
 
 def _write(notes: Notes) -> None:
+    """Replaces this rank's notes atomically, because another process polls them."""
     draft = Path(f"{os.environ['RANK']}.draft")
     draft.write_text(json.dumps(notes))
     draft.replace(draft.with_suffix(".json"))
@@ -42,6 +46,7 @@ def _describe_versions(backend: str) -> str:
 
 
 def _train(backend: str) -> Notes:
+    """Trains, tries an all-reduce, and returns the final notes."""
     _write({"activity": f"starting {backend}"})
     device = torch.device("cpu")
     if backend == "nccl":
@@ -52,8 +57,11 @@ def _train(backend: str) -> Notes:
     layer = torch.nn.Linear(size, 1, bias=False)
     torch.nn.init.zeros_(layer.weight)
     model = torch.nn.parallel.DistributedDataParallel(layer.to(device))
+    # DDP divides each gradient by `size`. With this rate a step closes a third of the distance to
+    # 1.
     optimizer = torch.optim.SGD(model.parameters(), lr=size / 6)
-    example, times = torch.eye(size)[rank].to(device), []
+    example = torch.eye(size)[rank].to(device)  # it selects this rank's weight
+    times = []
     _write({"activity": "training"})
     for _ in range(_STEPS):
         began = time.monotonic()

@@ -1,4 +1,9 @@
-"""Reads the report of `weightmeshctl doctor`, whose fields are in weightmesh/v1/doctor.proto."""
+"""Runs `weightmeshctl doctor` for `weightmesh check`, and reads its report.
+
+Doctor makes a daemon examine its machine, and pull test data from another daemon to measure the
+path. The checks use the speeds and the problems that it finds. The JSON's fields are defined in
+proto/weightmesh/v1/doctor.proto. UCX is the library with which the daemon uses RDMA and GPUs.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,7 @@ from ..launcher.ctl import DaemonClient
 class Pull(NamedTuple):
     """Test data that the daemon has pulled from another one."""
 
-    problem: str
+    problem: str  # why the pull has failed; empty if it has not
     transport: str  # as UCX names it, such as "rc_mlx5"; empty for GPU memory
     is_encrypted: bool
     bytes_per_second: float
@@ -28,17 +33,20 @@ class Pull(NamedTuple):
 
 
 class Examination(NamedTuple):
+    """The part of doctor's report that the checks use."""
+
     daemon_version: str
     ucx_version: str
     rdma_devices: list[str]  # all that the machine has
-    uses_rdma: bool
-    rdma_problem: str
-    host_memory: Pull
-    gpu_memory: Pull
+    uses_rdma: bool  # the daemon has opened at least one of them
+    rdma_problem: str  # empty if there is none
+    host_memory: Pull  # of data in ordinary memory
+    gpu_memory: Pull  # of data on a GPU
     problems: dict[str, str]  # by the name of doctor's check: what it found, and what to do
 
 
 def examine(client: DaemonClient) -> Examination:
+    """Runs doctor on this daemon. Raises RuntimeError if it gives no report."""
     command = [str(client.program), f"--daemon={client.address}", f"--tls={client.certificate}"]
     command += ["--output=json", "doctor"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

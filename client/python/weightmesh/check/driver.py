@@ -1,4 +1,9 @@
-"""Asks NVIDIA's driver for its version and its GPUs, without PyTorch or the CUDA Toolkit."""
+"""Asks NVIDIA's driver for its version and its GPUs, without PyTorch or the CUDA Toolkit.
+
+`weightmesh check` uses it to describe the machine, and to tell a machine without GPUs, whose GPU
+checks are skipped, from one with a broken driver, whose checks fail. It calls the CUDA driver API
+through ctypes. A broken driver may hang or crash here, so only worker processes call it.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from typing import NamedTuple
 
 from .results import NotTested
 
+# Values of CUresult that only mean that there is no GPU.
 _CUDA_ERROR_STUB_LIBRARY, _CUDA_ERROR_NO_DEVICE = 34, 100
 _CAPABILITY_MAJOR, _CAPABILITY_MINOR = 75, 76  # values of CUdevice_attribute
 
@@ -35,7 +41,8 @@ def find_driver() -> Driver:
     if not count.value:
         raise NotTested("the driver shows no GPU; see nvidia-smi and CUDA_VISIBLE_DEVICES")
     cuda.cuDriverGetVersion(ctypes.byref(version))
-    text = f"for CUDA {version.value // 1000}.{version.value % 1000 // 10}"
+    major, minor = version.value // 1000, version.value % 1000 // 10  # 12040 is 12.4
+    text = f"for CUDA {major}.{minor}"
     with contextlib.suppress(OSError):
         text = f"{Path('/sys/module/nvidia/version').read_text().strip()}, {text}"
     return Driver(text, [_describe_gpu(cuda, ordinal) for ordinal in range(count.value)])

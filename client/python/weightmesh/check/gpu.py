@@ -1,4 +1,13 @@
-"""Compares the GPU kernels with the CPU, and tries GPU memory that a daemon shares."""
+"""The GPU checks of `weightmesh check`.
+
+Both train two *replicas*, copies of a small model, in two threads, and sync them through a real
+daemon. One sync is a *round*.
+
+- check_kernels: weightmesh's GPU kernels must give the same bits as its CPU code, for each number
+  format on the network (the *wire*). It also times a round.
+- check_shared_memory: a round must work if the daemon keeps the published weights, the *snapshots*,
+  in GPU memory that it shares with the replicas. GPUDirect RDMA needs that.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +26,7 @@ from .results import NotTested
 if TYPE_CHECKING:
     import torch
 
+# Arguments of Mesh. _WHOLE syncs the whole model in each step, and _FRAGMENTS one half at a time.
 # With more segments, the kernels' blocks would be so empty that most of their threads stay idle.
 _WHOLE = {"segments": 1}
 _FRAGMENTS = {"segments": 1, "local_steps": 2, "local_steps_from": 0, "fragments": 2}
@@ -66,7 +76,7 @@ def check_kernels(context: Context) -> None:
                 if weights != expected[name]:
                     raise RuntimeError(f"{gpu} and the CPU give different results for {name}")
             _check_global_model(context, str(gpu))
-        count = f"{len(gpus)} GPU{'s' * (len(gpus) > 1)}"
+        count = f"{len(gpus)} GPU{'s' if len(gpus) > 1 else ''}"
         return f"the same bits as the CPU on {count}; {_time_a_round(context, gpus[0])}"
 
     context.recorder.run(groups.KERNELS, check)
@@ -106,9 +116,10 @@ def _train_with_each_setting(context: Context, device: str) -> Iterator[tuple[st
 
 
 def _check_global_model(context: Context, device: str) -> None:
-    """The weights of "auto" depend on timing, so they cannot be compared with those of the CPU.
+    """Checks the kernels of local_steps="auto", with which the replicas keep one global model.
 
-    The library compares these kernels with the CPU by itself, and warns if they differ.
+    Its weights depend on timing, so they cannot be compared with those of the CPU. The library
+    compares these kernels with the CPU by itself, and warns if they differ.
     """
     daemon = context.start_daemon("--paths=stream")
     context.recorder.progress(f'syncing with "auto" on {device}')
@@ -122,6 +133,7 @@ def _check_global_model(context: Context, device: str) -> None:
 def _train_pair(
     run_id: str, device: str, socket: str, options: Mapping[str, object]
 ) -> list[bytes]:
+    """Moves two replicas by fixed random steps, and returns the bytes of their final weights."""
     import torch
 
     is_auto = options.get("local_steps") == "auto"
@@ -132,7 +144,8 @@ def _train_pair(
         model = torch.nn.ParameterList([torch.nn.Parameter(start.to(device))])
         weights, generator = model[0].data, torch.Generator().manual_seed(index)
         with join_pair(model, run_id, index, socket, init="first", **options) as mesh:
-            for _ in mesh.until(_STEPS) if is_auto else range(_STEPS):
+            steps = mesh.until(_STEPS) if is_auto else range(_STEPS)
+            for _ in steps:
                 weights.copy_(weights.cpu() + torch.randn(_SHAPE, generator=generator) / 64)
                 mesh.step()
             if is_auto:
@@ -144,12 +157,13 @@ def _train_pair(
 
 
 def _time_a_round(context: Context, gpu: torch.device) -> str:
+    """Describes how long a round takes on this GPU, as the best of three."""
     import torch
 
     daemon = context.start_daemon("--paths=stream")
 
     def best_time(index: int, megabytes: int) -> float:
-        weights = torch.full([megabytes * 250_000], 1.0 + index, device=gpu)
+        weights = torch.full([megabytes * 250_000], 1.0 + index, device=gpu)  # 4 bytes each
         model, times = torch.nn.ParameterList([torch.nn.Parameter(weights)]), []
         with join_pair(model, f"timed-{megabytes}", index, daemon.socket) as mesh:
             for _ in range(3):

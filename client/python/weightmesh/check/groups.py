@@ -1,4 +1,9 @@
-"""The groups of checks, and the settings that all their processes share."""
+"""The checks of `weightmesh check`, their groups, and the settings that all processes share.
+
+A broken driver may crash or hang whatever touches it. So the checks are divided into groups, and
+each group runs in a worker process of its own. The main process and the workers both import this
+module, which touches no hardware.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +11,8 @@ import json
 from pathlib import Path
 from typing import NamedTuple
 
+# The names of the checks, as the report shows them. A *gossip* round is one sync of two copies of a
+# model. The *stream* is the daemon's own TLS connection, and UCX is its library for RDMA.
 MACHINE = "machine limits"
 STREAM, TCP = "gossip over the stream", "gossip over UCX's TCP"
 KERNELS, SHARED_MEMORY = "GPU kernels", "shared GPU memory"
@@ -16,7 +23,7 @@ LINK, RDMA, GPUDIRECT = "second machine", "RDMA", "GPUDirect"
 class Group(NamedTuple):
     """The checks that one worker process runs."""
 
-    name: str
+    name: str  # worker.py selects the checks by it
     checks: tuple[str, ...]  # The report always has these, and the worker may add others.
     # The next group starts when this one ends, or after this time. So the speeds of a healthy
     # machine are measured one at a time, and a group that hangs takes little time from the others.
@@ -39,14 +46,14 @@ GROUPS = (
 class Settings(NamedTuple):
     """What the command line has decided. It is stored in the private folder, for the workers."""
 
-    token: str
-    daemon_options: list[str]
+    token: str  # the secret from which the daemons' certificates are derived
+    daemon_options: list[str]  # for the daemon that reaches the second machine
     # The remaining fields matter only with a second machine.
     has_second_machine: bool = False
     seed: str = ""  # the first machine's address; empty on the first machine
-    listen: str = ""
-    advertise: str = ""
-    join_seconds: int = 0
+    listen: str = ""  # where this machine's daemon listens
+    advertise: str = ""  # where the other machine reaches it
+    join_seconds: int = 0  # how long to wait for the other machine
 
     def write(self, folder: Path) -> None:
         (folder / "settings.json").write_text(json.dumps(self._asdict()))

@@ -1,4 +1,11 @@
-"""Records the versions and the hardware, and what doctor finds wrong with the machine's limits."""
+"""The first check of `weightmesh check`: the versions, the hardware, and the machine's limits.
+
+The versions and the hardware become *facts*, which head the report. For the limits, such as that on
+open files, it starts a daemon and asks `weightmeshctl doctor`.
+
+Some facts are recorded twice: first a provisional value, and then the full one. So the report says
+something even if the step between them crashes or hangs.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +26,8 @@ from .driver import find_driver
 from .results import NotTested, Recorder
 
 _PACKAGES = "torch", "numpy", "transformers", "accelerate", "trl", "lightning"
-# Doctor's other checks concern other daemons, or the temporary folder of this one.
+# The names of doctor's checks that count here. Its others concern other daemons, or the temporary
+# folder of this one.
 _LIMITS = "locked memory", "open files", "process limits"
 
 
@@ -74,6 +82,7 @@ def _record_gpus(recorder: Recorder) -> None:
 
 
 def _find(pattern: str, path: str) -> str:
+    """The first group of the pattern's first match in the file. Empty if there is none."""
     with contextlib.suppress(OSError):
         if found := re.search(pattern, Path(path).read_text(errors="replace"), re.MULTILINE):
             return found[1]

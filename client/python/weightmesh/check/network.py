@@ -1,4 +1,8 @@
-"""Verifies a gossip round over each path, and lets doctor measure that path.
+"""The network checks of `weightmesh check`, within this machine and to a second one.
+
+A *path* is one way in which daemons move weights: their own TLS *stream*, TCP through the library
+UCX, RDMA, or GPUDirect RDMA. For each path, two copies of a small model do a *gossip round*, which
+must give exactly their mean. Then `weightmeshctl doctor` measures the path's speed.
 
 Each daemon may use only the path under test, so that no fallback can hide a fault.
 """
@@ -32,6 +36,7 @@ def check_tcp(context: Context) -> None:
 
 
 def _check_on_loopback(context: Context, *options: str) -> str:
+    """Checks the path in `options` between two daemons on this machine."""
     first = context.start_daemon(*options)
     daemons = first, context.start_daemon(*options, f"--seed={first.process.address}")
     context.recorder.progress("waiting for a gossip round")
@@ -42,12 +47,15 @@ def _check_on_loopback(context: Context, *options: str) -> str:
 
 
 def check_second_machine(context: Context) -> None:
+    """Checks the stream, RDMA and GPUDirect to the other machine, until one does not pass."""
     if context.settings.has_second_machine:
         link = _Link(context)
-        for name, check in zip(
-            (groups.LINK, groups.RDMA, groups.GPUDIRECT),
-            (link.check_stream, link.check_rdma, link.check_gpudirect),
-        ):
+        checks = {
+            groups.LINK: link.check_stream,
+            groups.RDMA: link.check_rdma,
+            groups.GPUDIRECT: link.check_gpudirect,
+        }
+        for name, check in checks.items():
             if not context.recorder.run(name, check):
                 break
     else:
@@ -66,7 +74,7 @@ class _Link:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._settings = context.settings
-        self._index = int(bool(self._settings.seed))
+        self._index = 1 if self._settings.seed else 0  # the machine that joins has a seed address
         self._daemon: RunningDaemon | None = None
         self._obstacle = ""  # why the next check cannot run
 
@@ -91,7 +99,7 @@ class _Link:
         gpu = usable_gpus(self._context)[0]
         options = {"gpu": gpu, "snapshot_memory": "cuda"}
         replica, found = self._verify_and_measure(self._daemon, "gpudirect", **options)
-        replica.exchange()
+        replica.exchange()  # waits until the other machine has finished measuring
         replica.leave()
         self._context.raise_if_warned()
         return f"exact mean; {found.gpu_memory.describe()}"
@@ -103,12 +111,14 @@ class _Link:
             while self._daemon.process.poll() is None:
                 time.sleep(_POLL_SECONDS)
         settings = self._settings
-        options += f"--advertise={settings.advertise}", *settings.daemon_options
-        options += (f"--seed={settings.seed}",) if settings.seed else ()
+        options += (f"--advertise={settings.advertise}", *settings.daemon_options)
+        if settings.seed:
+            options += (f"--seed={settings.seed}",)
         self._daemon = self._context.start_daemon(*options, listen=settings.listen)
         return self._daemon
 
     def _await_other_machine(self, daemon: RunningDaemon) -> None:
+        """Waits until the daemon knows a peer. The joining machine probes by TLS to say why not."""
         self._context.recorder.progress("waiting for the other machine")
         seconds, seed = self._settings.join_seconds, self._settings.seed
         deadline = time.monotonic() + seconds
@@ -126,6 +136,7 @@ class _Link:
     def _verify_and_measure(
         self, daemon: RunningDaemon, run_id: str, **options: Any
     ) -> tuple[KnownReplica, Examination]:
+        """Verifies one round, and then runs doctor. A failed round's error gets doctor's causes."""
         self._context.recorder.progress("waiting for a gossip round with the other machine")
         replica = KnownReplica(run_id, self._index, daemon.socket, **options)
         try:
@@ -140,12 +151,14 @@ class _Link:
         return replica, daemon.examine()
 
     def _agree_on_next(self, replica: KnownReplica, own_obstacle: str, feature: str) -> None:
+        """Does a last round, which tells each machine whether the other can test `feature`."""
         self._context.recorder.progress("waiting for the other machine's measurement")
         if not replica.exchange(flag=not own_obstacle):
             self._obstacle = own_obstacle or f"the other machine has no {feature}; see its report"
         replica.leave()
 
     def _find_rdma_obstacle(self, found: Examination) -> str:
+        """Why this machine cannot test RDMA. Empty if it can."""
         if not found.rdma_devices:
             return "this machine has no RDMA device"
         # A daemon picks its RDMA devices by the address that it advertises.
@@ -165,6 +178,7 @@ class _Link:
         )
 
     def _find_gpudirect_obstacle(self, found: Examination) -> str:
+        """Why this machine cannot test GPUDirect. Empty if it can."""
         try:
             usable_gpus(self._context)
         except (NotTested, RuntimeError) as error:

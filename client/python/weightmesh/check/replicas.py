@@ -1,4 +1,11 @@
-"""Two replicas with known weights, whose gossip round must give exactly their mean."""
+"""The test load of `weightmesh check`: two copies of a small model with known weights.
+
+Each copy, or *replica*, is a real weightmesh.Mesh on a real daemon. They do a *gossip round*, one
+sync in which each mixes in the other's weights, and must then both have exactly the mean. Any byte
+that the network or a GPU has damaged or misplaced shows as a wrong weight.
+
+Within one machine the two run in two threads. Between two machines each has one of them.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +22,17 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# In two segments, 256 KiB fill four whole blocks. They cross a link of 1 Mbit/s in two seconds.
+# That is 256 KiB. Sent as two segments, they fill four whole blocks of the daemon's transfers, and
+# cross a link of 1 Mbit/s in two seconds.
 _WEIGHTS = 1 << 16
-# A replica waits this long for its peer, which may be loading PyTorch or waiting for doctor.
+# A replica waits this long for its peer, which may be loading PyTorch or measuring the link.
 _ROUND_DEADLINE_MS = 45_000
 
 
 def in_two_threads(work: Callable[[int], T]) -> list[T]:
     """Returns [work(0), work(1)]. An error is raised at once, while the other thread still runs."""
     results: dict[int, T] = {}
-    errors: queue.Queue[Exception | None] = queue.Queue()
+    errors: queue.Queue[Exception | None] = queue.Queue()  # one item from each thread that ends
 
     def run(index: int) -> None:
         try:
@@ -50,7 +58,10 @@ def join_pair(model: object, run_id: str, index: int, socket: str, **options: An
 
 
 class KnownReplica:
-    """Its weights are small integers, whose mean is exact. `gpu` is where they lie, if on one."""
+    """Replica `index` of a pair. Its weights are small integers, so their mean is exact.
+
+    They lie on `gpu` if that is given. `options` are further arguments of Mesh.
+    """
 
     def __init__(
         self, run_id: str, index: int, socket: str, gpu: torch.device | None = None, **options: Any
@@ -61,13 +72,17 @@ class KnownReplica:
         self._mesh = join_pair(self._as_model(), run_id, index, socket, segments=2, **options)
 
     def exchange(self, flag: bool = False) -> bool:
-        """Verifies one gossip round. Returns whether both replicas have set `flag`."""
+        """Verifies one gossip round. Returns whether both replicas have set `flag`.
+
+        The last weight carries the flag, so its mean is 1 only if both have set it.
+        """
         self._write([*_values(self._index)[:-1], float(flag)])
         done = self._mesh.step()
         if not done.segments or done.arrived < done.segments:
             raise RuntimeError(f"{done.arrived} of {done.segments} segments of a round arrived")
         *found, flags = self._weights.tolist()
-        wrong = sum(x != (a + b) / 2 for x, a, b in zip(found, _values(0), _values(1)))
+        means = [(first + second) / 2 for first, second in zip(_values(0), _values(1))]
+        wrong = sum(value != mean for value, mean in zip(found, means))
         if wrong:
             raise RuntimeError(f"after a round, {wrong} of {len(found)} weights are not the mean")
         return bool(flags == 1)
@@ -80,6 +95,7 @@ class KnownReplica:
         self._weights[:] = self._weights.new_tensor(values) if is_tensor else values
 
     def _as_model(self) -> object:
+        """The weights in a form that Mesh takes. It shares their memory."""
         if not hasattr(self._weights, "new_tensor"):
             return [self._weights]
         import torch
@@ -88,7 +104,7 @@ class KnownReplica:
 
 
 def _values(index: int) -> list[float]:
-    """The periods are primes, so that a block which lands in the wrong place is noticed."""
+    """A replica's weights. They repeat with a prime period, so that a misplaced block shows."""
     period = (251, 241)[index]
     return [float(k % period) for k in range(_WEIGHTS)]
 

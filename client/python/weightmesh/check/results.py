@@ -1,4 +1,9 @@
-"""The results of the checks: how a worker records them, and how they are printed."""
+"""The results of `weightmesh check`: how a worker process records them, and how they are printed.
+
+A check may crash or hang its worker, as with a broken GPU driver. So the worker appends each result
+and each step of its progress to a file of JSON lines, and the main process reads that file. A
+report has *facts*, such as versions and hardware, and one result for each check.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +23,9 @@ class NotTested(Exception):
 
 
 class Result(NamedTuple):
-    name: str
-    outcome: str
-    detail: str
+    name: str  # of the check
+    outcome: str  # OK, FAILED, NOT_TESTED or RUNNING
+    detail: str  # what it has found, or why it has not passed
 
 
 class Report(NamedTuple):
@@ -44,6 +49,8 @@ class Recorder:
         except NotTested as reason:
             result = Result(name, NOT_TESTED, str(reason))
         except Exception as error:
+            # The checks raise RuntimeError with a complete message. Any other type is worth
+            # showing.
             kind = "" if type(error) is RuntimeError else f"{type(error).__name__}: "
             result = Result(name, FAILED, f"{kind}{error}")
         self.add(result)
@@ -79,13 +86,16 @@ def read_report(path: Path) -> Report:
 
 
 def render(report: Report, seconds: float) -> str:
+    """The report's text: the facts, a table of the results, and a total with the time taken."""
     lines = [_row(f"{name:<12}", value) for name, value in report.facts.items()] + [""]
     width = max(len(result.name) for result in report.results) + 2
-    lines += [_row(f"{r.outcome:<12}{r.name:<{width}}", r.detail) for r in report.results]
+    for name, outcome, detail in report.results:
+        lines.append(_row(f"{outcome:<12}{name:<{width}}", detail))
     return "\n".join([*lines, "", f"{_count(report.results)} in {seconds:.0f} s"])
 
 
 def _row(head: str, text: str) -> str:
+    """`head` followed by `text`, which is wrapped in a column of its own."""
     return textwrap.fill(
         " ".join(text.split()),
         _LINE_WIDTH,

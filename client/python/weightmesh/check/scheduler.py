@@ -1,4 +1,10 @@
-"""Runs each group of checks in a worker process, and collects the results by a deadline."""
+"""Runs each group of checks of `weightmesh check` in a worker process, within a deadline.
+
+A broken driver may crash or hang whatever touches it, and the user must still get a report. So this
+process runs no check itself. It starts the workers one after the other, each when the previous one
+has ended or used up its head start. Each worker records its progress in a file. At the deadline, a
+check that is still running counts as failed, with what it was doing, and all processes are killed.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +32,8 @@ _KEPT_PREFIXES = "WEIGHTMESH_LIBRARY", "WEIGHTMESH_PROGRAMS", "WEIGHTMESH_CPU", 
 
 
 class _Worker:
+    """The process for one group of checks. It gets a subfolder of `folder`, with its log."""
+
     def __init__(self, group: Group, folder: Path) -> None:
         self._group = group
         self._folder = folder / group.name
@@ -55,18 +63,21 @@ class _Worker:
             if outcome != RUNNING:
                 continue
             if code is not None:
-                detail = f"its process {describe_end(code)} while {activity}. {self._last_words()}"
+                detail = (
+                    f"its process {describe_end(code)} while {activity}. {self._last_log_line()}"
+                )
                 results[k] = Result(name, FAILED, detail)
             elif was_interrupted:
                 results[k] = Result(name, NOT_TESTED, f"interrupted while {activity}")
             else:
                 seconds = time.monotonic() - self._began
                 results[k] = Result(name, FAILED, f"still {activity} after {seconds:.0f} s")
-        missing = [name for name in self._group.checks if name not in (r.name for r in results)]
+        reported = {result.name for result in results}
+        missing = [name for name in self._group.checks if name not in reported]
         reason = f'it needs "{results[-1].name}" to pass first'
         return Report(facts, results + [Result(name, NOT_TESTED, reason) for name in missing])
 
-    def _last_words(self) -> str:
+    def _last_log_line(self) -> str:
         return (self._folder / "log").read_text(errors="replace").strip().rpartition("\n")[2]
 
 
@@ -97,6 +108,7 @@ def run_all(folder: Path, deadline: float) -> tuple[Report, bool]:
 
 
 def _environment(folder: Path) -> dict[str, str]:
+    """A worker's environment: ours without any job's variables, and with `folder` as TMPDIR."""
     kept = {
         name: value
         for name, value in os.environ.items()
@@ -107,7 +119,7 @@ def _environment(folder: Path) -> dict[str, str]:
 
 
 def _kill_descendants(spared: set[int]) -> None:
-    """The children of each killed process become ours, and are killed in the next turn."""
+    """Kills all descendants. The children of each killed one become ours, and are next."""
     deadline = time.monotonic() + _KILL_SECONDS_MAX
     while (children := list_children() - spared) and time.monotonic() < deadline:
         for child in children:

@@ -1,4 +1,8 @@
-"""The process that runs one group of checks. Its argument is a folder with the group's name."""
+"""The worker process of `weightmesh check`, which runs one group of checks.
+
+scheduler.py starts one for each group, so that a crash or a hang in a driver costs only that group.
+Its argument is a folder whose name is the group's. The checks write their results into that folder.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ from pathlib import Path
 from . import ddp_job, gpu, machine, network
 from .context import Context
 
+# By the name of the group, as in groups.GROUPS.
 _RUNNERS = {
     "machine": machine.check_machine,
     "stream": network.check_stream,
