@@ -1,4 +1,9 @@
-"""The build backend (PEP 517 and 660) of the wheel weightmesh. The recipe is in deploy/wheel."""
+"""The build backend (PEP 517 and 660) of the Python package weightmesh.
+
+pyproject.toml names this module, and pip calls the hooks below. The code behind them is
+deploy/wheel/recipe.py, which lies outside this folder. So this module finds the recipe, and exports
+its methods under the names that pip expects.
+"""
 
 import importlib
 import sys
@@ -12,7 +17,8 @@ if not _RECIPE.is_dir():
     )
 sys.path.insert(0, str(_RECIPE))
 _recipe = importlib.import_module("recipe")
-_wheel, _editable = _recipe.PackageWheel(), _recipe.EditableWheel()
+_wheel = _recipe.PackageWheel()
+_editable = _recipe.EditableWheel()  # for `pip install -e`
 
 build_sdist = _wheel.build_sdist
 build_wheel = _wheel.build_wheel

@@ -3,7 +3,9 @@
     weightmesh run --replicas 2 fine_tune.py OWN.txt TEST.txt OUTPUT_FOLDER
 
 That prints the line for the second machine. fine_tune_demo.py runs both on one machine.
-The three lines for the mesh are marked (1), (2) and (3).
+
+A *replica* is one copy of the model. After each step the two replicas average their weights, so
+each also learns the other's text. The three lines that add weightmesh are marked (1), (2) and (3).
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ def read_tokens(file: Path) -> torch.Tensor:
 
 
 def evaluate(model: torch.nn.Module, tokens: torch.Tensor) -> float:
+    """The model's loss on the text."""
     with torch.no_grad():
         return float(model.eval()(tokens, labels=tokens).loss)
 
@@ -46,7 +49,7 @@ def main() -> None:
     model = AutoModelForCausalLM.from_pretrained(MODEL)
     model.to(DEVICE)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-    mesh = weightmesh.Mesh(model)  # (2)
+    mesh = weightmesh.Mesh(model)  # (2) waits for the other replica
 
     before = evaluate(model, test)
     model.train()
@@ -55,11 +58,11 @@ def main() -> None:
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        mesh.step()  # (3)
+        mesh.step()  # (3) averages with it
         print(f"{options.own.name}: step {step} of {STEPS}, loss {loss.item():.2f}", flush=True)
     after = evaluate(model, test)
 
-    agreed = mesh.consensus()
+    agreed = mesh.consensus()  # makes both models exactly equal
     model.save_pretrained(options.output)
     (options.output / "test_loss.json").write_text(json.dumps({"before": before, "after": after}))
     if not agreed:

@@ -20,8 +20,9 @@ from machines import BUILD, Machines, address
 HERE = Path(__file__).resolve().parent
 TEXTS = HERE / "texts/soup.txt", HERE / "texts/probe.txt"
 WEIGHTMESH = sys.executable, "-m", "weightmesh"  # the command, before it is installed
-MBIT = 200
-# The loss on the other's text must fall below this share. A replica that trains alone misses that.
+MBIT = 200  # the speed of each link
+# Each replica's loss on the other's text must fall below this share of its first value. A replica
+# that trains alone misses that.
 LOSS_SHARE_MAX = 0.8
 
 
@@ -35,6 +36,7 @@ def download_model() -> None:
 
 
 def start_trainer(machines: Machines, k: int, output: Path) -> subprocess.Popen[bytes]:
+    """Starts `weightmesh run` on machine k. Machine 0 opens the job, and the other joins it."""
     environment = {
         "OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // machines.count)),
         **os.environ,
@@ -45,14 +47,15 @@ def start_trainer(machines: Machines, k: int, output: Path) -> subprocess.Popen[
         "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
         "TMPDIR": str(machines.folder),
     }
-    role = f"--join={address(0)}" if k else f"--replicas={machines.count}"
-    launcher = *WEIGHTMESH, "run", f"--token-file={machines.folder}/token", role
-    script = HERE / "fine_tune.py", TEXTS[k], TEXTS[1 - k], output
-    return machines.start(k, (*launcher, *script), env=environment)
+    role = f"--replicas={machines.count}" if k == 0 else f"--join={address(0)}"
+    launcher = [*WEIGHTMESH, "run", f"--token-file={machines.folder}/token", role]
+    own_text, other_text = TEXTS[k], TEXTS[1 - k]
+    script = [HERE / "fine_tune.py", own_text, other_text, output]
+    return machines.start(k, [*launcher, *script], env=environment)
 
 
 def all_succeed(trainers: list[subprocess.Popen[bytes]]) -> bool:
-    """Waits until all trainers have ended, or one has failed."""
+    """Waits until all trainers have ended, or one has failed. Returns whether none has."""
     while True:
         codes = [trainer.poll() for trainer in trainers]
         if any(codes) or None not in codes:
@@ -91,6 +94,7 @@ def main() -> None:
     except ModuleNotFoundError as error:
         sys.exit(f"{error}: {sys.executable} -m pip install torch transformers")
     with Machines(len(TEXTS), MBIT) as machines:
+        # The token is the secret that both machines need in order to form a job.
         subprocess.run(
             [*WEIGHTMESH, "token", machines.folder / "token"], cwd=HERE.parent, check=True
         )

@@ -1,7 +1,10 @@
-"""Machines that are network namespaces on one bridge, with their daemons and other processes.
+"""Simulates several machines on this one, as network namespaces on one bridge.
 
-Examples, tests and benchmarks use it from their main thread. It needs root and iproute2. No
-namespace has a route to the outside.
+Examples, tests and benchmarks use it from their main thread, to run weightmesh's daemons and other
+processes over links of a chosen speed. Machine k has the interface "wire". That is one end of a
+veth pair, whose other end is "port<k>" of a bridge in a further namespace, the *hub*.
+
+It needs root and iproute2. No namespace has a route to the outside.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ else:  # not imported, because a benchmark may want the package of another check
     _spec.loader.exec_module(_module)
     Daemon = _module.Daemon
 
-_READY_SECONDS_MAX = 30
+_READY_SECONDS_MAX = 30  # for a server to start
 _ENDING_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
@@ -60,6 +63,7 @@ class Machines:
         self._names = [f"{self._hub}-{k}" for k in range(count)]
         self._mbit = mbit
         self._queue_ms = queue_ms
+        # The processes that were started in each namespace.
         self._processes: dict[str, list[subprocess.Popen[bytes]]] = {
             name: [] for name in (*self._names, self._hub)
         }
@@ -89,7 +93,7 @@ class Machines:
     def start(
         self, machine: int, command: Iterable[object], **options: Any
     ) -> subprocess.Popen[bytes]:
-        """`options` are those of subprocess.Popen."""
+        """Starts a process on the machine. `options` are those of subprocess.Popen."""
         return self._start_in(self._names[machine], command, **options)
 
     def start_server(self, machine: int, command: Iterable[object], ready: str) -> None:
@@ -101,7 +105,7 @@ class Machines:
             raise RuntimeError(f"a server on machine {machine} did not start:\n{log.read_text()}")
 
     def start_daemon(self, machine: int, build: Path = BUILD) -> None:
-        """Returns when the daemon serves at `socket(machine)`. Machine 0 is the seed."""
+        """Returns when the daemon serves at `socket(machine)`. All find each other by machine 0."""
         folder = self.folder / f"daemon-{machine}"
         folder.mkdir(exist_ok=True)
         daemon = self.make_daemon(
@@ -121,6 +125,7 @@ class Machines:
             self.start_daemon(machine, build)
 
     def socket(self, machine: int) -> str:
+        """The path of the Unix socket at which a training script reaches the machine's daemon."""
         return f"{self.folder}/socket-{machine}"
 
     def sent_bytes(self, machine: int) -> int:
@@ -149,6 +154,7 @@ class Machines:
         return self._processes[name][-1]
 
     def _kill_in(self, name: str) -> None:
+        """Kills all processes in the namespace `name`."""
         while self._processes[name]:
             with self._processes[name].pop() as process, contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -159,6 +165,7 @@ class Machines:
                     os.kill(pid, signal.SIGKILL)
 
     def _connect(self) -> None:
+        """Creates the namespaces, the bridge and the links."""
         hub = self._hub
         configure(f"ip netns add {hub}", f"ip -n {hub} link add name hub up type bridge")
         for k, name in enumerate(self._names):
@@ -172,6 +179,7 @@ class Machines:
             )
 
     def _shape(self) -> None:
+        """Limits both directions of each link to `mbit`."""
         for k, name in enumerate(self._names):
             self._limit(name, "wire", burst_kb=256)
             self._limit(self._hub, f"port{k}", burst_kb=256)

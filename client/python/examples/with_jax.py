@@ -2,9 +2,9 @@
 
     weightmesh run --local 2 with_jax.py
 
-JAX never changes an array, and the mesh changes the weights in place. So the weights live in a tree
-of NumPy arrays: each step reads them there, and copies its result back.
-The lines for the mesh are marked (1), (2) and (3).
+A weightmesh.Mesh keeps the weights of several such processes in sync, and changes them in place.
+But JAX never changes an array. So the weights live in a tree of NumPy arrays: each step reads them
+there, and copies its result back. The lines that add weightmesh are marked (1), (2) and (3).
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ WIDTHS = (1, 32, 32, 1)
 
 def new_weights(random: numpy.random.Generator) -> dict[str, Any]:
     layers = [
-        {"kernel": random.normal(0, a**-0.5, (a, b)), "bias": numpy.zeros(b)}
-        for a, b in zip(WIDTHS, WIDTHS[1:])
+        {"kernel": random.normal(0, inputs**-0.5, (inputs, outputs)), "bias": numpy.zeros(outputs)}
+        for inputs, outputs in zip(WIDTHS, WIDTHS[1:])
     ]
     return {"layers": jax.tree.map(lambda array: numpy.array(array, numpy.float32), layers)}
 
 
 def loss(weights: Any, x: Any) -> Any:
+    """The mean squared error of the network against sin(2x)."""
     y = x
     for layer in weights["layers"][:-1]:
         y = jax.numpy.tanh(y @ layer["kernel"] + layer["bias"])
@@ -38,14 +39,15 @@ def loss(weights: Any, x: Any) -> Any:
 
 
 def learn(weights: Any, x: Any) -> Any:
+    """One step of gradient descent. Returns the new weights."""
     return jax.tree.map(lambda w, slope: w - RATE * slope, weights, jax.grad(loss)(weights, x))
 
 
 def main() -> None:
     weights, compiled = new_weights(numpy.random.default_rng(0)), jax.jit(learn)
     with weightmesh.Mesh(weights, local_steps="auto", checkpoint="wave.npz") as mesh:  # (2)
-        random = numpy.random.default_rng(mesh.seed)
-        for _ in mesh.until(STEPS):
+        random = numpy.random.default_rng(mesh.seed)  # each process gets other data
+        for _ in mesh.until(STEPS):  # ends when the processes together have reached that step
             # On a CPU JAX may read the arrays where they are, so it must end before they change.
             learnt = jax.block_until_ready(compiled(weights, random.uniform(-2, 2, (64, 1))))
             jax.tree.map(numpy.copyto, weights, learnt)

@@ -1,9 +1,9 @@
 """A lock, and small JSON files, for a folder that processes on several machines may share.
 
-flock alone is not enough, because some mounts of NFS and Lustre do not show locks to other
-machines. So the lock is a series of numbered files, `.weightmesh-NAME-1`, `-2` and so on. The
-holder is the process that created the file with the highest number, and exclusive creation lets
-only one succeed.
+The machines of a training job use the lock to choose which one writes checkpoints there. flock
+alone is not enough, because some mounts of NFS and Lustre do not show locks to other machines. So
+the lock is a series of numbered files, `.weightmesh-NAME-1`, `-2` and so on. The holder is the
+process that created the file with the highest number, and exclusive creation lets only one succeed.
 
 The holder keeps its file locked with flock, and also rewrites it every second as a heartbeat. Where
 flock works, it shows at once that the holder has died. Elsewhere the missing heartbeat does.
@@ -41,9 +41,9 @@ class FolderLock:
 
     Its states are:
 
-    free       `_file` is None.
-    held       Its file has the highest number. A thread calls `on_beat` every second.
-    preempted  Another holder has removed its file. `_file` stays open until `take` or `release`.
+    - Free: `_file` is None.
+    - Held: its file has the highest number. A thread calls `on_beat` every second.
+    - Preempted: another holder has removed its file. `_file` stays open until `take` or `release`.
     """
 
     def __init__(self, folder: Path, name: str, on_beat: Callable[[], object] = list) -> None:
@@ -54,7 +54,8 @@ class FolderLock:
         self._released = threading.Event()
         self._heartbeat: threading.Thread | None = None
         self._seen = b""  # the last content of another holder's file
-        self._read_at = self._beat_at = -math.inf  # when that was last read, and last changed
+        self._read_at = -math.inf  # when that file was last read
+        self._beat_at = -math.inf  # the earliest time at which its last change may have happened
 
     def take(self, preempts: int = 0) -> bool:
         """Takes the lock, or returns False if a live process holds it.
@@ -62,11 +63,12 @@ class FolderLock:
         If the holder's file has the number `preempts`, the lock is taken from it by force.
         """
         self._folder.mkdir(parents=True, exist_ok=True)
-        is_new = False
+        is_new = False  # our file, if we have one, was created in this call
         while True:
             numbers = self._numbers()
             newest = max(numbers, default=0)
-            # A holder that has just released looks dead, and another one may have come since.
+            # A holder that has just released looks dead, and another one may have come since, with
+            # a lower number. So a new file counts only if no older one is locked.
             older = map(self._path, numbers - {newest, preempts})
             if self._is_own(newest) and not (is_new and any(map(is_locked, older))):
                 for number in numbers - {newest}:
@@ -87,13 +89,18 @@ class FolderLock:
         """Holds the lock for the block. After `wait_seconds_max` it is taken by force."""
         end = time.monotonic() + wait_seconds_max
         try:
-            while not self.take(max(self._numbers(), default=0) if time.monotonic() > end else 0):
+            while True:
+                is_overdue = time.monotonic() > end
+                preempts = max(self._numbers(), default=0) if is_overdue else 0
+                if self.take(preempts):
+                    break
                 time.sleep(_POLL_SECONDS)
             yield
         finally:
             self.release()
 
     def release(self) -> None:
+        """Stops the heartbeat, and removes our file. It does nothing if the lock is free."""
         if self._file is not None:
             self._released.set()
             if self._heartbeat is not None and self._heartbeat.is_alive():
@@ -113,11 +120,13 @@ class FolderLock:
         return self._folder / f"{self._prefix}{number}"
 
     def _numbers(self) -> set[int]:
+        """The numbers of this lock's files in the folder."""
         paths = self._folder.glob(f"{glob.escape(self._prefix)}*")
         ends = (path.name[len(self._prefix) :] for path in paths)
         return {int(end) for end in ends if end.isdecimal()}
 
     def _is_own(self, number: int) -> bool:
+        """Whether the file with this number is the very one that we have open."""
         try:
             file = self._file
             return file is not None and os.path.samestat(os.fstat(file), self._path(number).stat())
@@ -125,6 +134,7 @@ class FolderLock:
             return False
 
     def _hold(self, number: int) -> None:
+        """Creates the file, and starts its heartbeat. Raises FileExistsError if another has it."""
         file = os.open(self._path(number), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
         self._file, self.number, self._released = file, number, threading.Event()
         _held.add(self)
@@ -149,8 +159,11 @@ class FolderLock:
         while True:
             text = path.read_bytes()  # first, because a holder locks before it writes
             is_held = is_locked(path)
-            if is_held or (is_held is False and text.startswith(lock_domain(self._folder))):
-                return is_held
+            if is_held:
+                return True
+            # If we would see the holder's flock, then its absence proves that the holder is dead.
+            if is_held is False and text.startswith(lock_domain(self._folder)):
+                return False
             if text != self._seen:
                 self._seen, self._beat_at = text, self._read_at
             now = self._read_at = time.monotonic()
@@ -170,7 +183,7 @@ def lock(file: int) -> bool:
 
 
 def is_locked(path: Path) -> bool | None:
-    """None if that cannot be known, as on a file system without locks."""
+    """Whether some process has the file locked. None if that cannot be known, as without locks."""
     try:
         with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -193,8 +206,10 @@ def read_json(path: Path) -> Any:
 
 
 def lock_domain(folder: Path) -> bytes:
-    """Equal for processes that surely see each other's locks in `folder`. Two mounts of FUSE on one
-    machine do not, and have different devices."""
+    """A name that is equal for processes that surely see each other's locks in `folder`.
+
+    It includes the device, because two mounts of FUSE on one machine do not share their locks.
+    """
     return b"%d@%s" % (folder.stat().st_dev, machine())
 
 
@@ -220,7 +235,7 @@ def _release_all() -> None:
 
 
 def _forget_all() -> None:
-    """A worker of a data loader would otherwise keep the lock of a trainer that has died."""
+    """Runs in a forked child. A data loader's worker must not keep a dead parent's lock."""
     for each in list(_held):
         each.forget()
 

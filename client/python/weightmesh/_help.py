@@ -1,6 +1,9 @@
 """The reference of Mesh's arguments and attributes, which is appended to its docstring.
 
-An installed wheel has no manual, so `help(weightmesh.Mesh)` must be complete.
+An installed wheel has no manual, so `help(weightmesh.Mesh)` must be complete. A Mesh makes a model
+one *replica*, or copy, in a training *run* on several machines. The replicas sync in *rounds*, in
+which each averages its weights with those of a few peers (*gossip*). A *consensus* is an exact
+average of all. A *job* is the whole training, across restarts.
 """
 
 ARGUMENTS_AND_ATTRIBUTES = """

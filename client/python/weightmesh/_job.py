@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 from typing import NamedTuple
 
-# The launcher sets these variables for its trainers.
+# `weightmesh run` sets these variables for the scripts that it starts.
 START_OVER_VARIABLE = "WEIGHTMESH_START_OVER"  # the name, on the first machine
 # A digest of that name, on all machines. A framework needs it early, because it loads its
 # checkpoint before the replica joins the run.
@@ -34,4 +34,4 @@ class Job(NamedTuple):
 def number_of(name: str) -> int:
     """A 64-bit hash of `name`, which is 0 only for the empty name."""
     digest = hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest()
-    return int(digest[:16], 16) | 1 if name else 0
+    return (int(digest[:16], 16) | 1) if name else 0

@@ -1,8 +1,14 @@
-"""Implements the iterators Mesh.until and Mesh.epochs.
+"""Implements the iterators Mesh.until and Mesh.epochs, with which a script writes its loop.
 
-They yield the run's step count, which only Mesh.step advances. A *stop* is the step at which one
-loop ends, and `total` is the length of the whole run. The loops tell the checkpoint logic and the
-per-epoch schedulers where the script is, and they warn about a loop that never calls Mesh.step.
+    for step in mesh.until(1000):
+        ...
+        mesh.step()
+
+Unlike range(), they yield the step count of the whole training *run*. Only Mesh.step advances it,
+and it jumps when this machine resumes, joins late, or skips steps to keep up. A *stop* is the step
+at which one loop ends, and `total` is the length of the whole run. The loops tell the checkpoint
+logic and the per-epoch schedulers where the script is, and they warn about a loop that never calls
+Mesh.step.
 """
 
 from __future__ import annotations
@@ -35,7 +41,7 @@ class _StepWatch:
     """Detects a loop that never calls Mesh.step.
 
     With gradient accumulation a step takes several iterations, but the weights do not change in
-    them.
+    them. So it counts the iterations that do change a sample of the weights.
     """
 
     def __init__(self) -> None:
@@ -44,23 +50,21 @@ class _StepWatch:
         self._sample: list[Any] | None = None
 
     def has_warned(self, mesh: Mesh) -> bool:
-        """Call it after each iteration without a step.
-
-        Returns whether it has logged the warning.
-        """
+        """Call it after each iteration without a step. Returns whether it has logged a warning."""
         self._iterations += 1
         if monotonic() >= self._began_at + _IDLE_SECONDS_MAX:
-            before, self._sample = self._sample, mesh._weights.sample(is_after_call=False)
-            self._training_iterations += before is not None and not are_equal(before, self._sample)
-        if (
-            self._iterations < _IDLE_ITERATIONS_MAX
-            and self._training_iterations < _TRAINING_ITERATIONS_MIN
-        ):
+            before = self._sample
+            self._sample = mesh._weights.sample(is_after_call=False)
+            if before is not None and not are_equal(before, self._sample):
+                self._training_iterations += 1
+        is_training = self._training_iterations >= _TRAINING_ITERATIONS_MIN
+        if self._iterations < _IDLE_ITERATIONS_MAX and not is_training:
             return False
         _log.warning(
             "the loop has repeated step %d for %d iterations, and nothing is synced, because only "
             "mesh.step() advances it. Call that after optimizer.step()",
-            *(mesh.steps, self._iterations),
+            mesh.steps,
+            self._iterations,
         )
         return True
 
@@ -82,25 +86,31 @@ class Loops:
     def note_step(self, step: int) -> None:
         """Mesh.step is called at `step`."""
         self._awaits_first_step = False
-        if self.reached is not None and self.stop is None:
+        if self.reached is not None and self.stop is None:  # the script trains on outside a loop
             self._schedules.forget_load()
         self._schedules.note_step(step)
         self.reached = None
         self._is_overrun = self.stop is not None and step >= self.stop
 
     def until(self, mesh: Mesh, stop: int, total: int | None) -> Iterator[int]:
+        """Mesh.until. During the loop, a signal's checkpoint waits for the end of a step."""
         with self._checkpointer.busy():
             last_stop = self.reached.step if self.reached is not None else 0
             iterations = yield from self._iterations(mesh, last_stop, stop, total, is_epoch=False)
+            # The run was past the stop already, or has jumped over it.
             if not iterations or (stop < mesh.steps and not self._is_overrun):
                 self._schedules.note_past_stop(is_present_step=stop == mesh.steps)
             if total is None or stop >= total:
                 self._checkpointer.after_end()
 
     def epochs(self, mesh: Mesh, count: int, steps: int) -> Iterator[tuple[int, Iterator[int]]]:
+        """Mesh.epochs. It leaves out the epochs that the run has finished, even after a jump."""
         epoch, total = -1, count * steps
         with self._checkpointer.busy():
-            while (epoch := max(epoch + 1, mesh.steps // steps)) < count:
+            while True:
+                epoch = max(epoch + 1, mesh.steps // steps)
+                if epoch >= count:
+                    break
                 self._schedules.begin_epoch(epoch)
                 iterations = self._iterations(
                     mesh, epoch * steps, (epoch + 1) * steps, total, is_epoch=True
@@ -122,7 +132,8 @@ class Loops:
             self._schedules.begin_loop(mesh.steps, last_stop)
         try:
             while mesh.steps < stop:
-                self.stop, iterations = stop, iterations + 1
+                self.stop = stop
+                iterations += 1
                 self._checkpointer.before_iteration()
                 yield mesh.steps
                 if self._awaits_first_step and watch.has_warned(mesh):
@@ -137,6 +148,6 @@ class Loops:
         self.reached = stop
         if total is not None and stop.step < total:
             self._checkpointer.at_stop(is_epoch)
-        elif stop.iterations or stop.step == mesh.steps:
+        elif stop.iterations or stop.step == mesh.steps:  # not an empty loop that the run is past
             self._schedules.undo_repeats()
             self._checkpointer.at_end(total is not None)

@@ -1,9 +1,10 @@
-"""Warns when replicas train with different learning rates at the same step.
+"""Warns when the copies of a model, the *replicas*, train with different learning rates.
 
-That happens when a slow replica skips steps and its scheduler does not. No extra message is sent to
-detect it. Each replica writes its rate into two *marks*, which are numbers that travel with the
-weights, and of which every replica keeps the maximum. One mark yields the highest rate in the run.
-The other holds the complement, and so yields the lowest.
+That happens when a slow replica skips steps to keep up, and its scheduler does not. No extra
+message is sent to detect it. Each replica writes its rate into two *marks*, which are numbers that
+travel with the weights in each sync, and of which every replica keeps the maximum. One mark yields
+the highest rate in the run. The other holds the complement, and so yields the lowest. A Course, the
+replica's schedule of syncs, holds the marks.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ class LearningRateMonitor:
     """The rate check of one Mesh. It warns at most once."""
 
     def __init__(self) -> None:
-        self._checked_step = -1
-        self._mismatches = 0
+        self._checked_step = -1  # the step of the last marks that were compared
+        self._mismatches = 0  # in a row
         self._first_rate = 0.0
-        self._has_changed = False
+        self._has_changed = False  # this replica's rate is not constant
         self._advice = ""  # a notice that is held back until the rate changes
 
     def show_notice(self, text: str, rate: float, has_scheduler: bool) -> None:
@@ -44,7 +45,8 @@ class LearningRateMonitor:
         A slow replica skips steps, which harms only a schedule that counts steps by itself. So that
         notice is no warning while the rate is constant, or if a scheduler in `state` skips along.
         """
-        if text.startswith(_SLOWNESS) and (has_scheduler or (rate and not self._has_changed)):
+        is_constant = rate and not self._has_changed
+        if text.startswith(_SLOWNESS) and (has_scheduler or is_constant):
             _log.info("%s", text, extra=ABOUT_MESH_CALLS)
             self._advice = "" if has_scheduler else text
         else:
@@ -59,15 +61,17 @@ class LearningRateMonitor:
         if not 0 < rate < math.inf:
             return
         self._first_rate = self._first_rate or rate
-        self._has_changed |= rate != self._first_rate
+        if rate != self._first_rate:
+            self._has_changed = True
         if self._advice and self._has_changed:
             _log.warning("%s", self._advice, extra=ABOUT_MESH_CALLS)
             self._advice = ""
         level = round(_LEVELS // 2 + _LEVELS_A_DOUBLING * math.log2(rate))
         level = min(max(level, 0), _LEVELS - 1)
         flag = course.marks[Mark.RATE_HIGH] & HAS_SHADOWS  # an unrelated bit of the same mark
-        course.raise_mark(Mark.RATE_HIGH, flag | course.step * _LEVELS + level)
-        course.raise_mark(Mark.RATE_LOW, course.step * _LEVELS + _LEVELS - 1 - level)
+        base = course.step * _LEVELS
+        course.raise_mark(Mark.RATE_HIGH, flag | (base + level))
+        course.raise_mark(Mark.RATE_LOW, base + _LEVELS - 1 - level)
 
     def check_spread(self, course: Course) -> None:
         """Compares the highest and the lowest rate. Call it after each sync."""
@@ -76,9 +80,10 @@ class LearningRateMonitor:
             return
         self._checked_step = step
         low = _LEVELS - 1 - course.marks[Mark.RATE_LOW] % _LEVELS
-        self._mismatches = (
-            self._mismatches + 1 if _rate(high) >= _MISMATCH_RATIO_MIN * _rate(low) else 0
-        )
+        if _rate(high) >= _MISMATCH_RATIO_MIN * _rate(low):
+            self._mismatches += 1
+        else:
+            self._mismatches = 0
         if self._mismatches == _MISMATCHES_TO_WARN:
             _log.warning(
                 "in step %d the learning rates of the replicas range from %.2g to %.2g. Give Mesh "
@@ -90,4 +95,5 @@ class LearningRateMonitor:
 
 
 def _rate(level: int) -> float:
+    """The learning rate for a level. The middle level stands for a rate of 1."""
     return math.pow(2, (level - _LEVELS // 2) / _LEVELS_A_DOUBLING)

@@ -1,8 +1,11 @@
 """Ranks models by how much of a run's training they contain.
 
-That decides whether one checkpoint may overwrite another. The step count alone is not enough: a
-replica that was cut off from its run keeps training and counting, but its model lacks what the
-others have learned since.
+In a *run*, several *replicas* (copies of the model) train together, and may save to the same file.
+The rank decides whether one's checkpoint may overwrite another's. The step count alone is not
+enough: a replica that was cut off from its run keeps training and counting, but its model lacks
+what the others have learned since.
+
+A *job* is the whole training, across restarts, each of which may be a new run.
 """
 
 from __future__ import annotations
@@ -26,9 +29,12 @@ class ModelVersion(NamedTuple):
     is_quantized: bool = False  # it descends from an 8-bit copy, so any exact version beats it
 
     def is_ahead_of(self, other: ModelVersion) -> bool:
-        """False for versions of different runs, which cannot be compared."""
-        is_better = (other.is_quantized, self) > (self.is_quantized, other)
-        return self.run_id == other.run_id and is_better
+        """Whether this is the better model. Versions of different runs cannot be compared."""
+        if self.run_id != other.run_id:
+            return False
+        if self.is_quantized != other.is_quantized:
+            return bool(other.is_quantized)
+        return self > other
 
     def steps_outside(self, run_id: str) -> int:
         """How many steps were not taken with that run."""
@@ -43,12 +49,13 @@ class VersionTracker:
         self.is_apart = False  # cut off from the run, as the library reports
         self.has_left = False  # the Mesh has left its run
         self.run_id = run_id
-        self.job, self.job_at = Job(0), began_at  # and since when the model belongs to it
+        self.job = Job(0)  # not known yet
+        self.job_at = began_at  # since when the model belongs to that job
         self.is_resumed = False  # the run began from a checkpoint of its job
-        self.request = ""  # the start-over name that this replica was given
+        self.request = ""  # the name of the user's request to begin a new job, if any
         self.step = self._shared_step = shared_step
         self._agreed_step: int | None = None  # the step of the last successful global average
-        self._agreed_at = began_at
+        self._agreed_at = began_at  # when the last average of more than half of the run began
 
     def take_job(self, job: Job, is_resumed: bool) -> None:
         """Sets the job. Our start-over request now counts as done, even if the job is older."""

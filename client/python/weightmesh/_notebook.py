@@ -1,8 +1,10 @@
 """weightmesh.launch(): `weightmesh run` for a process that already runs, such as a notebook.
 
-It starts launcher/for_kernel.py as a child, which runs the daemon and joins the job. The child then
-prints the environment variables that a trainer would get, and this process sets them, so that its
-next Mesh connects to that daemon. Requests to the child are single bytes on its standard input.
+`weightmesh run` starts a daemon, joins the training *job* on the other machines, and then starts
+the script. A notebook's kernel is already running, so this module starts launcher/for_kernel.py as
+a child, which does the first two. The child then prints the environment variables that a script
+would get, and this process sets them, so that its next Mesh connects to that daemon. Requests to
+the child are single bytes on its standard input.
 """
 
 from __future__ import annotations
@@ -19,8 +21,10 @@ import threading
 from ._mesh import _meshes
 
 # The protocol between this process and launcher/for_kernel.py.
-LINE_VARIABLE = "WEIGHTMESH_LINE"  # all users could read a token on the command line
-# The requests: leave the job, finish it, and print the variables again.
+# Carries the argument of launch(). It may have the job's secret, and command lines are public.
+LINE_VARIABLE = "WEIGHTMESH_LINE"
+# The requests: leave the job, finish it, and print the variables again. They are the numbers of
+# signals, because the child reads them with the launcher's code for forwarded signals.
 STOP, FINISH, AGAIN = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 READY = "weightmesh-ready"  # begins the line with the variables, as JSON
 _WRONG_USAGE = 2  # the launcher's exit code for bad options
@@ -29,20 +33,20 @@ _current: Job | None = None  # the result of the last `launch`
 
 
 class Job:
-    """This process's part in a job, as `launch` returns it.
+    """This process's part in a job, as `launch` returns it. Its states are:
 
-    waiting  A cell waits for READY, and prints the launcher's output from `_answers`.
-    entered  The job's variables are set. A second `launch` goes through waiting again.
-    left     `_pipe` is closed, and the variables are as before. This state is final.
+    - Waiting: a cell waits for READY, and prints the launcher's output from `_answers`.
+    - Entered: the job's variables are set. A second `launch` goes through waiting again.
+    - Left: `_pipe` is closed, and the variables are as before. This state is final.
     """
 
     def __init__(self, line: str) -> None:
         self._line = line
         self._replaced: dict[str, str | None] = {}  # the variables before the launch
-        self._socket = b""
-        self._answers: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._socket = b""  # the path of the daemon's socket, which identifies this job's meshes
+        self._answers: queue.SimpleQueue[str] = queue.SimpleQueue()  # lines; "" ends them
         self._is_waiting = True
-        self._last_line = ""
+        self._last_line = ""  # if the child fails, this is its error
         path = os.pathsep.join(map(str, sys.path))
         reader, writer = os.pipe()
         self._pipe = os.fdopen(writer, "wb", buffering=0)
@@ -84,7 +88,7 @@ class Job:
             self._pipe.write(bytes([request]))
 
     def _await_entry(self) -> bool:
-        """Sets the variables that Mesh reads. False: the launcher has ended."""
+        """Waits for READY, and sets the variables that Mesh reads. False: the child has ended."""
         while text := self._answers.get():
             if text.startswith(READY):
                 for name, value in json.loads(text.partition(":")[2]).items():
@@ -109,7 +113,8 @@ class Job:
         while self._replaced:
             name, value = self._replaced.popitem()
             os.environ.pop(name, None)
-            os.environ.update({} if value is None else {name: value})
+            if value is not None:
+                os.environ[name] = value
         with contextlib.closing(self._pipe):  # last, because it cuts the daemon's drain short
             for key, mesh in list(_meshes.items()):
                 if self._socket and self._socket in key:

@@ -1,7 +1,9 @@
-"""Prints a message once, when all trainers of `weightmesh run --local N` would print it.
+"""Prints a message only once, when all copies of a script on one machine would print it.
 
-The launcher gives its trainers a shared folder. A file in it for each kind of message records which
-trainer has printed that kind last, and when. Without the folder every message is printed.
+`weightmesh run --local N` starts N copies, the *trainers*, on one terminal, and most warnings
+concern all of them. So the launcher gives its trainers a shared folder. A file in it for each
+*kind* of message records which trainer has printed that kind last, and when. Without the folder
+every message is printed.
 """
 
 from __future__ import annotations
@@ -15,14 +17,14 @@ import time
 
 from .launcher import messages
 
-VARIABLE = "WEIGHTMESH_SAID_FOLDER"
+VARIABLE = "WEIGHTMESH_SAID_FOLDER"  # names that folder
 # Equal messages of different trainers within this time count as duplicates. It covers trainers that
 # start at different speeds; a much longer time would hide a new occurrence.
 SECONDS = 30.0
 
 
 def kind_of(text: str) -> str:
-    """A hash that ignores numbers, such as those in the names of replicas."""
+    """A message's kind: a hash that ignores numbers, such as those in the trainers' names."""
     return hashlib.sha256(re.sub(r"\d[\d.e+-]*", "0", text).encode(errors="replace")).hexdigest()
 
 

@@ -1,7 +1,9 @@
-"""The *regime* of the outer optimizer under "auto": pretraining, fine-tuning or adaptive.
+"""The *regime* of the outer optimizer: pretraining, fine-tuning or adaptive.
 
-It decides which outer updates are orthogonalized, as in Muon. The C library chooses it from the
-initial weights unless the user does: see weightmesh_regime. This module has its names and messages.
+With local_steps="auto", machines train on their own for a while, and an *outer optimizer* then
+applies their combined update to the global model. The regime decides which of those updates are
+orthogonalized, as in Muon. The C library chooses it from the initial weights unless the user does:
+see weightmesh_regime. This module has its names and messages.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ _EFFECTS = {
 
 
 def describe(number: int) -> str:
+    """The line for the user about the regime with this number."""
     name = next(name for name, each in NUMBERS.items() if each == number)
     return f"the outer optimizer's regime is {name}: {_EFFECTS[name]}"
 
@@ -27,5 +30,7 @@ def has_frozen_base(model: object) -> bool:
     new model. A frozen copy of the same size as the trained weights, such as a target network, does
     not count.
     """
-    parameters = model.parameters() if hasattr(model, "parameters") else ()
-    return sum(-each.numel() if each.requires_grad else each.numel() for each in parameters) > 0
+    parameters = list(model.parameters()) if hasattr(model, "parameters") else []
+    trained: int = sum(each.numel() for each in parameters if each.requires_grad)
+    frozen: int = sum(each.numel() for each in parameters if not each.requires_grad)
+    return frozen > trained

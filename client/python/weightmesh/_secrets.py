@@ -1,11 +1,17 @@
-"""Keeps the secrets of URLs out of messages."""
+"""Keeps the secrets of URLs out of messages.
+
+A checkpoint's URL may have a password, or a signature in its query. Errors and logs quote such
+URLs, and end up in bug reports. So they pass their text through this function first.
+"""
 
 from __future__ import annotations
 
 import re
 
-# A password may contain any character. An object's name may contain an @, too.
+# "USER:PASSWORD@" or "USER@" after "://". A password may contain "/" and "@". Without one, the
+# match ends before the first "/", because an object's name may contain an "@", too.
 _USER = re.compile(r"(?<=://)(?:[^/\s]*:[^?\s]*|[^/\s]*)@")
+# A URL up to its "?", as group 1, and then its query.
 _QUERY = re.compile(r"(://[^?\s]*\?)[^\s'\"]+")
 
 

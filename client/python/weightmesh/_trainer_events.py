@@ -1,4 +1,7 @@
-"""Passes events from the trainers to their launcher, which prints them for the user.
+"""Passes events from training scripts to their launcher, which prints them for the user.
+
+`weightmesh run`, the launcher, starts the scripts as *trainers*. It shows when training begins, its
+progress and its checkpoints, but only the Mesh inside a trainer knows those.
 
 Each kind of event is one small JSON file in the launcher's private folder, and the last writer
 wins. So a trainer never waits for the launcher. launcher/reporter.py polls the files. Without a
@@ -39,6 +42,7 @@ _PROGRESS_SECONDS = 0.25  # the launcher redraws its progress line no more often
 
 
 def _path(name: str) -> Path | None:
+    """The file of this event, or None without a launcher."""
     folder = os.environ.get(FOLDER_VARIABLE)
     return Path(folder, name) if folder else None
 
@@ -46,6 +50,7 @@ def _path(name: str) -> Path | None:
 def _publish(name: str, value: object) -> None:
     if (path := _path(name)) is not None:
         with contextlib.suppress(OSError):  # the folder may be hidden from a container
+            # The thread's id keeps the temporary files of concurrent writers apart.
             write_json(path, value, threading.get_native_id())
 
 
@@ -55,6 +60,7 @@ def publish_save(path: str, step: int) -> None:
 
 
 def publish_preemption() -> None:
+    """Reports that a signal to one machine has ended a --ddp script on all."""
     _publish(PREEMPTED, True)
 
 
@@ -77,7 +83,7 @@ class EventPublisher:
         self._pending_start: int | None = None  # held back until it is clear that training follows
         progress = _path(PROGRESS)
         is_wanted = self._is_first and progress is not None and os.path.exists(progress)
-        self._due_at = 0.0 if is_wanted else math.inf
+        self._due_at = 0.0 if is_wanted else math.inf  # when to publish the progress next
 
     def publish_start(self, step: int, replicas: Callable[[], int], may_be_finished: bool) -> None:
         """The Mesh is ready. replicas() is the size of its run, or 0 if it is disconnected.
@@ -100,6 +106,7 @@ class EventPublisher:
             _publish(FINISHED, step)
 
     def _flush_start(self) -> None:
+        """Publishes the start if it was held back."""
         if self._pending_start is not None:
             _publish(START, self._pending_start)
             self._pending_start = None

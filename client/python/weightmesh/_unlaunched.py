@@ -1,7 +1,8 @@
-"""Prints one line of advice instead of a traceback if a script runs without the launcher.
+"""Prints one line of advice instead of a traceback if a script runs without `weightmesh run`.
 
-Mesh then has no run name and raises ValueError. That is a common first mistake, and a traceback
-would hide the fix, which is to use `weightmesh run`.
+That command gives the script the name of its training run. Without a name, weightmesh.Mesh raises
+ValueError. That is a common first mistake, and a traceback would hide the fix. So Mesh passes the
+error to `shorten` before it raises it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import sys
 from types import TracebackType
 
 _LINE = "_weightmesh_line"  # the attribute of an exception that holds its advice
-_has_hook = False
+_has_hook = False  # the hook is installed only once
 
 
 def shorten(error: ValueError) -> None:
@@ -24,7 +25,8 @@ def shorten(error: ValueError) -> None:
     setattr(error, _LINE, _advice(words) or str(error))
     if _has_hook:
         return
-    _has_hook, usual = True, sys.excepthook
+    _has_hook = True
+    usual = sys.excepthook
 
     def hook(kind: type[BaseException], value: BaseException, frames: TracebackType | None) -> None:
         if hasattr(value, _LINE):
@@ -36,11 +38,16 @@ def shorten(error: ValueError) -> None:
 
 
 def _advice(words: list[str]) -> str:
-    """Empty in a Slurm array and under torchrun, where the error has its own advice."""
+    """The advice, with the script's own command line, which is in `words`.
+
+    It is empty in a Slurm array and under torchrun, where the error has its own advice.
+    """
     if os.environ.get("SLURM_ARRAY_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID"):
         return ""
     module = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "")
-    command = ["-m", module.rpartition(".__main__")[0] or module, *words[1:]] if module else words
+    command = words
+    if module:  # the script was started with `python -m`
+        command = ["-m", module.rpartition(".__main__")[0] or module, *words[1:]]
     return (
         f"start this script with `weightmesh run --local 2 {shlex.join(command)}`, or give Mesh a "
         "run_id if you run the daemon yourself"

@@ -1,4 +1,8 @@
-"""The release of this package, which the top CMakeLists.txt names."""
+"""The version number of this package.
+
+Its only source is the repository's top CMakeLists.txt, so that the package and the C library cannot
+disagree. An installation has a copy of the number in version.txt.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import re
 
 
 def _read() -> str:
-    """An installation has version.txt, and a checkout CMakeLists.txt. A bare copy has neither."""
+    """Reads the version from either file. A bare copy of the package has neither, and is 0.0.0."""
     package = pathlib.Path(__file__).resolve().parent
     checkout = package.parent.parent.parent
     for path, pattern in (

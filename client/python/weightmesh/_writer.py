@@ -1,7 +1,9 @@
 """weightmesh.is_writer(): picks the one process that writes a script's files to a shared folder.
 
-It replaces `if rank == 0`, because replicas come and go. The writer holds a FolderLock. If it has a
-Mesh, it also keeps a status file with the version of its model, which serves two purposes:
+In a training *run*, several *replicas* of a model each run the same script. is_writer() replaces
+`if rank == 0`, because replicas come and go. The writer holds a FolderLock. If it has a Mesh, it
+also keeps a status file with the *version* of its model, which says how many of the run's steps
+that model contains. The file serves two purposes:
 
 - The other replicas see when the writer hangs or is cut off from the run, and take over.
 - A replica that has trained alone sees that the folder has a better model, and does not write.
@@ -58,7 +60,8 @@ def is_writer(folder: str | os.PathLike[str] = ".") -> bool:
     replicas. After the death of a writer on another machine, the call may take 20 s.
     """
     path = Path(os.path.realpath(folder))
-    return (_folders.get(path) or _folders.setdefault(path, _Folder(path))).try_acquire(_tracker)
+    view = _folders.get(path) or _folders.setdefault(path, _Folder(path))
+    return view.try_acquire(_tracker)
 
 
 def announce(tracker: VersionTracker) -> None:
@@ -110,12 +113,18 @@ class _Folder:
         return False
 
     def write_status(self) -> None:
+        """Publishes our model's version, if we are the writer and have a Mesh."""
         if _tracker is None or not self._lock.is_held():
             return
         # A full disk is ignored here. The script notices it when it writes.
         with self._status_lock, contextlib.suppress(OSError):
-            state = _tracker.version(), _tracker.is_apart, self._stands_still
-            status = _WriterStatus(*state, time.time(), self._lock.number)
+            status = _WriterStatus(
+                version=_tracker.version(),
+                is_apart=_tracker.is_apart,
+                stands_still=self._stands_still,
+                written_at=time.time(),
+                holder=self._lock.number,
+            )
             write_json(self._path / _STATUS_FILE, status, status.holder)
 
     def _read_status(self, own: ModelVersion) -> _WriterStatus | None:
@@ -139,7 +148,9 @@ class _Folder:
     def _watch_steps(self) -> None:
         """Called at each heartbeat of the lock. Publishes whether our training has stalled."""
         if _tracker is not None:
-            before, self._watched_step = self._watched_step, _tracker.step
+            before = self._watched_step
+            self._watched_step = _tracker.step
+            # No step is expected while the script may still be writing its files.
             may_write = before == self._granted_step and not self._stands_still
             stands_still = before == self._watched_step and not may_write
             if stands_still != self._stands_still:
@@ -150,8 +161,9 @@ class _Folder:
         """Whether the folder has a better model than ours, which we must not overwrite."""
         version = own.version()
         status = self._read_status(version)
-        if status is None or status.written_at <= own.replaces_until():
+        if status is None or status.written_at <= own.replaces_until():  # none, or an outdated one
             return False
+        # If we are out of the run, or lack a global average that it has, any better version counts.
         if own.is_apart or own.has_left or (status.version.is_agreed and not version.is_agreed):
             return status.version > version
         return status.version.shared_step >= version.shared_step + _STEPS_BEHIND
