@@ -124,6 +124,7 @@ def has_own_loader(module: torch.nn.Module, name: str | None) -> bool:
         overrides = type(part)._load_from_state_dict is not default._load_from_state_dict
         # In the search for any entry, PyTorch's own layers do not count.
         is_exempt = name is None and type(part).__module__.startswith("torch.nn.")
-        if may_hold_entry and (part._load_state_dict_pre_hooks or (overrides and not is_exempt)):
+        has_own_loading = part._load_state_dict_pre_hooks or (overrides and not is_exempt)
+        if may_hold_entry and has_own_loading:
             return True
     return False

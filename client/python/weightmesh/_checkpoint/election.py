@@ -4,6 +4,8 @@ All replicas of a run train nearly the same model, so one write is enough. The w
 that gets the path's Lease, a small lock file with a heartbeat. The election runs on a background
 thread, so a slow store does not stall the training. It precedes the snapshot of the model, so only
 the winner pays for that copy. The other replicas watch the file, and take over if the winner fails.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

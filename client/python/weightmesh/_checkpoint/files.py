@@ -205,6 +205,7 @@ class ArrayFile(ZipCheckpoint):
             self._weights[name][...] = value
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
+        """Writes the entries as an .npz archive, with one member for each array."""
         import numpy
 
         members = {name: entries[name] for name in HEADER if name in entries}

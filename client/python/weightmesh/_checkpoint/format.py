@@ -1,5 +1,9 @@
 """The checkpoint format, and the functions that write and read it for any kind of model.
 
+A checkpoint is written by one *replica*, a copy of the model in a training *run* on several
+machines. A *job* is the whole training, across restarts. `state` is the argument of
+weightmesh.Mesh, whose *parts* are objects such as the optimizer.
+
 Format 1. Every later release must read it; tests/python/checkpoints holds samples. A checkpoint has
 these entries:
 
@@ -67,8 +71,9 @@ _DISK_ADVICE = "Its folder must be writable, and have room for two checkpoints"
 def write_checkpoint(path: LocationLike, model: Any, rest: Checkpoint, since: float) -> bool:
     """Replaces the checkpoint at `path`. Several processes may do so at once.
 
-    `model` is an unwrapped torch.nn.Module, or a mapping from names to NumPy arrays. Under FSDP2
-    all ranks call this, and get the same result. They must all see the folder.
+    `model` is an unwrapped torch.nn.Module, or a mapping from names to NumPy arrays, and `rest` has
+    the other entries. Under FSDP2 all ranks call this, and get the same result. They must all see
+    the folder.
 
     Returns False and keeps the checkpoint if another replica is ahead: the checkpoint has a later
     version of the same run, and was written after `since`, a value of time.time().
@@ -155,6 +160,7 @@ def read_checkpoint(path: LocationLike, model: Any) -> Checkpoint | None:
 
 
 def refuse_shards_at_url(path: Location) -> None:
+    """Raises ValueError if `path`, the checkpoint of a sharded model, is a URL."""
     if isinstance(path, Url):
         raise ValueError(
             f"under FSDP2 a checkpoint is a folder, so it cannot be at {path}. Name a folder that "
@@ -171,7 +177,7 @@ def _storage(model: Any, path: Location) -> Any:
 
 
 def _kind(model: object) -> Any:
-    """A subclass of ZipCheckpoint, or ShardFolder."""
+    """The class that stores this model in one of the three ways above."""
     if isinstance(model, Mapping):
         return ArrayFile
     from .._model.sharded_module import is_sharded  # these need PyTorch

@@ -7,6 +7,8 @@ and `choose` lets the C library pick the one to resume from. If the choice is am
 
 A founder whose weights are dropped *yields*. A user who wants a new job instead of a resume *starts
 over*, and gives that request a name, so that it takes effect only once.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

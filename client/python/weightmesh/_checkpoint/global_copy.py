@@ -4,6 +4,8 @@ With Mesh(local_steps="auto") the C library keeps one *global model* that all re
 flat array of float32. Each replica's weights are that model plus a few local steps. A periodic
 checkpoint should hold the global model. So while the checkpoint's snapshot is taken, GlobalCopy
 replaces each synced tensor by a host copy of its *stretch*, the matching range of that array.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ died or has stopped its heartbeat.
 
 The lease is an optimization, not a guarantee. Two holders only waste one write, while no holder
 would lose a model. So whenever the state is unclear, the lease is granted.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

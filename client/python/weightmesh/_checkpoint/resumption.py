@@ -183,6 +183,7 @@ class Resumption:
         return Start(_START_OVER_STEP) if starts_over else start
 
     def _read_checkpoint(self) -> Start | None:
+        """Loads the file of Mesh(checkpoint=). An unusable one is only noted in our report."""
         path = self._options.checkpoint
         try:
             return None if path is None else self._read_file(path, Holding.CHECKPOINT)
@@ -368,7 +369,8 @@ class Resumption:
         report, path = self._report, self._options.checkpoint
         # Our own job's quantized file has merely lost against exact weights, so it is not kept.
         is_outranked = report.is_quantized and report.job == tracker.job.number
-        if ((self._has_yielded or has_dropped) and not is_outranked) or report.problem:
+        has_lost = (self._has_yielded or has_dropped) and not is_outranked
+        if has_lost or report.problem:
             overwrite_guard.rejected = self._header
         overwrite_guard.loaded, self._local = self._header, None
         if self._weights.ranks.rank > 0:

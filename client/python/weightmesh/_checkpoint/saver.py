@@ -8,6 +8,8 @@ better checkpoint (WritePolicy), and it retries failures.
 The replicas of a run have different weights between syncs. A checkpoint holds one of three models:
 the result of a blocking *global average*, the *global model* that local_steps="auto" keeps in the
 background, or the replica's *own* weights.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations
@@ -229,6 +231,7 @@ class Saver:
             return write_to(location, ReplacePolicy(since, make_room, cancellation))
 
         def write(cancellation: Cancellation) -> Saved:
+            """The second phase: writes the snapshot under the lease, with retries."""
             model = PreparedModel(
                 version, lambda location: write_at(location, cancellation), is_explicit
             )

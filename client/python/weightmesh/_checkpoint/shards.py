@@ -269,6 +269,7 @@ def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
 
 
 def _read_manifest(path: Path, folder: Path) -> dict[str, Any]:
+    """Reads and verifies our own file in `folder`, to which the checkpoint `path` links."""
     if not folder.exists():
         raise damaged(path, f"it is a link to {folder}, which is missing")
     if not (folder / _MANIFEST).exists():

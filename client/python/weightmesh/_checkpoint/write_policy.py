@@ -6,6 +6,8 @@
   exact ones. They go to `PATH.quantized` if they are far ahead.
 - A replica that was cut off from the run does not replace the run's later checkpoint. Its model
   goes to `PATH.alone-NAME`, so that its training is not lost.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations
@@ -37,8 +39,7 @@ class PreparedModel(NamedTuple):
 
 
 class WritePolicy:
-    """Applies the rules above. `tracker` knows our run, and our *job*: the training across
-    restarts.
+    """Applies the rules above. `tracker` knows our run and our job, which spans restarts.
 
     All ranks in `writers` call `write` together, on the writing thread.
     """

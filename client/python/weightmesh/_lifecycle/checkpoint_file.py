@@ -9,6 +9,8 @@ At step boundaries the Checkpointer passes a SavePlan, whose `write` names one o
   contain the steps since its last sync.
 
 The plan's `sequel` says whether the script continues, stops or exits afterwards.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

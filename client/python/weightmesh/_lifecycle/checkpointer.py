@@ -98,6 +98,7 @@ class Checkpointer(CheckpointHooks):
         self._handle_boundary(Boundary.BETWEEN_STEPS, is_outdated)
 
     def after_step(self, in_loop: bool) -> None:
+        """Saves or exits right after Mesh.step, unless the loop's next iteration will do that."""
         self._steps_in_iteration += 1
         self._awaits_step, self._ended_with = not in_loop, None
         # Ctrl-C must raise here, inside the loop's body, where the script can catch it. With
@@ -165,6 +166,7 @@ class Checkpointer(CheckpointHooks):
         self.file.write_unsaved_steps()
 
     def at_exit(self) -> None:
+        """Finishes the writes as Python exits. A signal or a failed write sets the exit code."""
         has_failed = hasattr(sys, "last_value")  # Python sets it after an uncaught exception
         if self._weights.shard is not None and self.file.is_behind() and not has_failed:
             has_failed = True  # the other ranks may never come

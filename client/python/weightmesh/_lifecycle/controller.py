@@ -154,6 +154,7 @@ class Controller:
         return "SIGUSR1" if self.events.is_time_up else "stopped by an operator"
 
     def _describe_writes(self, is_outdated: bool) -> WriteState:
+        """The facts about this trainer's checkpoint writes that the library's policy needs."""
         writes, interval = self.writes, self._interval or Interval(math.inf)
         return WriteState(
             is_periodic=self._interval is not None,

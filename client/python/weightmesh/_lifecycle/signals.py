@@ -187,9 +187,10 @@ class HeldSignals:
             return
         if not is_main_thread():
             # Handlers run only on the main thread, so send the signals again once nothing is held.
-            for number in () if holders else tuple(self._held):
-                del self._held[number]
-                os.kill(os.getpid(), number)
+            if not holders:
+                for number in tuple(self._held):
+                    del self._held[number]
+                    os.kill(os.getpid(), number)
             return
         self._is_acting = True
         try:
@@ -245,7 +246,9 @@ class HeldSignals:
         if self._holders:
             return
         self._number = 0
-        for number in _NUMBERS if is_main_thread() else ():
+        if not is_main_thread():  # no other thread may install handlers
+            return
+        for number in _NUMBERS:
             if isinstance(present := signal.getsignal(number), _Catcher):
                 signal.signal(number, present.replaced or signal.SIG_DFL)
 

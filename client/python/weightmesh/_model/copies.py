@@ -88,8 +88,10 @@ class Copies(Dict[int, torch.Tensor]):
 
     def _batches(self, links: _Links, pieces: Iterable[Piece]) -> Iterator[tuple[_Views, _Views]]:
         """Yields matching views of tensors and of their copies, batched by dtype and device."""
+        if not links:
+            return
         kinds: dict[tuple[torch.dtype, torch.device], list[Piece]] = {}
-        for piece in pieces if links else ():
+        for piece in pieces:
             index, _, _ = piece
             if (tensor := links.get(index)) is not None:
                 kinds.setdefault((tensor.dtype, tensor.device), []).append(piece)

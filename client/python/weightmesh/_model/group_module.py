@@ -64,7 +64,8 @@ class GroupWeights(ModuleWeights):
         pieces = self._all_pieces if is_whole else self.ranks.on_first(self._written_pieces)
         for k, begin, end in pieces:
             value = self._values[k]
-            for tensor in [value] if masters[k] is None else [value, masters[k]]:
+            tensors = [value] if masters[k] is None else [value, masters[k]]
+            for tensor in tensors:
                 views += views_of(permuted(tensor.data, value), begin, end)
         self._ranks.broadcast(views)
 

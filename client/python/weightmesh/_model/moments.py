@@ -6,6 +6,8 @@ column means of each matrix are sent.
 
 In each step the Mesh calls `measure`, then syncs `means` with the other replicas, and calls
 `follow`.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Splits a model's tensors into *pieces*, which are ranges of elements, and batches them.
 
-Working in batches keeps temporary buffers small for huge tensors, and needs few operator calls for
-many small ones. The functions take both NumPy arrays and PyTorch tensors.
+A sync with other machines may copy or convert all weights of a model. Working in batches keeps
+temporary buffers small for huge tensors, and needs few operator calls for many small ones. The
+functions take both NumPy arrays and PyTorch tensors.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ def batches(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
 def cover(ranges: list[tuple[int, int]], begin: int, end: int) -> list[tuple[int, int]]:
     """Extends the disjoint `ranges` to cover [begin, end), and returns the ranges it added."""
     added = []
+    # Add the gap before each existing range. The empty last one closes the final gap.
     for first, stop in [*sorted(ranges), (end, end)]:
         if begin < min(first, end):
             added.append((begin, min(first, end)))

@@ -9,6 +9,8 @@ kinds:
   weights. To save traffic, it is sent as a *code*: an 8-bit difference from its parameter.
 
 Both use a Transfer of the C library, which broadcasts from the replica with the highest priority.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

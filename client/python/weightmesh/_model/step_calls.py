@@ -34,6 +34,7 @@ def _before(*unused: object) -> None:
 
 
 def _after(optimizer: torch.optim.Optimizer, *unused: object) -> None:
+    """PyTorch's hook after each optimizer step. It tells the listeners, once for each call."""
     if _is_compiling():
         return
     # `_before` has cleared `ended`, so any value comes from a step nested within this one.

@@ -4,6 +4,8 @@ These are frozen parameters, extra state (`get_extra_state`), and buffers other 
 statistics. The replicas of a model must still agree on them. So they are copied from one replica to
 the others at the start, when a replica joins, and after a global average. Entries that match
 `patterns`, which is Mesh's argument `local`, are never copied.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

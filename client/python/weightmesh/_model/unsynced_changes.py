@@ -4,6 +4,8 @@ A Mesh averages only trained parameters and running statistics with the other re
 entries of the state_dict are *unmixed*. There are two cases for a warning: an unmixed buffer or a
 frozen parameter changes, or an optimizer trains tensors that belong to no Mesh. Both are found by
 comparing hashes of sampled values, because a write through `.data` or NumPy leaves no other trace.
+
+A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
 """
 
 from __future__ import annotations

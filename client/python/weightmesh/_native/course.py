@@ -217,6 +217,7 @@ class Course:
             setattr(self.event, name, value)
 
     def _do_stage(self, stage: int, stages: Iterator[None] | None) -> None:
+        """Serves one callback of the library: shows a notice, fetches a record, or runs a stage."""
         if stage == _NOTICE:
             self.show_notice(self.plan.notice.decode())
         elif stage == _RECORD:  # a sharded model gives one record for each shard

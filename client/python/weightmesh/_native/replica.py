@@ -229,6 +229,7 @@ class Replica:
 
     @_on_first
     def _take_round(self, position, is_idle: bool, status: int | None) -> Result:
+        """Makes the round unless `status` is given, and converts the library's result."""
         done = self._done
         if status is None:
             must_wait = is_idle and self._in_lockstep

@@ -57,8 +57,6 @@ class Tries:
         return bool(self.next.again)
 
     def _query_policy(self, elapsed: float, seconds: float) -> None:
-        """Renews `next`. `elapsed` is the time since the first failure; the last try took
-        `seconds`.
-        """
+        """Renews `next`, `elapsed` seconds after the first failure. The last try took `seconds`."""
         numbers = self.failures, int(1000 * elapsed), int(1000 * seconds)
         library().weightmesh_next_try(self._reason, *numbers, self.next)

@@ -80,6 +80,7 @@ class Split:
         return _like(value, base, items)
 
     def _visit_mapping(self, mapping: Mapping[Any, Any], path: str) -> Any:
+        """Returns a plain dict. Entries whose value is a function are left out, as "gaps"."""
         base = next((each for each in _MAPPINGS if isinstance(mapping, each)), dict)
         if type(mapping) is collections.defaultdict:
             self._note(path, "defaultdict", mapping.default_factory or type(None))

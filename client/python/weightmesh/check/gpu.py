@@ -68,6 +68,8 @@ def is_refusal(problem: str) -> bool:
 
 
 def check_kernels(context: Context) -> None:
+    """Trains with each setting on the CPU and on each GPU, and compares the weights."""
+
     def check() -> str:
         gpus = usable_gpus(context)
         expected = dict(_train_with_each_setting(context, "cpu"))
@@ -83,6 +85,8 @@ def check_kernels(context: Context) -> None:
 
 
 def check_shared_memory(context: Context) -> None:
+    """Verifies a round on the first GPU, through a daemon that keeps its snapshots there."""
+
     def check() -> str:
         gpu = usable_gpus(context)[0]
         daemon = context.start_daemon(

@@ -322,6 +322,7 @@ class Agent:
         return {name: str(value) for name, value in {**usual, **given, **own}.items()}
 
     def _start(self, local_rank: int, workers: Workers, environment: dict[str, str]) -> None:
+        """Starts one rank, which dies with the agent. Only local rank 0 gets standard input."""
         stdin, stdout, stderr = workers.streams
         rank = subprocess.Popen(
             workers.command_of(local_rank),

@@ -14,6 +14,9 @@ A *hint* is an access that may not need an average, such as `state_dict()`. An *
 the weights outside the optimizer, and a *jump* is a large edit that stays, such as a reset. Weights
 are *perturbed* if they are edited between a backward pass and its update, as by SAM. Arguments
 named `now` are a sample of the present weights.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

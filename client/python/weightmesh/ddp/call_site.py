@@ -58,9 +58,7 @@ class CallSite:
         return _describe(self.frames)
 
     def with_callers(self) -> str:
-        """The line with up to two of its callers, which tells apart two uses of one helper
-        function.
-        """
+        """The line with up to two callers, which tell apart two uses of one helper function."""
         callers = [each for each in self.frames if not each.is_in_library][1:3]
         return " from ".join([str(self), *(_describe((each,)) for each in callers)])
 

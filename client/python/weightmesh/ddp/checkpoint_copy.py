@@ -128,8 +128,7 @@ class CheckpointCopy:
         )
 
     def _make_offer(self, record: SaveRecord, insists: bool) -> tuple[_Offer, list[ScriptSave]]:
-        """Returns all recorded files of the source, and the saves that the script is likely to
-        read.
+        """Returns the source's recorded files, and the saves that the script is likely to read.
 
         Only those saves are copied. They are the last checkpoint and any save that the command line
         names, if the script is likely to resume at all. If the guess is wrong, the machines restart
@@ -158,8 +157,7 @@ class CheckpointCopy:
         participants: tuple[int, int],
         step: int,
     ) -> None:
-        """Sends or receives `files`. `participants` has the transfer's id and its number of
-        machines.
+        """Sends or receives `files`. `participants` has the transfer's id and its machine count.
 
         `wanted` are the files that this machine lacks, and is empty on the source. A different file
         of the same name is moved aside, unless an earlier copy has put it there.
@@ -207,7 +205,8 @@ class CheckpointCopy:
             record.received = {}
         # The script removes its old checkpoints only on the machine that writes them.
         has_newer = any(name in offer for save in chosen for name in save.files)
-        for name in record.received.keys() - offer.keys() if has_newer else ():
+        outdated = record.received.keys() - offer.keys() if has_newer else ()
+        for name in outdated:
             del record.received[name]
             with contextlib.suppress(OSError):
                 os.unlink(name)

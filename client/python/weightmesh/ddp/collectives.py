@@ -11,6 +11,9 @@ all ranks check that they have made the same call. There are four special cases:
 - Some calls of known frameworks need no other machine, and stay within this one.
 - transformers gathers two numbers in a row for each line of its log. The second is predicted and
   sent along with the first, which saves a round trip.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ within the machine, and the machines sync their weights in the background. The h
 - An HSDP mesh keeps its shape, because it may be tied to other dimensions. Only the all-reduce of
   its gradients is replaced, by one that stays within the machine.
 - A layout that needs shards on several machines is refused, which ends the script.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ rate would silently harm the common model. So init_process_group calls `compare_
 sends a Summary of its invocation, and each machine compares it with its own.
 
 Arguments may hold secrets. So only short salted hashes travel, and only names are printed.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ could come from different machines. So `save` and `async_save` are replaced:
 - If the script has sharded tensors across machines by itself, each rank writes its own shards.
 
 In each hook, `inner` is the function that it replaces, and `given` has its arguments by name.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations
@@ -44,6 +47,7 @@ def install(rank: Rank, saver: ModuleType) -> None:
 
     @around(saver, private.path if private.exists() else "save_state_dict")
     def save(inner: Function, *arguments: object, **named: object) -> object:
+        """Chooses who writes, by the rules at the top of this file."""
         given = by_name(inner, arguments, named)
         before_save(rank, given["state_dict"])
         if not _is_across_machines(given):
@@ -62,8 +66,9 @@ def install(rank: Rank, saver: ModuleType) -> None:
             result = inner(whole, **given)
             if (folder := getattr(given["storage_writer"], "path", None)) is not None:
                 after_save(rank, whole, os.path.join(folder, ".metadata"))
-                for path in glob.glob(f"{glob.escape(str(folder))}/*") if shards else ():
-                    rank.files.on_write(os.path.abspath(path))  # those of the other ranks
+                if shards:  # the other ranks have written files, too
+                    for path in glob.glob(f"{glob.escape(str(folder))}/*"):
+                        rank.files.on_write(os.path.abspath(path))
             return result
 
         return writer.save(given.pop("state_dict"), write, bool(shards))

@@ -12,6 +12,9 @@ All machines must save, stop or restart at the same step, although they may be s
 transformers and Lightning write their own checkpoint. For any other loop the Rescue writes the
 model's state_dict. It also does that periodically while rank 0, which usually saves, is lost.
 Signals are left to the script, as under torchrun.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

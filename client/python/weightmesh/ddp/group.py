@@ -7,6 +7,9 @@ through the weightmesh daemons. This class builds all of PyTorch's collectives f
 Each rank computes a result from the values of all ranks, in rank order, so all get the same bits.
 Every collective is complete when its call returns. What cannot be offered, such as send and recv,
 ends the script through `refuse`.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

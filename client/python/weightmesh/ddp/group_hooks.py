@@ -232,8 +232,7 @@ def _hook_state_dict_broadcast(module: ModuleType) -> None:
 
 
 def _call_collective(rank: Rank, inner: Function, /, *arguments: object, **named: object) -> object:
-    """Calls a collective of torch.distributed. Within a machine, the ranks first wait for each
-    other.
+    """Calls a collective of torch.distributed. A machine's ranks first wait for each other.
 
     One rank may need all others to average the machines' weights. They can be interrupted for that
     in `wait_for_local_ranks`, but not once they block in NCCL or gloo.

@@ -7,6 +7,9 @@ it the weights and the optimizers' state. Two more messages, both JSON, bring th
   the recorded results of the collectives that the others have made during their setup.
 - The *position* comes when the machine is ready to train. It is the state of the others' Trainer,
   such as its step, its scheduler and its callbacks.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

@@ -165,7 +165,7 @@ class _Transformers(Loop):
 
     def _take(self, position: Position) -> None:
         """Sets the Trainer's state to the result of another machine's `position`."""
-        trainer = self._trainer
+        trainer: Any = self._trainer
         vars(trainer.state).update(position["state"])
         if not os.path.isdir(trainer.state.best_model_checkpoint or ""):
             trainer.state.best_model_checkpoint = None

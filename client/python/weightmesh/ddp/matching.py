@@ -95,6 +95,7 @@ def find_mismatch(headers: Mapping[int, Header]) -> str:
 
 
 def _explain(rank: int, first: Header, other_rank: int, second: Header) -> str:
+    """The error message for two ranks that have made different calls."""
     text = (
         f"rank {rank} calls {first.call} at {first.line}, but rank {other_rank} calls "
         f"{second.call} at {second.line}. "

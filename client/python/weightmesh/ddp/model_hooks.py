@@ -167,9 +167,7 @@ def _hook_replicate(rank: Rank) -> None:
 
 
 def _hook_sync_batch_norm(rank: Rank) -> None:
-    """Keeps the collectives of SyncBatchNorm within the machine, so that no layer waits for the
-    link.
-    """
+    """Keeps SyncBatchNorm's collectives within the machine, so that no layer waits for the link."""
 
     @untraced
     def forward_within_machine(inner: Function, layer: Any, batch: torch.Tensor) -> object:

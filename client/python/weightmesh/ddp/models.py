@@ -85,9 +85,7 @@ class Models:
         return [each for each in self.wrappers() if isinstance(each, InPlaceWrapper)]
 
     def forget_in_place(self) -> None:
-        """Drops the InPlaceWrappers. Call it when the process groups of their DTensors are
-        destroyed.
-        """
+        """Drops the InPlaceWrappers. Call it when their DTensors' process groups are destroyed."""
         self._wrappers = [
             (reference, trained)
             for reference, trained in self._wrappers
@@ -161,8 +159,7 @@ class Models:
 
     @contextlib.contextmanager
     def unfrozen(self) -> Iterator[None]:
-        """Makes all trained parameters require gradients for a moment, so that the Mesh includes
-        them.
+        """Makes all trained parameters require gradients briefly, so that the Mesh includes them.
 
         A GAN may freeze each model while it trains the other.
         """

@@ -7,6 +7,9 @@ The data moves in *transfers* of the C library. In a transfer, the machine with 
 sends those of its tensors that differ to all other participants. Only local rank 0 takes part, or
 each local rank with its own shards if the model `is_sharded`. A `key` is equal on all machines, and
 identifies the operation.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations
@@ -67,8 +70,7 @@ class Fingerprint(NamedTuple):
 
 
 def parameter_checksum(parameters: Iterable[torch.Tensor]) -> int:
-    """A checksum that is computed on each parameter's device, so that no model is copied to the
-    host.
+    """A checksum computed on each parameter's device, so that no model is copied to the host.
 
     It sums the bits as integers, which gives the same result on any device. A sum would miss a
     permutation, so a few single elements are included.
@@ -152,9 +154,7 @@ def _transfer(
 
 
 def assign(tensors: NamedTensors, values: Mapping[str, torch.Tensor | None]) -> None:
-    """Copies `values` into `tensors`. It writes through `.data`, so an open backward pass still
-    works.
-    """
+    """Copies `values` into `tensors` through `.data`, so an open backward pass still works."""
     for name, own in tensors.items():
         value = values.get(name)
         if value is None or (value.shape, value.dtype) != (own.shape, own.dtype):

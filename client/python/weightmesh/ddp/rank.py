@@ -321,7 +321,8 @@ class Rank:
         course = self.world().on_first(
             lambda: self.files.resumed_course if step and is_first else None
         )
-        if step and is_first and not (course or agent.rank or os.environ.get(_regime.VARIABLE)):
+        knows_regime = course or os.environ.get(_regime.VARIABLE)
+        if step and is_first and not knows_regime and not agent.rank:
             say(
                 "weightmesh has no record of the checkpoint that the script resumes. If that job "
                 "trains from scratch, give --regime pretraining, with which it learns faster"

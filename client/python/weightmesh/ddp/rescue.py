@@ -9,6 +9,9 @@ rank 0. So that no training is lost, this file is written:
 
 The *writer* is the lowest rank that is present. Under FSDP2 each rank of its machine first *offers*
 its shards in a temporary file, and the writer joins them.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations
@@ -203,8 +206,7 @@ class Rescue:
             return None
 
     def _write(self, state: dict[str, Any], step: int, cancellation: Cancellation) -> Saved:
-        """Writes the file atomically into the script's folder, or else into a local fallback
-        folder.
+        """Writes the file atomically into the script's folder, or else into a local fallback.
 
         It raises RuntimeError for a model with NaN, which must not replace a good file.
         """

@@ -7,6 +7,9 @@ remove the marker when the training has finished.
 A checkpoint also restores the learning rates. If the user has changed them in the script since, the
 hooks scale the restored rates by the same factors. In each hook, `inner` is the method that it
 replaces. `rank.world().on_first(f)` gives all ranks the result of f() on the lowest rank.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

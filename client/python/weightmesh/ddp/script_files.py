@@ -143,9 +143,7 @@ class ScriptFiles:
         return [zlib.crc32(os.fsencode(x)) for x in (self.last.files[:8] if self.last else ())]
 
     def keep_unread_checkpoint(self) -> None:
-        """Copies the last checkpoint aside, because the script has not resumed and will overwrite
-        it.
-        """
+        """Copies the last checkpoint aside, as the script has not resumed and will overwrite it."""
         if (save := self._record.last_checkpoint()) is not None:
             names = [x for x in save.files if stamp_of(os.path.join(self.info.folder, x))]
             kept = keep_files(names, self.info.record_path, self.info.folder, copies=True)
@@ -170,9 +168,11 @@ class ScriptFiles:
 
     def _checkpoint_files(self) -> list[str]:
         """Returns the files with the model, followed by the others that belong to the same save."""
-        for path in self._others if self._buffer_sizes else ():
-            if self._buffer_sizes.intersection(stamp_of(path)[:1]):
-                self._models[path] = None
+        # A model that was saved into a buffer in memory is recognized by the size of its file.
+        if self._buffer_sizes:
+            for path in self._others:
+                if self._buffer_sizes.intersection(stamp_of(path)[:1]):
+                    self._models[path] = None
         # A temporary file that has been moved away says nothing about its folder.
         folders = {os.path.dirname(each) for each in self._models if os.path.lexists(each)}
         # If the folder was made for this checkpoint, all its files count. That includes those of

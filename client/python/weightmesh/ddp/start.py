@@ -6,6 +6,9 @@
 3. Each makes its Replica, the Mesh that syncs its weights. Together these *found* a run.
 
 A copy and a run need the number of machines beforehand, so they are tried again if a machine dies.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

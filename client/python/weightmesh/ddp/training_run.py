@@ -12,6 +12,9 @@ would undo the sync. Such a moment is a *sync point*:
 At a sync point a machine also passes the *step barrier*. There it waits if it is too far ahead, and
 serves requests for averages and checkpoints. `watch` detects the script's changes from samples of
 the weights. A *jump* is a large change that stays, such as a reset.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

@@ -71,8 +71,7 @@ class WeightSample:
         return float(rest.abs().median())
 
     def undone_share(self, before: WeightSample, after: WeightSample) -> float:
-        """The share of elements in which this sample has reverted the change from `before` to
-        `after`.
+        """The share of elements in which this sample has undone the change `before` to `after`.
 
         Elements that are equal in all three do not count. Nor do zeros, because a pruning mask may
         have set them.

@@ -202,8 +202,7 @@ class WeightWatch:
         self._deferred_steps_max = 0
 
     def check_last_update(self) -> bool:
-        """Accepts the edit that was present when the last update began. Returns whether it is a
-        jump.
+        """Accepts the edit that was present as the last update began. Returns whether it is a jump.
 
         Call it before any sync or average.
         """

@@ -4,6 +4,9 @@ The checkpoint code of the Lightning and transformers callbacks coordinates its 
 the interface `Ranks`. This class implements it for a job that spans machines, so that `weightmesh
 run --ddp` can reuse that code. Machines may have died, so only the *present* ranks take part. Each
 method is a collective: all of them must call it.
+
+`agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
+rank's place in the job, and reaches the other machines.
 """
 
 from __future__ import annotations

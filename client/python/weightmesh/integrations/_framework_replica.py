@@ -79,9 +79,7 @@ class ResumedMesh(Mesh):
         return ""
 
     def _start(self, *arguments: Any) -> None:
-        """Mesh calls this to enter the run. It first gets the record, as from a checkpoint of its
-        own.
-        """
+        """Mesh calls this to enter the run. It gets the record as if from its own checkpoint."""
         self._record = self._given_record if self.steps == self._given_step else None
         if self._given_version is not None:
             cast(Any, self)._resumed = self._given_version._replace(step=self.steps)

@@ -174,6 +174,7 @@ class ResumeMarker:
         ]
 
     def _find(self, after_step: int) -> str | None:
+        """Does `find` on rank 0. It warns if there is a marker that cannot be used."""
         if self._at_start is None:
             return None
         if intact := self._intact(self._at_start):

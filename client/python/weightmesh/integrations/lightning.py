@@ -335,9 +335,7 @@ class _Training:
                 self._save_for_resume(averages=False)
 
     def _activate_marker(self) -> None:
-        """The training is being interrupted, so the next `fit` must resume from its last
-        checkpoint.
-        """
+        """The training is being interrupted, so the next `fit` must resume it."""
         self._note_saves()
         if self._marker is not None:
             self._marker.activate()

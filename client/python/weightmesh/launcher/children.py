@@ -44,8 +44,7 @@ def adopt_orphans() -> None:
 
 
 def ends_with_parent(signal_number: int, ignored: Collection[int] = ()) -> Callable[[], None]:
-    """Returns a preexec_fn for Popen, so that the child gets the signal when the calling thread
-    ends.
+    """A preexec_fn for Popen, with which the child gets the signal when the calling thread ends.
 
     The child also starts with the signals in `ignored` ignored, and with none blocked.
     """

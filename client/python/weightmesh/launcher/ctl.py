@@ -32,8 +32,7 @@ class Ctl:
         self.user_certificate = self.certify(*USER_CERTIFICATE.split("/"))
 
     def certify(self, role: str, name: str) -> Path:
-        """Issues a certificate for `name` in the `role` "operator" or "peer", and returns its
-        folder.
+        """Issues a certificate, and returns its folder. `role` is "operator" or "peer".
 
         The token is passed on stdin, because other users can read a command line.
         """

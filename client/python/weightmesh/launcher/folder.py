@@ -21,8 +21,7 @@ _PARENT_BYTES_MAX = 65
 
 
 class PrivateFolder:
-    """A new folder that only its user can enter. It stays locked while this process or a fork
-    lives.
+    """A new folder that only its user can enter. It is locked while this process or a fork lives.
 
     The lock keeps systemd-tmpfiles from cleaning it, and shows a later launch which folders are
     abandoned.

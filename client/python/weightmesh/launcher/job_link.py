@@ -64,9 +64,7 @@ class JobLink:
 
     @property
     def _record(self) -> dict[str, Any]:
-        """The field JobState.record: what our daemon tells the others about this launch and the
-        job.
-        """
+        """JobState.record: what our daemon tells the others about this launch and the job."""
         return dict(self._state.get("record", {}))
 
     @property

@@ -342,8 +342,8 @@ class Launch:
         if has_ended and first_missed_end and self._request.token_file and not self._join_files:
             ended_job.note_end(self._request.token_file, self._token)
         # After a failure before the start, the other machines still wait with this token.
-        has_failed = monitor is not None and (job.awaited_failure or (code and not is_stopped))
-        if self._draws_token and has_failed and not job.has_begun:
+        has_failed = job.awaited_failure or (code and not is_stopped)  # elsewhere, or here
+        if self._draws_token and monitor is not None and has_failed and not job.has_begun:
             unused_token.keep(self._request, self._token)
         if self._is_first and monitor is not None:
             start_over.conclude(self._request, code)
@@ -383,9 +383,7 @@ class Launch:
                 break
 
     def _await_daemon(self, node: Node, signals: Signals) -> None:
-        """Waits until the daemon has left the job and exited. A timeout or an ending signal kills
-        it.
-        """
+        """Waits until the daemon has left the job. A timeout or an ending signal kills it."""
         end = time.monotonic() + _DRAIN_SECONDS_MAX
         has_logged = False
         while node.daemon.poll() is None and time.monotonic() < end:

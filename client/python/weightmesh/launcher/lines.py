@@ -85,9 +85,7 @@ class Lines:
         self._status = b""
 
     def _emit(self, source: int, data: bytes) -> bytes:
-        """Returns `data` with its prefixes. First it erases the status, and ends another's open
-        line.
-        """
+        """Returns `data` with prefixes. It first erases the status and ends another's open line."""
         if not data:
             return b""
         before = self.show_status(b"")

@@ -52,9 +52,7 @@ class SlurmTask:
 
 
 def _tasks_on_node(environment: Mapping[str, str]) -> int:
-    """The number of tasks on this node. Slurm writes "2(x3),1" for three nodes with 2, then one
-    with 1.
-    """
+    """The number of tasks on this node. "2(x3),1" means three nodes with 2, and then one with 1."""
     node = _number(environment, "SLURM_NODEID")
     text = environment.get("SLURM_STEP_TASKS_PER_NODE", "")
     for tasks, nodes in re.findall(r"(\d+)(?:\(x(\d+)\))?", text):

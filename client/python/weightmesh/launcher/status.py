@@ -1,5 +1,4 @@
-"""Implements `weightmesh status`, which shows the training jobs that this user runs on this
-machine.
+"""Implements `weightmesh status`, which shows this user's training jobs on this machine.
 
 It finds their daemons in /proc, queries each with weightmeshctl, and formats the JSON answers:
 `topology`, `runs`, `stats` and `links`, whose messages are defined in proto/weightmesh/v1. For each

@@ -132,9 +132,7 @@ class TrainerMonitor:
         return not (self._endings or self._stop or has_ended or self.was_steered)
 
     def _pass_signals_on(self) -> None:
-        """Waits for one pass of the loop, forwards new signals, and kills trainers that are
-        overdue.
-        """
+        """Waits for one pass of the loop, forwards new signals, and kills overdue trainers."""
         for number in self._signals.wait(_WATCH_SECONDS):
             if number in ENDING:
                 self._endings += 1

@@ -191,6 +191,7 @@ class Trainers:
         return self.ddp._replace(node_rank=node_rank).agent(self._command)
 
     def _start(self, k: int) -> None:
+        """Starts trainer `k`, which gets SIGTERM if the launcher dies."""
         environment = {**self._environments[k], "WEIGHTMESH_RESTART_COUNT": str(self._restarts[k])}
         self._started_at[k] = time.clock_gettime(time.CLOCK_BOOTTIME)
         # torchrun must ignore a scheduler's warnings, which may reach it directly and would kill
