@@ -1,6 +1,10 @@
-// Measures a link's throughput as the bytes delivered per second of busy time, with older transfers
-// counting less (rate_meter.h). From that rate follow the window of bytes in flight, and how long a
-// message may queue behind them.
+// Measures a network link's throughput as the bytes delivered per second of busy time, with older
+// transfers counting less. The daemon reports the begin and the end of each transfer of model
+// weights.
+//
+// Two things follow from the rate. The *window* is how many bytes to keep in flight: enough to fill
+// the link, and not so many that other messages queue for long. The queue time is how long such a
+// message may still have to wait, so that a busy link is not taken for a dead one.
 #include "daemon/core/base/rate_meter.h"
 
 #include <algorithm>
@@ -8,25 +12,28 @@
 namespace weightmesh {
 namespace {
 
-// A pull takes up to three round trips: request, rendezvous and acknowledgement. The window holds
-// twice that, so that it grows while it is what limits the rate.
+// One transfer takes up to three round trips: the request, the transport's rendezvous and the
+// acknowledgement. The window covers twice that, so that it grows while it is what limits the rate.
 constexpr int kWindowRoundTrips = 6;
 // The window also covers this much time, for which a busy machine may not run the daemon.
 constexpr absl::Duration kWindowSlack = absl::Milliseconds(10);
 // A router lets a short burst pass at any rate, so the first bytes count for at least this time.
 constexpr double kSecondsMin = 0.01;
-// The rate is the mean over this time. A transport reports whole segments only, and those that
-// share a link may end together. So it also covers this many times the bytes that are under way.
+// The rate is a mean over at least kSecondsRemembered of busy time. Transfers that share a link may
+// all end at once, which would make that mean jump. So it also covers at least kWindowsRemembered
+// times the bytes in flight.
 constexpr double kSecondsRemembered = 1;
 constexpr double kWindowsRemembered = 4;
 
-// In bytes a second: the rate for the first window, and the lowest one that is waited for.
+// In bytes a second: the rate that sizes the window before anything was measured.
 constexpr double kRateAssumed = 2.5e6;
+// In bytes a second: QueueTimeMax never assumes a lower rate, which bounds the wait.
 constexpr double kRateMin = 32e3;
 // A link may suddenly become this many times slower without being taken for hung: others may begin
 // to share it.
 constexpr double kSlowdownMax = 32;
-// A message that has waited behind the last transfer is answered within this time.
+// After the link has become idle, QueueTimeMax still allows for a queue this long, because the
+// answer to a message that was queued may still be on its way.
 constexpr absl::Duration kQueueRemembered = absl::Seconds(2);
 
 }  // namespace
@@ -41,8 +48,10 @@ void RateMeter::Begin(absl::Time now, uint64_t bytes) {
 }
 
 void RateMeter::End(absl::Time now, uint64_t bytes, bool is_delivered) {
-  // The meter of a forgotten node begins anew, and does not know the transfers from before.
+  // The transfer began before this meter was made, which happens if the peer was forgotten
+  // meanwhile.
   if (bytes > under_way_) return;
+  // Shrink the history to what must be remembered. Scaling both sums keeps the rate.
   const double bytes_remembered = kWindowsRemembered * static_cast<double>(under_way_);
   if (busy_seconds_ > kSecondsRemembered && delivered_ > bytes_remembered) {
     const double kept = std::max(kSecondsRemembered / busy_seconds_, bytes_remembered / delivered_);
@@ -50,7 +59,7 @@ void RateMeter::End(absl::Time now, uint64_t bytes, bool is_delivered) {
     busy_seconds_ *= kept;
   }
   under_way_ -= bytes;
-  delivered_ += is_delivered ? static_cast<double>(bytes) : 0;
+  if (is_delivered) delivered_ += static_cast<double>(bytes);
   busy_seconds_ += 1e-9 * static_cast<double>(absl::ToInt64Nanoseconds(now - counted_until_));
   counted_until_ = now;
 }
@@ -59,10 +68,11 @@ double RateMeter::rate() const { return delivered_ / std::max(busy_seconds_, kSe
 
 uint64_t RateMeter::WindowBytes(absl::Duration round_trip) const {
   const double seconds = absl::ToDoubleSeconds(kWindowRoundTrips * round_trip + kWindowSlack);
-  return std::max(kWindowBytesMin,
-                  static_cast<uint64_t>((delivered_ > 0 ? rate() : kRateAssumed) * seconds));
+  const double bytes_per_second = delivered_ > 0 ? rate() : kRateAssumed;
+  return std::max(kWindowBytesMin, static_cast<uint64_t>(bytes_per_second * seconds));
 }
 
+// The time that the most bytes recently in flight would take at the lowest plausible rate.
 absl::Duration RateMeter::QueueTimeMax(absl::Time now) const {
   if (under_way_ == 0 && now - counted_until_ > kQueueRemembered) return absl::ZeroDuration();
   return absl::Seconds(static_cast<double>(peak_) / std::max(kRateMin, rate() / kSlowdownMax));

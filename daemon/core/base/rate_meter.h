@@ -1,5 +1,7 @@
-// RateMeter: the rate of transfers that share a link, and the window and the waits that follow from
-// it; pure.
+// RateMeter: measures the throughput of one network link from the transfers that share it. The
+// daemon reports each transfer's begin and end. Two things follow from the measured rate: the
+// *window*, which is how many bytes to keep in flight, and how much longer a timeout must be
+// because a message may queue behind those bytes. Pure: the caller passes the time.
 #pragma once
 
 #include <cstdint>
@@ -15,12 +17,13 @@ class RateMeter {
  public:
   // A transfer of `bytes` begins to move. End must follow once.
   void Begin(absl::Time now, uint64_t bytes);
+  // That transfer has ended. Its bytes count towards the rate only if they were delivered.
   void End(absl::Time now, uint64_t bytes, bool is_delivered);
-  // The link was made anew, and may have any rate.
+  // Call it after a reconnection, because the new link may have any rate.
   void ForgetRate() { delivered_ = busy_seconds_ = 0; }
 
   bool is_busy() const { return under_way_ > 0; }
-  // The bytes that arrived lately, for each second in which any were under way. 0: none has yet.
+  // The recent rate in bytes a second, not counting idle time. 0: nothing has arrived yet.
   double rate() const;
   // How many bytes must be on their way to keep the link busy.
   uint64_t WindowBytes(absl::Duration round_trip) const;
@@ -28,11 +31,12 @@ class RateMeter {
   absl::Duration QueueTimeMax(absl::Time now) const;
 
  private:
-  uint64_t under_way_ = 0;
-  uint64_t peak_ = 0;  // of under_way_, since that was last 0
-  absl::Time counted_until_ =
-      absl::InfinitePast();  // busy_seconds_; or the end of the last transfer
-  // Older transfers count less in these two.
+  uint64_t under_way_ = 0;  // the bytes in flight
+  uint64_t peak_ = 0;       // of under_way_, since that was last 0
+  // busy_seconds_ covers the time up to here. While the link is idle, it is when the last transfer
+  // ended.
+  absl::Time counted_until_ = absl::InfinitePast();
+  // The rate is the quotient of these two. Both decay, so that older transfers count less.
   double delivered_ = 0;
   double busy_seconds_ = 0;
 };

@@ -1,4 +1,6 @@
-// RoundTrip: how long calls to another daemon take, and how long to wait for one; pure.
+// RoundTrip: estimates how long remote calls to one other daemon take, and derives a timeout from
+// that. No fixed timeout suits both a cluster and a congested link between continents. The caller
+// adds the duration of each answered call. Pure.
 #pragma once
 
 #include <algorithm>
@@ -7,8 +9,8 @@
 
 namespace weightmesh {
 
-// The mean and its variation are those of TCP's retransmission timer (RFC 6298). All times are zero
-// before the first call.
+// The moving mean and its variation use the weights of TCP's retransmission timer (RFC 6298): 1/8
+// and 1/4. All times are zero before the first call.
 class RoundTrip {
  public:
   // The limit of timeout(). Without it, one stalled call could hide a death for minutes.
@@ -18,13 +20,19 @@ class RoundTrip {
   void Add(absl::Duration time) {
     if (!is_measured_) {
       is_measured_ = true;
-      least_ = latest_ = mean_ = time / 2;  // the first call has also opened the connection
+      // The first call has also opened the connection, so only half of its time counts.
+      least_ = latest_ = mean_ = time / 2;
       variation_ = time / 8;
       return;
     }
     variation_ += (absl::AbsDuration(time - mean_) - variation_) / 4;
     mean_ += (time - mean_) / 8;
-    least_ = has_least_ ? std::min(time, least_ + (time - least_) / kLeastMemory) : time;
+    if (has_least_) {
+      // The minimum drops at once, and creeps upwards while the samples are above it.
+      least_ = std::min(time, least_ + (time - least_) / kLeastMemory);
+    } else {
+      least_ = time;  // replaces the guess from the first call
+    }
     has_least_ = true;
     latest_ = time;
   }
@@ -34,15 +42,16 @@ class RoundTrip {
   absl::Duration least() const { return least_; }
   absl::Duration mean() const { return mean_; }
   absl::Duration latest() const { return latest_; }
-  // No living daemon needs longer for a call.
+  // How long to wait for a call's answer. A living daemon should need no longer.
   absl::Duration timeout() const {
     return std::min(kTimeoutMax, kTripsOfACall * std::max(mean_, latest_) + 4 * variation_);
   }
 
  private:
-  // A call may have to open a connection first: TCP, TLS and HTTP/2 take one trip each.
+  // A call may have to open a connection first. TCP, TLS, HTTP/2 and the call take one trip each.
   static constexpr int kTripsOfACall = 4;
-  // The least time rises this slowly, to follow a new route but not a queue.
+  // Each sample raises the minimum by at most 1/256 of the difference. So it follows a longer route
+  // in the end, but not a passing queue.
   static constexpr int kLeastMemory = 256;
 
   absl::Duration mean_;
@@ -50,7 +59,7 @@ class RoundTrip {
   absl::Duration latest_;
   absl::Duration least_;
   bool is_measured_ = false;
-  bool has_least_ = false;
+  bool has_least_ = false;  // least_ comes from a call after the first
 };
 
 }  // namespace weightmesh
