@@ -1,6 +1,16 @@
-// The all-gather of --ddp collectives, and its agreement when a machine dies in the middle
-// (all_gathers.h). Nothing is ever requested: each member's status lists the gathers that it waits
-// for, and the others send the values, skips and decisions that it needs.
+// The all-gather between the machines (*members*) of `weightmesh run --ddp`. It ends even if a
+// machine dies in the middle, and the survivors must then agree on whose values count.
+//
+// Nothing is ever requested. Each member's status lists the gathers that it *waits* for, and the
+// others send what it needs:
+//
+// 1. Every member sends its value, in pieces, or a *skip* if it will never contribute.
+// 2. A member that has the values of all machines has the result. That is the normal case.
+// 3. If only the values of absent machines or skippers are missing, the member names an *arbiter*
+//    in its status: the lowest present node rank that has contributed.
+// 4. The arbiter adopts a result that another member already has. Otherwise it decides on the
+//    values that it holds, once all contributors have named it.
+// 5. It sends that *decision* to the others, with the values that they lack.
 #include "daemon/core/collective/all_gathers.h"
 
 #include <algorithm>
@@ -24,16 +34,19 @@ const Wait* FindWait(const MemberStatus& status, const Key& key) {
 
 }  // namespace
 
+// Finds or creates the gather.
 AllGathers::Gather& AllGathers::Open(const Key& key) {
   const auto [entry, is_new] = gathers_.try_emplace(key);
   if (is_new) {
-    by_age_[entry->second.age = ++last_age_] = key;
+    entry->second.age = ++last_age_;
+    by_age_[last_age_] = key;
     ForgetOld();
     WEIGHTMESH_INVARIANT(gathers_.size() == by_age_.size());
   }
   return entry->second;
 }
 
+// Drops the oldest gathers while there are too many, except those that somebody still needs.
 void AllGathers::ForgetOld() {
   for (auto old = by_age_.begin(); old->first + kGathersKeptMin <= last_age_;) {
     if (gathers_.size() <= kGathersKeptMax && bytes_ <= kKeptBytesMax) return;
@@ -41,8 +54,10 @@ void AllGathers::ForgetOld() {
     const auto waits = [&](const auto& each) {
       return FindWait(each.second->status, key) != nullptr;
     };
-    // The agent may be in an average, and fetch the result of its next collective afterwards.
-    if (key == Key{own_.position.count} || FindWait(own_, key) != nullptr ||
+    // The gather of the script's next collective stays, too. The script may be busy averaging
+    // weights, and fetch that result afterwards.
+    const bool is_next_collective = key == Key{own_.position.count};
+    if (is_next_collective || FindWait(own_, key) != nullptr ||
         std::ranges::any_of(membership_.ranked(), waits)) {
       ++old;
       continue;
@@ -59,14 +74,17 @@ void AllGathers::Clear() {
   bytes_ = 0;
 }
 
+// Keeps a piece of some member's value. Pieces that are repeated, inconsistent or beyond the size
+// limit are ignored.
 void AllGathers::Store(const Piece& piece) {
   Gather& gather = Open(piece.key);
   const size_t bytes = piece.bytes->size();
   if (piece.node_rank >= own_.position.machines || gather.bytes + bytes > kGatherBytesMax) return;
   PartialValue& part =
       gather.parts.try_emplace(piece.node_rank, PartialValue{piece.value_bytes, {}}).first->second;
-  if (part.bytes != piece.value_bytes || !part.pieces.emplace(piece.index, piece.bytes).second)
-    return;
+  if (part.bytes != piece.value_bytes) return;
+  const bool is_new = part.pieces.emplace(piece.index, piece.bytes).second;
+  if (!is_new) return;
   gather.bytes += bytes;
   bytes_ += bytes;
   if (part.pieces.size() == PiecesOf(part.bytes)) gather.whole.insert(piece.node_rank);
@@ -96,6 +114,7 @@ void AllGathers::Take(const RemoteMember& from, const Note& note) {
   }
 }
 
+// First works on the gathers that this member waits for, and then serves those of the others.
 void AllGathers::Advance(absl::FunctionRef<bool(const Wait&)> skips,
                          absl::FunctionRef<bool(const Key&)> must_wait_for_all) {
   for (Wait& wait : own_.waits) {
@@ -104,7 +123,8 @@ void AllGathers::Advance(absl::FunctionRef<bool(const Wait&)> skips,
       SendOwnPart(wait.key, gather, *other);
     Decide(wait, gather, must_wait_for_all(wait.key));
   }
-  // This needs no announcement. A peer that still sees the old wait sends nothing twice.
+  // The end of a wait is not announced. A peer that still sees it has already sent everything, and
+  // sends nothing twice.
   std::erase_if(own_.waits, [this](const Wait& wait) { return Open(wait.key).result.has_value(); });
   for (const auto& [node_rank, other] : membership_.ranked()) {
     for (const Wait& wait : other->status.waits) {
@@ -115,22 +135,29 @@ void AllGathers::Advance(absl::FunctionRef<bool(const Wait&)> skips,
   }
 }
 
+// Sets the gather's result if it is known by now (steps 2 to 4 above).
 void AllGathers::Decide(Wait& wait, Gather& gather, bool must_wait_for_all) {
   WEIGHTMESH_INVARIANT(!gather.result.has_value());
   if (AdoptDecision(wait, gather)) return;
   const bool has_all = wait.arbiter == kNone && gather.decisions.empty() &&
                        gather.whole.size() == own_.position.machines;
   if (!has_all) {
-    if (must_wait_for_all || !ChooseArbiter(wait, gather) || AdoptDecision(wait, gather)) return;
+    if (must_wait_for_all || !ChooseArbiter(wait, gather)) return;
+    if (AdoptDecision(wait, gather)) return;  // a new arbiter may make another decision valid
     if (wait.arbiter != own_.position.node_rank) return;
+    // This member is the arbiter. A contributor that has not named it may still reach a result of
+    // its own, so it waits for all of them.
     for (const auto& [node_rank, other] : membership_.ranked()) {
       const Wait* const theirs = FindWait(other->status, wait.key);
-      if (gather.Votes(*other) && (theirs == nullptr || theirs->arbiter != wait.arbiter)) return;
+      const bool has_named_this = theirs != nullptr && theirs->arbiter == wait.arbiter;
+      if (gather.Votes(*other) && !has_named_this) return;
     }
   }
   gather.result.emplace(gather.whole.begin(), gather.whole.end());
 }
 
+// Names the arbiter in `wait`, and lists there the values that this member lacks. Returns false if
+// it is too early, because a present or expected member has yet to contribute or skip.
 bool AllGathers::ChooseArbiter(Wait& wait, const Gather& gather) {
   if (!membership_.expected().empty()) return false;
   uint64_t arbiter = gather.own == Part::kGiven ? own_.position.node_rank : kNone;
@@ -139,7 +166,8 @@ bool AllGathers::ChooseArbiter(Wait& wait, const Gather& gather) {
     if (gather.Votes(*other)) arbiter = std::min<uint64_t>(arbiter, node_rank);
   }
   if (arbiter == kNone) arbiter = own_.position.node_rank;
-  if (std::exchange(wait.arbiter, arbiter) == arbiter) return true;
+  if (wait.arbiter == arbiter) return true;
+  wait.arbiter = arbiter;
   wait.lacks.clear();
   for (uint32_t node_rank = 0; node_rank < own_.position.machines; ++node_rank) {
     if (!gather.whole.contains(node_rank)) wait.lacks.push_back(node_rank);
@@ -148,11 +176,14 @@ bool AllGathers::ChooseArbiter(Wait& wait, const Gather& gather) {
   return true;
 }
 
+// Takes over a result that another member has sent, provided that all its values are here. A member
+// that has named another one as its arbiter accepts only that one's result.
 bool AllGathers::AdoptDecision(const Wait& wait, Gather& gather) const {
-  const bool is_free = wait.arbiter == kNone || wait.arbiter == own_.position.node_rank;
+  const bool accepts_any = wait.arbiter == kNone || wait.arbiter == own_.position.node_rank;
   for (const auto& [node_rank, other] : membership_.ranked()) {
     const auto decision = gather.decisions.find(other->position().id);
-    if (decision == gather.decisions.end() || !(is_free || node_rank == wait.arbiter)) continue;
+    if (decision == gather.decisions.end()) continue;
+    if (!accepts_any && node_rank != wait.arbiter) continue;
     if (!std::ranges::includes(gather.whole, decision->second)) continue;
     gather.result = decision->second;
     return true;
@@ -160,11 +191,14 @@ bool AllGathers::AdoptDecision(const Wait& wait, Gather& gather) const {
   return false;
 }
 
+// Sends this member's value or skip to `other`, once. A new epoch means that `other` may have
+// missed messages, so everything is sent again.
 AllGathers::SentState& AllGathers::SendOwnPart(const Key& key, Gather& gather,
                                                const RemoteMember& other) {
   SentState& sent = gather.sent[other.position().id];
   if (sent.epoch != other.epoch) sent = {other.epoch};
-  if (gather.own == Part::kOwed || std::exchange(sent.own_part, true)) return sent;
+  if (gather.own == Part::kOwed || sent.own_part) return sent;
+  sent.own_part = true;
   if (gather.own == Part::kSkipped) {
     sender_->Post(other.address(), Skip{key});
   } else {
@@ -173,20 +207,25 @@ AllGathers::SentState& AllGathers::SendOwnPart(const Key& key, Gather& gather,
   return sent;
 }
 
-// Sends a waiting member this one's part. An arbiter also sends its decision, and relays the values
-// that the member lacks.
+// Sends a waiting member this one's value or skip. If this member has the result, it may also send
+// that, and relay the values that the other one lacks.
 void AllGathers::Serve(const Wait& wait, Gather& gather, const RemoteMember& other) {
   SentState& sent = SendOwnPart(wait.key, gather, other);
   if (!gather.result.has_value()) return;
   const auto counts = [&](uint64_t node_rank) {
     return std::ranges::binary_search(*gather.result, node_rank);
   };
-  const bool is_asked =
+  // An arbiter supplies its result to the others, and they supply theirs to a waiting arbiter.
+  const bool must_supply =
       wait.arbiter == own_.position.node_rank || wait.arbiter == other.position().node_rank;
-  if ((is_asked || !counts(other.position().node_rank)) && !std::exchange(sent.decision, true)) {
+  // A member whose own value does not count could not reach this result by itself.
+  const bool needs_decision = must_supply || !counts(other.position().node_rank);
+  if (needs_decision && !sent.decision) {
+    sent.decision = true;
     sender_->Post(other.address(), Decision{wait.key, *gather.result});
   }
-  if (!is_asked || std::exchange(sent.relayed, true)) return;
+  if (!must_supply || sent.relayed) return;
+  sent.relayed = true;
   for (const uint32_t node_rank : wait.lacks) {
     if (counts(node_rank)) SendValue(wait.key, gather, node_rank, other);
   }

@@ -1,8 +1,17 @@
-// Implements LocalMember (local_member.h), which answers the requests of one machine's agent under
-// `weightmesh run --ddp`.
+// Answers the requests of one machine's *agent*, which takes the place of torchrun under
+// `weightmesh run --ddp`. The machines of a job are its *members*, and send each other their
+// status. Each request, message and timer tick updates the state and calls Advance, which answers
+// the open request if it can. The requests are:
 //
-// Each request, message from another machine, and timer tick updates the state and calls Advance.
-// That checks whether the open request can be answered now, and sends the member's status.
+// - kEnter waits for a node rank, and kBegin says that the training loop begins.
+// - kBarrier precedes each step. It waits while another machine is more than Lead() steps behind.
+// - kGather is an all-gather: a collective of the script, or a call to *average* the weights.
+// - kPeek returns at once. It only asks whether another machine needs this one in a gather.
+// - kJoin gets a late machine the others' position in the training loop, the *join state*.
+// - kFinish waits for the machines that end at the same step.
+//
+// A request may be answered with kGatherFirst: the agent must take part in another machine's
+// gather, and then repeat the request.
 #include "daemon/core/collective/local_member.h"
 
 #include <algorithm>
@@ -20,8 +29,8 @@ namespace {
 constexpr Key kFirstKey = {};
 // How long they wait there. That leaves the user time to fix and restart a machine that has failed.
 constexpr absl::Duration kStartTimeout = absl::Minutes(10);
-// A broadcast is useless without its source, so it waits this long for a source that is cut off,
-// instead of kAbsentAfter.
+// A broadcast is useless without its source, so it waits this long for a source that is cut off.
+// Other gathers go on without a silent machine after a few seconds.
 constexpr absl::Duration kSourceAwaited = absl::Seconds(30);
 constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as long as torchrun's exit barrier
 // After this time the user is told what a request waits for. Sooner, ordinary loading would cause
@@ -36,8 +45,10 @@ constexpr absl::Duration kPeekPauseMax = absl::Seconds(3);
 constexpr double kSlowFactor = 1.5;
 constexpr absl::Duration kSlowLossMin = absl::Seconds(3);
 
+// Whether the machine's script will go on to take steps.
 bool Trains(const MemberStatus& status) { return !status.has_finished && !status.hangs; }
 
+// The machine's name and process ranks, for messages to the user.
 std::string NameOf(const MemberStatus& status) {
   const uint64_t first = status.position.node_rank * status.position.ranks;
   if (status.position.ranks == 1) return absl::StrCat(status.name, " (rank ", first, ")");
@@ -84,8 +95,10 @@ void LocalMember::Take(const Request& request) {
   has_reported_awaited_ = false;
   status_.position.step = options_.step;
   status_.step_us = options_.step_us;
-  bool has_news = std::exchange(status_.hangs, false);
-  has_news |= std::exchange(status_.saved_step, options_.saved_step) != options_.saved_step;
+  // A script that makes a request no longer hangs.
+  bool has_news = status_.hangs || status_.saved_step != options_.saved_step;
+  status_.hangs = false;
+  status_.saved_step = options_.saved_step;
   if (options_.type == RequestType::kBegin) {
     assignment_.join_info = request.value;
     const Loop unjoinable = options_.restarts != 0 ? Loop::kRestartable : Loop::kPlain;
@@ -94,16 +107,17 @@ void LocalMember::Take(const Request& request) {
   } else if (options_.type == RequestType::kBarrier) {
     status_.position.count = options_.key.count;
     status_.position.reached_barrier = options_.step + 1;
-    has_news |= has_averaged_;
+    has_news |= has_averaged_;  // after an average, the others wait for this very barrier
   } else if (options_.type == RequestType::kGather) {
-    status_.position.count =
-        std::max(position().count, options_.key.count);  // the counts in between are skipped
+    // The count may jump, and this member then skips the collectives in between.
+    status_.position.count = std::max(position().count, options_.key.count);
     has_averaged_ |= options_.key.purpose == Purpose::kAverage;
     gathers_.Contribute(options_.key, request.value);
   } else if (options_.type == RequestType::kJoin) {
     RequestJoinState();
   } else if (options_.type == RequestType::kFinish) {
-    status_.has_finished = has_news = true;
+    status_.has_finished = true;
+    has_news = true;
   }
   if (has_news) sender_.Announce(/*is_urgent=*/true);
   Advance();
@@ -117,6 +131,7 @@ void LocalMember::Take(const MemberMessage& message) {
   for (const Note& note : message.notes) {
     if (from == nullptr || status_.has_left || !sender.has_rank()) break;
     if (const auto* grant = std::get_if<Grant>(&note)) assignment_.Take(*from, *grant);
+    // After a restart, the gathers of the earlier generation must not mix with the new ones.
     if (sender.generation == position().generation) gathers_.Take(*from, note);
   }
   Advance();
@@ -130,13 +145,15 @@ void LocalMember::Ended(uint64_t call, bool has_arrived) {
 void LocalMember::Tick() {
   membership_.Tick();
   const absl::Time now = context_->now();
+  // The script hangs if others have waited for it beyond its timeout. They then go on without it.
   if (is_open_ || options_.timeout_ms == 0 || !IsAwaited()) unawaited_at_ = now;
-  if (now > unawaited_at_ + absl::Milliseconds(options_.timeout_ms) &&
-      !std::exchange(status_.hangs, true)) {
+  if (now > unawaited_at_ + absl::Milliseconds(options_.timeout_ms) && !status_.hangs) {
+    status_.hangs = true;
     sender_.Announce(/*is_urgent=*/true);
   }
   Advance();
-  if (is_open_ && now > requested_at_ + kQuietWait && !std::exchange(has_reported_awaited_, true)) {
+  if (is_open_ && now > requested_at_ + kQuietWait && !has_reported_awaited_) {
+    has_reported_awaited_ = true;
     ReportAwaited();
   }
 }
@@ -174,6 +191,7 @@ void LocalMember::Advance() {
   sender_.Flush(status_);
 }
 
+// Completes the answer with this member's position and the node ranks that train, and emits it.
 void LocalMember::SendAnswer(Answer answer) {
   std::set<uint32_t> present = membership_.expected();
   if (position().has_rank()) present.insert(position().node_rank);
@@ -187,8 +205,8 @@ void LocalMember::SendAnswer(Answer answer) {
     if (is_there && has_begun) present.insert(theirs.node_rank);
   }
   answer.position = position();
-  // A volunteer's rank 0 is not passed on. After a reconnection it would count as the agent's
-  // request.
+  // A volunteer has only offered to take rank 0. If the agent kept that rank in its position, it
+  // would count as the user's request after a reconnection.
   if (status_.volunteers) answer.position.node_rank = kNone;
   answer.may_restart = assignment_.MayRestart();
   answer.present.assign(present.begin(), present.end());
@@ -219,6 +237,8 @@ bool LocalMember::IsPeeking() const {
   return options_.type == RequestType::kPeek && context_->now() < requested_at_ + kPeekPauseMax;
 }
 
+// Whether this member will never contribute to the gather of `wait`. That is so if it does not
+// train, has passed that gather, or has joined after it.
 bool LocalMember::Skips(const Wait& wait) const {
   if (!Trains(status_) || position().first_barrier == kNone) return true;
   if (wait.key.purpose == Purpose::kScript) {
@@ -229,6 +249,8 @@ bool LocalMember::Skips(const Wait& wait) const {
          (barrier <= position().passed_barrier || barrier < position().first_barrier);
 }
 
+// Whether the gather must not go on without absent machines. The first gather waits for all, unless
+// somebody has already passed it. A broadcast waits for a source that may return.
 bool LocalMember::MustWaitForAll(const Key& key) const {
   if (key != kFirstKey)
     return key == options_.key && membership_.MayReturn(options_.source, kSourceAwaited);
@@ -236,17 +258,21 @@ bool LocalMember::MustWaitForAll(const Key& key) const {
                               [](const auto& each) { return each.second->position().count > 0; });
 }
 
+// The earliest gather in which others wait for this member, and that must come before the open
+// request. The script's own collectives never qualify, because only the script can call them.
 std::optional<Key> LocalMember::FindOwedGather() const {
   const Key& own = options_.key;
   const auto is_due = [&](const Key& key) {
     if (options_.type == RequestType::kPeek) return key.purpose != Purpose::kScript;
+    // A late machine gets the join state at the very barrier that it has named.
     if (key.purpose == Purpose::kJoinState)
       return options_.type == RequestType::kBarrier && key.step == options_.step;
     if (key.purpose != Purpose::kAverage) return false;
+    // Of two gathers the lower key goes first on all machines, which prevents a deadlock.
     if (options_.type == RequestType::kGather && own.purpose != Purpose::kJoinState)
       return key < own;
-    return options_.type == RequestType::kJoin ||
-           (key.count <= position().count && key.step <= options_.step);
+    const bool has_reached_it = key.count <= position().count && key.step <= options_.step;
+    return options_.type == RequestType::kJoin || has_reached_it;
   };
   std::optional<Key> first;
   for (const auto& [node_rank, other] : membership_.ranked()) {
@@ -258,6 +284,7 @@ std::optional<Key> LocalMember::FindOwedGather() const {
   return first;
 }
 
+// Whether another machine waits for this one, at a barrier or in a gather.
 bool LocalMember::IsAwaited() const {
   return std::ranges::any_of(membership_.ranked(), [this](const auto& each) {
     const MemberStatus& theirs = each.second->status;
@@ -267,36 +294,42 @@ bool LocalMember::IsAwaited() const {
   });
 }
 
-// After an average one machine may evaluate for a long time. The others then wait, as under
-// torchrun.
+// How many steps this machine may be ahead of the slowest: kLeadSteps, plus those that it takes
+// while messages travel. After an average it is 0, because one machine may then evaluate for a long
+// time, and the others should wait for it as under torchrun.
 uint64_t LocalMember::Lead() const {
   if (has_averaged_) return 0;
   const absl::Duration step = std::max(absl::Microseconds(options_.step_us), kJudgedStepMin);
   return kLeadSteps + 2 * sender_.delay() / step;
 }
 
-// A machine with fewer batches in an epoch is not behind if it waits in the script's next
-// collective. A machine may also omit a barrier while its script has perturbed the weights.
+// Whether this member must wait for `other` at its barrier. A machine with fewer batches in an
+// epoch is not behind if it already waits in the script's next collective. Its step counts as well
+// as its barrier, because it may omit a barrier while its script has perturbed the weights.
 bool LocalMember::IsBehindBarrier(const RemoteMember& other) const {
-  const auto is_ahead = [this](const Wait& wait) {
+  const auto is_next_collective = [this](const Wait& wait) {
     return wait.key.purpose == Purpose::kScript && wait.key.count >= position().count;
   };
-  return std::max(other.position().reached_barrier, other.position().step) + Lead() <
-             position().reached_barrier &&
-         std::ranges::none_of(other.status.waits, is_ahead);
+  const uint64_t their_progress = std::max(other.position().reached_barrier, other.position().step);
+  return their_progress + Lead() < position().reached_barrier &&
+         std::ranges::none_of(other.status.waits, is_next_collective);
 }
 
+// The members for which the open request waits.
 std::vector<const RemoteMember*> LocalMember::Awaited() const {
   std::vector<const RemoteMember*> awaited;
   for (const auto& [node_rank, other] : membership_.ranked()) {
     const bool trains =
         Trains(other->status) && other->position().first_barrier <= position().passed_barrier;
-    if (options_.type == RequestType::kBarrier ? trains && IsBehindBarrier(*other)
-        : options_.type == RequestType::kFinish
-            ? trains && other->position().step <= position().step
-            : gathers_.Lacks(options_.key, *other)) {
-      awaited.push_back(other);
+    bool is_awaited = false;
+    if (options_.type == RequestType::kBarrier) {
+      is_awaited = trains && IsBehindBarrier(*other);
+    } else if (options_.type == RequestType::kFinish) {
+      is_awaited = trains && other->position().step <= position().step;
+    } else {
+      is_awaited = gathers_.Lacks(options_.key, *other);
     }
+    if (is_awaited) awaited.push_back(other);
   }
   return awaited;
 }
@@ -315,6 +348,7 @@ void LocalMember::ReportBarrier() {
 
 // --- answers ---
 
+// Returns the answer to the open request, or nothing while it must wait. An empty Answer means go.
 std::optional<Answer> LocalMember::TryAnswer() {
   if (membership_.is_replaced()) {
     return Answer{.type = AnswerType::kExcluded,
@@ -340,6 +374,7 @@ std::optional<Answer> LocalMember::TryAnswer() {
                          context_->now() >= requested_at_ + kExitBarrierMax;
     return is_over ? std::optional(Answer{}) : std::nullopt;
   }
+  // Only kBarrier is left.
   if (waits) {
     const uint64_t barrier = position().reached_barrier - Lead();
     if (std::exchange(status_.awaited_barrier, barrier) != barrier)
@@ -352,6 +387,8 @@ std::optional<Answer> LocalMember::TryAnswer() {
   return Answer{};
 }
 
+// Handles the job's start, for kEnter and for the first gather. It refuses the machine if the
+// others have not all come within kStartTimeout.
 std::optional<Answer> LocalMember::TryAnswerEnter() {
   const absl::Time now = context_->now();
   if (options_.type == RequestType::kEnter) {
@@ -364,8 +401,8 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
     }
   }
   const absl::Duration waited = now - std::max(requested_at_, others_ran_at_);
-  const bool all_load = position().has_rank() && assignment_.Count() >= position().machines;
-  if (waited < kStartTimeout || all_load) return std::nullopt;
+  const bool all_have_entered = position().has_rank() && assignment_.Count() >= position().machines;
+  if (waited < kStartTimeout || all_have_entered) return std::nullopt;
   return Answer{
       .type = AnswerType::kRefused,
       .text = absl::StrCat("the job has not started within 10 minutes, with ", assignment_.Count(),
@@ -373,7 +410,8 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
                            " machines: start all of them with --ddp, and one as node rank 0")};
 }
 
-// A late machine asks for the others' position at a barrier that nobody has reached yet.
+// A late machine asks for the others' position in the loop. It names a barrier that nobody can have
+// passed yet, and all answer there.
 void LocalMember::RequestJoinState() {
   MemberPosition& own = status_.position;
   if (own.first_barrier == kNone) {
@@ -389,7 +427,8 @@ void LocalMember::RequestJoinState() {
   gathers_.Contribute(options_.key, "");
 }
 
-// Only the machines that supply their position contribute a value that is not empty.
+// Only the machines that supply their position contribute a value that is not empty. If none has,
+// all had passed the named barrier, and this machine asks again for a later one.
 std::optional<Answer> LocalMember::TryAnswerJoin() {
   auto values = gathers_.Result(options_.key);
   if (!values.has_value()) return std::nullopt;
@@ -407,6 +446,7 @@ std::optional<Answer> LocalMember::TryAnswerJoin() {
   return std::nullopt;
 }
 
+// Warns the user once of each machine whose slow steps keep the others waiting.
 void LocalMember::ReportSlowest() {
   std::vector<const MemberStatus*> all = {&status_};
   for (const auto& [node_rank, other] : membership_.ranked()) {
@@ -419,9 +459,9 @@ void LocalMember::ReportSlowest() {
   const bool is_slow =
       status_.step_us != 0 && longest > kSlowFactor * std::max(usual, kJudgedStepMin);
   lost_to_slowest_ = is_slow ? lost_to_slowest_ + longest - usual : absl::ZeroDuration();
-  if (lost_to_slowest_ < kSlowLossMin ||
-      !reported_slow_.insert(all.back()->position.node_rank).second)
-    return;
+  if (lost_to_slowest_ < kSlowLossMin) return;
+  const bool is_first_report = reported_slow_.insert(all.back()->position.node_rank).second;
+  if (!is_first_report) return;
   SendAnswer(
       {.type = AnswerType::kNotice,
        .text = absl::StrCat(NameOf(*all.back()), " is slow, and sets the pace: its step takes ",
@@ -431,7 +471,8 @@ void LocalMember::ReportSlowest() {
                             "machine skips steps")});
 }
 
-// At the end and after an average, a long wait is normal: another machine saves or evaluates.
+// Tells the user what a long request waits for. At the end and after an average a long wait is
+// normal, because another machine saves or evaluates, so nothing is said then.
 void LocalMember::ReportAwaited() {
   const std::vector<const RemoteMember*> awaited = Awaited();
   if (options_.type == RequestType::kFinish || has_averaged_) return;

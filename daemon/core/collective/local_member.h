@@ -1,5 +1,13 @@
-// LocalMember: represents one local agent of `weightmesh run --ddp` in its job, and answers that
-// agent's requests (proto/collective.h): to enter, to begin a step, or to all-gather. Core thread.
+// LocalMember: this machine's part in the collectives of `weightmesh run --ddp`. There an *agent*
+// takes the place of torchrun on each machine, and asks the daemon to enter the job, to begin a
+// training step, or to all-gather bytes with the other machines (proto/collective.h). This class
+// answers one agent's requests, by exchanging messages with the other machines' *members*. Core
+// thread.
+//
+// - A *barrier* precedes each training step. It is loose: a machine may be a few steps ahead.
+// - An *average* is the gather with which one machine asks all others to average their weights.
+//   Their agents are told to take part, whichever request they are waiting in.
+// - A *peek* only asks whether such a gather is waiting, and returns at once.
 //
 // Nothing deadlocks, because all gathers have one order. A member that waits is first asked to take
 // part in each earlier average, and skips the gathers that it has passed. At a step barrier it
@@ -29,31 +37,38 @@ inline constexpr uint64_t kLeadSteps = 8;
 
 class LocalMember {
  public:
-  // `entry` is the agent's kEnter request. The pointers are as for ReliableSender.
+  // `attach` is the agent's connection, and `entry` its first request, kEnter. Messages to members
+  // on this same daemon go into `local`. The pointers must outlive this.
   LocalMember(AttachId attach, const Request& entry, NodeContext* context,
               std::deque<SendMemberMessage>* local);
   LocalMember(const LocalMember&) = delete;
   LocalMember& operator=(const LocalMember&) = delete;
 
+  // Handles the agent's next request. The answer is emitted as an action, now or later.
   void Take(const Request& request);
+  // Handles a message from another member. Those of other jobs are ignored.
   void Take(const MemberMessage& message);
-  // A call that ReliableSender has made has ended.
+  // Reports the outcome of a message that this member has sent. A lost one is sent again.
   void Ended(uint64_t call, bool has_arrived);
+  // Call it several times a second, for the timeouts.
   void Tick();
   // The agent is gone. From now on the member only tells the others so.
   void Leave();
 
   absl::Time left_at() const { return left_at_; }
+  // Whether the other members have received everything, including a departure.
   bool HasDeliveredAll() const { return sender_.IsDone(); }
 
   // Whether this machine's ranks form the replica of that name (proto/collective.h).
   bool HasReplica(const std::string& name) const;
+  // What the script is doing, for the progress report.
   ScriptState DescribeScript() const;
 
  private:
   const MemberPosition& position() const { return status_.position; }
   // Returns why the request is refused, or an empty string.
   std::string ValidateRequest(const Request& request) const;
+  // Makes all progress that is possible now. Every event ends with it.
   void Advance();
   void SendAnswer(Answer answer);
 
@@ -63,12 +78,16 @@ class LocalMember {
   bool MustWaitForAll(const Key& key) const;
   // The earliest gather for which another member waits, and that the agent must join first.
   std::optional<Key> FindOwedGather() const;
+  // Whether another machine waits for this one's script.
   bool IsAwaited() const;
+  // Whether the script is polling with peeks, which counts as waiting.
   bool IsPeeking() const;
+  // The members for which the open request waits.
   std::vector<const RemoteMember*> Awaited() const;
   bool IsBehindBarrier(const RemoteMember& other) const;
   // How many steps this machine may be ahead at present.
   uint64_t Lead() const;
+  // Tells the other members which barrier this one has reached, if that is due.
   void ReportBarrier();
 
   // These return the answer to the open request, or nothing while it must wait.
@@ -76,12 +95,13 @@ class LocalMember {
   std::optional<Answer> TryAnswerEnter();
   std::optional<Answer> TryAnswerJoin();
   void RequestJoinState();
+  // These two send notices for the user to the agent.
   void ReportSlowest();
   void ReportAwaited();
 
   const AttachId attach_;
   NodeContext* const context_;
-  MemberStatus status_;
+  MemberStatus status_;  // what the other members are told
   ReliableSender sender_;
   RemoteMembers membership_{&status_, context_, &sender_};
   RankAssignment assignment_{&status_, &membership_, &sender_, context_->now()};
@@ -92,17 +112,17 @@ class LocalMember {
   absl::Time requested_at_ = context_->now();
   absl::Time waits_since_ = requested_at_;  // a series of peeks is one wait
   absl::Time answered_at_ = requested_at_;
-  absl::Time others_ran_at_ =  // the start does not time out while the others' scripts run
-      requested_at_;
-  absl::Duration waited_;
-  absl::Duration waited_until_barrier_;
+  // When the others' scripts were last seen running. The start does not time out meanwhile.
+  absl::Time others_ran_at_ = requested_at_;
+  absl::Duration waited_;                // in all requests so far
+  absl::Duration waited_until_barrier_;  // waited_, as of the last barrier passed
   bool has_reported_awaited_ = false;
   absl::Time unawaited_at_ = context_->now();  // when no other machine last waited for this script
   absl::Time left_at_ = absl::InfiniteFuture();
-  bool has_averaged_ = false;  // since the last barrier
-  uint64_t reported_barrier_ = 0;
-  absl::Duration lost_to_slowest_;
-  std::set<uint64_t> reported_slow_;  // node ranks
+  bool has_averaged_ = false;         // since the last barrier
+  uint64_t reported_barrier_ = 0;     // the last one that the others were told of
+  absl::Duration lost_to_slowest_;    // the time that a slow machine has cost in a row of steps
+  std::set<uint64_t> reported_slow_;  // the node ranks that the user was warned of
 };
 
 }  // namespace weightmesh::collective

@@ -1,4 +1,7 @@
-// Routes the events of --ddp collectives to this daemon's members (local_members.h).
+// Routes the events of `weightmesh run --ddp` collectives to this daemon's members. An *agent*
+// takes the place of torchrun on each machine, and a *member* is the state machine that answers one
+// agent's requests for barriers and all-gathers. A message from the network goes to all members,
+// and each ignores what is not meant for it.
 //
 // A member is kept for a while after its agent has gone. It can then tell a machine that was cut
 // off meanwhile not to wait for it.
@@ -16,9 +19,10 @@ constexpr absl::Duration kDepartedMemberKept = absl::Minutes(10);
 // How long an ending daemon tries to announce a departure. An unreachable peer must not delay its
 // exit further.
 constexpr absl::Duration kDepartureAnnounceTime = absl::Seconds(3);
-// The link's queue is kept shorter for this long after each collective.
+// For this long after a collective, HasRecentCollective asks for a short queue on the link.
 constexpr absl::Duration kRecentCollectiveTime = absl::Seconds(10);
-// Beyond this many members, departed ones go early. The attach server limits the others.
+// Beyond this many members, departed ones are dropped early. The number of connected agents is
+// limited where the daemon accepts connections.
 constexpr size_t kMembersKeptMax = 256;
 
 }  // namespace
@@ -40,7 +44,7 @@ void LocalMembers::On(const AgentRequested& event) {
 }
 
 void LocalMembers::On(const MemberMessageReceived& event) {
-  for (auto& [attach, node_rank] : members_) node_rank->Take(*event.message);
+  for (auto& [attach, member] : members_) member->Take(*event.message);
   CarryLocalMessages();
 }
 
@@ -64,14 +68,15 @@ void LocalMembers::Tick() {
         members_.size() > kMembersKeptMax ? kDepartureAnnounceTime : kDepartedMemberKept;
     return context_->now() > entry.second->left_at() + kept;
   });
-  for (auto& [attach, node_rank] : members_) node_rank->Tick();
+  for (auto& [attach, member] : members_) member->Tick();
   CarryLocalMessages();
 }
 
+// Delivers the messages between members on this daemon. A delivery may queue further messages.
 void LocalMembers::CarryLocalMessages() {
   for (; !local_.empty(); local_.pop_front()) {
     const SendMemberMessage& sent = local_.front();
-    for (auto& [attach, node_rank] : members_) node_rank->Take(*sent.message);
+    for (auto& [attach, member] : members_) member->Take(*sent.message);
     members_.at(sent.attach)->Ended(sent.call, /*has_arrived=*/true);
   }
 }
@@ -82,19 +87,19 @@ bool LocalMembers::HasRecentCollective() const {
 
 std::optional<ScriptState> LocalMembers::FindScript(const std::string& replica_name) const {
   std::optional<ScriptState> found;
-  for (const auto& [attach, node_rank] : members_) {
-    if (!node_rank->HasReplica(replica_name)) continue;
+  for (const auto& [attach, member] : members_) {
+    if (!member->HasReplica(replica_name)) continue;
     if (found.has_value()) return std::nullopt;
-    found = node_rank->DescribeScript();
+    found = member->DescribeScript();
   }
   return found;
 }
 
 bool LocalMembers::IsAnnouncingDeparture() const {
   return std::ranges::any_of(members_, [this](const auto& entry) {
-    const LocalMember& node_rank = *entry.second;
-    return absl::AbsDuration(context_->now() - node_rank.left_at()) < kDepartureAnnounceTime &&
-           !node_rank.HasDeliveredAll();
+    const LocalMember& member = *entry.second;
+    return absl::AbsDuration(context_->now() - member.left_at()) < kDepartureAnnounceTime &&
+           !member.HasDeliveredAll();
   });
 }
 

@@ -1,6 +1,9 @@
-// LocalMembers: the daemon's entry point for the collectives of `weightmesh run --ddp`. It keeps
-// one LocalMember for each connected agent, passes events to them, and delivers the messages
-// between members on this same daemon. Core thread.
+// LocalMembers: the daemon's entry point for the collectives of `weightmesh run --ddp`. There an
+// *agent* takes the place of torchrun on each machine, and asks the daemon for barriers and
+// all-gathers across machines. A *member* is the state machine that answers one agent.
+//
+// This class keeps one LocalMember for each connected agent, and passes events to them. It also
+// delivers the messages between members on this same daemon, which need no network. Core thread.
 #pragma once
 
 #include <deque>
@@ -23,29 +26,34 @@ class LocalMembers {
   explicit LocalMembers(NodeContext* context);
   ~LocalMembers();
 
+  // An agent has made a request. Its first one creates its member.
   void On(const AgentRequested& event);
+  // A message has come from a member on another daemon.
   void On(const MemberMessageReceived& event);
+  // A message that a local member has sent has arrived, or failed.
   void On(const MemberMessageEnded& event);
-  // Returns false if that connection was not an agent's.
+  // A client's connection has closed. Returns false if it was not an agent's.
   bool On(const TrainerGone& event);
   // To be called several times a second.
   void Tick();
 
   // Whether the daemon must stay a moment longer, to tell the others that a member has left.
   bool IsAnnouncingDeparture() const;
-  // Whether a script has lately called a collective, which then shares the link with the weights.
+  // Whether a script has lately called a collective. The daemon then keeps the link's queue of
+  // weights short, so that collectives do not wait behind it.
   bool HasRecentCollective() const;
-  // The script that trains a local replica. Returns nothing unless exactly one member matches the
-  // name.
+  // The state of the script that trains the local replica of that name, for the progress report.
+  // Returns nothing unless exactly one member matches.
   std::optional<ScriptState> FindScript(const std::string& replica_name) const;
 
  private:
   void CarryLocalMessages();
 
   NodeContext* const context_;
-  std::map<AttachId, std::unique_ptr<LocalMember>> members_;
-  std::deque<SendMemberMessage> local_;
-  absl::Time gathered_at_ = absl::InfinitePast();
+  std::map<AttachId, std::unique_ptr<LocalMember>> members_;  // by the agent's connection
+  std::deque<SendMemberMessage>
+      local_;  // messages between members on this daemon, not yet delivered
+  absl::Time gathered_at_ = absl::InfinitePast();  // of the last request to all-gather
 };
 
 }  // namespace weightmesh::collective

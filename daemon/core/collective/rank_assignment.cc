@@ -1,6 +1,14 @@
-// Assigns torchrun's node ranks to the machines of a --ddp job (rank_assignment.h), and words the
-// messages for a machine that is refused or must wait. The second half plans restarts: it finds out
-// whether the present machines could form a new world, and which of them would be rank 0.
+// Gives the machines of a `weightmesh run --ddp` job their node ranks, as torchrun's rendezvous
+// does, but without a coordinator. Each machine runs this on the statuses that the others send it.
+//
+// A machine without a rank is a *candidate*, and one with a rank is a *holder*. The candidate that
+// asks for rank 0 starts a *world* (one generation of the job) once enough machines wait. From then
+// on the lowest holder that is able to (the *host*) grants the free ranks.
+//
+// What happens to a late candidate depends on the script's training loop. A *joinable* loop grants
+// it a rank, and a *plain* one refuses it. With a *restartable* loop it waits until all machines
+// restart from a checkpoint. The second half of this file plans such restarts: whether the present
+// machines could form a new world, and which of them would be rank 0.
 #include "daemon/core/collective/rank_assignment.h"
 
 #include <algorithm>
@@ -15,7 +23,8 @@ namespace weightmesh::collective {
 namespace {
 
 // Machines that fail together have all left within this time. A returning machine waits so long
-// before it concludes that the others train on. It must exceed kAbsentAfter.
+// before it concludes that the others train on. It must exceed kAbsentAfter, after which a silent
+// machine counts as gone.
 constexpr absl::Duration kFailTogether = absl::Seconds(8);
 // A machine whose rank is taken is refused only after this time, by which the others have noticed
 // if the holder is dead.
@@ -23,21 +32,26 @@ constexpr absl::Duration kFreeRankTimeout = absl::Seconds(40);
 // A candidate says what it waits for only after this time, by which it has heard of the others.
 constexpr absl::Duration kNoticeDelay = absl::Seconds(3);
 
+// A member has an epoch only while it is present.
+bool IsPresent(const RemoteMember& other) { return other.epoch != 0; }
+
+// Whether both have the same --nnodes and --nproc-per-node. A guest with 0 ranks takes the host's.
 bool Fits(const MemberPosition& guest, const MemberPosition& host) {
   return guest.machines == host.machines && (guest.ranks == 0 || guest.ranks == host.ranks);
 }
 
-// The node rank that a machine holds, or that its agent has asked for.
+// The node rank that a machine holds, or that the user has asked for. A *volunteer* has only
+// offered to take rank 0, so it has asked for none.
 uint64_t RequestedRankOf(const MemberStatus& status) {
   return status.volunteers ? kNone : status.position.node_rank;
 }
 
-// The lowest value gets rank 0: a machine that asks for it, or else the one with the newest
-// checkpoint.
+// A sort key, of which the lowest gets rank 0: a machine that asks for it, or else the one with the
+// newest checkpoint.
 auto OrderForRank0(const MemberStatus& status) {
   const uint64_t requested_rank = RequestedRankOf(status);
-  return std::tuple(requested_rank, requested_rank == 0 ? 0 : kNone - status.saved_step,
-                    status.position.id);
+  const uint64_t newest_first = requested_rank == 0 ? 0 : kNone - status.saved_step;
+  return std::tuple(requested_rank, newest_first, status.position.id);
 }
 
 }  // namespace
@@ -54,7 +68,7 @@ Answer ClosedWorld() {
 std::vector<const RemoteMember*> RankAssignment::Candidates() const {
   std::vector<const RemoteMember*> found;
   for (const auto& [id, other] : membership_.all()) {
-    if (other.epoch != 0 && !other.position().has_rank() && Fits(other.position(), own_.position)) {
+    if (IsPresent(other) && !other.position().has_rank() && Fits(other.position(), own_.position)) {
       found.push_back(&other);
     }
   }
@@ -64,14 +78,14 @@ std::vector<const RemoteMember*> RankAssignment::Candidates() const {
 std::vector<const RemoteMember*> RankAssignment::Holders() const {
   std::vector<const RemoteMember*> found;
   for (const auto& [id, other] : membership_.all()) {
-    if (other.epoch != 0 && other.position().has_rank()) found.push_back(&other);
+    if (IsPresent(other) && other.position().has_rank()) found.push_back(&other);
   }
   return found;
 }
 
 size_t RankAssignment::Count() const {
   return 1 + std::ranges::count_if(membership_.all(),
-                                   [](const auto& each) { return each.second.epoch != 0; });
+                                   [](const auto& each) { return IsPresent(each.second); });
 }
 
 bool RankAssignment::HasLoop(Loop loop) const {
@@ -91,6 +105,7 @@ bool RankAssignment::IsLoading() const {
   });
 }
 
+// Makes this machine a holder in the world of `host`, and tells the others.
 void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
   MemberPosition& position = own_.position;
   WEIGHTMESH_INVARIANT(!position.has_rank() && grant.node_rank < position.machines);
@@ -115,6 +130,7 @@ void RankAssignment::Take(const RemoteMember& from, const Grant& grant) {
 
 void RankAssignment::Advance(absl::Time now) {
   const MemberPosition& position = own_.position;
+  // A candidate restarts the timers for its refusal and its notice while they do not apply.
   if (!position.has_rank()) {
     Volunteer(now);
     const bool is_free = !WhyNoRankIsFree().has_value();
@@ -123,6 +139,8 @@ void RankAssignment::Advance(absl::Time now) {
   }
   const std::vector<const RemoteMember*> candidates = Candidates();
   if (!position.has_rank()) {
+    // Start a new world, if this machine asks for rank 0, all machines are there, and none has a
+    // rank. Of several that ask for rank 0, the lowest id starts it.
     const auto goes_first = [&](const RemoteMember* other) {
       return other->position().node_rank == 0 && other->position().id < position.id;
     };
@@ -132,6 +150,8 @@ void RankAssignment::Advance(absl::Time now) {
     }
     TakeRank({.ranks = position.ranks, .generation = position.id}, {});
   }
+  // A holder can grant ranks before its first collective, or later if its loop is joinable. Only
+  // the lowest such holder does, so that no rank is granted twice.
   const auto can_host = [](const MemberStatus& status) {
     const bool is_early = status.position.count == 0 && status.position.first_barrier == 0;
     return !status.has_finished && (is_early || status.loop == Loop::kJoinable);
@@ -145,6 +165,8 @@ void RankAssignment::Advance(absl::Time now) {
   }
 }
 
+// Grants each candidate a free rank. The grant's *tenure* is above all known ones, so if a lost
+// holder of that rank returns, the new one keeps it.
 void RankAssignment::AssignRanks(std::vector<const RemoteMember*> candidates) {
   const MemberPosition& position = own_.position;
   Grant grant{.tenure = position.tenure + 1,
@@ -157,6 +179,7 @@ void RankAssignment::AssignRanks(std::vector<const RemoteMember*> candidates) {
   taken.insert(position.node_rank);
   for (const auto& [node_rank, other] : membership_.ranked()) taken.insert(node_rank);
   grant.present.assign(taken.begin(), taken.end());
+  // A granted rank stays reserved while its machine is still a candidate.
   std::erase_if(offers_, [&](const auto& offer) {
     return std::ranges::none_of(
         candidates, [&](const RemoteMember* each) { return each->position().id == offer.first; });
@@ -173,27 +196,36 @@ void RankAssignment::AssignRanks(std::vector<const RemoteMember*> candidates) {
     if (!offers_.contains(id)) {
       while (taken.contains(next)) ++next;
       uint64_t node_rank = candidate->position().node_rank;
-      if (node_rank == kNone)
-        node_rank = next < position.machines ? next : grant.is_late ? 0 : kNone;
+      if (node_rank == kNone) {  // it has asked for none
+        if (next < position.machines) {
+          node_rank = next;
+        } else if (grant.is_late) {
+          node_rank = 0;
+        }
+      }
       if (node_rank == kNone || !taken.insert(node_rank).second) continue;
       offers_[id].node_rank = node_rank;
     }
     Offer& offer = offers_[id];
     grant.node_rank = offer.node_rank;
-    if (std::exchange(offer.epoch, candidate->epoch) != candidate->epoch) {
+    // Send the grant once, and again if the candidate may have missed messages.
+    if (offer.epoch != candidate->epoch) {
+      offer.epoch = candidate->epoch;
       sender_->Post(candidate->address(), grant);
     }
   }
 }
 
+// A candidate is refused if its sizes differ from the job's, if the others train in a plain loop,
+// or if no rank has been free for it for kFreeRankTimeout.
 std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
   const MemberPosition& position = own_.position;
   const bool is_restartable = IsRestartable();
   for (const auto& [id, other] : membership_.all()) {
     const MemberPosition& theirs = other.position();
-    if (other.epoch == 0 || other.status.has_finished) continue;
-    if ((theirs.has_rank() || (theirs.node_rank == 0 && !is_restartable)) &&
-        !Fits(position, theirs)) {
+    if (!IsPresent(other) || other.status.has_finished) continue;
+    const bool sets_the_sizes = theirs.has_rank() || (theirs.node_rank == 0 && !is_restartable);
+    if (sets_the_sizes && !Fits(position, theirs)) {
       return Answer{.type = AnswerType::kRefused,
                     .text = absl::StrCat(other.status.name, " has --nnodes ", theirs.machines,
                                          " and --nproc-per-node ", theirs.ranks,
@@ -224,6 +256,8 @@ std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
 
 // --- restarts ---
 
+// Works out what a restart would make of the present machines. `first` is the candidate that would
+// become rank 0, and null if the present holder keeps it.
 RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& host) const {
   NextWorld next;
   std::set<uint64_t> requested_ranks;
@@ -246,7 +280,7 @@ RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& ho
   };
   add(own_);
   for (const auto& [id, other] : membership_.all()) {
-    if (other.epoch != 0) add(other.status);
+    if (IsPresent(other)) add(other.status);
   }
   if (next.is_rank_0_held && next.first != nullptr && RequestedRankOf(*next.first) != 0)
     next.first = nullptr;
@@ -254,19 +288,22 @@ RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& ho
   return next;
 }
 
-// Between two worlds, the former holders are candidates that ask for their old ranks.
+// Finds the machine whose sizes the next world takes: a holder, or else a candidate that asks for a
+// rank. Between two worlds, the former holders are such candidates.
 const MemberPosition* RankAssignment::FindHost() const {
   const MemberPosition* host = nullptr;
   for (const auto& [id, other] : membership_.all()) {
     const MemberPosition& theirs = other.position();
-    if (other.epoch == 0 || !Fits(own_.position, theirs)) continue;
+    if (!IsPresent(other) || !Fits(own_.position, theirs)) continue;
     if (theirs.has_rank()) return &theirs;
     if (RequestedRankOf(other.status) != kNone && theirs.ranks != 0) host = &theirs;
   }
   return host;
 }
 
-// A volunteer keeps its claim while the others restart, and yields only to a better one.
+// If the machine of rank 0 is lost, nobody would start the next world. The candidate with the best
+// claim then volunteers for rank 0. It keeps its claim while the others restart, and yields only to
+// a better one.
 void RankAssignment::Volunteer(absl::Time now) {
   const MemberPosition* const host = FindHost();
   if (host == nullptr) return;
@@ -275,7 +312,7 @@ void RankAssignment::Volunteer(absl::Time now) {
   if (RequestedRankOf(own_) == kNone) {
     const NextWorld next = PlanNextWorld(*host);
     if (next.is_rank_0_held) rank_0_held_at_ = now;
-    // The machine of rank 0 may be about to enter.
+    // Wait a little first, because the machine of rank 0 may be about to enter.
     const bool is_due = now >= rank_0_held_at_ + kFailTogether &&
                         (host->has_rank() ? IsRestartable() : now >= entered_at_ + kFailTogether);
     own_.volunteers = next.first == &own_ && (own_.volunteers || (is_due && next.missing == 0));
@@ -286,6 +323,8 @@ void RankAssignment::Volunteer(absl::Time now) {
     sender_->Announce(/*is_urgent=*/true);
 }
 
+// A restart must give a full world. If rank 0 moves to another machine, that one needs a
+// checkpoint, or the progress would be lost.
 bool RankAssignment::MayRestart() const {
   const auto can_leave = [this](const MemberStatus& status) {
     return !status.hangs && !status.has_finished &&
@@ -298,10 +337,12 @@ bool RankAssignment::MayRestart() const {
   }
   const NextWorld next = PlanNextWorld(own_.position);
   if (next.missing != 0) return false;
-  return next.first == nullptr || (next.first->position.node_rank == 0 &&
-                                   (next.first->saved_step > 0 || own_.saved_step == 0));
+  if (next.first == nullptr) return true;
+  const bool keeps_progress = next.first->saved_step > 0 || own_.saved_step == 0;
+  return next.first->position.node_rank == 0 && keeps_progress;
 }
 
+// Tells the user once why this candidate waits for a restart.
 std::string RankAssignment::TakeNotice(absl::Time now) {
   const MemberPosition* const host = FindHost();
   if (host == nullptr || now < awaits_restart_since_ + kNoticeDelay) return "";

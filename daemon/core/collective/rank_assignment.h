@@ -1,12 +1,18 @@
-// RankAssignment: gives the machines of a --ddp job their node ranks, without a coordinator. It
-// also decides who is refused, and when all machines may restart. Core thread.
+// RankAssignment: gives the machines of a `weightmesh run --ddp` job their node ranks, as
+// torchrun's rendezvous does, but without a coordinator. It also decides who is refused, and when
+// all machines may restart. Each machine runs one, on the statuses that the others send it. Core
+// thread.
 //
-// The machine that asks for rank 0 starts a world once enough machines wait and none trains. From
-// then on, the present member with the lowest rank hands out the free ranks. A machine without a
-// rank is a *candidate*, and one with a rank is a *holder*. A restartable loop hands out no ranks,
-// so its candidates wait for the next world.
+// A machine without a rank is a *candidate*, and one with a rank is a *holder*. The machine that
+// asks for rank 0 starts a *world* (one generation of the job) once enough machines wait and none
+// trains. From then on, the present holder with the lowest rank *grants* the free ranks. What
+// happens to a late candidate depends on the script's training loop:
 //
-// Invariant: a member takes a rank only once, and that is below the number of machines.
+// - A joinable loop grants it a rank.
+// - A restartable loop makes it wait until all machines restart from a checkpoint, as a new world.
+// - A plain loop refuses it.
+//
+// Invariant: a machine takes a rank only once, and that is below the number of machines.
 #pragma once
 
 #include <cstdint>
@@ -26,7 +32,9 @@ class RankAssignment {
                  absl::Time now)
       : own_(*own), membership_(*membership), sender_(sender), entered_at_(now) {}
 
+  // Accepts a rank that `from` has granted, unless this machine has one or does not fit.
   void Take(const RemoteMember& from, const Grant& grant);
+  // Starts a world or grants ranks, if that is up to this machine now. Call it after every change.
   void Advance(absl::Time now);
   // The answer that refuses this candidate, or nothing if it should keep waiting.
   std::optional<Answer> Refusal(absl::Time now) const;
@@ -34,22 +42,25 @@ class RankAssignment {
   std::string TakeNotice(absl::Time now);
   // Whether other machines train in a restartable loop, and none in a plain one.
   bool IsRestartable() const;
-  // Whether other machines are past the world's first gather, and have not begun to train.
+  // Whether other machines have passed init_process_group, and have not begun to train.
   bool IsLoading() const;
-  // The value of Answer::may_restart.
+  // Whether the loop is restartable, and a full new world could begin if all present machines
+  // entered again.
   bool MayRestart() const;
   // Whether another machine trains in a plain loop, which no late machine can enter.
   bool IsClosed() const;
   // The present machines with or without a rank, including this one.
   size_t Count() const;
 
-  // The agent's opaque data for a machine that joins late.
+  // Opaque data from the script's side, which goes to a late machine with its rank.
   std::string join_info;
 
  private:
+  // A rank that this machine has granted, and that the candidate has not taken yet.
   struct Offer {
     uint32_t node_rank = 0;
-    uint64_t epoch = 0;  // the RemoteMember::epoch in which it was sent
+    // The candidate's RemoteMember::epoch at the last send. If that changes, it is sent again.
+    uint64_t epoch = 0;
   };
 
   // What a restart would make of the present machines, including this one.
@@ -60,9 +71,9 @@ class RankAssignment {
     uint64_t saved_step = 0;              // the newest checkpoint of any holder
   };
 
-  // Counts only the machines that fit `host`.
+  // Counts only the machines whose --nnodes and --nproc-per-node match those of `host`.
   NextWorld PlanNextWorld(const MemberPosition& host) const;
-  // The machine whose sizes the next world has; null if none is known.
+  // The machine whose --nnodes and --nproc-per-node the next world takes; null if none is known.
   const MemberPosition* FindHost() const;
   // Offers to take rank 0 if its machine is lost, and this candidate has the best claim.
   void Volunteer(absl::Time now);
@@ -79,7 +90,7 @@ class RankAssignment {
   // By MemberPosition::id, until that machine has taken the rank.
   std::map<uint64_t, Offer> offers_;
 
-  // Of a candidate.
+  // These matter only while this machine is a candidate.
   const absl::Time entered_at_;
   absl::Time rank_free_at_ = entered_at_;  // when a rank was last free for it
   absl::Time rank_0_held_at_ = absl::InfinitePast();

@@ -1,5 +1,10 @@
-// Sends the messages of --ddp collectives to other daemons, and repeats those that fail
-// (reliable_sender.h). The channels are served in round-robin order, and share one send window.
+// Sends the messages of `weightmesh run --ddp` collectives to the job's other machines (its
+// *members*), and repeats those that fail. Each message is one remote *call*. It carries the
+// sender's whole status, and any *notes*, such as the pieces of an all-gather.
+//
+// Each receiver has a *channel* with a queue of notes. The channels are served in round-robin
+// order. Large notes share one send window, so that they cannot starve the daemons' other calls on
+// a slow link. A failed call's notes go back to the front of their queue.
 #include "daemon/core/collective/reliable_sender.h"
 
 #include <algorithm>
@@ -25,10 +30,14 @@ constexpr absl::Duration kRetryPause = absl::Milliseconds(200);
 // One call counts at most this much in the average delay, so that an outage cannot inflate it.
 constexpr absl::Duration kCountedDelayMax = absl::Seconds(1);
 
+// The bytes that a note counts against the window: its size if it is large, and otherwise 0.
 uint64_t BulkBytes(const Note& note) {
   const auto* piece = std::get_if<Piece>(&note);
   return piece != nullptr && piece->bytes->size() >= kBulkBytesMin ? piece->bytes->size() : 0;
 }
+
+// Such a channel leads to a whole daemon whose members are not known yet, and to no single member.
+bool IsGreeting(const Address& address) { return address.second == 0; }
 
 }  // namespace
 
@@ -39,12 +48,13 @@ void ReliableSender::Post(const Address& address, Note note) {
 
 void ReliableSender::Announce(bool is_urgent) {
   for (auto& [address, channel] : channels_) {
-    if (address.second != 0)
-      channel.status = std::max(channel.status, is_urgent ? Due::kNow : Due::kSoon);
+    if (IsGreeting(address)) continue;
+    channel.status = std::max(channel.status, is_urgent ? Due::kNow : Due::kSoon);
   }
 }
 
-// A message that is stuck at its receiver no longer counts, or it would block all other channels.
+// The large notes in flight. A message that is stuck at its receiver no longer counts, or it would
+// block all other channels.
 uint64_t ReliableSender::BytesUnderWay() const {
   uint64_t bytes = 0;
   for (const auto& [number, call] : calls_) {
@@ -53,18 +63,23 @@ uint64_t ReliableSender::BytesUnderWay() const {
   return bytes;
 }
 
+// Goes round the channels, one message at a time, until a whole pass has sent nothing.
 void ReliableSender::Flush(const MemberStatus& status) {
   bytes_under_way_ = BytesUnderWay();
   auto channel = channels_.upper_bound(last_served_);
   for (size_t idle = 0; idle < channels_.size(); ++channel) {
     if (channel == channels_.end()) channel = channels_.begin();
-    idle = Send(channel->first, channel->second, status) ? 0 : idle + 1;
+    const bool has_sent = Send(channel->first, channel->second, status);
+    idle = has_sent ? 0 : idle + 1;
   }
 }
 
+// Sends one message with the status and as many queued notes as fit. Returns false if nothing is
+// due, or the channel must wait.
 bool ReliableSender::Send(const Address& address, Channel& channel, const MemberStatus& status) {
   const absl::Time now = context_->now();
   if (channel.calls >= kChannelCallsMax || now < channel.paused_until) return false;
+  // A status that is not urgent waits until the channel has no call in flight.
   const bool is_status_due = channel.status >= (channel.calls == 0 ? Due::kSoon : Due::kNow);
   if (channel.notes.empty() && !is_status_due) return false;
   const auto& [node, to] = address;
@@ -72,6 +87,7 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
   const Peer* const peer = context_->mesh().Find(node);
   if (peer == nullptr && !is_local) return false;
 
+  // One message takes about a quarter of the window at most, so that several can be in flight.
   const bool is_full = bytes_under_way_ >= window_.bytes();
   const uint64_t room = is_full ? 0 : std::min(window_.bytes() / 4, kMessageBytesMax);
   if (is_full) full_at_ = now;
@@ -108,16 +124,19 @@ void ReliableSender::Ended(uint64_t call, bool has_arrived) {
   const NodeId node = message->meant_for;
   const absl::Duration delay = context_->now() - sent_at;
   if (bytes != 0) {
-    window_.Confirmed(bytes, delay, context_->LeastRoundTrip(node),
-                      has_arrived && full_at_ >= sent_at);
+    // The window may grow only if it was the limit while this call was in flight.
+    const bool was_window_full = has_arrived && full_at_ >= sent_at;
+    window_.Confirmed(bytes, delay, context_->LeastRoundTrip(node), was_window_full);
   }
   const auto found = channels_.find({node, message->to});
+  // The channel may have been closed or reopened since, which has discarded its notes.
   if (found == channels_.end() || found->second.number != number) return;
   Channel& channel = found->second;
   WEIGHTMESH_INVARIANT(channel.calls >= 1 && channel.calls <= kChannelCallsMax);
   --channel.calls;
   if (has_arrived) {
     channel.confirmed_bytes += bytes + kEnvelopeBytes;
+    // A moving average, in which the new call has a weight of 1/8.
     if (node != context_->self().node_id)
       delay_ += (std::min(delay, kCountedDelayMax) - delay_) / 8;
     return;
@@ -140,7 +159,7 @@ std::map<NodeId, Sends> ReliableSender::SendsByNode() const {
 bool ReliableSender::IsDone() const {
   return std::ranges::all_of(channels_, [](const auto& entry) {
     const auto& [address, channel] = entry;
-    return address.second == 0 ||
+    return IsGreeting(address) ||
            (channel.calls == 0 && channel.status == Due::kNo && channel.notes.empty());
   });
 }

@@ -1,8 +1,11 @@
-// ReliableSender: delivers one --ddp member's status and notes to the other members, and resends
-// them until their arrival is confirmed. Each receiver has a *channel* with a queue of notes. Large
-// values share one send window, so that they cannot starve the daemons' other calls. Core thread.
+// ReliableSender: delivers the messages of one machine under `weightmesh run --ddp` to the job's
+// other machines (its *members*), and resends them until their arrival is confirmed. Each message
+// is one remote *call*. It carries the sender's whole status, and any *notes*, such as the pieces
+// of an all-gather. Core thread.
 //
-// Notes may arrive twice or out of order. Closing or reopening a channel discards its queue.
+// Each receiver has a *channel* with a queue of notes. Large notes share one send window, so that
+// they cannot starve the daemons' other calls. Notes may arrive twice or out of order. Closing or
+// reopening a channel discards its queue.
 #pragma once
 
 #include <cstdint>
@@ -18,7 +21,8 @@
 
 namespace weightmesh::collective {
 
-// The receiving daemon, and MemberMessage::to.
+// The receiving daemon, and the id of a member there. The id 0 means all its members, and serves to
+// greet a daemon whose members are not known yet.
 using Address = std::pair<NodeId, uint64_t>;
 
 class ReliableSender {
@@ -32,38 +36,42 @@ class ReliableSender {
   void Close(const Address& address) { channels_.erase(address); }
   bool IsOpen(const Address& address) const { return channels_.contains(address); }
 
+  // Queues a note for the next Flush. It is dropped if the channel is not open.
   void Post(const Address& address, Note note);
   // Schedules the status for all known members. Unless it is urgent, it waits until the channel's
   // earlier messages have arrived.
   void Announce(bool is_urgent);
   // Sends everything that is due, as far as the window allows.
   void Flush(const MemberStatus& status);
+  // Reports the outcome of a call. If it has failed, its notes are queued again.
   void Ended(uint64_t call, bool has_arrived);
 
   // Whether all known members have received everything.
   bool IsDone() const;
   // The moving average of a call's duration.
   absl::Duration delay() const { return delay_; }
+  // How much each daemon has confirmed, and whether more is in flight, for the progress report.
   std::map<NodeId, Sends> SendsByNode() const;
 
  private:
+  // When a channel must send the status: not at all, once it has no call in flight, or at once.
   enum class Due : uint8_t { kNo, kSoon, kNow };
   struct Channel {
     uint64_t number = 0;  // tells it from an earlier channel to the same address
     Due status = Due::kNow;
     std::deque<Note> notes = {};
-    uint32_t calls = 0;  // in flight; at most kChannelCallsMax
-    absl::Time paused_until = absl::InfinitePast();
+    uint32_t calls = 0;                              // in flight; at most kChannelCallsMax
+    absl::Time paused_until = absl::InfinitePast();  // after a failed call
     uint64_t confirmed_bytes = 0;
   };
   struct Call {
     std::shared_ptr<const MemberMessage> message;
-    uint64_t channel = 0;
-    uint64_t bytes = 0;
+    uint64_t channel = 0;  // Channel::number
+    uint64_t bytes = 0;    // of its large notes, which count against the window
     absl::Time sent_at;
   };
 
-  // Returns whether a message has left.
+  // Sends at most one message on the channel. Returns whether it has.
   bool Send(const Address& address, Channel& channel, const MemberStatus& status);
   uint64_t BytesUnderWay() const;
 
@@ -71,12 +79,12 @@ class ReliableSender {
   NodeContext* const context_;
   std::deque<SendMemberMessage>* const local_;
   std::map<Address, Channel> channels_;
-  std::map<uint64_t, Call> calls_;
-  uint64_t last_number_ = 0;  // of a line or a call
-  Address last_served_{context_->self().node_id, 0};
+  std::map<uint64_t, Call> calls_;                    // in flight, by number
+  uint64_t last_number_ = 0;                          // the last one given to a channel or a call
+  Address last_served_{context_->self().node_id, 0};  // the round robin continues after it
   SendWindow window_;
-  uint64_t bytes_under_way_ = 0;  // during Flush
-  absl::Time full_at_ = absl::InfinitePast();
+  uint64_t bytes_under_way_ = 0;               // valid during Flush
+  absl::Time full_at_ = absl::InfinitePast();  // when the window was last full
   absl::Duration delay_;
 };
 

@@ -1,6 +1,10 @@
-// Discovers the other machines of a --ddp job, and tracks which are present (remote_members.h). A
-// new member sends its status to every daemon of the mesh, and the members there answer with
-// theirs. After that, presence follows the mesh's failure detector.
+// Discovers the other machines (*members*) of a `weightmesh run --ddp` job, and tracks which are
+// present. Barriers and all-gathers wait only for present members.
+//
+// A new member *greets* every daemon of the mesh by sending it its status, and the members there
+// answer with theirs. After that a member is present while its daemon answers the failure detector,
+// and for a few seconds longer. A present member has an *epoch* other than 0. Each time it becomes
+// present it gets a new one, which tells the senders to repeat everything.
 #include "daemon/core/collective/remote_members.h"
 
 #include <algorithm>
@@ -16,9 +20,12 @@ constexpr absl::Duration kExpectedFor = absl::Seconds(30);
 // How long an absent member is remembered, so that its late messages are recognized as old.
 constexpr absl::Duration kAbsentKept = absl::Minutes(5);
 
+// Orders the statuses of one member, which may arrive out of order.
 auto FreshnessOf(const MemberStatus& status) {
   return std::tuple(status.position.connections, status.version);
 }
+// Of two machines with one node rank, the higher claim keeps it. A rank that is granted later has a
+// higher tenure.
 auto ClaimOf(const MemberPosition& position) { return std::tuple(position.tenure, position.id); }
 
 }  // namespace
@@ -27,27 +34,36 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
   const MemberPosition& position = message.status.position;
   if (others_.size() >= kOthersMax && !others_.contains(position.id)) return nullptr;
   RemoteMember& other = others_[position.id];
-  const auto listed = [&other] { return std::tuple(other.epoch, other.position().generation); };
-  const auto before = listed();
+  // ranked_ must be rebuilt if one of these changes.
+  const auto listing_key = [&other] {
+    return std::tuple(other.epoch, other.position().generation);
+  };
+  const auto before = listing_key();
   if (FreshnessOf(message.status) >= FreshnessOf(other.status)) {
+    // Its agent has reconnected, and may have missed messages. Being absent for a moment gives it a
+    // new epoch.
     if (position.connections != other.position().connections) SetPresent(other, false);
     other.status = message.status;
     other.node = message.self.node_id;
     other.session = message.self.session;
     other.answered_at = context_->now();
-    // A message to all members comes from one that may have forgotten this one, so everything is
-    // resent.
+    // The same holds for a greeting, whose sender may have forgotten this member.
     if (message.to == 0) SetPresent(other, false);
     SetPresent(other, !other.status.has_left);
   }
-  if (listed() != before) ListRanked();
+  if (listing_key() != before) ListRanked();
   return &other;
 }
 
+// Messages go only to present members, so this also opens or closes the sender's channel.
 void RemoteMembers::SetPresent(RemoteMember& other, bool is_present) {
   if (is_present == (other.epoch != 0)) return;
   other.epoch = is_present ? ++last_epoch_ : 0;
-  is_present ? sender_->Open(other.address()) : sender_->Close(other.address());
+  if (is_present) {
+    sender_->Open(other.address());
+  } else {
+    sender_->Close(other.address());
+  }
 }
 
 void RemoteMembers::Tick() {
@@ -64,6 +80,8 @@ void RemoteMembers::Tick() {
   if (!own_.has_left) Greet();
 }
 
+// Greets each daemon once, including this one, by opening a channel to the member id 0 there. A
+// daemon that has restarted or was cut off is greeted again.
 void RemoteMembers::Greet() {
   for (auto each = greeted_.begin(); each != greeted_.end();) {
     const Peer* const peer = context_->mesh().Find(each->first);
@@ -80,6 +98,7 @@ void RemoteMembers::Greet() {
   if (!sender_->IsOpen(here)) sender_->Open(here);
 }
 
+// The gathers will wait for these ranks for a while, even before their machines are heard from.
 void RemoteMembers::Expect(const std::vector<uint32_t>& node_ranks) {
   expected_ = {node_ranks.begin(), node_ranks.end()};
   expected_.erase(own_.position.node_rank);
@@ -87,6 +106,8 @@ void RemoteMembers::Expect(const std::vector<uint32_t>& node_ranks) {
   ListRanked();
 }
 
+// Rebuilds ranked_ from the present members of this generation of the job. It also finds out
+// whether another machine has taken this one's rank.
 void RemoteMembers::ListRanked() {
   ranked_.clear();
   const MemberPosition& own = own_.position;
@@ -105,12 +126,14 @@ void RemoteMembers::ListRanked() {
 }
 
 bool RemoteMembers::MayReturn(uint64_t node_rank, absl::Duration time) const {
-  return node_rank != kNone && std::ranges::any_of(others_, [&](const auto& entry) {
-           const RemoteMember& other = entry.second;
-           return other.position().generation == own_.position.generation &&
-                  other.position().node_rank == node_rank && other.epoch == 0 &&
-                  !other.status.has_left && context_->now() < other.answered_at + time;
-         });
+  if (node_rank == kNone) return false;
+  return std::ranges::any_of(others_, [&](const auto& entry) {
+    const RemoteMember& other = entry.second;
+    const bool has_that_rank = other.position().generation == own_.position.generation &&
+                               other.position().node_rank == node_rank;
+    const bool is_cut_off = other.epoch == 0 && !other.status.has_left;
+    return has_that_rank && is_cut_off && context_->now() < other.answered_at + time;
+  });
 }
 
 }  // namespace weightmesh::collective

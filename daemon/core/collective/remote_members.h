@@ -1,8 +1,10 @@
-// RemoteMembers: the other machines of one --ddp member's job, with their last status, and which of
-// them are present. Core thread.
+// RemoteMembers: what one machine under `weightmesh run --ddp` knows of the job's other machines
+// (its *members*): their last status, and which of them are present. Barriers and all-gathers wait
+// only for present members. Core thread.
 //
-// A machine is absent as soon as its agent has ended. If its daemon falls silent, it stays present
-// for a few seconds, so that a lost packet or a restarted daemon changes no result.
+// A machine is absent as soon as its *agent*, the process that takes the place of torchrun there,
+// has ended. If its daemon falls silent, it stays present for a few seconds, so that a lost packet
+// or a restarted daemon changes no result.
 #pragma once
 
 #include <cstdint>
@@ -14,17 +16,17 @@
 
 namespace weightmesh::collective {
 
-// With less, a daemon's restart would exclude its machine from a collective. With more, every death
-// would stall the job for longer.
+// How long a silent machine stays present. With less, a daemon's restart would exclude its machine
+// from a collective. With more, every death would stall the job for longer.
 inline constexpr absl::Duration kAbsentAfter = absl::Seconds(5);
 
 struct RemoteMember {
   MemberStatus status;
-  NodeId node;
-  SessionId session = 0;
-  absl::Time answered_at;
-  // Changes whenever the member may have missed notes, so that they are sent again. 0: it is
-  // absent.
+  NodeId node;             // its daemon
+  SessionId session = 0;   // the process of that daemon
+  absl::Time answered_at;  // when that daemon was last known to answer
+  // 0 while the member is absent. Otherwise it changes whenever the member may have missed
+  // messages, which tells the senders to repeat them.
   uint64_t epoch = 0;
 
   const MemberPosition& position() const { return status.position; }
@@ -39,13 +41,14 @@ class RemoteMembers {
 
   // Takes in the sender's status, and returns the sender. Returns null if the table is full.
   const RemoteMember* Receive(const MemberMessage& message);
+  // Call it regularly. It updates who is present, and greets new daemons.
   void Tick();
   // Call it when this machine has got its rank, with the ranks that are known to be taken.
   void Expect(const std::vector<uint32_t>& node_ranks);
 
   // By id, including absent members and those without a rank.
   const std::map<uint64_t, RemoteMember>& all() const { return others_; }
-  // By node rank: the present members of this world, other than this one.
+  // By node rank: the present members of this generation of the job, other than this one.
   const std::map<uint32_t, const RemoteMember*>& ranked() const { return ranked_; }
   // Ranks that are taken by machines from which no message has come yet.
   const std::set<uint32_t>& expected() const { return expected_; }
@@ -56,7 +59,9 @@ class RemoteMembers {
 
  private:
   void SetPresent(RemoteMember& other, bool is_present);
+  // Rebuilds ranked_.
   void ListRanked();
+  // Sends this member's status to the daemons that have not had it, so that their members answer.
   void Greet();
 
   const MemberStatus& own_;
@@ -65,8 +70,8 @@ class RemoteMembers {
   std::map<uint64_t, RemoteMember> others_;
   std::map<uint32_t, const RemoteMember*> ranked_;
   std::set<uint32_t> expected_;
-  absl::Time expected_until_;
-  std::map<NodeId, SessionId> greeted_;
+  absl::Time expected_until_;            // then the expected ranks count as absent
+  std::map<NodeId, SessionId> greeted_;  // the daemon processes that were greeted
   uint64_t last_epoch_ = 0;
   bool is_replaced_ = false;
 };

@@ -1,5 +1,7 @@
-// ScriptState: what a daemon knows about the waits of a script that runs under --ddp. The progress
-// report (core/progress) uses it to name the machine or link that slows the job. Plain data.
+// ScriptState: how much a training script under `weightmesh run --ddp` waits for other machines.
+// The daemon knows that, because it carries out the script's collectives and step barriers across
+// machines. The progress report (core/progress) uses it to name the machine or link that slows the
+// job. Plain data.
 #pragma once
 
 #include <cstdint>
@@ -18,12 +20,12 @@ struct Sends {
 };
 
 struct ScriptState {
-  DdpRanks ranks = {};
+  DdpRanks ranks = {};      // the script's process ranks on this machine, and their step time
   bool is_waiting = false;  // for other machines
   absl::Time since = {};    // when the present wait began, or the last one ended
   // The total time spent waiting in collectives and at barriers, until the current step began.
   absl::Duration waited = {};
-  std::map<NodeId, Sends> messages = {};
+  std::map<NodeId, Sends> messages = {};  // by receiving daemon
 };
 
 }  // namespace weightmesh::collective
