@@ -1,4 +1,16 @@
-// The tree and the vote of an exact agreement, and the ways out of it.
+// One replica's part in a *consensus*, the exact average of the replicas' weights. The average is
+// computed along a reduction *tree*, in the run's ordinary numbered rounds: the trainer *publishes*
+// its weights, the daemon pulls from others, and the trainer *mixes*. Between two rounds the
+// trainer is in a *meeting*, and waits for this class. The phases are:
+//
+//   kReady      Wait for the other callers, and plan the tree (exact_agreement_meeting.cc).
+//   kAveraging  Run the tree's rounds, from first_ to last_.
+//   kVoted      Announce a hash of the result, and wait for the same from all members.
+//   kAgreed     Done.
+//
+// There are two ways out. Retry goes through kBroken back to kReady, as when a member dies.
+// Withdraw goes to kNone, and leaves the consensus to gossip, which is slower. Daemons learn of
+// each other's phases from their replicas' ReplicaInfo, and TellHosts sends that to them at once.
 #include "daemon/core/consensus/exact_agreement.h"
 
 #include <algorithm>
@@ -11,11 +23,12 @@
 namespace weightmesh {
 namespace {
 
+// This often a replica checks the tree's progress. It counts a *beat* if its own data has moved.
 constexpr absl::Duration kBeatInterval = absl::Seconds(1);
-// Without news of progress a replica syncs with the others this often.
+// Without news of progress, a replica exchanges its status with the others this often.
 constexpr absl::Duration kQuietTime = absl::Seconds(3);
-// The tree ends if nobody has worked for so long, and for a round deadline. Gossip needs all
-// replicas, too, so a shorter time would not end the consensus sooner.
+// The tree fails if no member has made progress for this time plus the run's round deadline. Gossip
+// needs all replicas, too, so a shorter time would not end the consensus sooner.
 constexpr absl::Duration kStandstillMax = absl::Seconds(15);
 // After so many trees of one call have failed, gossip takes over.
 constexpr uint32_t kTreesMax = 4;
@@ -25,7 +38,7 @@ constexpr uint32_t kTreesMax = 4;
 void ExactAgreement::Begin(ConsensusWay way, Round round, ConsensusCall call,
                            absl::Duration patience) {
   way_ = way;
-  call.attempt = this->call().attempt;
+  call.attempt = this->call().attempt;  // the number never falls, not even between calls
   this->call() = call;
   called_from_ = round;
   patience_ = patience;
@@ -42,6 +55,8 @@ void ExactAgreement::Begin(ConsensusWay way, Round round, ConsensusCall call,
   context_->TellHosts();
 }
 
+// The trainer has ended a round. If that was the tree's last one, the replica votes: it announces a
+// hash of its weights, the plan and the members.
 void ExactAgreement::Meet(const MeetingRequested& meeting) {
   if (meeting.way != way_) return Withdraw("its weights are suspect");
   if (phase_ == Phase::kReady) next_ = kNoRound;
@@ -60,10 +75,13 @@ void ExactAgreement::Inform(absl::string_view text) {
                                                    run_->run_id(), " ", text)});
 }
 
+// Abandons this tree for a new attempt, or for gossip if no further attempt is possible.
 void ExactAgreement::Retry(absl::string_view reason) {
-  if (needs_all_ || ++tries_ >= kTreesMax) return Withdraw(reason);
+  if (needs_all_) return Withdraw(reason);
+  ++tries_;
+  if (tries_ >= kTreesMax) return Withdraw(reason);
   Inform(absl::StrCat("begins its consensus again: ", reason));
-  own().info.tree_ended_at = agreed_at_;
+  own().info.tree_ended_at = agreed_at_;  // takes back a vote
   phase_ = Phase::kBroken;
   next_ = kNoRound;
   meeting_.reset();
@@ -76,6 +94,7 @@ void ExactAgreement::BeginAgain() {
   AnnounceRound();
 }
 
+// Ends this replica's use of the tree. The others see that in ready_from, and withdraw, too.
 void ExactAgreement::Withdraw(absl::string_view reason) {
   const bool is_open = phase_ != Phase::kNone && phase_ != Phase::kAgreed;
   if (call().is_running()) {
@@ -93,19 +112,24 @@ void ExactAgreement::Withdraw(absl::string_view reason) {
   if (!reason.empty()) Inform(absl::StrCat("agrees by gossip, which moves more data: ", reason));
 }
 
+// Decides what the round of `plan` is for this replica: a round of the tree, an idle round in which
+// it only waits, or none of this class's business. Returns false in the last case.
 bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
-  const bool agrees = plan->kind == RoundKind::kAgreement;
+  const bool is_consensus_round = plan->kind == RoundKind::kAgreement;
   const bool is_due = phase_ == Phase::kReady || (phase_ == Phase::kAveraging && next_ <= last_);
-  const bool is_planned = is_due && plan->round == next_;
-  const bool stays = agrees && !gives_up;
+  const bool is_planned = is_due && plan->round == next_;  // the round that the trainer was told
+  const bool stays = is_consensus_round && !gives_up;      // the trainer still wants the consensus
   if (stays && !is_planned && is_averaging()) Retry("its trainer has missed a round");
   const bool waits = phase_ == Phase::kBroken || (is_ready() && (is_planned || !needs_all_));
   const bool withdraws = !stays || !(is_planned || waits);
-  plan->is_idle = withdraws ? agrees && gives_up && own().info.is_outdated : waits;
+  // Nobody reads an idle replica. That also keeps the outdated weights of one that gives up away
+  // from the others.
+  const bool gives_up_outdated = is_consensus_round && gives_up && own().info.is_outdated;
+  plan->is_idle = withdraws ? gives_up_outdated : waits;
   if (withdraws) {
     Withdraw(stays ? "its trainer has missed a round" : "");
     if (stays) own().info.gossips_in = plan->round;
-    // A replica that is ready must hear of this round.
+    // Replicas that wait for the tree must hear at once that this one will not come.
     const auto is_ready = [](const auto& entry) {
       return IsPresent(entry.second) && AwaitsTree(entry.second.info);
     };
@@ -130,6 +154,8 @@ void ExactAgreement::Mixed(Round round, const MixSummary& mix) {
   next_ = Next(round);
 }
 
+// Advances the phase from what the others have reported. A failed tree is planned again at once if
+// the trainer is between two rounds.
 void ExactAgreement::Decide(absl::Time moved_at, bool is_meeting) {
   do {
     if (is_meeting && phase_ == Phase::kBroken) BeginAgain();
@@ -151,7 +177,8 @@ ConsensusState ExactAgreement::state() const {
   return is_of_some ? ConsensusState::kOfSome : ConsensusState::kOfAll;
 }
 
-// A founder counts even if its record still says that it waits for the start.
+// The live replicas of `round`, as numbers in the run's list of members. One that started the run
+// counts even if its last report still says that it waits for the start.
 std::vector<uint32_t> ExactAgreement::MembersIn(Round round) const {
   const auto view = run_->ViewOf(round);
   std::vector<uint32_t> numbers;
@@ -165,6 +192,8 @@ std::vector<uint32_t> ExactAgreement::MembersIn(Round round) const {
   return numbers;
 }
 
+// Plans this replica's rounds from `first` on, and enters kAveraging. `receivers` get the mean
+// without adding to it. In a barrier no weights move, and there is only one round.
 void ExactAgreement::BeginTree(Round first, absl::Span<const uint32_t> receivers, bool is_barrier) {
   first_ = next_ = last_ = first;
   rounds_.clear();
@@ -173,6 +202,7 @@ void ExactAgreement::BeginTree(Round first, absl::Span<const uint32_t> receivers
     std::vector<uint64_t> sites;
     sites.reserve(members_.size());
     for (uint32_t number : members_) sites.push_back(Hash64(run_->MemberAt(number).info.site));
+    // Replicas that sit out some gossip exchanges have slow links, and the tree spares them.
     const std::vector<uint8_t> halvings = SharesToFollow(*run_, members_, kRoundMax);
     std::vector<uint32_t> slow;
     for (uint32_t k = 0; k < halvings.size(); ++k) {
@@ -187,6 +217,7 @@ void ExactAgreement::BeginTree(Round first, absl::Span<const uint32_t> receivers
   beat_at_ = context_->now() + kBeatInterval;
 }
 
+// Whether `other` has withdrawn, begun anew, or follows another plan.
 bool ExactAgreement::HasLeftTree(const ReplicaInfo& other) const {
   if (!AwaitsTree(other) || other.ready_from > first_) return true;
   const ConsensusCall& theirs = other.attendance.call;
@@ -194,7 +225,8 @@ bool ExactAgreement::HasLeftTree(const ReplicaInfo& other) const {
                          (theirs.tree_key != 0 && theirs.tree_key != call().tree_key));
 }
 
-// A replica that has ended the tree may already have left, train again, or be ready for the next
+// Retries if a member has left the tree or voted differently, and enters kAgreed when all votes
+// match. A replica that has voted may already have left, train again, or be ready for the next
 // consensus. The vote of one that is gone is not needed: all others have equal weights without it.
 void ExactAgreement::WatchOthers() {
   const std::vector<uint32_t> present = needs_all_ ? MembersIn(last_) : members_;
@@ -209,7 +241,8 @@ void ExactAgreement::WatchOthers() {
       if (phase_ != Phase::kVoted || other.tree_hash == own().info.tree_hash) continue;
       return Retry(absl::StrCat(other.name, " has ended the tree with other weights"));
     }
-    // Some members may hear of its end, and others already of its return. All must judge alike.
+    // A replica that has restarted counts as gone. Some members may hear of its end, and others
+    // already of its return, and all must judge alike.
     const bool is_gone = !IsPresent(member) || other.active_from > first_;
     if (is_gone && phase_ == Phase::kVoted) continue;
     if (is_gone || HasLeftTree(other)) return Retry(absl::StrCat(other.name, " has left the tree"));
@@ -224,7 +257,8 @@ void ExactAgreement::WatchOthers() {
   if (members_.size() < MembersIn(kRoundMax).size()) context_->TellHosts();
 }
 
-// A replica may wait long for transfers between others. Their beats show that these go on.
+// Fails the tree if no member makes progress. A replica may rightly wait long for transfers between
+// others, so their beats count as progress, too.
 void ExactAgreement::WatchProgress(absl::Time moved_at) {
   const absl::Time now = context_->now();
   if (moved_at >= beat_at_ - kBeatInterval) ++own().info.tree_beats;

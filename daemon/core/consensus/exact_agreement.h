@@ -1,21 +1,28 @@
-// ExactAgreement: the short way of weightmesh_consensus, which costs as much as an all-reduce. Core
-// thread.
+// ExactAgreement: carries out one local replica's part in a *consensus*, the exact average of the
+// replicas' weights that a trainer asks for with weightmesh_consensus. It costs as much as an
+// all-reduce, but needs no coordinator and survives a replica's death. Core thread.
 //
-//   1. Each caller says that it is ready, and waits as core/run/consensus_decision.h decides.
-//   Meanwhile it is
-//      idle in the rounds of those that still train: it pulls nothing, and they pass over it.
-//   2. The members follow the tree of core/run/exact_tree.h, from the latest round at which one has
-//      become ready. A barrier has one round without pulls instead. Outdated weights
-//      (core/consensus/staleness_tracker.h) are left out of the mean.
-//   3. Each member tells a hash of its weights, and waits until all others have told the same.
+// It works in the run's ordinary numbered *rounds*: the trainer *publishes* its weights, the daemon
+// pulls parts of others' weights, and the trainer *mixes* them in. Between two rounds the trainer
+// is in a *meeting*: it waits for the daemon to name the next round.
 //
-// Two daemons may decide step 1 differently. Their plans then have different keys, and the callers
-// begin again, as they do when a member dies. Each value is an average of published ones at all
-// times, so a replica may die at any moment.
+// 1. Wait (kReady). Each caller announces that it is ready, and waits for the others as
+//    core/run/consensus_decision.h decides. Meanwhile it is idle in the rounds of those that still
+//    train: it pulls nothing, and they do not read it.
+// 2. Reduce (kAveraging). The members run the rounds of a reduction *tree* (core/run/exact_tree.h).
+//    Outdated weights are left out of the mean. A *barrier*, in which no weights need to move, has
+//    one round without pulls instead.
+// 3. Vote (kVoted). Each member announces a hash of its weights, and waits until all others have
+//    announced the same (kAgreed).
 //
-// Beside a daemon or a trainer of an earlier release the tree needs all replicas. If it fails then,
-// or again and again, or if weights are unusable, a replica withdraws and the others follow it.
-// Agreement (core/run/agreement.h) then ends the consensus by gossip.
+// Two daemons may decide step 1 differently. Their plans then have different hashes (*keys*), and
+// the callers begin again, as they do when a member dies. Each value is an average of published
+// ones at all times, so a replica may die at any moment.
+//
+// If the tree fails again and again, or weights are unusable, a replica *withdraws*, and the others
+// follow it. Agreement (core/run/agreement.h) then ends the consensus by gossip, which is slower.
+// If the run has a daemon or a trainer of an earlier release, the tree needs all replicas, and its
+// first failure leads to gossip.
 #pragma once
 
 #include <cstdint>
@@ -43,17 +50,21 @@ class ExactAgreement {
                  absl::Span<const uint64_t> segment_bytes)
       : replica_(replica), run_(run), context_(context), segment_bytes_(segment_bytes) {}
 
-  // The trainer begins a consensus, and would publish `round` next.
+  // The trainer begins a consensus, and would publish `round` next. It waits for the others for at
+  // most `patience`.
   void Begin(ConsensusWay way, Round round, ConsensusCall call, absl::Duration patience);
-  // The trainer has ended a round of the consensus.
+  // The trainer has ended a round of the consensus, and waits. After the last one this votes.
   void Meet(const MeetingRequested& meeting);
-  // The replica publishes the round of `plan`, whose partners are not set yet. Returns true if this
-  // has set them.
+  // The replica is about to publish the round of `plan`. Returns true if this has filled in from
+  // whom it pulls, and false if the round is to be planned as usual. `gives_up`: the trainer
+  // abandons the consensus.
   bool Publish(RoundPlan* plan, bool gives_up);
+  // The trainer has mixed `round`. Missing or unusable weights end the tree.
   void Mixed(Round round, const MixSummary& mix);
-  // Looks at the time, and at what the others have said. `moved_at`: when this replica's data last
-  // moved. `is_meeting`: the trainer waits between two rounds.
+  // Advances the phase, from the time and from what the others have reported. `moved_at`: when this
+  // replica's data last moved. `is_meeting`: the trainer waits between two rounds.
   void Decide(absl::Time moved_at, bool is_meeting);
+  // When Decide must be called next, even without news.
   absl::Time next_deadline(bool is_meeting) const;
 
   // Whether the trainer must wait for the others, in step 1 or 3.
@@ -69,12 +80,14 @@ class ExactAgreement {
   bool is_averaging() const { return phase_ == Phase::kAveraging || phase_ == Phase::kVoted; }
   // The round that the trainer must publish next; kNoRound: this does not decide that.
   Round next_round() const { return next_; }
-  // Where all stop, once that is known.
+  // The round after which all members stop, once they have agreed.
   std::optional<Agreement::End> end() const;
-  // Of the newest call. It has no meeting before step 2, and if it needs all replicas.
+  // Who averages in the newest call, and at which step. Empty before step 2, and if the consensus
+  // needs all replicas.
   const std::optional<ConsensusDecision>& meeting() const { return meeting_; }
+  // What the trainer is told about the call: of all replicas, of some, or ended without a mean.
   ConsensusState state() const;
-  // The live replicas that are no members of that meeting, as numbers in the run's roster.
+  // The live replicas that take no part in that average, as numbers in the run's list of members.
   const std::vector<uint32_t>& absent() const { return absent_; }
 
  private:
@@ -83,20 +96,24 @@ class ExactAgreement {
 
   Member& own() const { return *run_->Find(replica_); }
   ConsensusCall& call() const { return own().info.attendance.call; }
-  // Those that take part in `round` and live, as numbers in the run's roster.
+  // The live replicas that take part in `round`, as numbers in the run's list of members.
   std::vector<uint32_t> MembersIn(Round round) const;
   void BeginTree(Round first, absl::Span<const uint32_t> receivers, bool is_barrier);
   bool HasLeftTree(const ReplicaInfo& other) const;
   void WatchOthers();
   void WatchProgress(absl::Time moved_at);
-  // Both end the tree. Gossip can go round a broken path, so Fail prefers it if all have called.
+  // Ends the tree, and goes back to step 1.
   void Retry(absl::string_view reason);
+  // Ends the tree after a failed transfer. Gossip can go round a broken path, but needs all
+  // replicas. So it takes over if all have called.
   void Fail(absl::string_view reason) { absent_.empty() ? Withdraw(reason) : Retry(reason); }
   void BeginAgain();
+  // Leaves the tree for gossip. An empty reason is not logged.
   void Withdraw(absl::string_view reason);
+  // Logs `text` after the replica's name.
   void Inform(absl::string_view text);
 
-  // exact_agreement_meeting.cc. `numbers` are those of the live replicas in the run's roster.
+  // Step 1, in exact_agreement_meeting.cc. `numbers` are those of the live replicas.
   bool IsReady(const ReplicaInfo& info) const;
   Round Unpublished() const;
   void AnnounceRound();
@@ -118,26 +135,26 @@ class ExactAgreement {
   uint64_t agreed_key_ = 0;  // and its key
 
   // Of the newest call.
-  Round called_from_{};
+  Round called_from_{};  // the round that the trainer would have published when it called
   absl::Duration patience_;
   absl::Time ready_since_;
-  absl::Time half_since_;  // ConsensusDecision::has_half; InfiniteFuture while that is false
-  absl::Time looks_at_;
-  bool needs_all_ = true;
-  uint32_t tries_ = 0;  // trees that have failed
-  std::optional<ConsensusState> ended_as_;
+  absl::Time half_since_;  // since when half of the run calls; InfiniteFuture while it does not
+  absl::Time looks_at_;    // the next check of the timeouts in step 1
+  bool needs_all_ = true;  // the tree cannot go on without some replicas
+  uint32_t tries_ = 0;     // trees that have failed
+  std::optional<ConsensusState> ended_as_;  // set if the call has ended without a mean
 
   // From step 2 on.
   std::optional<ConsensusDecision> meeting_;
   std::vector<uint32_t> absent_;
   std::vector<uint32_t> members_;
   std::vector<TreeRound> rounds_;  // sources are indexes into members_; empty in a barrier
-  Round first_{};
+  Round first_{};                  // the tree's first and last rounds
   Round last_{};
-  uint64_t progress_ = 0;  // grows while any member works
-  absl::Time progress_at_;
-  absl::Time told_at_;
-  absl::Time beat_at_;  // the next look at the progress
+  uint64_t progress_ = 0;   // grows while any member works
+  absl::Time progress_at_;  // when progress_ last changed
+  absl::Time told_at_;      // when this replica last synced for lack of news
+  absl::Time beat_at_;      // the next look at the progress
 };
 
 }  // namespace weightmesh

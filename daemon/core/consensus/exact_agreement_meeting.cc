@@ -1,7 +1,14 @@
-// The first phase of ExactAgreement (exact_agreement.h), which gives replicas their exact mean in a
-// consensus. This file waits until the other replicas have called the consensus, too, or until
-// core/run/consensus_decision.h gives up on some. It then plans the reduction tree among the
-// members.
+// The first phase of a *consensus*, the exact average of the replicas' weights. This replica's
+// trainer has called for one. The daemon waits until the other replicas have called, too, or until
+// DecideConsensus gives up on some. It then plans the reduction *tree* among those who take part
+// (the *members*). exact_agreement.cc runs that tree.
+//
+// The tree uses the run's ordinary numbered rounds, in each of which a replica *publishes* its
+// weights. Each caller announces the first round that it has not published yet (ready_from), and
+// the tree begins at the latest of those. Each daemon plans by itself, and announces a hash of its
+// plan (the *key*). If keys differ, all plan again in a new *attempt*.
+//
+// Withdraw leaves the consensus to gossip, and TellHosts sends this replica's state to the others.
 #include <algorithm>
 #include <utility>
 
@@ -20,15 +27,18 @@ constexpr uint64_t kFirstRoundAheadMax = 8;
 
 }  // namespace
 
-// Whether that replica has called this consensus. Its report may still be of the previous one. Or
-// it may already be its vote, if the consensus is only a barrier.
+// Whether that replica has called this consensus. The difficulty is that its last report may be
+// old, and still describe the previous consensus. It may also be so new that it has already
+// finished this one, if that is only a barrier.
 bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
   const ConsensusCall& theirs = info.attendance.call;
+  // Without a key, only its round numbers tell which consensus it means.
   if (theirs.state == ConsensusCall::State::kNone || theirs.tree_key == 0) {
     if (theirs.is_running() && AwaitsTree(info)) return true;
     return info.ready_from > agreed_at_ &&
            (AwaitsTree(info) || info.tree_ended_at >= own().info.ready_from);
   }
+  // With a key, it must be another one than that of the last successful tree.
   return theirs.is_running() && theirs.tree_key != agreed_key_ &&
          (AwaitsTree(info) || info.record.round <= Value(info.tree_ended_at));
 }
@@ -43,9 +53,9 @@ void ExactAgreement::AnnounceRound() {
   context_->TellHosts();
 }
 
-// Plans the tree if the wait is over. Until then this replica follows the rounds of those who still
-// train, but only rounds that they published before they called. So nobody publishes the tree's
-// first round too early.
+// Plans the tree if the wait is over. Until then this replica keeps up with the round numbers of
+// those who still train, by publishing idle rounds. It takes only rounds that they published before
+// they called, so that nobody publishes the tree's first round too early.
 void ExactAgreement::AwaitOthers() {
   looks_at_ = context_->now() + kConsensusPollInterval;
   Round first = Unpublished();
@@ -54,7 +64,8 @@ void ExactAgreement::AwaitOthers() {
   }
   const std::vector<uint32_t> numbers = MembersIn(first);
   std::vector<Attendee> attendees;
-  Round follows = Next(run_->newest_round());
+  // The earliest round that another replica has trained in, and this one has not published.
+  Round idle_round = Next(run_->newest_round());
   needs_all_ = !call().is_running();
   for (uint32_t number : numbers) {
     const ReplicaInfo& other = run_->MemberAt(number).info;
@@ -65,10 +76,13 @@ void ExactAgreement::AwaitOthers() {
           absl::StrCat("replica ", other.name,
                        " has fallen back to gossip, or its library is too old for the exact mean"));
     }
+    // With a daemon or a trainer of an earlier release, the consensus cannot leave anybody out.
     needs_all_ |= !other.knows_meetings || (is_ready && !other.attendance.call.is_running());
     attendees.push_back({&other, is_ready});
-    const Round trained = is_ready ? Round{Value(other.ready_from) - 1} : other.published_round;
-    if (trained >= Unpublished()) follows = std::min(follows, trained);
+    const Round last_training_round =
+        is_ready ? Round{Value(other.ready_from) - 1} : other.published_round;
+    if (last_training_round >= Unpublished())
+      idle_round = std::min(idle_round, last_training_round);
   }
   needs_all_ |= std::ranges::count(numbers, own().number) == 0;
   if (!needs_all_) {
@@ -77,11 +91,12 @@ void ExactAgreement::AwaitOthers() {
     PlanTreeOfAll(numbers);
   }
   const bool has_closed = call().state == ConsensusCall::State::kClosed;
-  if (is_ready() && !has_closed && follows <= run_->newest_round()) next_ = follows;
+  if (is_ready() && !has_closed && idle_round <= run_->newest_round()) next_ = idle_round;
 }
 
-// The members' latest round. If the replica whose rounds this one has followed is gone, the others
-// must hear of those rounds.
+// The round at which the tree begins: the latest that a member has announced. This replica may have
+// published idle rounds beyond that, after a replica that is now gone. It then announces a new
+// round, so that the others plan the same.
 Round ExactAgreement::FirstRoundOf(absl::Span<const uint32_t> members) {
   Round first{};
   for (uint32_t number : members) first = std::max(first, run_->MemberAt(number).info.ready_from);
@@ -108,6 +123,7 @@ void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
 // Acts on DecideConsensus: keeps waiting, closes the call, ends it, or plans the tree.
 void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
                                    absl::Span<const uint32_t> numbers) {
+  // All callers must be in the same attempt, so take the highest.
   for (const Attendee& each : attendees) {
     if (!each.calls || each.info->attendance.call.attempt <= call().attempt) continue;
     call().attempt = each.info->attendance.call.attempt;
@@ -128,6 +144,7 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
   switch (decision.next) {
     case ConsensusDecision::Next::kWait:
     case ConsensusDecision::Next::kClose:
+      // Once others have trained on, this call no longer just repeats the last consensus.
       if (!call().is_repeat || !HasRunGoneOn(attendees, own().info)) return;
       call().is_repeat = false;
       return context_->TellHosts();
@@ -145,6 +162,8 @@ void ExactAgreement::EndWithoutMean(ConsensusState state) {
   ended_as_ = state;
 }
 
+// Turns the decision into a tree, unless this replica is alone or another member has planned
+// differently.
 void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint32_t> numbers) {
   if (numbers.size() == 1) return Withdraw("");
   if (decision.members.size() == 1) {
@@ -157,16 +176,17 @@ void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint3
   for (uint32_t k = 0; k < numbers.size(); ++k) {
     (std::ranges::binary_search(decision.members, k) ? members_ : absent_).push_back(numbers[k]);
   }
-  // A barrier takes a whole cycle of round numbers, so that no fragment loses its turn.
+  // A model may be exchanged in fragments, one in each round of a cycle. The consensus of such a
+  // run takes one round, and skips the rest of a cycle, so that no fragment loses its turn.
   const uint64_t skipped = run_->config().counts_steps ? run_->config().cycle_rounds() - 1 : 0;
   const Round first{Value(FirstRoundOf(members_)) + skipped};
   if (!run_->IsPlausible(context_->now(), first)) return Withdraw("a caller's round is impossible");
   uint64_t key = Hash64({Value(first), call().attempt, decision.step, decision.are_equal});
   for (uint32_t number : members_) key = Hash64({key, run_->MemberAt(number).info.replica_id.low});
   for (uint32_t receiver : decision.receivers) key = Hash64({key, receiver});
-  key |= 1;
-  // `key` identifies the plan. If a member follows another plan, a new attempt makes all of them
-  // plan again. A replica that is no member of that attempt goes on waiting.
+  key |= 1;  // 0 would mean that there is no plan
+  // If a member follows another plan, a new attempt makes all of them plan again. A replica that is
+  // no member of that attempt goes on waiting.
   for (uint32_t number : members_) {
     const uint64_t theirs = run_->MemberAt(number).info.attendance.call.tree_key;
     if (theirs == 0 || theirs == key) continue;

@@ -1,6 +1,12 @@
-// Detects a replica that trains on while most of its run waits in a consensus, and marks it as
-// *ahead*, so that the others neither read its weights nor jump to its step. head_start.h lists how
-// that state begins and ends.
+// Detects a replica that trains on while most of its run waits in a *consensus*, an exact average
+// of the replicas' weights. Normally the highest step wins: replicas that lag skip steps, or take
+// the leader's weights. So such a replica is flagged as *ahead*, and the others then neither read
+// its weights nor follow its step.
+//
+// A replica that joins is flagged as *new* until an older replica has trained beside it. It is also
+// ahead if it leaves the older ones behind meanwhile. A replica stops being ahead when it takes
+// part in the consensus, when the run reaches its step or is gone, or after kHeadStartMax.
+// TellHosts sends a changed flag to the other daemons.
 #include "daemon/core/consensus/head_start.h"
 
 #include <algorithm>
@@ -30,6 +36,8 @@ void HeadStart::Join(bool returns) {
   own().attendance.is_new = true;
 }
 
+// Also estimates the time until this replica's loop ends. From that the others decide whether it is
+// worth waiting for in a consensus.
 void HeadStart::Trained(uint64_t stop) {
   ReplicaInfo& info = own();
   const StepRecord& record = info.record;
@@ -46,6 +54,7 @@ void HeadStart::Trained(uint64_t stop) {
 }
 
 void HeadStart::Averages(uint64_t step) {
+  // A trainer whose loop has ended at a later step keeps that step, so it stays ahead.
   Attendance& attendance = own().attendance;
   SetAhead(attendance.call.is_at_stop && attendance.call.step > step, step);
 }
@@ -58,6 +67,7 @@ void HeadStart::SetAhead(bool is_ahead, uint64_t run_step) {
 }
 
 void HeadStart::Update() {
+  // The flags mean nothing if the run counts no steps, or this replica lacks its weights.
   if (own().record.lineage == 0 || run_->config().is_transfer) return;
   if (own().attendance.is_new || is_ahead()) CompareWithRun();
   if (const std::optional<uint64_t> step = FindWaitingRun(); step.has_value()) {
@@ -75,36 +85,38 @@ std::optional<uint64_t> HeadStart::FindWaitingRun() const {
   std::vector<Attendee> attendees;
   for (const auto& [replica, member] : run_->members()) {
     if (!IsPresent(member)) continue;
+    // A daemon of an earlier release would not understand the flags.
     if (!member.info.knows_meetings) return std::nullopt;
     attendees.push_back({&member.info, WaitsInCall(member.info)});
   }
   return StepOfWaitingRun(attendees);
 }
 
-// Compares a new or ahead replica with those that hold the run's model, and updates both marks. One
-// that rejoins may just be much faster than the others, and would have to join again and again. So
-// it counts as ahead only if the others have not trained since their last consensus.
+// Compares this replica, which is new or ahead, with those that hold the run's model, and updates
+// both flags.
 void HeadStart::CompareWithRun() {
   ReplicaInfo& info = own();
   std::vector<uint64_t> steps;  // of the replicas that hold the run's model
   uint64_t newest_round = 0;
-  size_t ahead = 0;
-  bool rests = true;  // they have not trained since a consensus
+  size_t ahead_count = 0;
+  bool others_are_resting = true;  // they have not trained since a consensus
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& other = member.info;
     if (!IsPresent(member) || other.attendance.is_new || !other.knows_meetings) continue;
-    ahead += other.attendance.is_ahead ? 1 : 0;
+    ahead_count += other.attendance.is_ahead ? 1 : 0;
     if (!HasRunsWeights(other) || other.record.lineage != info.record.lineage) continue;
     steps.push_back(other.record.step);
-    rests &= other.record.round <= Value(other.tree_ended_at);
+    others_are_resting &= other.record.round <= Value(other.tree_ended_at);
     newest_round = std::max(newest_round, other.record.round);
   }
   const bool has_lapsed = is_ahead() && context_->now() >= run_waited_at_ + kHeadStartMax;
-  if (steps.size() <= ahead || has_lapsed) {
+  // If the holders do not outnumber those that are ahead, there is no run left to defer to.
+  if (steps.size() <= ahead_count || has_lapsed) {
     info.attendance.is_new = false;
     return SetAhead(false, 0);
   }
   std::ranges::sort(steps);
+  // A replica is no longer new once an older one has reached the first step that it has trained.
   if (first_step_ != 0 && steps.back() >= first_step_ && !is_ahead()) {
     if (std::exchange(info.attendance.is_new, false)) context_->TellHosts();
   }
@@ -112,21 +124,26 @@ void HeadStart::CompareWithRun() {
     const uint64_t median = steps[steps.size() / 2];
     has_run_gone_on_ = median > run_step_;
     if (median >= StepOf(info)) SetAhead(false, 0);
-  } else if (info.attendance.is_new && (!returns_ || rests) &&
-             run_->config().mode == Mode::kLockstep &&
-             info.record.round >= newest_round + kRoundsOfHeadStart &&
-             info.record.step > steps.back()) {
-    SetAhead(true, steps.back());
+    return;
   }
+  // A replica that rejoins may just be much faster than the others, and would have to join again
+  // and again. So it counts as ahead only if they have not trained since their last consensus.
+  const bool may_be_ahead = info.attendance.is_new && (!returns_ || others_are_resting) &&
+                            run_->config().mode == Mode::kLockstep;
+  const bool has_left_them_behind =
+      info.record.round >= newest_round + kRoundsOfHeadStart && info.record.step > steps.back();
+  if (may_be_ahead && has_left_them_behind) SetAhead(true, steps.back());
 }
 
 // When the replicas that were ahead stop training, the run continues from their round number.
 void HeadStart::FollowRoundsOfOthers() {
-  const bool train = std::ranges::any_of(run_->members(), [](const auto& entry) {
+  const bool train_now = std::ranges::any_of(run_->members(), [](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;
     return IsPresent(entry.second) && info.attendance.is_ahead && !WaitsInCall(info);
   });
-  if (!std::exchange(others_train_ahead_, train) || train) return;
+  const bool have_just_stopped = others_train_ahead_ && !train_now;
+  others_train_ahead_ = train_now;
+  if (!have_just_stopped) return;
   if (Value(run_->newest_round()) >= Value(own().published_round) + kRoundsOfHeadStart) {
     resumes_at_ = run_->newest_round();
   }

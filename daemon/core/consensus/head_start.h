@@ -1,17 +1,17 @@
 // HeadStart: handles a minority of replicas that trains on while the rest of the run waits in a
-// consensus. Their higher step must not make the others skip steps or take their weights. Core
-// thread.
+// *consensus*, an exact average of the replicas' weights. Normally the highest step wins: replicas
+// that lag skip steps, or take the leader's weights. This minority's higher step must not have that
+// effect. Each local replica has one HeadStart, which sets two flags in its Attendance for the
+// other daemons to read. Core thread.
 //
-// A joiner is *new* until an older replica has trained beside it. A replica is *ahead* if it has
-// passed the step at which the run waits in a consensus, or if it is new and has left the older
-// replicas behind. The others do not read a replica that is ahead, and it leads nobody. That ends
-// in one of these ways:
+// A replica that joins is *new* until an older replica has trained beside it. A replica is *ahead*
+// if it has passed the step at which the run waits, or if it is new and has left the older replicas
+// behind. The others neither read its weights nor follow its step. That ends in one of these ways:
 //
 // - It takes part in the consensus, and so takes the run's step.
 // - The run reaches its step, or the others leave.
-// - The run trains again while it trains, too. It then joins the run anew.
-// - The run has stood still for kHeadStartMax. From then on the most trained weights win, as
-// always.
+// - The run trains again while it trains, too. It must then *yield*: join the run anew.
+// - The run has stood still for kHeadStartMax. From then on the most trained weights win again.
 #pragma once
 
 #include <cstdint>
@@ -34,13 +34,14 @@ class HeadStart {
   HeadStart(ReplicaId replica, Run* run, StepContext* context)
       : replica_(replica), run_(run), context_(context) {}
 
-  // The replica takes the run's weights. `returns`: it has been in the run before.
+  // The replica joins, and takes the run's weights. `returns`: it has been in the run before.
   void Join(bool returns);
-  // It has published its record after training. `stop`: where its loop ends; 0: unknown.
+  // It has trained and published its new step. `stop`: the step at which its loop ends; 0: unknown.
   void Trained(uint64_t stop);
-  // It averages with others at `step`. A trainer at a later stop keeps its own step.
+  // It averages with others, and the mean counts as `step`. If its loop has ended at a later step,
+  // it keeps that step, and is ahead.
   void Averages(uint64_t step);
-  // Looks at the others.
+  // Updates the flags from the other replicas' reports. Call it when those have changed.
   void Update();
 
   bool is_ahead() const { return own().attendance.is_ahead; }
@@ -48,8 +49,8 @@ class HeadStart {
   uint64_t run_step() const { return run_step_; }
   // Whether it must join anew before it publishes more training.
   bool must_yield() const { return is_ahead() && has_run_gone_on_; }
-  // The run goes on from the round at which those ahead of it have stopped, so that they need not
-  // wait for it. kNoRound if there is none.
+  // When the replicas that were ahead stop training, this one should continue from their round
+  // number, so that they need not wait for it. kNoRound if that has not happened.
   Round resumes_at() const { return resumes_at_; }
 
  private:
@@ -65,11 +66,11 @@ class HeadStart {
   bool returns_ = false;
   uint64_t first_step_ = 0;  // that a new replica has trained; 0: none yet
   uint64_t run_step_ = 0;
-  absl::Time run_waited_at_;
-  bool has_run_gone_on_ = false;
+  absl::Time run_waited_at_;      // when the run was last seen waiting
+  bool has_run_gone_on_ = false;  // it has trained beyond run_step_
   bool others_train_ahead_ = false;
   Round resumes_at_{};
-  RoundClock step_times_;
+  RoundClock step_times_;  // the durations of this replica's steps, to predict its end
   absl::Time stepped_at_ = absl::InfinitePast();
 };
 

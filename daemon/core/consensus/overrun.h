@@ -1,14 +1,16 @@
 // Overrun: notices a training loop that goes on after the rest of its run has finished, so that its
-// weights do not replace the final model. Core thread.
+// weights do not replace the final model. Each local replica has one. Core thread.
 //
-// A loop that names no stop may still count steps which its replica has skipped, by a join or in a
-// consensus. It then has turns left when the others end. The replica *overruns* its run while all
-// of this holds:
+// A run ends with a *consensus*, an exact average of the replicas' weights. A replica skips steps
+// when it joins late, or when a consensus moves it to the run's step. If its script counts steps by
+// itself, and has not told the library its last step (its *stop*), it does not notice that. It then
+// still has iterations left when the others end. The replica *overruns* its run while all of this
+// holds:
 //
 // - At least half of the run has not trained since a consensus, and this replica has.
 // - It has missed that consensus, has trained past one, or has come to one at another step.
 // - The skipped steps explain how far it has trained since.
-// - No other founder trains on, and no replica that names its stop.
+// - No replica that started the run trains on, and none that has named its stop.
 #pragma once
 
 #include <cstdint>
@@ -22,24 +24,24 @@ class Overrun {
   // `run` must outlive this. All methods require that `replica` is a member of it.
   Overrun(ReplicaId replica, const Run* run) : replica_(replica), run_(run) {}
 
-  // The replica takes the run's weights.
+  // The replica joins, and takes the run's weights and step.
   void Join() { is_joining_ = true; }
-  // It has published its record after training. `stop`: where its loop ends; 0: unknown.
+  // It has trained and published its new step. `stop`: the step at which its loop ends; 0: unknown.
   void Trained(uint64_t stop);
-  // Its call has ended in round `last`, with the weights of `step`.
+  // Its consensus has ended in round `last`, with a mean that counts as `step`.
   void Agreed(Round last, uint64_t step);
-  // Looks at the others.
+  // Updates overruns() from the other replicas' reports.
   void Update() { Judge(Round{UINT64_MAX}); }
 
   bool overruns() const { return overruns_; }
 
  private:
-  // A consensus, and its members that have not trained since.
+  // A consensus that may have been the run's end, and its members that have not trained since.
   struct End {
     Round round{};
     uint64_t step = 0;
     uint32_t members = 0;
-    bool have_left = true;
+    bool have_left = true;  // all of them
   };
 
   const ReplicaInfo& own() const { return run_->members().at(replica_).info; }
@@ -53,12 +55,12 @@ class Overrun {
   const Run* const run_;
   bool is_joining_ = false;
   bool counts_itself_ = false;  // it has trained without a stop since its last consensus
-  bool was_off_step_ = false;
+  bool was_off_step_ = false;   // it has trained past a consensus, or come to one at another step
   bool overruns_ = false;
-  uint64_t skipped_steps_ = 0;
-  uint64_t end_step_min_ = 0;  // the run is known to have gone on from earlier steps
-  Round agreed_round_{};       // of its last consensus with the run
-  End left_;                   // kept here, because the run forgets members that have left
+  uint64_t skipped_steps_ = 0;  // that its script's own counter has missed
+  uint64_t end_step_min_ = 0;   // a consensus at an earlier step was not the run's end
+  Round agreed_round_{};        // of its last consensus with the run
+  End left_;  // an end whose members have all left, and which the run soon forgets
 };
 
 }  // namespace weightmesh

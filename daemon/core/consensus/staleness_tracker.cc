@@ -1,6 +1,14 @@
-// Decides whether a local replica's weights are outdated, or apart from its run
-// (staleness_tracker.h). It compares the step whose training the replica has received with the
-// steps that the others have reached, including replicas that are gone.
+// Decides whether a local replica's weights still contain the training of its run, so that stale
+// weights are neither averaged in nor saved as the run's model.
+//
+// standstill_->step() is the step up to which the weights hold the run's training. It is compared
+// with the steps of the others, and StepsOfStandstill() or more count as far behind.
+//
+// - The weights are *outdated* if the replica waits in a *consensus* (an exact average, computed
+//   along a *tree*) while living replicas train far beyond it.
+// - missed_step_ is set if replicas that are now gone had trained or averaged without it.
+//
+// In both cases the replica is *apart*: its model does not count as the run's.
 #include "daemon/core/consensus/staleness_tracker.h"
 
 #include <algorithm>
@@ -14,23 +22,26 @@ namespace {
 // Whether the replica `gone` ended with a consensus in which none of the remaining replicas took
 // part. They then lack the run's final model.
 bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
+  // Releases in which a consensus may leave replicas out announce a key for their tree.
   const bool knew_members = gone.attendance.call.tree_key != 0;
   if (knew_members && gone.attendance.call.state == ConsensusCall::State::kOver &&
       gone.attendance.agreed_round < gone.tree_ended_at) {
     return false;  // they were a minority
   }
+  // Its last act must have been a consensus, either by the tree or by gossip.
   const bool by_tree = gone.tree_ended_at != kNoRound && gone.tree_ended_at == gone.published_round;
   if (!by_tree && gone.stops_after == kNoRound) return false;
-  return std::none_of(run.members().begin(), run.members().end(), [&](const auto& entry) {
+  const auto took_part = [&](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;
     if (!IsPresent(entry.second) || info.active_from > gone.published_round) return false;
-    if (by_tree && knew_members && gone.attendance.agreed_round == gone.tree_ended_at) {
-      return info.tree_ended_at >= gone.tree_ended_at;
-    }
-    // The tree may have ended before its members learnt of a joiner.
-    return !by_tree || info.active_from == kNoRound || gone.state != ReplicaState::kLeft ||
-           info.tree_ended_at >= gone.tree_ended_at;
-  });
+    if (!by_tree) return true;  // gossip reaches all that were in the run
+    const bool has_ended_tree = info.tree_ended_at >= gone.tree_ended_at;
+    if (knew_members && gone.attendance.agreed_round == gone.tree_ended_at) return has_ended_tree;
+    // That tree needed all replicas. But it may have ended before its members learnt of a joiner.
+    const bool is_founder = info.active_from == kNoRound;
+    return is_founder || gone.state != ReplicaState::kLeft || has_ended_tree;
+  };
+  return std::none_of(run.members().begin(), run.members().end(), took_part);
 }
 
 }  // namespace
@@ -65,7 +76,7 @@ void StalenessTracker::BeginConsensus(uint64_t step, bool is_outdated) {
 
 // The step from which this replica's weights are too old to enter a mean. A trainer that calls
 // early within its loop may do so again and again, and would hold the mean back each time. So its
-// weights count only if they are nearly current.
+// weights count only within a quarter of the usual distance.
 uint64_t StalenessTracker::OutdatedAt(bool is_within_loop) const {
   if (!knows_step_) return UINT64_MAX;
   const uint64_t step = head_start_.is_ahead() ? head_start_.run_step() : standstill_->step();
@@ -77,6 +88,7 @@ void StalenessTracker::Averages(uint64_t step) {
   head_start_.Averages(step);
 }
 
+// The weights are now those of the mean. A minority's mean is not recorded as the run's consensus.
 void StalenessTracker::Agreed(Round last, const std::optional<ConsensusDecision>& decision) {
   ReplicaInfo& info = own();
   const bool was_outdated = std::exchange(info.is_outdated, false);
@@ -96,60 +108,78 @@ void StalenessTracker::StayedAlone() {
   own().is_outdated = knows_step_ && standstill_->MissedSteps(context_->LeadOf(*run_).step);
 }
 
+// Whether more replicas are near this one's step than are far beyond it. Those far behind, new or
+// outdated do not count.
 bool StalenessTracker::HaveMostStayed() const {
   if (own().is_outdated) return false;
   const uint64_t near = standstill_->StepsOfStandstill();
-  int surplus = 0;
+  int stayed = 0;
+  int gone_on = 0;
   for (const auto& [replica, member] : run_->members()) {
     if (!IsPresent(member)) continue;
     if (!member.info.knows_meetings) return false;
     const uint64_t step = StepOf(member.info);
     if (member.info.attendance.is_new || member.info.is_outdated) continue;
-    if (step + near > standstill_->step()) surplus += step < standstill_->step() + near ? 1 : -1;
+    if (step + near <= standstill_->step()) continue;
+    if (step < standstill_->step() + near) {
+      ++stayed;
+    } else {
+      ++gone_on;
+    }
   }
-  return surplus > 0;
+  return stayed > gone_on;
 }
 
 void StalenessTracker::Update(bool waits) {
   ReplicaInfo& info = own();
+  // Nothing can be judged if the run counts no steps, or this replica lacks its weights.
   if (info.record.lineage == 0 || run_->config().is_transfer) return;
   head_start_.Update();
   overrun_.Update();
-  if (waits && head_start_.must_yield()) {  // its weights lack what the run trains meanwhile
+  // The run has resumed training without this replica, which was ahead. Its weights hold the run's
+  // training only up to the step at which they parted.
+  if (waits && head_start_.must_yield()) {
     standstill_->SetStep(head_start_.run_step());
     ConsensusCall& call = info.attendance.call;
     if (std::exchange(call.outdated_at, OutdatedAt()) != OutdatedAt()) context_->TellHosts();
   }
-  uint64_t of_present = 0;
+  // Find the highest steps of the replicas that descend from the same model, present and gone.
+  uint64_t highest_present_step = 0;
   const ReplicaInfo* gone = nullptr;  // the one with the highest step
   for (const auto& [replica, member] : run_->members()) {
     if (member.info.record.lineage != info.record.lineage) continue;
     if (member.info.attendance.is_ahead) continue;
     const StepRecord& record = member.info.record;
     if (IsPresent(member)) {
-      of_present = std::max(of_present, record.step);
+      highest_present_step = std::max(highest_present_step, record.step);
     } else if (gone == nullptr || record.step > gone->record.step) {
       gone = &member.info;
     }
   }
-  const bool is_behind = standstill_->MissedSteps(of_present);
+  const bool is_behind = standstill_->MissedSteps(highest_present_step);
   if (!is_behind && gone != nullptr &&
       (standstill_->MissedSteps(gone->record.step) || HasAgreedWithoutTheRest(*run_, *gone))) {
     missed_step_ = gone->record.step;
   }
-  // Those that are gone may have taken some steps after their last publish.
-  if (of_present >= missed_step_ + standstill_->StepsOfStandstill()) missed_step_ = 0;
+  // The loss is made up for once the rest has trained clearly further. The margin is there because
+  // those that are gone may have taken steps after their last report.
+  if (highest_present_step >= missed_step_ + standstill_->StepsOfStandstill()) missed_step_ = 0;
 
+  // Weights become outdated only while the replica waits in a consensus, and not if most of the run
+  // waits with it. They stay outdated while it is behind.
+  const auto waits_with_most = [&] {
+    return info.attendance.call.is_running() && HaveMostStayed();
+  };
   const bool is_outdated =
-      is_behind && (info.is_outdated || (waits && knows_step_ &&
-                                         !(info.attendance.call.is_running() && HaveMostStayed())));
-  if (std::exchange(info.is_outdated, is_outdated) == is_outdated) return;
+      is_behind && (info.is_outdated || (waits && knows_step_ && !waits_with_most()));
+  if (info.is_outdated == is_outdated) return;
+  info.is_outdated = is_outdated;
   context_->TellHosts();
   if (!is_outdated) return;
   context_->Emit(Log{LogLevel::kInfo,
                      absl::StrCat("replica ", info.name, " of run ", run_->run_id(),
                                   " waits in a consensus, and others have trained on to step ",
-                                  of_present, ": it will get their weights")});
+                                  highest_present_step, ": it will get their weights")});
 }
 
 Census StalenessTracker::census() const {

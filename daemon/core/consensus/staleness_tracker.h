@@ -1,16 +1,20 @@
 // StalenessTracker: decides whether a local replica's weights still contain the training of its
-// run, so that stale weights are neither averaged in nor saved as the run's model. Core thread.
+// run, so that stale weights are neither averaged in nor saved as the run's model. Weights become
+// stale, for example, when a replica waits in a *consensus* (an exact average of the replicas'
+// weights) while the others train on. Each local replica has one tracker. Core thread.
 //
-// The weights are *outdated* if the replica waits in a consensus, and others have trained on for as
-// long as a standstill lasts (core/run/standstill_watch.h), unless most have stayed with it.
-// Outdated weights enter no mean and go to no joiner. The state ends with a consensus that
-// succeeds, with a join, or when no replica has newer weights any more.
+// The weights are *outdated* if the replica waits in a consensus, and others have trained far
+// beyond it, unless most of the run waits with it. "Far" is StandstillWatch's limit, at least 16
+// steps. Outdated weights enter no mean and go to no replica that joins. The state ends with a
+// consensus that succeeds, with a join, or when no replica has newer weights any more.
 //
-// The replica is *apart* from its run while its weights are outdated, while its node reaches a
-// minority (core/run/quorum.h), while it trains ahead (core/consensus/head_start.h), and if it has
-// missed the training or the last consensus of replicas that are gone. That last cause ends when
-// the remaining replicas have trained further than those had, unless the replica only
-// finishes a loop that is late (core/consensus/overrun.h).
+// The replica is *apart* from its run, so that its model is not the run's, in these cases:
+//
+// - Its weights are outdated.
+// - Its daemon reaches only a minority of the run (core/run/quorum.h).
+// - It trains on while the run waits in a consensus (HeadStart), or after the run's end (Overrun).
+// - It has missed the training or the last consensus of replicas that are now gone. That ends when
+//   the remaining replicas have trained further than those had.
 #pragma once
 
 #include <cstdint>
@@ -25,7 +29,8 @@
 
 namespace weightmesh {
 
-// The highest step of `run`, if weights of `step` lack its training or its last consensus; else 0.
+// Returns the highest step of `run` if weights of `step` are far behind it, or predate its last
+// consensus. Otherwise returns 0.
 uint64_t FindMissedStep(const Run& run, uint64_t step);
 
 class StalenessTracker {
@@ -39,24 +44,30 @@ class StalenessTracker {
         head_start_(replica, run, context),
         overrun_(replica, run) {}
 
-  // These two are as in HeadStart.
+  // The replica joins, and takes the run's weights. `returns`: it has been in the run before.
   void Join(bool returns);
+  // It has trained and published its new step. `stop`: the step at which its loop ends; 0: unknown.
   void Trained(uint64_t stop);
   // The trainer begins a consensus. `step` is 0 if its library is too old to report it.
   void BeginConsensus(uint64_t step, bool is_outdated);
-  // ConsensusCall::outdated_at. `is_within_loop`: the trainer calls before its stop.
+  // The step from which this replica's weights are too old to enter a mean. `is_within_loop`: the
+  // trainer calls the consensus before the end of its loop.
   uint64_t OutdatedAt(bool is_within_loop = false) const;
-  // The replica follows a tree whose mean has `step`.
+  // The replica begins to average with others, and the mean will count as `step`.
   void Averages(uint64_t step);
-  // A consensus has given the replica the common weights. Without a `decision` it was one of all.
+  // A consensus has given the replica the common weights, and ended in round `last`. Without a
+  // `decision` all replicas took part.
   void Agreed(Round last, const std::optional<ConsensusDecision>& decision);
   // Nobody has come to its consensus.
   void StayedAlone();
+  // Replicas that are gone have reached `step` without this one.
   void NoteMissedStep(uint64_t step) { missed_step_ = step; }
-  // Looks at the steps of the others. `waits`: for replicas that have not begun the consensus.
+  // Updates the verdicts from the others' steps. `waits`: this replica waits in a consensus for
+  // others that have not called it.
   void Update(bool waits);
 
   bool is_outdated() const { return own().is_outdated; }
+  // How much of the run shares this replica's model. Zero holders: it lacks the run's training.
   Census census() const;
   bool is_apart() const;
   // Whether more replicas have stayed near its step than have trained far beyond it.
