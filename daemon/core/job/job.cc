@@ -1,6 +1,14 @@
-// Keeps the record of the job that `weightmesh run` has started on this machine (job.h): its
-// identity, its runs, and whether it has finished or failed. The record is merged with those in
-// other daemons' syncs, and each change is reported to the launcher.
+// Keeps this daemon's record of its job: the job's id, its runs, and whether it has finished or
+// failed. A *launch* is one execution of `weightmesh run` on one machine, and a *job* is all
+// launches that train together. Its *first machine* (the one that `opens`) draws the id.
+//
+// Nobody coordinates. The daemons merge each other's records, which arrive in every *sync* (their
+// status message), and each reports changes to its own launcher. The rules are:
+//
+// - Records with different ids are of one job, as after a restart, unless one job has finished.
+// - The job ends when a trainer finishes. If the others train on, it is open again.
+// - A failure holds until its machine starts again.
+// - An operator's stop applies to the whole job, unless another run of it trains on.
 #include "daemon/core/job/job.h"
 
 #include <algorithm>
@@ -15,24 +23,29 @@ namespace {
 // Within this time after a trainer's finish the others may take their last steps. If they go on
 // longer, the job has not ended there.
 constexpr absl::Duration kLastStepsTime = absl::Seconds(3);
-// A newcomer learns of a finish from one daemon, and of living replicas from their own daemons.
+// A new daemon may learn of a finish from one daemon before it learns of the living replicas from
+// theirs. So it believes that the job is over only after this time.
 constexpr absl::Duration kNewsDelayMax = absl::Seconds(2);
 // How long a daemon waits at most until all others know how its launch ended.
 constexpr absl::Duration kLingerAfterEnd = absl::Seconds(2);
-// Machines that were started together with the first one have called it within this time.
+// A first machine that fails before the job begins stays this long, to tell the machines that were
+// started with it.
 constexpr absl::Duration kLingerAfterFailure = absl::Seconds(3);
-// A supervisor starts a failed launch again within this time.
+// A finished daemon stays this long for a lost machine, which a supervisor may start again, to tell
+// it that the job is over.
 constexpr absl::Duration kLostMachineAwaited = absl::Seconds(15);
-// The age of a failure is wrong by the delays of the messages that have carried it.
+// A failure's age is wrong by the delays of the messages that have carried it, up to about this.
 constexpr absl::Duration kAgeError = absl::Milliseconds(500);
 
-// Whether the launch of `next` comes after the job of `job`. REQUIRES: their ids differ.
-// Only a first machine draws an id. If the job's own has finished, another id is that of a new job.
-bool Follows(const JobRecord& next, const JobRecord& job) {
+// Whether the launch of `next` belongs to a later job than `job`, which has finished. Only a first
+// machine draws an id, so after that of `job` has finished, another id is that of a new job.
+// REQUIRES: their ids differ.
+bool IsOfLaterJob(const JobRecord& next, const JobRecord& job) {
   if (job.first_node_has_finished && next.id != 0) return true;
   return job.finished.contains(next.machine) || job.finished.contains(next.first_node);
 }
 
+// Adds `more` to `all`, as far as its size limit allows.
 template <typename T>
 void AddUpTo(size_t size_max, const std::set<T>& more, std::set<T>* all) {
   for (const T& each : more) {
@@ -40,9 +53,11 @@ void AddUpTo(size_t size_max, const std::set<T>& more, std::set<T>* all) {
   }
 }
 
+// Whether the run has started and trains a model. Some runs only serve to copy data.
 bool IsTraining(const Run& run) { return run.started() && !run.config().is_transfer; }
 
-// How far the replicas of `run` have come, or only those on `node`.
+// The highest step of the replicas of `run`, or only of those on `node`. For a run that counts no
+// steps it is the newest gossip round.
 uint64_t Progress(const Run& run, NodeId node = {}) {
   if (!run.config().counts_steps) return Value(run.newest_round());
   uint64_t step = 0;
@@ -66,6 +81,7 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
   record_.opens = launch.opens;
   record_.trainers = launch.trainers;
   record_.failure_age = {};
+  // The first machine draws the job's id, unless its previous daemon has left one.
   if (!launch.opens || record_.id != 0) return;
   record_.id = context->self().session;
   record_.first_node = launch.machine;
@@ -79,6 +95,7 @@ void Job::LaunchChanged(Launch launch) {
   // The job goes on without an evicted machine, which may come back to it when it is admitted.
   if (state_.is_evicted) launch.has_finished = false;
   NoteRuns();
+  // A trainer has just finished here, so the job ends at this machine's step.
   if (record_.has_trained && launch.trainers_finished > launch_.trainers_finished) {
     uint64_t progress = 0;
     for (const auto& [run_id, run] : runs_) {
@@ -98,6 +115,7 @@ void Job::LaunchChanged(Launch launch) {
   launch_ = launch;
   record_.trainers = launch.trainers;
   changed_at_ = context_->now();
+  // Tell all other daemons at once.
   std::set<NodeId> all;
   for (auto& [node, other] : others_) {
     other.knows_all = false;
@@ -132,6 +150,7 @@ void Job::Steer(JobOrders orders) {
   NotifyLauncherOfChange();
 }
 
+// Derives the JobState for the launcher, and sends it if it has changed.
 void Job::NotifyLauncherOfChange() {
   const std::map<NodeId, const Other*> present = Present();
   const bool seems_over = record_.ends_at != 0 && !Trains();
@@ -141,11 +160,10 @@ void Job::NotifyLauncherOfChange() {
       std::ranges::any_of(present, [](const auto& entry) { return entry.second != nullptr; });
   state_.has_met = state_.is_over || (has_peer_record && !seems_over);
   state_.awaits_next_job &= !has_peer_record && !launch_.opens;
-  state_.first_node_is_lost = record_.id != 0 && !launch_.opens &&
-                              !record_.first_node_has_finished &&
-                              std::ranges::none_of(present, [](const auto& entry) {
-                                return entry.second != nullptr && entry.second->opens;
-                              });
+  const bool first_node_answers = std::ranges::any_of(
+      present, [](const auto& entry) { return entry.second != nullptr && entry.second->opens; });
+  state_.first_node_is_lost =
+      record_.id != 0 && !launch_.opens && !record_.first_node_has_finished && !first_node_answers;
   state_.is_stopped = orders_.trainer_stops || HasStopped();
   state_.is_evicted = orders_.is_evicted;
   state_.hopeless = WhyHopeless();
@@ -155,6 +173,8 @@ void Job::NotifyLauncherOfChange() {
   context_->Emit(NotifyLauncher{state_});
 }
 
+// The daemon delays its exit for three reasons: a lost machine may return, some daemons have not
+// confirmed how this launch ended, or machines may still call a first machine that has failed.
 bool Job::MustStay() {
   if (!is_launched()) return false;
   NotifyLauncherOfChange();
@@ -170,7 +190,8 @@ bool Job::MustStay() {
          (others_may_call && since_end < kLingerAfterFailure);
 }
 
-// Whether a launch was lost a moment ago, and no later one of its machine has come.
+// Whether another machine fell silent a moment ago without having finished, and may be started
+// again. That never happens with a fixed set of machines, as under Slurm.
 bool Job::AwaitsLostMachine() const {
   if (launch_.is_fixed) return false;
   return std::ranges::any_of(others_, [this](const auto& entry) {
@@ -190,6 +211,7 @@ JobRecord Job::Record() const {
   return record;
 }
 
+// Merges the sender's record into this one. Returns false if the sender is of another job.
 bool Job::Admit(const SyncMessage& message) {
   if (!is_launched() || message.self.node_id == context_->self().node_id) return true;
   const JobRecord& theirs = message.job;
@@ -198,16 +220,18 @@ bool Job::Admit(const SyncMessage& message) {
     return true;
   }
   if (theirs.id != record_.id) {
-    state_.awaits_next_job |= Follows(record_, theirs);
-    if (Follows(record_, theirs) || Follows(theirs, record_)) return false;
+    state_.awaits_next_job |= IsOfLaterJob(record_, theirs);
+    if (IsOfLaterJob(record_, theirs) || IsOfLaterJob(theirs, record_)) return false;
     MergeIdentity(theirs);
   }
   AddUpTo(kJobRunsMax, theirs.runs, &record_.runs);
   MergeEnd(theirs);
   MergeFailure(theirs, message.uptime);
-  // A first machine that restarts begins a second job unless it is called within seconds.
+  // A first machine that restarts would begin a second job unless it is called within seconds. So
+  // its address is called regularly, until it has finished.
   if (theirs.opens) context_->mesh().KeepCalling(message.self.node_id);
   if (record_.first_node_has_finished) context_->mesh().KeepCalling({});
+  // Their record shows whether they have received how this launch ended.
   const bool knows_end =
       theirs.ends_at >= record_.ends_at &&
       theirs.finished.contains(launch_.machine) == record_.finished.contains(launch_.machine);
@@ -223,12 +247,13 @@ bool Job::Admit(const SyncMessage& message) {
   return true;
 }
 
-// The identity of a job that has begun wins, so a first machine that returns takes the earlier one.
+// Both records are of one job, so they must settle on one id. That of a job that has begun wins, so
+// a first machine that restarts takes its earlier id again. Otherwise the lower one wins.
 void Job::MergeIdentity(const JobRecord& theirs) {
-  const auto rank = [](const JobRecord& record) {
+  const auto preference = [](const JobRecord& record) {
     return std::tuple(record.id == 0, record.runs.empty(), record.id);
   };
-  if (rank(record_) < rank(theirs)) return;
+  if (preference(record_) < preference(theirs)) return;
   record_.id = theirs.id;
   record_.first_node = theirs.first_node;
   record_.replicas = theirs.replicas;
@@ -236,6 +261,7 @@ void Job::MergeIdentity(const JobRecord& theirs) {
 
 void Job::MergeEnd(const JobRecord& theirs) {
   record_.first_node_has_finished |= theirs.first_node_has_finished;
+  // An end that this daemon has already seen the others train beyond is old news.
   if (theirs.ends_at <= outdated_end_) return;
   MarkEnd(theirs.ends_at);
   AddUpTo(kFinishedMachinesMax, theirs.finished, &record_.finished);
@@ -247,7 +273,8 @@ void Job::MarkEnd(uint64_t ends_at) {
   end_received_at_ = context_->now();
 }
 
-// A failure holds until its machine has started again.
+// Takes over a failure that the sender knows, unless it is old news or from an earlier launch of
+// this machine. Forgets the failure if the sender is the failed machine, and has started since.
 void Job::MergeFailure(const JobRecord& theirs, absl::Duration uptime) {
   const absl::Time now = context_->now();
   const absl::Time failed_at = now - theirs.failure_age;
@@ -273,6 +300,7 @@ bool Job::Recalls(NodeId node) const {
   return is_launched() && (found == others_.end() || !found->second.has_finished);
 }
 
+// The daemons that answer, with their launches. Null: that daemon's record has not come yet.
 std::map<NodeId, const Job::Other*> Job::Present() const {
   std::map<NodeId, const Other*> present;
   for (const auto& [node, peer] : context_->mesh().peers()) {
@@ -285,6 +313,7 @@ std::map<NodeId, const Job::Other*> Job::Present() const {
 
 // --- how far the job is ---
 
+// Records the runs that have started, and whether a replica of this machine has been in one.
 void Job::NoteRuns() {
   for (const auto& [run_id, run] : runs_) {
     if (!IsTraining(*run)) continue;
@@ -298,9 +327,11 @@ void Job::NoteRuns() {
                   member.info.state == ReplicaState::kLeft);
         });
   }
+  // Once the job has begun it survives a failed machine, unless its machines are fixed.
   if (has_begun() && !launch_.is_fixed) ForgetFailure();
 }
 
+// Whether a reachable replica trains in `run`.
 bool Job::Trains(const Run& run) const {
   return IsTraining(run) && std::ranges::any_of(run.members(), [this](const auto& member) {
            return member.second.info.state != ReplicaState::kJoining &&
@@ -312,13 +343,16 @@ bool Job::Trains() const {
   return std::ranges::any_of(runs_, [this](const auto& entry) { return Trains(*entry.second); });
 }
 
+// Whether an operator's stop has taken effect. A daemon that has never trained waits a little,
+// because it may not know the living replicas yet.
 bool Job::HasStopped() const {
   const bool is_sure =
       record_.has_trained || state_.is_over || context_->now() >= stop_received_at_ + kNewsDelayMax;
   return is_told_to_stop() && is_sure && !Trains();
 }
 
-// A job may have several runs, and an operator may stop only one of them.
+// A job may have several runs, and an operator may stop only one of them. If another one trains on
+// after the stopped ones have ended, the job as a whole has not stopped.
 void Job::NoteTrainingBeyondStop() {
   if (!is_told_to_stop() || context_->now() < stop_received_at_ + kLastStepsTime) return;
   bool other_trains = false;
@@ -330,7 +364,8 @@ void Job::NoteTrainingBeyondStop() {
   outlasts_stop_ = other_trains;
 }
 
-// A trainer may finish early, as one that helps for an hour. Its machine may then join again.
+// Takes back the job's end if the others train on. A trainer may finish early, as one that only
+// helps for an hour, and its machine may then join again.
 void Job::ReopenIfTrainingGoesOn() {
   if (record_.ends_at == 0) return;
   uint64_t progress = 0;

@@ -1,16 +1,19 @@
-// Job: which daemons belong to the job of this one's launcher, whether that job has begun or is
-// over, and which trainers may found its runs; core thread. Without a launcher it allows
-// everything.
+// Job: what a daemon knows about the job of the launcher that started it, `weightmesh run`. A
+// *launch* is one execution of that command on one machine, and a *job* is all launches that train
+// together. The job's *first machine* starts it, and the others are told to join. Nobody
+// coordinates, so each daemon works out which daemons belong to the job, whether it has begun or is
+// over, and whether waiting trainers may start (*found*) a training run. Without a launcher
+// everything is allowed. Core thread.
 //
-// A token admits a machine, but several jobs may use one token in turn. So the first machine draws
-// an identity, and each sync carries a JobRecord. Two daemons with different identities are of one
-// job, as after a restart, unless one's machine has *finished* the other's job, or the first
-// machine of either has finished.
+// A secret token admits a machine, but several jobs may use one token in turn. So the first machine
+// draws an id, which travels in the JobRecord of each *sync*, the status message between daemons.
+// Two daemons with different ids are still of one job, as after a restart, unless one's machine has
+// already finished the other's job, or the first machine of either has finished.
 //
-// An operator's stop is one of the whole job, unless a part of the job trains on. Each daemon knows
-// the order, so trainers that were loading, joining or cut off meanwhile do not undo it.
+// An operator's stop applies to the whole job, unless a part of the job trains on. Each daemon
+// knows of it, so trainers that were loading, joining or cut off meanwhile do not undo it.
 //
-// job.cc keeps the record, and job_founding.cc has the rules for runs.
+// job.cc keeps the record, and job_founding.cc has the rules for starting runs.
 #pragma once
 
 #include <cstddef>
@@ -30,7 +33,7 @@ namespace weightmesh {
 // What operators have asked of a job, as far as one daemon knows.
 struct JobOrders {
   std::set<std::string> stopped_runs = {};  // without those of which a replica could not save
-  bool trainer_stops = false;               // one of this daemon follows a stop
+  bool trainer_stops = false;               // a trainer of this daemon is obeying a stop
   bool is_evicted = false;                  // final for the launch
 };
 
@@ -41,33 +44,37 @@ class Job {
 
   // --- the launcher ---
 
+  // The launcher has reported its new state, such as a trainer that has finished or failed.
   void LaunchChanged(Launch launch);
   // To be called several times a second. Emits NotifyLauncher after a change.
   void Tick();
+  // Takes in what operators have asked for.
   void Steer(JobOrders orders);
   // Whether an operator has asked the whole job to stop. That concerns later trainers, too.
   bool is_told_to_stop() const { return !orders_.stopped_runs.empty() && !outlasts_stop_; }
   // Whether a trainer of the job has finished.
   bool ends() const { return record_.ends_at != 0; }
-  // Whether a daemon that has drained must stay, for others that do not know how its launch
-  // ended.
+  // Whether the daemon must delay its exit, because others do not know yet how its launch ended.
   bool MustStay();
 
   // --- other daemons ---
 
+  // What this daemon sends in each sync.
   JobRecord Record() const;
   // Takes in the record of a sync. False: its sender is of another job, and must be ignored.
   bool Admit(const SyncMessage& message);
-  // Whether another daemon at the address of `node` may be that machine, started again.
+  // Whether another daemon that answers at the address of `node` may be the same machine, started
+  // again.
   bool Recalls(NodeId node) const;
 
   // --- runs (job_founding.cc) ---
 
-  // Why no trainer may enter the run; empty: one may.
+  // Why no trainer may enter the run, for the user. Empty: one may.
   std::string Refusal(const std::string& run_id, const RunConfig& config);
-  // What the job waits for, before `waiting` may found `run`. For people; empty: nothing.
+  // What must still happen before the replicas `waiting` may start `run`, for the user. Empty:
+  // nothing.
   std::string Obstacle(const Run& run, const std::vector<ReplicaId>& waiting) const;
-  // How many founders `run` needs.
+  // How many replicas must be there for `run` to start.
   size_t FoundersNeeded(const Run& run, const std::vector<ReplicaId>& waiting) const;
   // Whether the trainers of `node` decide the model and settings of the job. Those of the first
   // machine do so until the job has begun, so that another machine's mistake ends only that one.
@@ -81,7 +88,7 @@ class Job {
   // The launch of another daemon, as of its last sync.
   struct Other {
     MachineId machine = 0;  // 0: that daemon has no launcher
-    bool opens = false;
+    bool opens = false;     // it is the first machine
     uint32_t trainers = 0;
     bool has_trained = false;
     bool has_finished = false;
@@ -124,15 +131,15 @@ class Job {
   JobState state_;
   JobState sent_state_;
   std::map<NodeId, Other> others_;
-  // Of record_.ends_at: when this daemon received it, and how far the others came soon afterwards.
-  absl::Time end_received_at_;
-  uint64_t reached_ = 0;
-  uint64_t outdated_end_ = 0;  // the others have trained on beyond this one
-  absl::Time failed_at_;       // of record_.failure
+  absl::Time end_received_at_;  // when this daemon learnt of record_.ends_at
+  uint64_t reached_ = 0;        // how far the others came within a few seconds after that
+  uint64_t outdated_end_ = 0;   // an earlier ends_at, beyond which the others have trained on
+  absl::Time failed_at_;        // of record_.failure
+  // When the last forgotten failure happened, so that others cannot bring it back.
   absl::Time forgotten_failure_at_ = absl::InfinitePast();
   absl::Time changed_at_ = absl::InfinitePast();     // of the launcher's last message
   absl::Time waits_since_ = absl::InfiniteFuture();  // since when a replica here waits for a start
-  std::set<RunKey> warned_;
+  std::set<RunKey> warned_;                          // the runs of which WarnOfOtherRuns has warned
   JobOrders orders_;
   absl::Time stop_received_at_;
   bool outlasts_stop_ = false;  // another run has trained on after the stopped ones

@@ -1,6 +1,15 @@
-// The rules by which a launcher's Job (job.h) lets trainers start ("found") a run: how many must be
-// there, whose settings count, and when waiting for the missing ones is hopeless. It also words
-// those reasons for the user.
+// Decides whether the trainers of a `weightmesh run` job may start (*found*) a training run, and
+// words the reasons for the user if not. A *launch* is one execution of that command on one
+// machine. The job's *first machine* (the one that `opens`) starts it, and the others are told to
+// join.
+//
+// A run that starts at the wrong time could overwrite a trained model. So these rules hold:
+//
+// - No trainer enters a job that has finished or was stopped.
+// - A first machine that may have restarted first listens whether its job is still running.
+// - The first run needs a trainer of the first machine, or trained weights from a checkpoint.
+// - A run that resumes needs only the machines that are left.
+// - Waiting is *hopeless* if a trainer that the run needs has failed for good.
 #include <algorithm>
 
 #include "absl/strings/str_cat.h"
@@ -9,22 +18,27 @@
 namespace weightmesh {
 namespace {
 
-// The machines of a running job call its first machine once a second. TCP may repeat their first
-// packet only after 4 s, but not if the way to this machine has been open for a while.
+// How long a first machine listens for its running job, whose machines call it once a second. TCP
+// may repeat their first packet only after 4 s. The shorter time applies once any daemon has
+// answered, because the way to this machine is then open.
 constexpr absl::Duration kCalledWithin = absl::Seconds(5);
 constexpr absl::Duration kCalledSoonWithin = absl::Seconds(2);
-// A daemon that its launcher starts again is back within this time.
+// A silent machine counts as gone after this time. A daemon that its launcher starts again is back
+// sooner.
 constexpr absl::Duration kLostAfter = absl::Seconds(10);
-// After this time a launch that has never trained may be one that runs no trainer.
+// How long a run waits for the trainer of a launch that has never trained. Its command may be one
+// that runs no trainer at all.
 constexpr absl::Duration kTrainerAwaited = absl::Seconds(10);
-// The processes of a group come to their runs within this time.
+// WarnOfOtherRuns waits this long, because the processes of one machine attach one by one.
 constexpr absl::Duration kWarnsAfter = absl::Seconds(3);
 
+// Whether one of `replicas` is on the daemon `node`.
 bool IsOn(const Run& run, const std::vector<ReplicaId>& replicas, NodeId node) {
   return std::ranges::any_of(
       replicas, [&](ReplicaId replica) { return run.members().at(replica).node == node; });
 }
 
+// Whether a waiting replica comes with a checkpoint of this very run.
 bool HasTrainedWeights(const Run& run, const std::vector<ReplicaId>& waiting) {
   return std::ranges::any_of(waiting, [&](ReplicaId replica) {
     const ReplicaInfo& info = run.members().at(replica).info;
@@ -32,10 +46,13 @@ bool HasTrainedWeights(const Run& run, const std::vector<ReplicaId>& waiting) {
   });
 }
 
+// Runs that only copy data (is_transfer) are exempt from all rules of this file.
 bool AwaitsStart(const Run& run) { return !run.started() && !run.config().is_transfer; }
 
 }  // namespace
 
+// Returns why a trainer may not enter the run, or an empty string. After one run has ended, the
+// first machine's script may still begin another one.
 std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
   if (config.is_transfer) return "";
   const bool has_stopped = HasStopped();
@@ -49,42 +66,49 @@ std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
                       run_id, " is left to join. Start the first machine again for a new job");
 }
 
+// Returns what the replicas `waiting` must still wait for before they start `run`, or an empty
+// string.
 std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting) const {
   if (!is_launched() || run.config().is_transfer) return "";
   const std::map<NodeId, const Other*> present = Present();
-  const absl::Duration listens = present.empty() ? kCalledWithin : kCalledSoonWithin;
-  if (launch_.may_return && context_->now() < started_at_ + listens) {
+  const absl::Duration listen_time = present.empty() ? kCalledWithin : kCalledSoonWithin;
+  if (launch_.may_return && context_->now() < started_at_ + listen_time) {
     return "listens whether the job is running already";
   }
-  const bool has_run = record_.runs.contains(run.key());
-  if ((record_.ends_at != 0 || is_told_to_stop()) && (has_run || !record_.has_trained))
+  const bool has_started_before = record_.runs.contains(run.key());
+  if ((record_.ends_at != 0 || is_told_to_stop()) && (has_started_before || !record_.has_trained))
     return "waits for the end of the job";
 
-  const bool is_patient = context_->now() < waits_since_ + kTrainerAwaited;
+  const bool awaits_untried_launches = context_->now() < waits_since_ + kTrainerAwaited;
+  // Look for a trainer of the first machine, and for machines whose trainers are still missing. A
+  // daemon without a launcher (machine 0) counts as a first machine.
   bool has_first_node = launch_.opens && IsOn(run, waiting, context_->self().node_id);
-  std::string absent;
+  std::string awaited_address;
   for (const auto& [node, other] : present) {
     if (IsOn(run, waiting, node)) {
       has_first_node |= other != nullptr && (other->opens || other->machine == 0);
-    } else if (other == nullptr || (other->trainers > 0 && (other->has_trained || is_patient))) {
-      absent = context_->mesh().Find(node)->info.control_address;
+    } else if (other == nullptr ||
+               (other->trainers > 0 && (other->has_trained || awaits_untried_launches))) {
+      awaited_address = context_->mesh().Find(node)->info.control_address;
     } else if (other->opens && other->trainers > 0) {
-      // The first machine has asked for this many replicas, and only relays.
+      // The first machine is there, but its command has brought no trainer, so it only connects the
+      // others. That is enough for a new job of several replicas.
       has_first_node |= !has_begun() && run.config().replicas_min > 1;
     }
   }
-  if (has_first_node && !has_run) return "";
-  const bool is_later_run = has_begun() && !has_run;
+  if (has_first_node && !has_started_before) return "";
+  const bool is_later_run = has_begun() && !has_started_before;
   if (!has_first_node && !is_later_run && !HasTrainedWeights(run, waiting)) {
     return "waits for a trainer of the job's first machine, or for one with a checkpoint: a "
-           "machine "
-           "that joins does not begin from untrained weights";
+           "machine that joins does not begin from untrained weights";
   }
-  // That trainer may have left the run with better weights, and be about to finish.
-  if (!absent.empty()) return absl::StrCat("waits until the trainer at ", absent, " comes or ends");
+  // The missing trainer may have left the run with better weights, and be about to finish.
+  if (!awaited_address.empty())
+    return absl::StrCat("waits until the trainer at ", awaited_address, " comes or ends");
   return "";
 }
 
+// Whether the run has trained in this job before, and now starts again from a checkpoint.
 bool Job::Resumes(const Run& run, const std::vector<ReplicaId>& waiting) const {
   return record_.runs.contains(run.key()) && HasTrainedWeights(run, waiting);
 }
@@ -96,6 +120,8 @@ size_t Job::FoundersNeeded(const Run& run, const std::vector<ReplicaId>& waiting
   return Resumes(run, waiting) ? std::clamp<size_t>(TrainersPresent(), 1, wanted) : wanted;
 }
 
+// Until the job has begun, the first machine's trainers decide the model and the settings. So a
+// mistake on another machine ends only that machine's launch.
 bool Job::DecidesSettings(NodeId node) const {
   if (!has_open_settings()) return false;
   if (node == context_->self().node_id) return launch_.opens;
@@ -109,6 +135,7 @@ bool Job::HasSettings(const Run& run) const {
   });
 }
 
+// The trainers of all launches that answer. A daemon whose launch is unknown counts as one.
 size_t Job::TrainersPresent() const {
   size_t trainers = launch_.trainers;
   for (const auto& [node, other] : Present()) {
@@ -117,8 +144,9 @@ size_t Job::TrainersPresent() const {
   return trainers;
 }
 
-// A trainer that will not come, or nothing. Unless the machines are fixed, another machine's launch
-// may be started again. This one must end for that.
+// Describes a trainer that will never come, or returns an empty string. With a fixed set of
+// machines, as under Slurm, that is any failed or lost one. Otherwise another machine's launch may
+// be started again, so only a failure of this launch counts.
 std::string Job::DescribeLoss() const {
   if (!launch_.is_fixed) return has_begun() ? "" : launch_.failure;
   if (!record_.failure.empty()) return record_.failure;
@@ -132,6 +160,7 @@ std::string Job::DescribeLoss() const {
   return "";
 }
 
+// Returns the loss that keeps a waiting run from ever starting, or an empty string.
 std::string Job::WhyHopeless() const {
   std::string loss = DescribeLoss();
   if (loss.empty() || record_.ends_at != 0) return "";
@@ -153,7 +182,8 @@ std::string Job::WhyHopeless() const {
   return "";
 }
 
-// Warns if a replica waits here, and a trainer of the job is in another run instead.
+// Warns once if a replica waits here while a trainer of the job is in a run of another name. That
+// usually means that the machines were given different run ids.
 void Job::WarnOfOtherRuns() {
   const NodeId self = context_->self().node_id;
   const auto waits = std::ranges::find_if(runs_, [&](const auto& entry) {
@@ -164,7 +194,8 @@ void Job::WarnOfOtherRuns() {
   waits_since_ = waits == runs_.end() ? absl::InfiniteFuture() : std::min(waits_since_, now);
   if (now < waits_since_ + kWarnsAfter) return;
   const Run& own = *waits->second;
-  // The ranks of a sharded replica have a run each. So only a launch that is alone is judged, too.
+  // The ranks of a sharded replica have a run each, so a machine may rightly be in several runs. A
+  // machine that is also in the waiting run is therefore ignored, unless the job has only this one.
   const bool is_alone = launch_.opens && launch_.replicas == 0;
   for (const auto& [run_id, run] : runs_) {
     const bool has_left_it = run->started() && run->HasMemberOn(self);
