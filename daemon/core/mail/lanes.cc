@@ -1,6 +1,11 @@
-// Accounts for the datagrams in flight through each bottleneck, and moves receivers that are much
-// slower than the rest into a separate lane (lanes.h). A receiver is judged by how long its
-// datagrams wait beyond the round trip, compared with the other receivers in its locality.
+// Congestion control for the *datagrams* that replicas send each other, which carry the updates to
+// their shared model. In each *turn*, one pass over its queue, the sender counts the datagrams in
+// flight, and asks which of the waiting ones may leave.
+//
+// A *lane* is a send window for the receivers (*readers*) behind one bottleneck. Each *locality*
+// has two: this machine, this site (the machines that share an uplink) and the other sites. The
+// second lane takes the readers whose datagrams wait much longer than those of the others in their
+// locality, so that one slow reader does not block the rest.
 #include "daemon/core/mail/lanes.h"
 
 #include <algorithm>
@@ -22,15 +27,16 @@ constexpr absl::Duration kLongestDelayMax = absl::Seconds(2);
 
 }  // namespace
 
-// The replicas of a machine share its link, and those of a site its uplink. All replicas share the
-// link of a slow reader.
+// Tells each window how many replicas send through its bottleneck. The replicas of this machine
+// share its link into the site, and those of this site share its uplink. All replicas but the
+// reader share the link of a slow reader.
 void Lanes::SetReplicas(const std::array<uint32_t, kLocalities>& replicas) {
-  uint32_t nearer = 0;
+  uint32_t replicas_so_far = 0;
   for (size_t locality = 0; locality < kLocalities; ++locality) {
-    lanes_[locality][0].window.set_senders(nearer);
-    nearer += replicas[locality];
+    lanes_[locality][0].window.set_senders(replicas_so_far);
+    replicas_so_far += replicas[locality];
   }
-  for (auto& [usual, slow] : lanes_) slow.window.set_senders(nearer - 1);
+  for (auto& [usual, slow] : lanes_) slow.window.set_senders(replicas_so_far - 1);
 }
 
 void Lanes::SetShared(bool is_shared) {
@@ -47,8 +53,8 @@ void Lanes::BeginTurn(absl::Time now) {
   }
 }
 
-// A datagram that is stuck at its reader no longer fills the window. That reader gets no more
-// meanwhile.
+// Counts a datagram in flight against its lane. One that is stuck at its reader is not counted, or
+// it would block the other readers. That reader gets no more in this turn.
 void Lanes::Count(Reader* reader, uint64_t bytes, absl::Time sent_at) {
   Lane& lane = LaneOf(*reader);
   if (now_ > sent_at + lane.window.HeldUpAfter(reader->round_trip)) {
@@ -78,19 +84,24 @@ void Lanes::Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::
   ClassifySpeed(reader, std::max(now - sent_at - reader->round_trip, absl::ZeroDuration()));
 }
 
-// The normal delay is the lowest third's, not the median, because half of the readers may be in
-// another site that has no name.
+// Moves a reader between the usual lane and the slow one. Its `slowness` rises with each delay far
+// above the normal one, and falls with each near it. The normal delay is the 33rd percentile and
+// not the median, because half of the readers may be in another site that the user has not named.
 void Lanes::ClassifySpeed(Reader* reader, absl::Duration wait) {
   std::deque<absl::Duration>& waits = waits_[reader->locality];
   if (waits.size() == kLaneWaitsMax) waits.pop_front();
   waits.push_back(wait);
   std::array<absl::Duration, kLaneWaitsMax> sorted;
-  const size_t third = waits.size() / 3;
-  std::nth_element(sorted.begin(), sorted.begin() + third,
-                   std::copy(waits.begin(), waits.end(), sorted.begin()));
-  const absl::Duration usual = sorted[third] + kLaneJitter;
-  const int change = wait > 3 * usual ? 1 : wait < 1.5 * usual ? -1 : 0;
-  reader->slowness = std::clamp(reader->slowness + change, 0, kSlownessMax);
+  const size_t third_index = waits.size() / 3;
+  const auto end = std::copy(waits.begin(), waits.end(), sorted.begin());
+  std::nth_element(sorted.begin(), sorted.begin() + third_index, end);
+  const absl::Duration usual = sorted[third_index] + kLaneJitter;
+  if (wait > 3 * usual) {
+    reader->slowness = std::min(reader->slowness + 1, kSlownessMax);
+  } else if (wait < 1.5 * usual) {
+    reader->slowness = std::max(reader->slowness - 1, 0);
+  }
+  // A slow reader stays slow until its count is back at 0, so that it does not flip between lanes.
   reader->is_slow = reader->slowness >= (reader->is_slow ? 1 : kSlownessOfSlow);
 }
 

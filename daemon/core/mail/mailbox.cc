@@ -1,6 +1,13 @@
-// Carries the datagrams of a global model over the daemon's pull transports (mailbox.h). It keeps
-// pull requests open at each peer, answers the peers' requests with the trainer's queued datagrams
-// as the send windows allow, and cuts links on which a transfer hangs.
+// Moves *datagrams* between one local replica and the other replicas of its run. Trainers that keep
+// a global model (in the manner of DiLoCo) send their updates as such opaque messages.
+//
+// The trainer and the daemon share a memory window of equal *slots*: the first half for sending,
+// and the second for receiving. They hand slots to each other with short *notes*.
+//
+// The transports only know *pulls*, in which the receiver (the *reader*) asks a *source* for data.
+// So the mailbox keeps pull requests open at each peer. It *holds* the peers' requests, and answers
+// one with each queued datagram, as far as congestion control (lanes_) allows. A peer is named by
+// the low half of its replica id.
 #include "daemon/core/mail/mailbox.h"
 
 #include <algorithm>
@@ -32,16 +39,19 @@ constexpr double kDatagramRateMin = 4000;
 // allow for.
 constexpr absl::Duration kFirstPullsSpread = absl::Seconds(64);
 
-// Rounds down to 125 ms times a power of two, so that the reported value changes rarely.
+// The *backlog* is the delay that overload adds to calls in the mesh. This rounds it down to 125 ms
+// times a power of two, so that the value which the trainer is told changes rarely.
 uint32_t BacklogToReport(absl::Duration backlog) {
   constexpr uint32_t kUnitMs = 125;
   return kUnitMs * std::bit_floor(static_cast<uint32_t>(backlog / absl::Milliseconds(kUnitMs)));
 }
 
-// Each change sends the trainer the whole membership, so small ones are left out.
+// Returns the new round trip if it differs by more than 2 ms plus an eighth, and otherwise the old
+// one. Each change sends the trainer the whole membership, so small ones are left out.
 uint32_t RoundTripToReport(absl::Duration round_trip, int64_t reported_ms) {
   const int64_t ms = absl::ToInt64Milliseconds(round_trip);
-  return static_cast<uint32_t>(std::abs(ms - reported_ms) > 2 + reported_ms / 8 ? ms : reported_ms);
+  const bool has_changed = std::abs(ms - reported_ms) > 2 + reported_ms / 8;
+  return static_cast<uint32_t>(has_changed ? ms : reported_ms);
 }
 
 }  // namespace
@@ -69,8 +79,9 @@ void Mailbox::Follow() {
   Advance();
 }
 
-// A node that is merely silent stays in the membership. Otherwise every suspicion would move
-// segments.
+// Updates peers_ from the run's members, and tells the trainer if the membership has changed. A
+// daemon that is merely silent stays in it. The trainers divide the model among the members, so
+// otherwise every suspicion would move parts of it.
 void Mailbox::FollowMembers() {
   std::vector<mail::Member> membership;
   std::array<uint32_t, Lanes::kLocalities> replicas = {};
@@ -84,13 +95,20 @@ void Mailbox::FollowMembers() {
       Drop(id.low);
     }
     if (!is_there) continue;
-    const Lanes::Locality locality = member.node == context_->self().node_id ? Lanes::kThisMachine
-                                     : info.site == site                     ? Lanes::kThisSite
-                                                                             : Lanes::kOtherSite;
+    Lanes::Locality locality = Lanes::kOtherSite;
+    if (member.node == context_->self().node_id) {
+      locality = Lanes::kThisMachine;
+    } else if (info.site == site) {
+      locality = Lanes::kThisSite;
+    }
     ++replicas[locality];
-    membership.push_back({id.low, info.site.empty() ? member.node.low : Hash64(info.site), 0,
-                          info.state == ReplicaState::kJoining, info.attendance.is_ahead});
+    // A machine that names no site is a site of its own.
+    const uint64_t site_id = info.site.empty() ? member.node.low : Hash64(info.site);
+    const bool is_joining = info.state == ReplicaState::kJoining;
+    membership.push_back(
+        {id.low, site_id, /*round_trip_ms=*/0, is_joining, info.attendance.is_ahead});
     if (id == replica_->replica()) {
+      // The replica has no round trip to itself, so its own entry carries the backlog.
       membership.back().round_trip_ms = BacklogToReport(context_->mesh().Backlog());
       continue;
     }
@@ -98,15 +116,17 @@ void Mailbox::FollowMembers() {
     MailPeer& peer = *Find(id.low);
     peer.lane_state.locality = locality;
     peer.lane_state.round_trip = context_->LeastRoundTrip(member.node);
-    membership.back().round_trip_ms = peer.reported_round_trip_ms =
+    peer.reported_round_trip_ms =
         RoundTripToReport(peer.lane_state.round_trip, peer.reported_round_trip_ms);
+    membership.back().round_trip_ms = peer.reported_round_trip_ms;
   }
   lanes_.SetReplicas(replicas);
   if (std::exchange(membership_, membership) != membership)
     context_->Emit(ShowMembership{attach_, membership_});
 }
 
-// The peer's open transfers must not count for a later replica with the same id.
+// Forgets a peer, refuses its held requests and cancels the pulls from it. Its open transfers get
+// the peer 0, so that they do not count for a later replica with the same id.
 void Mailbox::Drop(uint64_t peer) {
   const auto dropped = peers_.extract(peer);
   for (const PullRequest& request : dropped.mapped().held) {
@@ -123,15 +143,16 @@ void Mailbox::Drop(uint64_t peer) {
   }
 }
 
+// Cuts the links on which a datagram has been under way for too long, and renews idle pulls.
 void Mailbox::EndHungTransfers() {
   const absl::Time now = context_->now();
   std::set<NodeId> hung;
-  const auto check = [&](OpenTransfer& move) {
-    const absl::Duration lane_state =
-        absl::Seconds(move.datagram.bytes / kDatagramRateMin) + context_->LinkPatience(move.node);
-    if (now < move.since + kDatagramHangTime + lane_state) return;
-    move.since = now;
-    if (move.node != context_->self().node_id) hung.insert(move.node);
+  const auto check = [&](OpenTransfer& transfer) {
+    const absl::Duration expected_time = absl::Seconds(transfer.datagram.bytes / kDatagramRateMin) +
+                                         context_->LinkPatience(transfer.node);
+    if (now < transfer.since + kDatagramHangTime + expected_time) return;
+    transfer.since = now;
+    if (transfer.node != context_->self().node_id) hung.insert(transfer.node);
   };
   for (auto& [id, send] : sends_) check(send);
   for (auto& [id, pull] : pulls_) {
@@ -150,6 +171,8 @@ void Mailbox::Close() {
   replica_ = nullptr;
 }
 
+// The trainer hands over a slot: a receive slot that it has read, or a send slot with a datagram.
+// Returns false if the note breaks the protocol.
 bool Mailbox::On(const mail::Note& note) {
   if (note.slot >= is_with_trainer_.size() || !is_with_trainer_[note.slot]) return false;
   is_with_trainer_[note.slot] = false;
@@ -158,7 +181,8 @@ bool Mailbox::On(const mail::Note& note) {
     return note.kind == mail::Note::Kind::kRead;
   }
   queued_.push_back(note);
-  return note.kind == mail::Note::Kind::kSend && note.bytes - 1 < request_.slot_bytes;
+  const bool has_valid_size = note.bytes != 0 && note.bytes <= request_.slot_bytes;
+  return note.kind == mail::Note::Kind::kSend && has_valid_size;
 }
 
 void Mailbox::Advance() {
@@ -170,14 +194,18 @@ void Mailbox::Advance() {
   SendQueued();
 }
 
-// A third of the slots stays free, so that the next request leaves with a datagram's confirmation.
+// Opens pull requests at `source`, each with a free slot, up to its part of the slots. A third of
+// the slots is kept in reserve. So when a datagram arrives, the next request can leave at once,
+// while the trainer still reads the old slot.
 void Mailbox::OpenPulls(uint64_t peer, MailPeer* source) {
-  const size_t depth = std::clamp<size_t>(request_.slots * 2 / 3 / peers_.size(), 1, kMailPullsMax);
-  if (source->pulls >= depth || context_->now() < source->paused_until) return;
+  const size_t pulls_wanted =
+      std::clamp<size_t>(request_.slots * 2 / 3 / peers_.size(), 1, kMailPullsMax);
+  if (source->pulls >= pulls_wanted || context_->now() < source->paused_until) return;
   Mesh& mesh = context_->mesh();
   if (!mesh.Answers(source->node, source->session)) return;
   if (source->node != context_->self().node_id && !mesh.IsLinked(source->node)) return;
-  // The first pull opens a connection. On a busy machine calls would wait behind all handshakes.
+  // The first pull from a peer opens a connection. On a busy machine these are spaced out, or other
+  // calls would wait behind all the handshakes.
   if (!source->was_pulled) {
     if (context_->now() < next_first_pull_) return;
     source->was_pulled = true;
@@ -185,13 +213,15 @@ void Mailbox::OpenPulls(uint64_t peer, MailPeer* source) {
     next_first_pull_ =
         context_->now() + std::min({backlog, absl::Seconds(1), kFirstPullsSpread / peers_.size()});
   }
-  for (; source->pulls < depth && !free_slots_.empty(); ++source->pulls) {
+  for (; source->pulls < pulls_wanted && !free_slots_.empty(); ++source->pulls) {
     PullRequest request;
     request.peer = source->node;
     request.request_id = context_->NewRequestId();
     request.run_key = replica_->run().key();
     request.source = replica_->run().MemberAt(source->number).info.replica_id;
     request.reader = replica_->replica();
+    // A datagram has no rounds, so two fields are reused: for the most bytes that fit, and for the
+    // tag that marks a request for a datagram.
     request.round = Round{request_.slot_bytes};
     request.oldest_round = Round{wire::kDatagram};
     request.remaining_ms = absl::ToInt64Milliseconds(kMailPullTime);
@@ -204,6 +234,7 @@ void Mailbox::OpenPulls(uint64_t peer, MailPeer* source) {
   }
 }
 
+// Sends each queued datagram for which its reader has a request waiting, and its lane has room.
 void Mailbox::SendQueued() {
   if (queued_.empty()) return;
   const absl::Time now = context_->now();
@@ -223,7 +254,7 @@ void Mailbox::SendQueued() {
       continue;
     }
     PullAnswer answer = AnswerTo(reader->held.front(), wire::Verdict::kData);
-    answer.round = Round{datagram.bytes};
+    answer.round = Round{datagram.bytes};  // the field carries the size
     reader->held.pop_front();
     const SendId id = context_->NewSendId();
     sends_.emplace(id, OpenTransfer{datagram, answer.peer, now});
@@ -233,6 +264,8 @@ void Mailbox::SendQueued() {
   }
 }
 
+// Gives a send slot back to the trainer. The note's size tells it how large the next datagram to
+// that reader should be.
 void Mailbox::Return(mail::Note datagram) {
   datagram.kind = mail::Note::Kind::kSent;
   const MailPeer* const reader = Find(datagram.peer);
@@ -242,6 +275,8 @@ void Mailbox::Return(mail::Note datagram) {
   context_->Emit(PassNote{attach_, datagram});
 }
 
+// A peer asks for a datagram. Its request is held until there is one, provided that its slots are
+// large enough.
 bool Mailbox::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   if (replica_ == nullptr || request.source != replica_->replica()) return false;
@@ -261,13 +296,16 @@ bool Mailbox::On(const PullRequested& event) {
 }
 
 bool Mailbox::On(const PullCancelled& event) {
-  const auto is_it = [&](const PullRequest& held) { return held.request_id == event.request_id; };
+  const auto is_cancelled = [&](const PullRequest& held) {
+    return held.request_id == event.request_id;
+  };
   for (auto& [peer, reader] : peers_) {
-    if (reader.node == event.peer && std::erase_if(reader.held, is_it) > 0) return true;
+    if (reader.node == event.peer && std::erase_if(reader.held, is_cancelled) > 0) return true;
   }
   return false;
 }
 
+// A datagram begins to arrive, and the answer tells its size.
 bool Mailbox::On(const PullAnswered& event) {
   const auto found = pulls_.find(event.answer.request_id);
   if (found == pulls_.end()) return false;
@@ -279,6 +317,7 @@ bool Mailbox::On(const PullAnswered& event) {
   return true;
 }
 
+// Passes a datagram that has arrived to the trainer. After a failure the slot is free again.
 bool Mailbox::On(const PullEnded& event) {
   const auto found = pulls_.extract(event.request_id);
   if (found.empty()) return false;
@@ -291,7 +330,8 @@ bool Mailbox::On(const PullEnded& event) {
   if (source != nullptr) --source->pulls;
   if (source == nullptr || !has_landed) {
     free_slots_.push_back(datagram.slot);
-    // A request of the source shows that its mailbox has opened since the refusal.
+    // After a refusal, pause before the next pull. That is needless if the source has sent a
+    // request since, which shows that its mailbox has opened.
     const bool may_repeat = source == nullptr || event.end == PullEnd::kCancelled ||
                             (event.end == PullEnd::kNoData && source->requested_at > since);
     if (!may_repeat) source->paused_until = context_->now() + kMailPause;
@@ -305,6 +345,7 @@ bool Mailbox::On(const PullEnded& event) {
   return true;
 }
 
+// Returns the slot of a datagram that was sent. One that has failed is queued again.
 bool Mailbox::On(const SendEnded& event) {
   const auto found = sends_.extract(event.send_id);
   if (found.empty()) return false;

@@ -1,5 +1,10 @@
-// Opens and closes the mailboxes through which local replicas of a global model exchange datagrams
-// (mailboxes.h). A closed mailbox is freed only when no transport uses its shared memory any more.
+// Opens and closes the mailboxes of this daemon's replicas. Trainers that keep a global model (in
+// the manner of DiLoCo) send each other updates as opaque *datagrams*, and a Mailbox moves those
+// for one replica. It has its own connection to the trainer (an AttachId), and its own shared
+// memory (an *arena*).
+//
+// A mailbox closes with that connection, with its replica, or when the trainer breaks the protocol.
+// Its memory is freed later, when no transport uses it any more.
 #include "daemon/core/mail/mailboxes.h"
 
 #include <algorithm>
@@ -20,6 +25,7 @@ void Mailboxes::On(const MailboxRequested& event) {
   Follow();
 }
 
+// The trainer hands over datagrams to send, or returns memory that it has read.
 void Mailboxes::On(const MailNoted& event) {
   const auto found = mailboxes_.find(event.attach);
   if (found == mailboxes_.end() || found->second.replica() == nullptr) return;
@@ -30,6 +36,8 @@ void Mailboxes::On(const MailNoted& event) {
   found->second.Advance();
 }
 
+// Stores the trainer's report on its part of the global model, which the other daemons then get. It
+// is ignored if a newer trainer has taken the replica's name.
 void Mailboxes::On(const MailReported& event) {
   const auto found = mailboxes_.find(event.attach);
   const LocalReplica* const replica = found == mailboxes_.end() ? nullptr : found->second.replica();
@@ -37,6 +45,7 @@ void Mailboxes::On(const MailReported& event) {
   if (Member* own = replica->run().Find(replica->replica())) own->info.global_part = event.report;
 }
 
+// Returns whether the closed connection was a mailbox's own.
 bool Mailboxes::On(const TrainerGone& event) {
   for (auto& [attach, mailbox] : mailboxes_) {
     const LocalReplica* const replica = mailbox.replica();
@@ -47,17 +56,20 @@ bool Mailboxes::On(const TrainerGone& event) {
   return mailboxes_.contains(event.attach);
 }
 
+// Closes the mailbox, and tells its trainer why.
 void Mailboxes::End(AttachId attach, const std::string& reason) {
   if (const auto found = mailboxes_.find(attach); found != mailboxes_.end()) found->second.Close();
   context_->Emit(EndTransfer{attach, attach::ReplyCode::kUnavailable, reason});
 }
 
+// Lets each mailbox update its members and timeouts, and frees the closed ones that are idle.
 void Mailboxes::Follow() {
   absl::Duration delay;
   for (auto& [attach, mailbox] : mailboxes_) {
     mailbox.Follow();
     delay = std::max(delay, mailbox.longest_delay());
   }
+  // The daemons' own calls wait in the same queues as datagrams, so their timeouts allow for that.
   context_->mesh().set_datagram_delay(delay);
   std::erase_if(mailboxes_, [this](const auto& entry) {
     const bool is_free = entry.second.replica() == nullptr && entry.second.is_idle();

@@ -1,6 +1,7 @@
-// Mailboxes: owns the Mailbox of each local replica with a global model, and passes the events of
-// trainers and transports to the right one. A mailbox carries datagrams between replicas
-// (proto/mail.h). Core thread.
+// Mailboxes: owns the Mailbox of each local replica that has one, and passes the events of trainers
+// and transports to the right one. Trainers that keep a global model (in the manner of DiLoCo) send
+// each other updates as opaque *datagrams*, and a mailbox moves those for one replica. It has its
+// own connection to the trainer, and a window of shared memory (proto/mail.h). Core thread.
 #pragma once
 
 #include <map>
@@ -17,14 +18,17 @@ class Mailboxes {
   Mailboxes(NodeContext* context, const LocalReplicas* replicas)
       : context_(context), replicas_(*replicas) {}
 
-  // It replaces an earlier mailbox of the replica.
+  // A trainer opens a mailbox. It replaces an earlier one of the replica.
   void On(const MailboxRequested& event);
+  // A trainer hands over datagrams to send, or returns memory that it has read.
   void On(const MailNoted& event);
+  // A trainer reports on its part of the global model, for the status that operators see.
   void On(const MailReported& event);
-  // A mailbox ends with its connection, and with its replica. Returns whether it was the former.
+  // A client's connection has closed. That ends a mailbox if it was the mailbox's connection or its
+  // replica's. Returns whether it was a mailbox's own.
   bool On(const TrainerGone& event);
 
-  // Returns whether the event of the transport was for a mailbox.
+  // Offers an event of the transport to each mailbox. Returns whether one has taken it.
   template <typename TransportEvent>
   bool Pass(const TransportEvent& event) {
     for (auto& [attach, mailbox] : mailboxes_) {
@@ -35,19 +39,21 @@ class Mailboxes {
     return false;
   }
 
-  // Call it when members may have changed, and several times a second.
+  // Updates the mailboxes' members and timeouts, and frees those that have closed. Call it when
+  // members may have changed, and several times a second.
   void Follow();
-  // As in SendWindow.
+  // Set while a script's collectives use the same link, whose queue must then be shorter.
   void SetShared(bool is_shared) {
     for (auto& [attach, mailbox] : mailboxes_) mailbox.SetShared(is_shared);
   }
 
  private:
+  // Closes the mailbox, and tells its trainer why.
   void End(AttachId attach, const std::string& reason);
 
   NodeContext* const context_;
   const LocalReplicas& replicas_;
-  std::map<AttachId, Mailbox> mailboxes_;
+  std::map<AttachId, Mailbox> mailboxes_;  // by the mailbox's connection
 };
 
 }  // namespace weightmesh
