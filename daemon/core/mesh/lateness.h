@@ -11,22 +11,26 @@ namespace weightmesh {
 
 class Lateness {
  public:
-  // A timer has fired `late`. One long pause counts little: it says nothing about the next timer.
+  // A timer has fired `late`. Updates a moving average, which rises twice as fast as it falls.
   void Add(absl::Duration late) {
-    const absl::Duration change = std::min(late, 4 * (mean_ + kHarmless)) - mean_;
+    // One long pause says nothing about the next timer, so a sample is capped.
+    const absl::Duration sample = std::min(late, 4 * (mean_ + kHarmless));
+    const absl::Duration change = sample - mean_;
     mean_ += change / (change > absl::ZeroDuration() ? 8 : 16);
   }
 
-  // What a call loses to such waits.
+  // How much longer a remote call takes because threads wait for a processor.
   absl::Duration OfACall() const {
     return std::clamp(kWakesOfACall * (mean_ - kHarmless), absl::ZeroDuration(), kOfACallMax);
   }
 
  private:
-  // A few busy trainers on the same cores cause this much.
+  // This much lateness is ignored. A few busy trainers on the same cores cause it.
   static constexpr absl::Duration kHarmless = absl::Milliseconds(4);
-  // Of both ends, with a handshake.
+  // How often a call with a handshake wakes a thread, at both ends together. Each wake-up is
+  // assumed to be as late as a timer.
   static constexpr int kWakesOfACall = 24;
+  // The limit of the result, so that overload cannot hide a death for long.
   static constexpr absl::Duration kOfACallMax = absl::Seconds(1);
 
   absl::Duration mean_;
