@@ -1,4 +1,5 @@
-// DataPath: the ways by which segments move between two daemons; plain data.
+// DataPath: the transports by which two daemons can exchange model weights. Each daemon offers some
+// of them to its peers, and core/paths chooses one for each peer. Plain data.
 #pragma once
 
 #include <array>
@@ -9,11 +10,15 @@
 
 namespace weightmesh {
 
-// The best one first.
-enum class DataPath : uint8_t { kRdma, kTcp, kStream };
+// In order of preference, the best one first.
+enum class DataPath : uint8_t {
+  kRdma,    // UCX over RDMA
+  kTcp,     // UCX over TCP
+  kStream,  // a gRPC stream, which gets through NAT and can be encrypted
+};
 constexpr std::array kDataPaths = {DataPath::kRdma, DataPath::kTcp, DataPath::kStream};
 
-// As in the configuration, and in link offers.
+// The path's name in the configuration, and in the offers that daemons send each other.
 constexpr std::string_view PathName(DataPath path) {
   constexpr std::string_view kNames[] = {"rdma", "tcp", "stream"};
   return kNames[static_cast<size_t>(path)];

@@ -1,6 +1,12 @@
 // The messages that daemons exchange for the collectives of `weightmesh run --ddp`; plain data.
-// proto/collective.h introduces the terms, and core/collective has the logic. On the wire a
-// MemberMessage is a v1::Letter, which may be lost, duplicated or reordered.
+// core/collective has the logic.
+//
+// On each machine an *agent* takes the place of torchrun, and asks its daemon for collectives
+// across machines. The machines of a job form a *world*, in which each is a *member* with a node
+// rank. The only collective is an all-gather of bytes, which a `Key` identifies. Members also wait
+// for each other at numbered *barriers* between training steps.
+//
+// On the wire a MemberMessage is a v1::Letter, which may be lost, duplicated or reordered.
 #pragma once
 
 #include <algorithm>
@@ -21,34 +27,38 @@ constexpr uint32_t kPieceBytes = 8 << 10;
 // claim.
 constexpr size_t kWaitsMax = 64;
 
+// How many pieces a value of `bytes` needs. An empty value still takes one.
 constexpr uint32_t PiecesOf(uint32_t bytes) { return (std::max(bytes, 1U) - 1) / kPieceBytes + 1; }
 
 // An all-gather whose result a member still lacks.
 struct Wait {
   Key key;
-  uint64_t passed_barrier = 0;
-  // Set when some value will not come. The member then accepts only this node rank's result.
+  uint64_t passed_barrier = 0;  // the last barrier that the member has passed before it
+  // Set when some value will not come, as after a machine's death. All members must still get the
+  // same result, so this one then accepts only the Decision of the member with this node rank.
   uint64_t arbiter = kNone;
   std::vector<uint32_t> lacks = {};  // the node ranks of the missing values, ascending
 };
 
-// The script's training loop. A late machine can enter a joinable one, makes a restartable one
-// restart, and is refused by a plain one.
+// The kind of the script's training loop, which decides what happens to a machine that comes late.
+// It can enter a joinable loop, makes a restartable one restart, and is refused by a plain one.
 enum class Loop : uint32_t { kNotBegun = 0, kPlain = 1, kJoinable = 2, kRestartable = 3 };
 
 // Every message carries its sender's whole status, so a lost message needs no special repair.
 struct MemberStatus {
-  MemberPosition position = {};
-  uint64_t version = 0;  // rises with each change, within one of position.connections
-  std::string name = {};
+  MemberPosition position = {};  // who the member is, and how far it has come
+  // Rises with each change, so that a receiver can ignore an older status. It starts anew when the
+  // agent reconnects, which position.connections counts.
+  uint64_t version = 0;
+  std::string name = {};  // of the machine
   Loop loop = Loop::kNotBegun;
-  uint64_t step_us = 0;
+  uint64_t step_us = 0;          // the usual duration of its training step
   uint64_t awaited_barrier = 0;  // it waits until the others have reached this one; 0: none
   bool hangs = false;            // its script has made the others wait beyond its own timeout
   bool has_finished = false;
   bool has_left = false;
   std::vector<Wait> waits = {};
-  uint64_t saved_step = 0;  // as in RequestOptions
+  uint64_t saved_step = 0;  // the step of the script's newest checkpoint
   // It asked for no node rank, and now offers to take rank 0, because no other machine does.
   bool volunteers = false;
 };
@@ -76,16 +86,17 @@ struct Decision {
 // Gives the receiver a node rank in the sender's world.
 struct Grant {
   uint32_t node_rank = 0;
-  uint64_t tenure = 0;
-  bool is_late = false;
-  std::vector<uint32_t> present = {};
-  std::string join_info = {};
+  uint64_t tenure = 0;   // tells successive holders of one node rank apart; a later one is higher
+  bool is_late = false;  // the world has begun without the receiver
+  std::vector<uint32_t> present = {};  // the node ranks of the members that are there
+  std::string join_info = {};  // opaque bytes that the sender's agent has left for late machines
 };
 
+// What a message may carry besides the status.
 using Note = std::variant<Piece, Skip, Decision, Grant>;
 
 struct MemberMessage {
-  NodeInfo self;
+  NodeInfo self;     // the sending daemon
   NodeId meant_for;  // the receiving daemon
   uint64_t to = 0;   // a MemberPosition::id; 0: all members of the world on that daemon
   MemberStatus status;

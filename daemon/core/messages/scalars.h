@@ -12,19 +12,22 @@
 
 namespace weightmesh {
 
+// The newest value of a scalar on one replica.
 struct ReportedScalar {
   std::string name;
   double value = 0;
 };
 
+// A scalar averaged over the replicas of a run.
 struct RunScalar {
   std::string name;
   double mean = 0;        // not finite if one of the values is not
   uint32_t replicas = 0;  // whose values are in the mean
 };
 
-// Adds a number from a trainer or a peer to those of one replica. Ignores what weightmesh_report
-// cannot produce: a name that it refuses, a name for the second time, and more than kScalarsMax.
+// Appends a value to `scalars`, the list of one replica. The input is not trusted, so the value is
+// dropped if weightmesh_report could not have produced it: the list is full, or the name is empty,
+// too long, not printable ASCII or already in the list.
 inline void AddScalar(absl::string_view name, double value, std::vector<ReportedScalar>* scalars) {
   if (scalars->size() >= control_page::kScalarsMax) return;
   if (name.empty() || name.size() >= control_page::kScalarNameBytesMax) return;
