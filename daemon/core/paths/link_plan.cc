@@ -1,6 +1,9 @@
-// Compares two daemons' offers of transports (RDMA, TCP, the gRPC stream), and says for each why it
-// cannot be used (link_plan.h). If both sides have a problem, this daemon's is named, because its
-// operator can act on it.
+// Decides which transports (*paths*: RDMA, TCP or the gRPC stream) the link between two daemons may
+// use, from what each of them offers. Each path that is ruled out gets a reason, so that the user
+// can see why a link is slow. An empty reason means that the path may be used.
+//
+// If both sides have a problem, this daemon's is named, because its operator can act on it. If
+// neither has, `why_unfit` compares the two transports' *traits*, the properties that must match.
 #include "daemon/core/paths/link_plan.h"
 
 #include "absl/strings/str_cat.h"

@@ -1,5 +1,7 @@
 // Decides which transports (*paths*: RDMA, TCP or the gRPC stream) the link between two daemons may
-// use, from what each of them offers. Pure, any thread.
+// use. Each daemon sends the other an offer for each path, and calls PlanLink on both sets of
+// offers. Each path that is ruled out gets a reason, so that the user can see why a link is slow.
+// Pure, any thread.
 #pragma once
 
 #include <string>
@@ -11,23 +13,23 @@
 
 namespace weightmesh {
 
-// As in proto/weightmesh/v1/peer.proto.
+// What a daemon says about one of its transports. It mirrors peer.proto.
 struct PathOffer {
-  std::string problem;
-  std::string address = {};
-  std::string traits = {};
-  std::vector<std::string> listeners = {};
+  std::string problem;       // why the daemon cannot use it, for people; empty: it can
+  std::string address = {};  // opaque; the transport needs it to connect
+  std::string traits = {};   // opaque; the transport compares them with its own
+  std::vector<std::string> listeners = {};  // the network addresses at which it accepts connections
 
   friend bool operator==(const PathOffer&, const PathOffer&) = default;
 };
 
-// For each path, why the link may not take it, for people; empty: it may. `why_unfit` judges the
-// traits of a path that both offer.
+// Returns, for each path, why the link may not use it, or an empty string if it may. If both
+// daemons offer a path, `why_unfit` is asked whether the other one's traits are compatible.
 ByPath<std::string> PlanLink(
     const ByPath<PathOffer>& own, const ByPath<PathOffer>& theirs,
     absl::FunctionRef<std::string(DataPath, absl::string_view traits)> why_unfit);
 
-// "not rdma: REASON. not tcp: REASON", for the paths that have a problem.
+// Words the result of PlanLink for the user: "not rdma: REASON. not tcp: REASON".
 std::string DescribeProblems(const ByPath<std::string>& problems);
 
 }  // namespace weightmesh

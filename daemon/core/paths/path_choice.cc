@@ -1,6 +1,12 @@
-// Chooses the transport (*path*) for the link to one daemon, and schedules trials of better ones
-// (path_choice.h). A path that breaks or stops answering is given up for the next best, and is
-// tried again after a pause that doubles.
+// Chooses the transport (*path*: RDMA, TCP or the gRPC stream, best first) over which this daemon
+// *pulls* weights from one other daemon. A path that both offer may still not work, as behind a
+// firewall, so it is tested by a *trial*: a check and a small pull, which the caller carries out.
+//
+// - Pulls take the best path that has passed a trial, or else the last allowed one, which needs
+//   none.
+// - Paths get their first trials one by one, from the best down, and only while the link is in use.
+// - A path that stops answering gets a new trial. One that breaks or fails it is given up.
+// - A path that was given up is tried again after a pause that doubles.
 #include "daemon/core/paths/path_choice.h"
 
 #include <algorithm>
@@ -21,6 +27,7 @@ DataPath PathChoice::best() const {
   return last_;
 }
 
+// Whether all better paths than the present one have had their first trial.
 bool PathChoice::is_settled() const {
   return std::ranges::all_of(kDataPaths, [this](DataPath path) {
     return path >= best() || !states_[path].is_allowed || states_[path].was_tried;
@@ -36,6 +43,7 @@ void PathChoice::Asked(absl::Time now) {
 void PathChoice::Answered(absl::Time now, DataPath path) {
   State& state = states_[path];
   state.unanswered_since = absl::InfiniteFuture();
+  // A trial's pull may be queued behind this answer's data, so its time begins anew.
   if (state.give_up_at != absl::InfiniteFuture()) state.give_up_at = now + state.timeout;
 }
 
@@ -49,7 +57,9 @@ void PathChoice::Broke(absl::Time now, DataPath path) {
   state.was_tried = false;
 }
 
-// A path that passes its trials and then fails again must not be taken every second.
+// Gives the path up, and doubles the pause before its next trial. The pause is reset only if the
+// path has worked for a long time, so that one which passes trials and then fails is not taken
+// every second.
 void PathChoice::Fail(absl::Time now, State* state) {
   if (state->works && now - state->works_since >= kTrialPauseMax) state->pause = {};
   state->works = false;
@@ -83,6 +93,7 @@ void PathChoice::TrialEnded(absl::Time now, DataPath path, Outcome outcome) {
   if (is_settled()) is_wanted_ = false;
 }
 
+// When the path's next trial should begin; InfiniteFuture if none is needed.
 absl::Time PathChoice::TrialDueAt(DataPath path) const {
   const State& state = states_[path];
   if (!state.is_allowed || path == last_ || state.is_in_trial) return absl::InfiniteFuture();

@@ -1,6 +1,10 @@
-// Limits the total rate of the tunnels that this daemon relays for others (relay_pace.h). All flows
-// advance one virtual clock by the time that their bytes take at that rate, and a flow pauses until
-// the clock has caught up, or until its equal share is paid for.
+// Limits the total rate of the traffic that this daemon relays for daemons that cannot reach each
+// other directly.
+//
+// All flows advance one virtual clock, free_at_, by the time that their bytes take at the allowed
+// rate. A flow then pauses until real time has caught up with that clock. But it never pauses
+// longer than its bytes would take at an equal part of the rate, so a small message does not wait
+// behind other flows' bulk data.
 #include "daemon/core/paths/relay_pace.h"
 
 #include <algorithm>

@@ -1,6 +1,16 @@
-// Finds a route for the calls to each other daemon: direct, through a proxy, over a connection that
-// the other side opens, or through a relay (routes.h). After a failed call, a *search* probes all
-// promising routes at once, and takes the first that answers. A better one replaces it later.
+// Finds a route for this daemon's remote calls to each other daemon (a *callee*), through NATs,
+// firewalls and proxies. From best to worst, the routes are:
+//
+//   kDirect  Dial the callee's own address.
+//   kSeed    Dial a configured *seed* address at which it has answered.
+//   kProxy   Dial through the HTTP proxy.
+//   kGuest   The callee *waits* here with an open call, and dials back a *tunnel* on request.
+//   kRelay   A third daemon passes a tunnel on.
+//
+// When a call fails, a *search* sends test calls (*trials*) over all promising routes at once, and
+// takes the first that answers. The failed call is *held* meanwhile, and then repeated. While a
+// detour is in use, later searches try the better routes again. Daemons ask each other to wait, and
+// offer to relay, by *hints* in their status messages. All I/O is left to the caller, as actions.
 #include "daemon/core/paths/routes.h"
 
 #include <algorithm>
@@ -38,11 +48,13 @@ Routes::Entry* Routes::Find(const Callee& callee) {
   return found == entries_.end() ? nullptr : &found->second;
 }
 
+// Returns null if the table is full, or if that callee can have no other route than the direct one.
 Routes::Entry* Routes::FindOrAdd(absl::Time now, const Callee& callee) {
   Entry* entry = Find(callee);
   if (entry == nullptr) {
     if (entries_.size() >= kCalleesMax || callee.node == self_) return nullptr;
-    // A tunnel needs a node, so a proxy is the only detour to a seed.
+    // A seed address whose daemon is unknown has a zero node. A tunnel needs a node, so a proxy is
+    // the only detour to it.
     if (callee.node.IsZero() && !has_proxy_(callee.address)) return nullptr;
     entry = &entries_[callee];
     entry->grace_until = now + kFirstRouteGrace;
@@ -70,6 +82,7 @@ void Routes::Refused(const Callee& callee) {
   if (Entry* entry = Find(callee)) entry->was_refused = true;
 }
 
+// Starts a search at the first failure. Returns whether the call should be held for its result.
 bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
                     RouteActions* actions) {
   Entry* entry = Find(callee);
@@ -77,8 +90,9 @@ bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
   entry->works = false;
   entry->pause = {};
   if (!std::exchange(entry->has_failed, true)) Search(now, callee, entry, actions);
-  // A silent proxy must not delay the next call to a seed.
+  // A call to a seed is never held, so that a silent proxy does not delay the next one.
   if (callee.node.IsZero()) return false;
+  // A daemon that was never reached may be about to connect as a guest.
   const bool may_come = now < entry->grace_until;
   if (may_come) SearchAt(now + kSearchDelay, callee, entry);
   entry->holds_calls = may_come || !entry->trials.empty();
@@ -100,6 +114,7 @@ void Routes::TrialEnded(absl::Time now, const Callee& callee, const Route& route
   }
 }
 
+// Makes `route` the callee's route, and releases the held calls.
 void Routes::Works(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions) {
   const bool held_calls = std::exchange(entry->holds_calls, false);
   if (std::exchange(entry->route, route) != route || held_calls) {
@@ -107,8 +122,8 @@ void Routes::Works(const Callee& callee, Entry* entry, const Route& route, Route
   }
   entry->works = true;
   entry->has_failed = false;
-  entry->needs_no_proxy |= route.kind < Route::kProxy;
-  entry->was_refused &= route.kind != Route::kDirect;
+  if (route.kind < Route::kProxy) entry->needs_no_proxy = true;
+  if (route.kind == Route::kDirect) entry->was_refused = false;
   entry->grace_until = absl::InfinitePast();
   if (route.dials()) entry->guest_until = absl::InfinitePast();
   if (route.kind == Route::kGuest) {
@@ -126,6 +141,7 @@ void Routes::AnsweredAtSeed(absl::Time now, const Callee& callee, const std::str
 
 // --- searches ---
 
+// Schedules a search, unless an earlier one is scheduled.
 void Routes::SearchAt(absl::Time time, const Callee& callee, Entry* entry) {
   if (time >= entry->search_at) return;
   searches_.erase({entry->search_at, callee});
@@ -133,8 +149,10 @@ void Routes::SearchAt(absl::Time time, const Callee& callee, Entry* entry) {
   searches_.emplace(time, callee);
 }
 
-// In a mesh where all daemons dial each other there is no guest and no relay, and so no candidate.
+// The routes that a search should try. If a route works, only better ones qualify. In a mesh where
+// all daemons dial each other there is no guest and no relay, and so no candidate.
 std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, const Entry& entry) {
+  // Under overload a late answer is no reason for a detour. Only a refused connection is.
   if (calls_are_slow_ && !entry.was_refused && entry.route.kind == Route::kDirect) return {};
   std::vector<Route> relays;
   for (const Callee& relay : relays_known_) {
@@ -166,7 +184,8 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
   return routes;
 }
 
-// A tunnel costs up to three daemons a handshake. If those are late, more would only delay them.
+// Whether one more tunnel may be tried. Each costs up to three daemons a handshake, so under
+// overload more of them would only delay each other.
 bool Routes::HasRoomForTunnel(const Callee& callee) const {
   if (!calls_are_slow_) return tunnel_trials_.count(callee) <= kRelaysPerSearch;
   return !tunnel_trials_.contains(callee) && tunnel_trials_.size() < kSlowTunnelTrialsMax;
@@ -181,6 +200,7 @@ void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteAct
   }
 }
 
+// All trials have ended. Schedules the next search, or lets the held calls fail.
 void Routes::SearchIsOver(absl::Time now, const Callee& callee, Entry* entry,
                           RouteActions* actions) {
   if (entry->works) {
@@ -196,6 +216,8 @@ void Routes::SearchIsOver(absl::Time now, const Callee& callee, Entry* entry,
 
 // --- hints ---
 
+// Asks the callee to wait here if this daemon cannot dial it. Offers to relay only if some daemon
+// is reached as a guest, because otherwise nobody needs a relay.
 RouteHints Routes::HintsFor(const Callee& callee) const {
   const Route* route = Working(callee);
   return {.asks_to_wait = route == nullptr || !route->dials(),
@@ -214,8 +236,9 @@ void Routes::Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteA
   WaitIfAsked(from, entry, actions);
 }
 
-// --- waiting ---
+// --- guests and hosts ---
 
+// Becomes the guest of `host`, if that has asked for it and can be dialed.
 void Routes::WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions) {
   const bool can_dial = entry->works && entry->route.dials();
   if (!entry->asks_to_wait || !can_dial || !hosts_.insert(host).second) return;
@@ -232,7 +255,8 @@ void Routes::WaitEnded(const Callee& host, bool again, RouteActions* actions) {
 bool Routes::GuestWaits(absl::Time now, const Callee& guest) {
   Entry* entry = FindOrAdd(now, guest);
   if (entry == nullptr || (entry->works && entry->route.dials())) return false;
-  const bool is_new = now >= std::exchange(entry->guest_until, absl::InfiniteFuture());
+  const bool is_new = now >= entry->guest_until;
+  entry->guest_until = absl::InfiniteFuture();
   if (is_new || !entry->works) {
     SearchAt(entry->has_failed ? now : now + kSearchDelay, guest, entry);
   }
@@ -269,7 +293,7 @@ std::vector<Callee> Routes::At(const std::string& address) const {
   return there;
 }
 
-// --- time ---
+// --- forgetting, and timers ---
 
 std::vector<Callee> Routes::DropTunnels(NodeId node) {
   std::vector<Callee> dropped;

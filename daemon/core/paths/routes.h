@@ -1,9 +1,17 @@
-// Routes: how calls get to each other daemon, and at which daemons this one waits for calls. Pure.
+// Routes: finds a way for this daemon's remote calls to reach each other daemon, through NATs,
+// firewalls and proxies. The caller reports calls and their outcomes, and carries out the
+// RouteActions that come back. Pure.
 //
-// A daemon dials another at its address if it can, or else through its HTTP proxy. If it cannot, it
-// asks the other to *wait* at it, as its guest: the guest keeps a call open, and dials a tunnel
-// on request. If neither can dial the other, a third daemon relays the tunnel. Routes are
-// found by probes, for each pair of daemons, so nobody has to know what stands between them.
+// From best to worst, a daemon reaches another one:
+//
+// 1. by dialing its address, or a configured *seed* address at which it has answered;
+// 2. through its own HTTP proxy;
+// 3. as its *host*. It asks the other daemon to *wait* at it as a *guest*: to keep a call open, and
+//    on request to dial back a *tunnel*, a stream that carries a whole connection;
+// 4. through a tunnel that a third daemon relays, if neither can dial the other.
+//
+// A *search* sends test calls (*probes*, or *trials*) over the possible routes. That is done for
+// each pair of daemons, so nobody has to know what stands between them.
 #pragma once
 
 #include <compare>
@@ -23,8 +31,8 @@
 
 namespace weightmesh {
 
-// A daemon at an address. Both count: machines behind different routers may have the same private
-// address, and a copied state directory gives two machines the same node_id.
+// A daemon at an address. Both identify it: machines behind different routers may have the same
+// private address, and a copied state directory gives two machines the same node_id.
 struct Callee {
   NodeId node;
   std::string address;
@@ -75,10 +83,11 @@ struct CalleeForgotten {
 using RouteAction = std::variant<TryRoute, RouteChanged, SearchEnded, WaitAt, CalleeForgotten>;
 using RouteActions = std::vector<RouteAction>;
 
-// A daemon that was never reached has this much time to connect as a guest.
+// Calls to a daemon that was never reached are held this long, so that it can connect as a guest.
 constexpr absl::Duration kFirstRouteGrace = absl::Seconds(1);
-// A guest counts for this long after its last wait has ended.
+// A guest still counts as waiting for this long after its call has ended, until it makes the next.
 constexpr absl::Duration kGuestGrace = absl::Seconds(3);
+// These two bound the table of routes.
 constexpr absl::Duration kUnusedRouteKept = absl::Minutes(10);
 constexpr size_t kCalleesMax = 16384;
 
@@ -93,28 +102,33 @@ class Routes {
 
   // --- calls ---
 
-  // The route for a call that begins now. The node of a seed is zero.
+  // The route for a call that begins now. For a call to a seed address, callee.node is zero.
   Route Use(absl::Time now, const Callee& callee);
+  // A call over `route` was answered, so that route works.
   void Answered(const Callee& callee, const Route& route, RouteActions* actions);
-  // While all calls are slow, a late answer starts no search: each detour costs further handshakes.
-  // Then only Refused does, which says that no connection came about. Failed follows it.
-  // Tunnels are then tried a few at a time.
+  // Set while the mesh is overloaded. A late answer then starts no search, because each detour
+  // costs further handshakes. Only a refused connection does, and few tunnels are tried at a time.
   void set_calls_are_slow(bool are_slow) { calls_are_slow_ = are_slow; }
+  // No connection to `callee` came about. Call Failed after it.
   void Refused(const Callee& callee);
-  // A call has not reached the daemon. True: hold it, until RouteChanged or SearchEnded.
+  // A call has not reached the daemon. Returns true if the caller should hold the call back, until
+  // RouteChanged or SearchEnded.
   bool Failed(absl::Time now, const Callee& callee, const Route& route, RouteActions* actions);
+  // Reports the result of a TryRoute.
   void TrialEnded(absl::Time now, const Callee& callee, const Route& route, bool answered,
                   RouteActions* actions);
 
   // `callee` has answered a call to a seed at `address`.
   void AnsweredAtSeed(absl::Time now, const Callee& callee, const std::string& address);
 
-  // --- hints in syncs ---
+  // --- hints ---
+  // Daemons tell each other in their status messages whether they want the other to wait as a
+  // guest, and whether they can relay.
 
   RouteHints HintsFor(const Callee& callee) const;
   void Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteActions* actions);
 
-  // --- waiting ---
+  // --- guests and hosts ---
 
   // `guest` waits here. Returns false if that is needless, or there is no room.
   bool GuestWaits(absl::Time now, const Callee& guest);
@@ -136,25 +150,27 @@ class Routes {
   // search finds another. Returns those callees.
   std::vector<Callee> DropTunnels(NodeId node);
   void Forget(const Callee& callee, RouteActions* actions);
+  // Starts the searches that are due, and forgets unused routes. Call it at next_deadline().
   void Tick(absl::Time now, RouteActions* actions);
   absl::Time next_deadline() const;
 
  private:
+  // What is known about the way to one callee.
   struct Entry {
     Route route;
     bool works = false;
     absl::Time used_at;
-    absl::Time grace_until;  // InfinitePast once it was reached
-    std::set<Route> trials;
+    absl::Time grace_until;       // see kFirstRouteGrace; InfinitePast once it was reached
+    std::set<Route> trials;       // the routes whose probes are under way
     bool has_failed = false;      // since it last worked
     bool was_refused = false;     // since the direct route last worked
     bool needs_no_proxy = false;  // a better route has worked once
-    bool holds_calls = false;
+    bool holds_calls = false;     // failed calls wait for the end of the search
     absl::Time search_at = absl::InfiniteFuture();
-    absl::Duration pause;  // between searches for a better route
-    absl::Time guest_until = absl::InfinitePast();
-    bool asks_to_wait = false;
-    std::string seed_address;  // for kSeed
+    absl::Duration pause;                           // between searches for a better route
+    absl::Time guest_until = absl::InfinitePast();  // until when it counts as waiting here
+    bool asks_to_wait = false;                      // it wants this daemon as its guest
+    std::string seed_address;                       // for kSeed
   };
 
   Entry* Find(const Callee& callee);
@@ -172,10 +188,10 @@ class Routes {
   HasProxy has_proxy_;
   std::map<Callee, Entry> entries_;
   std::set<std::pair<absl::Time, Callee>> searches_;  // by Entry::search_at
-  std::set<Callee> relays_known_;
-  std::set<Callee> guests_;  // whose route is kGuest
-  std::set<Callee> hosts_;   // at which this daemon waits
-  std::multiset<Callee> tunnel_trials_;
+  std::set<Callee> relays_known_;                     // the daemons that offer to relay
+  std::set<Callee> guests_;                           // whose route is kGuest
+  std::set<Callee> hosts_;                            // at which this daemon waits
+  std::multiset<Callee> tunnel_trials_;               // one element for each probe through a tunnel
   bool calls_are_slow_ = false;
   uint64_t searches_begun_ = 0;
   absl::Time next_sweep_ = absl::InfiniteFuture();
