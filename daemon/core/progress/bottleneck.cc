@@ -1,7 +1,14 @@
-// Finds out what limits a run, and words the finding and the advice for the user (bottleneck.h).
-// There is one rule for each kind of bottleneck, such as a stalled machine, a slow trainer or a
-// slow link. Each compares the replicas' reported Pace, and the first rule that applies gives the
-// main finding.
+// Finds out what limits a run's speed, and words the finding and the advice for the user. Each
+// replica reports a Pace: its speed, and the *shares* (fractions) of its time spent waiting,
+// encoding and so on. FindBottlenecks, at the end, applies one rule for each kind of bottleneck,
+// such as a stalled machine, a slow trainer or a slow link. The first that applies gives the main
+// finding.
+//
+// Replicas either *gossip*, or keep a *global model* as in DiLoCo. With a global model they sync in
+// the background every few *local steps*, so a slow link shows as rare syncs instead of waits. Each
+// replica there is the *owner* of a slice of the model, and computes its outer steps. A *global
+// average* is an exact mean of all replicas. A daemon is *starved* if it waits long for a
+// processor.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <algorithm>
@@ -35,7 +42,8 @@ constexpr double kHarmlessLocalSteps = 4;
 constexpr double kBusyOwnerShare = 0.7;
 // Links that are busy for less of the time do not explain rare syncs.
 constexpr double kBusyLinkShare = 0.25;
-// A wait is a stall after the longer of these. Shorter ones show in the shares of the next steps.
+// A wait is reported as a stall after the longer of these. Shorter waits show later, in the shares
+// of the next steps.
 constexpr double kStallSecondsMin = 10;
 constexpr double kStallStepsMin = 3;
 
@@ -49,7 +57,7 @@ double OwnStepSeconds(const Pace& pace) {
   return std::max(0.0, 1 - IdleShare(pace)) / pace.steps_per_second;
 }
 
-// The lower median, if the count is even.
+// The median of `measure`, a function or a field of Pace. Of an even count it is the lower one.
 template <typename Measure>
 double MedianOf(const PacedReplicas& replicas, Measure measure) {
   std::vector<double> values;
@@ -60,6 +68,7 @@ double MedianOf(const PacedReplicas& replicas, Measure measure) {
   return *middle;
 }
 
+// The replica with the highest `measure`.
 template <typename Measure>
 const PacedReplica& WithMost(const PacedReplicas& replicas, Measure measure) {
   return *std::ranges::max_element(
@@ -74,6 +83,7 @@ const PacedReplica* Outlier(const PacedReplicas& replicas, Measure measure,
   return std::invoke(measure, most.pace) > factor * MedianOf(replicas, measure) ? &most : nullptr;
 }
 
+// Whether losing that share of the time is worth reporting.
 bool IsWorthACure(const PacedReplicas& replicas, double share) {
   return share >= kLostShareMin &&
          share >= kLostSecondsMin * MedianOf(replicas, &Pace::steps_per_second);
@@ -81,7 +91,8 @@ bool IsWorthACure(const PacedReplicas& replicas, double share) {
 
 std::string InPercent(double share) { return absl::StrCat(std::lround(100 * share), " %"); }
 
-// "limited by the link of node-c: …" if a machine is to blame, or else "limited by the links: …".
+// Builds a finding. If `who` is to blame, it reads "limited by <of_one><machine>: <evidence>", and
+// otherwise "limited by <of_all>: <evidence>".
 Bottleneck Blame(Bottleneck::Kind kind, const PacedReplica* who, const char* of_one,
                  const char* of_all, const std::string& evidence, std::string cure) {
   Bottleneck found = {.kind = kind, .cure = std::move(cure)};
@@ -93,6 +104,7 @@ Bottleneck Blame(Bottleneck::Kind kind, const PacedReplica* who, const char* of_
   return found;
 }
 
+// Notes that the other machines were seen to wait for the culprit.
 Bottleneck MarkAwaited(Bottleneck found) {
   found.is_awaited = true;
   return found;
@@ -115,7 +127,8 @@ Bottleneck BlameLink(const PacedReplica* who, const std::string& evidence,
                who != nullptr ? "Give that machine a faster link, or evict it" : cure_for_all);
 }
 
-// A slow link makes all of its machine's sends slow, or the sends of most others to it.
+// The replica whose link is clearly the slowest, or null. Either most replicas name its daemon as
+// their slowest receiver, or even its own fastest link is much slower than the others'.
 const PacedReplica* WithSlowestLink(const PacedReplicas& replicas) {
   std::map<uint64_t, size_t> complaints;
   for (const PacedReplica& each : replicas) ++complaints[each.pace.slow_node];
@@ -128,8 +141,9 @@ const PacedReplica* WithSlowestLink(const PacedReplicas& replicas) {
       replicas, [](const Pace& pace) { return 1 / pace.best_link_rate; }, kLinkStandsOut);
 }
 
-// The machine whose link is both busy and slow while the trainers wait; null if there is none.
-// REQUIRES: one replica of each machine, and at least three.
+// Like WithSlowestLink, but from what was measured while the trainers waited: the machine whose
+// link is both busy and slow then, or null. REQUIRES: one replica of each machine, and at least
+// three.
 const PacedReplica* WithAwaitedLink(const PacedReplicas& machines) {
   std::map<uint64_t, size_t> complaints;
   for (const PacedReplica& each : machines) ++complaints[LinkLoadOf(each.pace).slow_node];
@@ -150,6 +164,7 @@ const PacedReplica* WithAwaitedLink(const PacedReplicas& machines) {
 
 // Finds the one link that explains the waits in collectives and global averages.
 Finding AwaitedLink(PacedReplicas replicas, const std::string& evidence) {
+  // Keep one replica of each machine.
   std::set<NodeId> seen;
   std::erase_if(replicas,
                 [&seen](const PacedReplica& each) { return !seen.insert(each.node).second; });
@@ -166,7 +181,7 @@ Finding AwaitedLink(PacedReplicas replicas, const std::string& evidence) {
   }
   const PacedReplica* who = WithAwaitedLink(replicas);
   if (who == nullptr) return std::nullopt;
-  // A daemon that alone gets no processor looks like a slow link.
+  // If only this daemon is starved, its processor is the cause, though it looks like a slow link.
   if (who->pace.is_starved && MedianOf(replicas, &Pace::is_starved) == 0) {
     return MarkAwaited(Blame(Bottleneck::kOwner, who, "the processor of ", "", evidence,
                              "Leave a core free for the daemon"));
@@ -176,7 +191,7 @@ Finding AwaitedLink(PacedReplicas replicas, const std::string& evidence) {
             "Give that machine a faster link, or log, evaluate and save less often"));
 }
 
-// Messages wait in the network, or in daemons that get no processor.
+// Blames the delay of messages on starved daemons if there are any, and otherwise on the links.
 Bottleneck BlameTransport(const PacedReplicas& replicas, const std::string& evidence,
                           const char* cure_for_links) {
   const auto starved = std::ranges::count_if(replicas, &Pace::is_starved, &PacedReplica::pace);
@@ -200,7 +215,8 @@ std::string CompareSteps(const PacedReplicas& replicas, const PacedReplica& slow
                       " ms instead of ", std::lround(1e3 * MedianOf(replicas, OwnStepSeconds)));
 }
 
-// The upper median, because the slowest trainer waits least.
+// The share of the time for which the typical trainer waits. It is the upper median, because the
+// slowest trainer waits least, and must not be taken as typical.
 double UsualIdleShare(const PacedReplicas& replicas) {
   return 1 - MedianOf(replicas, [](const Pace& pace) { return 1 - IdleShare(pace); });
 }
@@ -208,14 +224,17 @@ double UsualIdleShare(const PacedReplicas& replicas) {
 // Rule: the others wait for one slow trainer. Time that this trainer waits, too, has another cause.
 // It is not blamed if its processor is busy with outer steps.
 Finding AwaitedTrainer(const PacedReplicas& replicas) {
+  // On overloaded machines step times vary more, so a trainer must stand out further.
   const bool is_noisy = MedianOf(replicas, &Pace::is_starved) > 0;
   const PacedReplica* slowest = SlowestTrainer(replicas, is_noisy ? kStandsOut : 1 + kLostShareMin);
   if (slowest == nullptr || slowest->pace.owner_share >= kBusyOwnerShare) return std::nullopt;
   const double others = UsualIdleShare(replicas);
-  if (others - IdleShare(slowest->pace) < std::max(kLostShareMin, others / 2)) return std::nullopt;
-  // After a pause of all, the figures of one machine may no longer include that pause.
+  const double extra_wait = others - IdleShare(slowest->pace);
+  if (extra_wait < std::max(kLostShareMin, others / 2)) return std::nullopt;
+  // Its slowness must explain at least half of that. After a pause of all, one machine may only
+  // seem to wait less, because its figures no longer include that pause.
   const double explained = 1 - MedianOf(replicas, OwnStepSeconds) / OwnStepSeconds(slowest->pace);
-  if (2 * explained < others - IdleShare(slowest->pace)) return std::nullopt;
+  if (2 * explained < extra_wait) return std::nullopt;
   return MarkAwaited(BlameTrainer(
       *slowest,
       absl::StrCat(CompareSteps(replicas, *slowest), ", and the others wait ", InPercent(others),
@@ -250,9 +269,8 @@ double LocalStepsOf(const PacedReplicas& replicas) {
   return are_outdated ? newest.local_steps : MedianOf(replicas, &Pace::local_steps);
 }
 
-// Rule: a global model syncs rarely. It does that instead of waiting, unless the run is short. The
-// cause is the bandwidth limit, the encoding, an owner's processor or a link, checked in this
-// order.
+// Rule: replicas with a global model sync rarely. The cause is the user's bandwidth limit, the
+// encoding, an owner's processor or a link, checked in this order.
 Finding RareSyncs(const PacedReplicas& replicas) {
   const double steps = LocalStepsOf(replicas);
   const double wait = MedianOf(replicas, &Pace::wait_share);
@@ -262,9 +280,11 @@ Finding RareSyncs(const PacedReplicas& replicas) {
   if (waits)
     absl::StrAppend(&evidence, ", and the trainers wait ", InPercent(wait), " of the time");
 
+  // The least intervals that the bandwidth limit and the encoding allow.
   const double cap = WithMost(replicas, &Pace::cap_steps).pace.cap_steps;
   const double encoding = WithMost(replicas, &Pace::encoding_steps).pace.encoding_steps;
-  // The result of an update needs a step or two on top of the least interval.
+  // Whether a cause that demands at least `least` steps between syncs explains the interval. The
+  // result of an update needs a step or two on top of that.
   const auto explains = [steps](double least) {
     return least > 2 && kStandsOut * least + 2 >= steps;
   };
@@ -281,12 +301,12 @@ Finding RareSyncs(const PacedReplicas& replicas) {
     return Blame(Bottleneck::kOwner, &owner, "the processor of ", "", evidence,
                  "Leave more cores free there, or add machines, so that each owns less");
   }
-  // An owner waits for the update of a slow trainer, too.
+  // An owner also waits for the update of a slow trainer. WeakTrainer reports that case.
   const PacedReplica* slowest = SlowestTrainer(replicas);
   if (slowest != nullptr && !waits &&
       explains(2 * OwnStepSeconds(slowest->pace) * MedianOf(replicas, &Pace::steps_per_second)))
     return std::nullopt;
-  // An older daemon does not tell whether its links are busy.
+  // An older daemon does not tell whether its links are busy, so they may be the cause.
   const auto may_delay = [](const PacedReplica& each) {
     const std::optional<LinkLoad>& load = each.pace.link_load;
     return each.pace.is_starved || !load.has_value() || load->busy_share >= kBusyLinkShare;
@@ -300,25 +320,29 @@ Finding RareSyncs(const PacedReplicas& replicas) {
 // Rule: without a global model, waiting for weights or mixing them takes a large share of the time.
 Finding CostlyGossip(const PacedReplicas& replicas) {
   const double wait = MedianOf(replicas, &Pace::wait_share);
-  const double passes = MedianOf(replicas, &Pace::encoding_share);
+  const double encoding_share = MedianOf(replicas, &Pace::encoding_share);
   if (MedianOf(replicas, &Pace::local_steps) != 0 ||
-      !IsWorthACure(replicas, std::max(wait, passes)))
+      !IsWorthACure(replicas, std::max(wait, encoding_share)))
     return std::nullopt;
   constexpr char kCure[] = R"(Exchange less often, with local_steps="auto")";
-  if (wait >= passes)
+  if (wait >= encoding_share)
     return BlameTransport(
         replicas, absl::StrCat("the trainers wait ", InPercent(wait), " of the time"), kCure);
   return Blame(
       Bottleneck::kEncoding, Outlier(replicas, &Pace::encoding_share), "encoding on ", "encoding",
-      absl::StrCat("passes over the weights take ", InPercent(passes), " of the time"), kCure);
+      absl::StrCat("passes over the weights take ", InPercent(encoding_share), " of the time"),
+      kCure);
 }
 
-// In a large run the others' figures may be from before a pause of all.
+// Whether the others have clearly trained on since `idle` stopped. In a large run their reported
+// speeds may be from before a pause of all, so the steps are compared: the leader must have gained
+// a quarter of what its speed would give.
 bool HasRunGoneOn(const PacedReplicas& replicas, const Pace& idle) {
+  if (idle.run_step == 0) return true;
   const Pace& lead = WithMost(replicas, &Pace::run_step).pace;
-  return idle.run_step == 0 ||
-         (lead.idle_seconds == 0 && static_cast<double>(lead.run_step - idle.run_step) >
-                                        double{lead.steps_per_second} * idle.idle_seconds / 4);
+  const auto steps_gained = static_cast<double>(lead.run_step - idle.run_step);
+  const double steps_expected = double{lead.steps_per_second} * idle.idle_seconds;
+  return lead.idle_seconds == 0 && steps_gained > steps_expected / 4;
 }
 
 // Rule: one trainer is slower than the rest, although nobody may wait for it.
@@ -353,7 +377,8 @@ PacedReplicas StuckIn(const PacedReplicas& replicas, TrainerActivity activity) {
   return stuck;
 }
 
-// Explains a long wait that still goes on. Steps cannot show its cause, because nobody makes any.
+// Explains a long wait that still goes on, or returns nothing. Step times cannot show its cause,
+// because nobody makes a step. So it looks at what each trainer is doing now.
 std::vector<Bottleneck> ExplainLongWait(const PacedReplicas& replicas) {
   const PacedReplicas waiting = StuckIn(replicas, TrainerActivity::kWaiting);
   const PacedReplicas averaging = StuckIn(replicas, TrainerActivity::kAveraging);
@@ -366,13 +391,17 @@ std::vector<Bottleneck> ExplainLongWait(const PacedReplicas& replicas) {
                                                     " s, and the others wait for it"))));
     }
   };
-  // A machine that has ended its part of an average may evaluate while the others still receive.
+  // If some wait in a collective, those that are still working hold them up. That does not hold for
+  // an average: a machine that has ended its part may evaluate while the others still receive.
   if (!waiting.empty()) blame(StuckIn(replicas, TrainerActivity::kWorking), "it has made no step");
   const auto may_work = [](const PacedReplica& each) {
-    return each.pace.activity <= TrainerActivity::kWorking;
+    const TrainerActivity activity = each.pace.activity;
+    return activity == TrainerActivity::kUnknown || activity == TrainerActivity::kWorking;
   };
   if (!stalls.empty() || std::ranges::any_of(replicas, may_work)) return stalls;
 
+  // All machines wait. The cause is a slow link, a machine that hangs in an average, or else the
+  // collectives themselves.
   const char* const place = averaging.empty() ? "a collective" : "a global average";
   const uint32_t seconds = (averaging.empty() ? waiting : averaging).front().pace.activity_seconds;
   const std::string wait = absl::StrCat(place, " has taken ", seconds, " s");
@@ -404,7 +433,7 @@ Finding IdleTrainer(const PacedReplicas& replicas) {
 }  // namespace
 
 std::vector<Bottleneck> FindBottlenecks(std::vector<PacedReplica> replicas) {
-  // Nobody waits for these any more. They count as lost machines.
+  // The others have given up waiting for these. They are reported as lost machines instead.
   std::erase_if(replicas, [](const PacedReplica& each) { return each.pace.ranks.have_timed_out; });
   std::vector<Bottleneck> all = ExplainLongWait(replicas);
   if (!all.empty()) return all;
@@ -417,10 +446,12 @@ std::vector<Bottleneck> FindBottlenecks(std::vector<PacedReplica> replicas) {
        {AwaitedTrainer, CostlyCollectives, RareSyncs, CostlyGossip, WeakTrainer, WeakLink}) {
     Finding found = replicas.size() > 1 ? rule(replicas) : std::nullopt;
     if (!found.has_value()) continue;
-    // These two rules take any wait for their own, so they hold only if nothing else explains it.
-    const bool is_further = rule != RareSyncs && rule != CostlyGossip && !found->machine.empty() &&
-                            std::ranges::count(all, found->node, &Bottleneck::node) == 0;
-    if (all.empty() || is_further) all.push_back(*std::move(found));
+    // A later rule is added only if it names another machine. RareSyncs and CostlyGossip would
+    // claim any wait as theirs, so they count only if nothing else explains it.
+    const bool names_another_machine = rule != RareSyncs && rule != CostlyGossip &&
+                                       !found->machine.empty() &&
+                                       std::ranges::count(all, found->node, &Bottleneck::node) == 0;
+    if (all.empty() || names_another_machine) all.push_back(*std::move(found));
   }
   if (!all.empty()) return all;
   return {{.kind = Bottleneck::kNone, .finding = "limited only by the trainers' own speed"}};

@@ -1,5 +1,7 @@
-// Accumulates a run's bottlenecks over time, for the summary at its end (incident_log.h). Findings
-// of one kind about one machine count as one incident, however often they come and go.
+// Accumulates a run's bottlenecks over time, for the summary at its end. About once a second it
+// gets the current *findings*, each of which names a kind of bottleneck and perhaps a machine.
+// Findings of one kind about one machine count as one *incident*, however often they come and go.
+// An incident keeps its total duration, and one finding whose text is shown to the user.
 #include "daemon/core/progress/incident_log.h"
 
 #include <algorithm>
@@ -8,12 +10,13 @@
 namespace weightmesh {
 namespace {
 
-// One slow step stays in the figures for ten seconds, and is no incident.
+// A shorter incident is not listed. A single slow step stays in the measurements for ten seconds,
+// and should not count.
 constexpr double kIncidentSecondsMin = 15;
-// Nor is the sum of such steps in a long run.
+// Nor is one that covers less of the run, because such single steps add up in a long run.
 constexpr double kIncidentShareMin = 0.02;
-// The figures fade over so many findings after their cause is gone. A past incident keeps those
-// from before.
+// After its cause is gone, a finding's figures fade over about this many findings. So an incident
+// that has ended keeps the text from so many findings before.
 constexpr size_t kFadingFindings = 12;
 
 }  // namespace
@@ -31,7 +34,8 @@ void IncidentLog::Add(const std::vector<Bottleneck>& found, double seconds) {
       if (incidents_.size() == kIncidentsKeptMax) incidents_.pop_back();
       known = incidents_.emplace(incidents_.end());
     }
-    // A slow link looks harmless between two evaluations. The finding with the waits must stay.
+    // Update the incident's text. A finding in which others waited is not replaced by one without
+    // waits: a slow link looks harmless between two evaluations.
     if (each.is_awaited || !known->bottleneck.is_awaited) {
       if (each.is_awaited != known->bottleneck.is_awaited || each.is_stall) known->recent.clear();
       if (known->recent.size() == kFadingFindings) known->recent.pop_front();
@@ -41,6 +45,7 @@ void IncidentLog::Add(const std::vector<Bottleneck>& found, double seconds) {
     if (!known->is_current) known->seconds += seconds;
     known->is_current = true;
   }
+  // An incident that has just ended goes back to its text from before the fading.
   for (Entry& entry : incidents_) {
     if (entry.is_current || entry.recent.empty()) continue;
     entry.bottleneck = entry.recent.front();
@@ -63,6 +68,7 @@ std::vector<Incident> IncidentLog::List() const {
     const Bottleneck& found = incident.bottleneck;
     const bool has_lasted =
         incident.seconds >= std::max(kIncidentSecondsMin, kIncidentShareMin * seconds_);
+    // A stall that kept the others waiting is listed however short it was.
     const bool matters = has_lasted || (found.is_stall && found.is_awaited);
     if (matters && !found.machine.empty() && listed.size() < kIncidentsListedMax)
       listed.push_back(incident);

@@ -1,5 +1,6 @@
 // IncidentLog: remembers which bottlenecks have limited a run, and for how long, for the summary
-// that the user sees at its end. Pure.
+// that the user sees at its end. It is fed the current findings about once a second. All findings
+// of one kind about one machine form one *incident*. Pure.
 #pragma once
 
 #include <array>
@@ -18,22 +19,25 @@ constexpr size_t kIncidentsKeptMax = 256;
 
 class IncidentLog {
  public:
-  // `found` is a result of FindBottlenecks, and has held for `seconds`.
+  // `found` is a result of FindBottlenecks, with the main finding first. It has held for `seconds`.
   void Add(const std::vector<Bottleneck>& found, double seconds);
 
-  // The longest finding of the kind that was most often the main one.
+  // The run's usual bottleneck: the longest incident of the kind that was the main one for longest.
   Bottleneck Usual() const;
   // The stalls and the lasting bottlenecks of single machines, the longest first.
   std::vector<Incident> List() const;
 
  private:
   struct Entry : Incident {
-    std::deque<Bottleneck> recent = {};  // the last findings; empty unless it is current
+    // Its last findings, while it is current. The figures in a finding fade for some seconds after
+    // its cause is gone, so an incident that ends keeps the oldest of these.
+    std::deque<Bottleneck> recent = {};
   };
 
-  std::vector<Entry> incidents_;                              // the longest first
-  std::array<double, Bottleneck::kKinds> main_seconds_ = {};  // by kind
-  double seconds_ = 0;
+  std::vector<Entry> incidents_;  // the longest first
+  std::array<double, Bottleneck::kKinds> main_seconds_ =
+      {};               // by kind: how long it was the main one
+  double seconds_ = 0;  // of all findings so far
 };
 
 }  // namespace weightmesh

@@ -1,7 +1,9 @@
-// LinkLoadMeter: finds the links on which data is under way while one trainer waits. Pure.
+// LinkLoadMeter: finds the slow link behind a trainer's waits, for the progress report. While the
+// trainer waits for other machines, it samples which of this daemon's links to its peers are
+// *busy*, which means that sent data is not yet confirmed. Pure.
 //
-// A low rate alone proves nothing, because a link with little to carry has one, too. So the meter
-// also samples how often each link is busy.
+// A low rate alone proves nothing, because a link with little to carry has one, too. A link is
+// blamed only if it is both busy for much of the wait and much slower than another.
 #pragma once
 
 #include <cstdint>
@@ -14,22 +16,24 @@
 
 namespace weightmesh {
 
-// A link that is busy for a smaller share of a wait does not explain it. An average sends and
-// receives in turn, so one half would be too much to ask.
+// A link that is busy for a smaller fraction of a wait does not explain it. In an exact average a
+// machine sends and receives in turn, so one half would be too much to ask.
 constexpr double kAwaitedLinkShareMin = 0.3;
-// An awaited link is slow if others are so many times as fast. Equal links can differ by two,
-// because several transfers share them.
+// Such a link is slow if others are this many times as fast. Equal links can differ by a factor of
+// two, because several transfers share them.
 constexpr double kAwaitedLinkSlowdown = 3;
 
 class LinkLoadMeter {
  public:
-  // To be called several times a second, with the sends to all other daemons of the run.
+  // Call it several times a second, with the state of the sends to all other daemons of the run.
+  // `is_waiting`: the trainer now waits for other machines.
   void Sample(absl::Time now, bool is_waiting, const std::map<NodeId, collective::Sends>& sends);
   LinkLoad Read() const;
 
  private:
-  // A fast link ends its part early in a long wait, and its rate must still be known at the end.
-  // So all of the present wait counts fully, and only earlier waits fade.
+  // A sum over the time in which the trainer waits. A fast link ends its part early in a long wait,
+  // and its rate must still be known at the end. So all of the present wait counts fully, and only
+  // earlier waits fade.
   struct WaitSum {
     double present = 0;
     double earlier = 0;

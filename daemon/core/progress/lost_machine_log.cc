@@ -1,6 +1,9 @@
-// Records which machines a run has lost, at which step and why, and whether they came back
-// (lost_machine_log.h). Under --ddp each replica counts as a machine. Otherwise a machine is lost
-// with its last replica.
+// Records which machines a run has lost, at which step and why, and whether they came back. The run
+// trains on without them, so the user would otherwise not notice.
+//
+// Each replica has a *role*. Under `weightmesh run --ddp` that is its range of process ranks, and
+// otherwise its machine. A role is lost when all its replicas are missing, and is back when a
+// replica with that role has trained beyond the lost one.
 #include "daemon/core/progress/lost_machine_log.h"
 
 #include <algorithm>
@@ -24,10 +27,11 @@ ReplicaRole RoleOf(const ReplicaFate& replica) {
   return {replica.ranks.count != 0 ? NodeId{} : replica.node, replica.ranks.first};
 }
 
+// Whether the run has gone on without this replica, in a way that the user should hear of.
 bool IsMissing(const ReplicaFate& replica, uint64_t run_step) {
   if (replica.ranks.have_timed_out) return true;
   const uint64_t missed = run_step - replica.step;
-  // Other replicas may leave at any time, but under --ddp nobody takes over the shard.
+  // Other replicas may leave at any time. But under --ddp nobody takes over a replica's data.
   if (replica.state == ReplicaFate::kLeft)
     return replica.ranks.count != 0 && missed > kUnevenStepsMax;
   return replica.state != ReplicaFate::kPresent && missed > kMissedStepsMax;
@@ -46,12 +50,14 @@ const char* CauseOfLoss(const ReplicaFate& replica) {
 void LostMachineLog::Update(const std::vector<ReplicaFate>& replicas) {
   uint64_t run_step = 0;
   for (const ReplicaFate& each : replicas) run_step = std::max(run_step, each.step);
-  std::map<ReplicaRole, uint64_t> filled;  // with the step reached
+  // The roles that have a replica that is not missing, with the highest step of those.
+  std::map<ReplicaRole, uint64_t> filled;
   for (const ReplicaFate& each : replicas) {
     if (IsMissing(each, run_step)) continue;
     uint64_t& step = filled[RoleOf(each)];
     step = std::max(step, each.step);
   }
+  // Record the replicas of all other roles as lost.
   for (const ReplicaFate& each : replicas) {
     if (filled.contains(RoleOf(each))) continue;
     const auto known = std::ranges::find_if(entries_, [&each](const Entry& entry) {

@@ -1,5 +1,6 @@
-// LostMachineLog: remembers the machines that a run has lost, and whether they came back, for
-// `weightmesh status` and the final summary. Pure.
+// LostMachineLog: remembers the machines that a run has lost, at which step and why, and whether
+// they came back. The run trains on without them, so the user would otherwise not notice.
+// `weightmesh status` and the final summary show the list. Pure.
 #pragma once
 
 #include <cstddef>
@@ -16,18 +17,23 @@ constexpr size_t kLostMachinesMax = 64;  // bounds the memory of a long run on s
 
 // What has become of a replica that has been in the run.
 struct ReplicaFate {
-  enum State : uint8_t { kPresent, kLeft, kFailed, kUnreachable };
+  enum State : uint8_t {
+    kPresent,
+    kLeft,         // its script has ended normally
+    kFailed,       // its trainer has failed or was killed
+    kUnreachable,  // its daemon has died or is cut off
+  };
 
-  NodeId node = {};
-  std::string machine = {};
-  DdpRanks ranks = {};
-  uint64_t step = 0;
+  NodeId node = {};          // its daemon
+  std::string machine = {};  // the name, for people
+  DdpRanks ranks = {};       // its process ranks under --ddp
+  uint64_t step = 0;         // the last one that it is known to have reached
   State state = kPresent;
 };
 
 class LostMachineLog {
  public:
-  // `replicas` are all that the run knows, also those that have ended.
+  // Call it regularly with all replicas that the run knows, including those that have ended.
   void Update(const std::vector<ReplicaFate>& replicas);
   // The earliest first.
   std::vector<LostMachine> List() const;

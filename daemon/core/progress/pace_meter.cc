@@ -1,6 +1,7 @@
-// Turns a trainer's cumulative counters into its recent Pace (pace_meter.h): steps per second, and
-// the shares of time spent waiting and encoding. Each rate is the difference between the oldest and
-// the newest sample in a sliding window.
+// Computes a local replica's recent speed, and where its time goes, for the progress report. Its
+// trainer reports cumulative counters (an Effort) about once a second. Each rate, and each *share*
+// (fraction) of the time, is the difference between the oldest and the newest sample in a sliding
+// window.
 #include "daemon/core/progress/pace_meter.h"
 
 #include <algorithm>
@@ -14,7 +15,8 @@ constexpr absl::Duration kPaceWindow = absl::Seconds(10);
 constexpr uint64_t kPaceStepsMin = 4;
 // Bounds the window's memory if a trainer reports often.
 constexpr size_t kPaceSamplesMax = 64;
-// A trainer is idle after the longer of these.
+// A trainer counts as idle if it has made no step for this many seconds, and for the usual time of
+// this many steps.
 constexpr double kIdleSecondsMin = 10;
 constexpr double kIdleStepsMin = 3;
 
@@ -26,6 +28,7 @@ void PaceMeter::Add(absl::Time now, const steering::Effort& effort,
   if (is_averaging_ != (effort.is_in_consensus != 0)) average_changed_at_ = now;
   is_averaging_ = effort.is_in_consensus != 0;
   if (effort.steps == 0 && effort.has_failed == 0) return;
+  // A report without a new step adds no sample, so that the last one shows when it last stepped.
   if (!samples_.empty() && effort.steps <= samples_.back().effort.steps) {
     samples_.back().effort.has_failed = effort.has_failed;
     return;
@@ -34,27 +37,32 @@ void PaceMeter::Add(absl::Time now, const steering::Effort& effort,
       {now, effort, statistics.bytes_sent, statistics.bytes_received, script_.waited});
   for (const SourceStatistics& source : statistics.sources)
     samples_.back().from.push_back(source.bytes);
-  const auto is_needless = [&] {
+  // The oldest sample can go if the window is still long enough without it.
+  const auto is_oldest_needless = [&] {
     return samples_[1].at + kPaceWindow <= now &&
            samples_[1].effort.steps + kPaceStepsMin <= effort.steps;
   };
-  while (samples_.size() > kPaceSamplesMax || (samples_.size() > 2 && is_needless()))
+  while (samples_.size() > kPaceSamplesMax || (samples_.size() > 2 && is_oldest_needless()))
     samples_.pop_front();
 }
 
 Pace PaceMeter::Read(absl::Time now, const RoundView& view) const {
   Pace pace = samples_.empty() ? Pace{} : ReadSteps(now, view);
   pace.ranks = script_.ranks;
+  // Without --ddp the daemon cannot tell what a trainer does between its averages.
   if (!is_averaging_ && pace.ranks.count == 0) return pace;
-  pace.activity = is_averaging_        ? TrainerActivity::kAveraging
-                  : script_.is_waiting ? TrainerActivity::kWaiting
-                                       : TrainerActivity::kWorking;
+  if (is_averaging_) {
+    pace.activity = TrainerActivity::kAveraging;
+  } else {
+    pace.activity = script_.is_waiting ? TrainerActivity::kWaiting : TrainerActivity::kWorking;
+  }
   const absl::Time since =
       is_averaging_ ? average_changed_at_ : std::max(average_changed_at_, script_.since);
   pace.activity_seconds = static_cast<uint32_t>(absl::ToInt64Seconds(now - since));
   return pace;
 }
 
+// The speed and the shares over the window. An idle trainer gets none, because they would be stale.
 Pace PaceMeter::ReadSteps(absl::Time now, const RoundView& view) const {
   using steering::Effort;
   const Sample& first = samples_.front();
@@ -67,7 +75,7 @@ Pace PaceMeter::ReadSteps(absl::Time now, const RoundView& view) const {
                .cap_steps = UpTo(kPaceNumberMax, last.effort.cap_steps),
                .loss = loss_};
   const double seconds = last.effort.seconds - first.effort.seconds;
-  if (!(seconds > 0)) return pace;
+  if (!(seconds > 0)) return pace;  // also if it is NaN
   const auto rate = [seconds](uint64_t count) {
     return UpTo(kPaceNumberMax, static_cast<double>(count) / seconds);
   };
@@ -84,8 +92,9 @@ Pace PaceMeter::ReadSteps(absl::Time now, const RoundView& view) const {
   pace.wait_share = share(&Effort::wait_seconds);
   pace.encoding_share = share(&Effort::encoding_seconds);
   pace.collective_share = share(&Effort::collective_seconds);
-  // The rank that reports also waits for a slow rank of its own machine. That time belongs to the
-  // machine's step. The --ddp member sees only the waits for other machines.
+  // With several ranks on a machine, the trainer's time in collectives includes its waits for a
+  // slow rank of the same machine. That belongs to the machine's own step. So the share is capped
+  // at what the daemon has seen: the waits for other machines, and the exact averages.
   if (script_.ranks.count > 1 && last.effort.reports_consensus != 0) {
     const double waited = absl::ToDoubleSeconds(last.script_waited - first.script_waited);
     pace.collective_share =
@@ -98,14 +107,16 @@ Pace PaceMeter::ReadSteps(absl::Time now, const RoundView& view) const {
   return pace;
 }
 
+// Encodes from which replicas of `view` the bytes came: one byte each, with 255 for the largest.
 void PaceMeter::ReadSources(const RoundView& view, Pace* pace) const {
   if (view.size() == 0 || view.size() > kPaceSourcesMax) return;
   std::vector<double> bytes(view.size());
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
-    const auto of = [number = view.NumberOf(rank)](const Sample& sample) {
+    const auto bytes_from_source = [number = view.NumberOf(rank)](const Sample& sample) {
       return number < sample.from.size() ? sample.from[number] : 0;
     };
-    bytes[rank] = static_cast<double>(of(samples_.back()) - of(samples_.front()));
+    bytes[rank] = static_cast<double>(bytes_from_source(samples_.back()) -
+                                      bytes_from_source(samples_.front()));
   }
   const double most = std::ranges::max(bytes);
   if (most == 0) return;

@@ -1,5 +1,6 @@
-// PaceMeter: computes a local replica's recent speed, and where its time goes, from the cumulative
-// counters that its trainer reports. Pure.
+// PaceMeter: computes a local replica's recent speed, and where its time goes, for the progress
+// report. Its trainer reports cumulative counters about once a second. The meter keeps about ten
+// seconds of them, and turns their differences into rates and fractions of time. Pure.
 #pragma once
 
 #include <cstdint>
@@ -18,12 +19,14 @@ namespace weightmesh {
 
 class PaceMeter {
  public:
-  // Takes the present state of a script under --ddp. Call it before Add and Read.
+  // Under `weightmesh run --ddp`, the daemon also knows when the script waits for other machines.
+  // Pass that state before Add and Read.
   void Follow(const collective::ScriptState& script) { script_ = script; }
+  // Adds a sample: the trainer's counters in `effort`, and the daemon's byte counts.
   void Add(absl::Time now, const steering::Effort& effort, const ReplicaStatistics& statistics);
-  // Without the fields about links.
+  // The recent Pace, without the fields about links. `view` lists the run's current replicas.
   Pace Read(absl::Time now, const RoundView& view) const;
-  // Whether the trainer is in a global average, or its script waits for other machines.
+  // Whether the trainer is in an exact average of all replicas, or waits for other machines.
   bool is_waiting() const { return is_averaging_ || script_.is_waiting; }
 
  private:
@@ -32,11 +35,12 @@ class PaceMeter {
     steering::Effort effort;
     uint64_t bytes_sent = 0;
     uint64_t bytes_received = 0;
-    absl::Duration script_waited = {};
-    std::vector<uint64_t> from = {};  // by number in the run's list of members
+    absl::Duration script_waited = {};  // in total, under --ddp
+    std::vector<uint64_t> from = {};    // the bytes received from each of the run's members
   };
 
   Pace ReadSteps(absl::Time now, const RoundView& view) const;
+  // Fills in from which replicas the received bytes came.
   void ReadSources(const RoundView& view, Pace* pace) const;
 
   std::deque<Sample> samples_;

@@ -1,6 +1,8 @@
-// The measuring half of ProgressWatch (progress_watch.h). It computes each local replica's Pace,
-// which syncs then spread to the other daemons, and records each run's loss, bottlenecks and lost
-// machines. progress_watch_views.cc presents the results.
+// The measuring half of ProgressWatch, which serves `weightmesh status`, the live page and the
+// metrics. It computes each local replica's Pace (its speed, and where its time goes), and writes
+// that into the replica's status, which all daemons receive. Once a second it also adds each run's
+// loss, bottlenecks and lost machines to that run's history. progress_watch_views.cc presents the
+// results.
 #include "daemon/core/progress/progress_watch.h"
 
 #include <algorithm>
@@ -17,6 +19,7 @@ constexpr double kSlowLinkFactor = 2;
 
 }  // namespace
 
+// A local trainer has reported its counters.
 void ProgressWatch::On(const TrainerReported& event) {
   const LocalReplica* replica = replicas_.FindStarted(event.attach);
   const steering::Effort& effort = event.report.effort;
@@ -43,6 +46,7 @@ void ProgressWatch::Tick() {
   for (const auto& [run_id, run] : runs_) Remember(*run);
 }
 
+// The replica's entry in its run. Null if a newer trainer, here or elsewhere, has taken its name.
 Member* ProgressWatch::MemberOf(const LocalReplica& replica) const {
   Member* const own = replica.run().Find(replica.replica());
   const bool is_own =
@@ -50,6 +54,8 @@ Member* ProgressWatch::MemberOf(const LocalReplica& replica) const {
   return is_own ? own : nullptr;
 }
 
+// Samples the traffic to each other daemon of the run, both weights and the script's collectives,
+// to find out which links are busy while the trainer waits.
 void ProgressWatch::SampleWaits(AttachId attach, const LocalReplica& replica) {
   const Member* own = replica.started() && !replica.gone() ? MemberOf(replica) : nullptr;
   if (own == nullptr || replica.run().config().is_transfer) return;
@@ -73,18 +79,20 @@ void ProgressWatch::SampleWaits(AttachId attach, const LocalReplica& replica) {
   meters.links.Sample(context_.now(), meters.pace.is_waiting(), sends);
 }
 
+// Writes the replica's present Pace into its status.
 void ProgressWatch::Measure(const LocalReplica& replica, const Meters& meters) {
   const Run& run = replica.run();
   Member* const own = MemberOf(replica);
   if (own == nullptr) return;
-  Pace& pace = own->info.pace =
-      meters.pace.Read(context_.now(), *run.ViewOf(Next(run.newest_round())));
+  Pace& pace = own->info.pace;
+  pace = meters.pace.Read(context_.now(), *run.ViewOf(Next(run.newest_round())));
   pace.link_load = meters.links.Read();
   pace.bytes_sent = replica.statistics().bytes_sent;
   pace.is_starved = context_.mesh().IsStarved();
   CompareLinks(run, &pace);
 }
 
+// Fills in the rate of this daemon's fastest link, and names the slowest one if it stands out.
 void ProgressWatch::CompareLinks(const Run& run, Pace* pace) {
   std::vector<std::pair<double, NodeId>> rates;
   for (const auto& [replica, member] : run.members()) {
@@ -93,12 +101,14 @@ void ProgressWatch::CompareLinks(const Run& run, Pace* pace) {
     if (link->outbound.rate() > 0) rates.emplace_back(link->outbound.rate(), member.node);
   }
   std::ranges::sort(rates);
+  // Several replicas on one daemon share one link.
   rates.erase(std::unique(rates.begin(), rates.end()), rates.end());
   if (!rates.empty()) pace->best_link_rate = UpTo(kPaceNumberMax, rates.back().first);
   if (rates.size() > 1 && kSlowLinkFactor * rates[0].first < rates[1].first)
     pace->slow_node = rates[0].second.low;
 }
 
+// Adds the run's present state to its history, if any of its trainers reports.
 void ProgressWatch::Remember(const Run& run) {
   const auto reports = [this](const auto& each) {
     const ReplicaInfo& info = each.second.info;

@@ -1,6 +1,9 @@
 // ProgressWatch: measures the speed of the local replicas, and follows the progress and bottlenecks
 // of all runs, for `weightmesh status`, the live page and the metrics. It only observes, and never
 // influences a run. Core thread.
+//
+// Each daemon writes the Pace of its own replicas into their status, which all daemons receive. So
+// any daemon can describe a whole run.
 #pragma once
 
 #include <map>
@@ -33,21 +36,24 @@ class ProgressWatch {
         steering_(*steering),
         ddp_members_(*ddp_members) {}
 
+  // A local trainer has reported its counters.
   void On(const TrainerReported& event);
   // To be called several times a second.
   void Tick();
 
-  // An empty run_id means all runs.
+  // The progress of that run, or of all runs if run_id is empty.
   std::vector<RunProgress> Describe(absl::string_view run_id) const;
   RunPhase PhaseOf(const Run& run) const;
-  // Adds what the replicas of `run` have received.
+  // Adds the rates at which the machines of `run` receive from each other to `traffic`.
   void AddTraffic(const Run& run, TrafficSnapshot* traffic) const;
 
  private:
+  // Of one local replica.
   struct Meters {
     PaceMeter pace;
     LinkLoadMeter links;
   };
+  // Of one run, since this daemon has joined it.
   struct History {
     absl::Time started_at;  // tells runs of one name apart
     LossHistory losses = {};
@@ -55,21 +61,24 @@ class ProgressWatch {
     LostMachineLog lost_machines = {};
   };
 
-  // progress_watch.cc
-  // Null if the replica has been replaced.
+  // Measuring, in progress_watch.cc.
+  // The replica's entry in its run. Null if a newer trainer has replaced it.
   Member* MemberOf(const LocalReplica& replica) const;
+  // Samples which links are busy while the trainer waits.
   void SampleWaits(AttachId attach, const LocalReplica& replica);
+  // Writes the replica's Pace into its entry.
   void Measure(const LocalReplica& replica, const Meters& meters);
   void CompareLinks(const Run& run, Pace* pace);
+  // Adds the run's present loss, bottlenecks and lost machines to its History.
   void Remember(const Run& run);
 
-  // progress_watch_views.cc
+  // Presenting, in progress_watch_views.cc.
   RunProgress Describe(const Run& run) const;
   std::map<NodeId, std::string> MachineNames(const Run& run) const;
   std::vector<MachineProgress> MachinesOf(const Run& run) const;
   std::vector<Bottleneck> BottlenecksOf(const Run& run) const;
   std::vector<ReplicaFate> FatesOf(const Run& run) const;
-  // The means of the replicas that train.
+  // The mean loss and step of the replicas that train.
   std::optional<LossPoint> LossOf(const Run& run) const;
   bool Trains(const Member& member) const {
     return TakesPart(member.info.state) && context_.IsReachable(member);
@@ -81,8 +90,8 @@ class ProgressWatch {
   const Steering& steering_;
   const collective::LocalMembers& ddp_members_;
   std::map<AttachId, Meters> meters_;
-  std::map<std::string, History> histories_;  // by run_id
-  absl::Time next_look_ = absl::InfinitePast();
+  std::map<std::string, History> histories_;     // by run_id
+  absl::Time next_look_ = absl::InfinitePast();  // when the paces and histories are next updated
 };
 
 }  // namespace weightmesh

@@ -1,6 +1,7 @@
-// The presenting half of ProgressWatch (progress_watch.h). From the paces that all replicas report,
-// it assembles a run's RunProgress for operators: its phase, step and loss, each machine's share,
-// and what limits it.
+// The presenting half of ProgressWatch, which serves `weightmesh status`, the live page and the
+// metrics. Every replica reports its Pace (its speed, and where its time goes) to all daemons. From
+// those reports and the run's history, this file assembles a RunProgress: the run's phase, step and
+// loss, a row for each machine, and what limits it. progress_watch.cc does the measuring.
 #include <algorithm>
 #include <set>
 
@@ -10,15 +11,17 @@
 namespace weightmesh {
 namespace {
 
-// A trainer that has died so few rounds after the last one left has ended with it.
+// A replica that has left cleanly within this many rounds of the run's last one has ended the run.
 constexpr uint64_t kEndingRounds = 2;
 
+// The replica's training step, or its gossip round if the run counts no steps.
 uint64_t StepReachedBy(const Run& run, const ReplicaInfo& info) {
   return std::max(info.pace.run_step,
                   run.config().counts_steps ? info.record.step : Value(info.published_round));
 }
 
-// A framework may pass its step the loss of a part of the batch, and report that of the whole.
+// A value that the script reports under the name "loss" is preferred to the one that it passes with
+// each step. A framework may pass the loss of only a part of the batch there.
 std::optional<double> LossToldBy(const ReplicaInfo& info) {
   const auto reported = std::ranges::find(info.scalars, "loss", &ReportedScalar::name);
   if (reported != info.scalars.end()) return reported->value;
@@ -30,6 +33,7 @@ std::optional<double> LossToldBy(const ReplicaInfo& info) {
 std::vector<RunProgress> ProgressWatch::Describe(absl::string_view run_id) const {
   std::vector<RunProgress> all;
   for (const auto& [name, run] : runs_) {
+    // Runs that only copy data are not listed, unless they are asked for by name.
     if (run_id.empty() ? !run->config().is_transfer : name == run_id) all.push_back(Describe(*run));
   }
   return all;
@@ -39,16 +43,16 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
   RunProgress progress = {
       .run_id = run.run_id(), .phase = PhaseOf(run), .machines = MachinesOf(run)};
   if (!run.started()) return progress;
-  const bool goes_on = progress.phase == RunPhase::kTraining;
+  const bool is_training = progress.phase == RunPhase::kTraining;
   std::vector<double> local_steps;
   for (const auto& [replica, member] : run.members()) {
-    if (goes_on && !Trains(member)) continue;
+    if (is_training && !Trains(member)) continue;
     const Pace& pace = member.info.pace;
     const TrainerStatus trainer = steering_.RowOf(member).value_or(TrainerRow{}).status;
     progress.step = std::max(progress.step, StepReachedBy(run, member.info));
     progress.run_steps = std::max(progress.run_steps, trainer.run_steps);
-    // The fastest replica takes every step.
-    if (goes_on)
+    // Slow replicas skip steps, so the run's speed is that of the fastest.
+    if (is_training)
       progress.steps_per_second =
           std::max<double>(progress.steps_per_second, pace.steps_per_second);
     if (trainer.local_steps != 0) local_steps.push_back(static_cast<double>(trainer.local_steps));
@@ -67,44 +71,54 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
   progress.curve = found->second.losses.points();
   progress.usual_bottleneck = found->second.incidents.Usual();
   progress.incidents = found->second.incidents.List();
-  for (Incident& incident : progress.incidents) incident.is_current &= goes_on;
-  // The run may have ended within a second of a loss.
+  for (Incident& incident : progress.incidents) incident.is_current &= is_training;
+  // The history is updated once a second, and may lack a machine that was lost at the very end.
   LostMachineLog lost_machines = found->second.lost_machines;
   lost_machines.Update(FatesOf(run));
   progress.lost_machines = lost_machines.List();
-  // At the last step the others may still save.
+  // A run that has ended has no present bottleneck, so its usual one is shown. The same holds at
+  // the last step, while replicas still save.
   const bool is_at_end = progress.run_steps != 0 && progress.step >= progress.run_steps;
-  if (!goes_on || (is_at_end && !progress.bottleneck.is_awaited))
+  if (!is_training || (is_at_end && !progress.bottleneck.is_awaited))
     progress.bottleneck = progress.usual_bottleneck;
   return progress;
 }
 
+// A run without reachable replicas has ended. Nobody announces how, so that is inferred:
+//
+// - kStopped if an operator has stopped it, or it has ended cleanly before its last step.
+// - kCrashed if its last replicas have failed or vanished.
+// - kFinished otherwise.
 RunPhase ProgressWatch::PhaseOf(const Run& run) const {
   if (!run.started()) return RunPhase::kWaiting;
   if (context_.HasReachableMember(run)) return RunPhase::kTraining;
-  const Member* last = nullptr;  // of those that have left in order
-  bool has_losses = false;
-  const auto reach = [&run](const Member& member) { return StepReachedBy(run, member.info); };
+  const Member* last = nullptr;  // the furthest of those that have left cleanly
+  bool has_lost_replicas = false;
+  const auto step_of = [&run](const Member& member) { return StepReachedBy(run, member.info); };
   for (const auto& [replica, member] : run.members()) {
     if (steering_.RowOf(member).value_or(TrainerRow{}).has_stopped) return RunPhase::kStopped;
     const bool is_lost = member.info.state != ReplicaState::kLeft || member.info.pace.has_failed;
-    has_losses |= is_lost;
-    if (!is_lost && (last == nullptr || reach(member) > reach(*last))) last = &member;
+    has_lost_replicas |= is_lost;
+    if (!is_lost && (last == nullptr || step_of(member) > step_of(*last))) last = &member;
   }
   if (last == nullptr) return RunPhase::kCrashed;
-  const uint64_t end = steering_.RowOf(*last).value_or(TrainerRow{}).status.run_steps;
-  if (end != 0 && reach(*last) >= end) return RunPhase::kFinished;
-  // A replica that has died was last heard of in some sync, but its rounds have raised the run's.
+  const uint64_t last_step = steering_.RowOf(*last).value_or(TrainerRow{}).status.run_steps;
+  if (last_step != 0 && step_of(*last) >= last_step) return RunPhase::kFinished;
+  // If the run went on after the last clean exit, its last replicas have died. Their own reports
+  // may be old, so the run's newest round is compared instead.
   const auto ends_with_run = [&run](const auto& each) {
     const ReplicaInfo& info = each.second.info;
     return info.state == ReplicaState::kLeft && !info.pace.has_failed &&
            Value(std::max(info.left_at, info.published_round)) + kEndingRounds >=
                Value(run.newest_round());
   };
-  if (has_losses && !std::ranges::any_of(run.members(), ends_with_run)) return RunPhase::kCrashed;
-  return end != 0 ? RunPhase::kStopped : RunPhase::kFinished;
+  if (has_lost_replicas && !std::ranges::any_of(run.members(), ends_with_run))
+    return RunPhase::kCrashed;
+  return last_step != 0 ? RunPhase::kStopped : RunPhase::kFinished;
 }
 
+// A unique name for each machine of the run: its host name, or its address if that name is missing
+// or ambiguous.
 std::map<NodeId, std::string> ProgressWatch::MachineNames(const Run& run) const {
   const auto address_of = [this](NodeId node) {
     if (node == context_.self().node_id) return context_.self().control_address;
@@ -130,6 +144,7 @@ std::map<NodeId, std::string> ProgressWatch::MachineNames(const Run& run) const 
   return names;
 }
 
+// One row for each machine, which sums or averages its replicas.
 std::vector<MachineProgress> ProgressWatch::MachinesOf(const Run& run) const {
   std::map<NodeId, MachineProgress> sums;
   double all_steps = 0;
@@ -177,6 +192,7 @@ std::vector<Bottleneck> ProgressWatch::BottlenecksOf(const Run& run) const {
   return FindBottlenecks(std::move(replicas));
 }
 
+// What has become of each replica, for the list of lost machines.
 std::vector<ReplicaFate> ProgressWatch::FatesOf(const Run& run) const {
   std::map<NodeId, std::string> names = MachineNames(run);
   std::vector<ReplicaFate> fates;
@@ -193,13 +209,14 @@ std::vector<ReplicaFate> ProgressWatch::FatesOf(const Run& run) const {
   return fates;
 }
 
+// The mean loss and step of the replicas that train.
 std::optional<LossPoint> ProgressWatch::LossOf(const Run& run) const {
   LossPoint sum;
   double count = 0;
   for (const auto& [replica, member] : run.members()) {
     const std::optional<double> loss = LossToldBy(member.info);
     if (!loss.has_value() || !Trains(member)) continue;
-    // Frames bring newer steps than the sync that has brought the loss.
+    // Use the step that was reported with the loss. Newer steps may have come with weights since.
     const uint64_t step = member.info.pace.run_step;
     sum.step += static_cast<double>(step != 0 ? step : StepReachedBy(run, member.info));
     sum.loss += *loss;
@@ -209,6 +226,9 @@ std::optional<LossPoint> ProgressWatch::LossOf(const Run& run) const {
   return LossPoint{sum.step / count, sum.loss / count};
 }
 
+// Adds the rates between the run's machines to `traffic`, by receiver and source. Each replica
+// reports its total rate, and one byte for each source's part of it. The bytes count only if they
+// refer to the same list of replicas (`view`) as this daemon has.
 void ProgressWatch::AddTraffic(const Run& run, TrafficSnapshot* traffic) const {
   if (!run.started()) return;
   const std::shared_ptr<const RoundView> view = run.ViewOf(Next(run.newest_round()));
