@@ -1,6 +1,16 @@
 // The daemon's side of giving all replicas that start a run (its *founders*) the same initial
-// weights. first_copy.h lists the steps and states. This file pulls the winning weights, hands them
-// to the local trainer, and serves them to other founders.
+// weights. A *tag* is a hash of a founder's weights. ChooseFirstWeights names the winning tag, the
+// *holders* that have those weights, and the *takers* that lack them.
+//
+// The weights pass through the *arena*, the memory that the daemon shares with its trainer:
+//
+// - A holder gives its trainer the task kOffer, to write its weights into the arena. It serves them
+//   until all takers have them, or none makes progress.
+// - A taker pulls all segments (slices of the model) through sink_, in one or more *passes*, and
+//   serves each as soon as it has arrived. Its trainer then gets the task kTake, to verify and load
+//   them. That makes it a holder.
+//
+// Pull requests normally name a gossip round. Here that field carries the tag.
 #include "daemon/core/replica/first_copy.h"
 
 #include <algorithm>
@@ -46,6 +56,7 @@ absl::Time FirstCopy::next_deadline() const {
   return sink_ == nullptr ? next : std::min(next, sink_->next_deadline());
 }
 
+// Takes the next step, from the time and from what the other founders report.
 void FirstCopy::Continue() {
   if (context_->now() >= waiting_.next_deadline()) waiting_.Tick(context_->now());
   if (context_->now() >= transfers_.next_deadline()) transfers_.Tick();
@@ -62,14 +73,17 @@ void FirstCopy::Continue() {
       must_join_ = true;
       return Close();
     case FirstWeights::Action::kWait:
-      // The takers are out of reach, so this time does not count against them.
-      began_at_ += context_->now() - std::exchange(progress_at_, context_->now());
+      // The takers cannot be reached, so the timeout in Copy stands still.
+      began_at_ += context_->now() - progress_at_;
+      progress_at_ = context_->now();
       return;
   }
 }
 
+// The next step while some founders lack the winning weights.
 void FirstCopy::Copy(const FirstWeights& weights) {
   if (weights.tag != tag_) {  // at first, and when the winner has died
+    // The arena can hold other weights only after all transfers of the old ones have ended.
     tag_ = 0;
     sink_->Cancel();
     if (!IsIdle()) return;
@@ -79,7 +93,9 @@ void FirstCopy::Copy(const FirstWeights& weights) {
   }
   const absl::Time now = context_->now();
   const bool is_whole = std::find(in_arena_.begin(), in_arena_.end(), false) == in_arena_.end();
-  if (own().weights_tag != tag_) {
+  // A holder gives up on the takers after a time without progress, which grows with the time that
+  // the copy has taken so far.
+  if (own().weights_tag != tag_) {  // this replica is a taker
     // A segment has only one place, so no pass begins while a transfer of the last one may write.
     if (!sink_->IsIdle()) return;
     if (is_whole) return Assign(CopyTask::kTake);
@@ -96,7 +112,8 @@ void FirstCopy::Copy(const FirstWeights& weights) {
   }
 }
 
-// No link is measured yet. So a pass leaves out the holders that were too slow for the last one.
+// Pulls all missing segments. No link has been measured yet, so a pass simply leaves out the
+// holders that have failed to deliver in the last one.
 void FirstCopy::BeginPass(FirstWeights weights) {
   for (size_t segment = 0; passes_ > 0 && segment < sources_.size(); ++segment) {
     if (!in_arena_[segment] && weights.holders.size() > 1)
@@ -107,11 +124,13 @@ void FirstCopy::BeginPass(FirstWeights weights) {
   const auto segments = static_cast<uint32_t>(in_arena_.size());
   sources_ = FirstWeightsSources(weights, *plan.view, number, segments, passes_);
   for (uint32_t segment = 0; segment < segments; ++segment) {
+    // A replica that is its own source pulls nothing.
     plan.partners.push_back({in_arena_[segment] ? number : sources_[segment], number});
   }
   ++passes_;
   next_pass_at_ = context_->now() + kPassInterval;
-  // The run's deadline is for its rounds, and may be shorter than a trainer needs for its task.
+  // Use the default timeouts. The run's own are for its rounds, and may be shorter than a holder's
+  // trainer needs to write its weights.
   sink_->Begin(plan, DeriveTimes(RunConfig{}, absl::ZeroDuration()));
   sink_->Collect(plan.round, /*may_defer=*/false);
 }
@@ -122,8 +141,8 @@ void FirstCopy::Assign(CopyTask task) {
 }
 
 void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
-  if (closed_ || results.size() < in_arena_.size() || !std::exchange(awaits_trainer_, false))
-    return;
+  if (closed_ || results.size() < in_arena_.size() || !awaits_trainer_) return;
+  awaits_trainer_ = false;
   progress_at_ = context_->now();
   const bool has_offered = control_page::CopyTaskOf(task_) == CopyTask::kOffer;
   bool is_whole = true;
@@ -132,6 +151,7 @@ void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
     is_whole = is_whole && in_arena_[segment];
   }
   if (has_offered) return ServeWaiting();
+  // Corrupt segments are pulled again. Otherwise this replica is now a holder.
   if (!is_whole) return;
   own().first_step = FirstStepOf(*run_, tag_);
   own().is_foreign = AreForeign(*run_, tag_);
@@ -139,10 +159,13 @@ void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
   context_->TellHosts();
 }
 
+// Lets the replica train. In a run that counts steps, all founders derive the same *lineage*, the
+// id of weights that may be averaged together, and begin at the same step.
 void FirstCopy::Finish() {
   own().copies = false;
   if (run_->config().counts_steps) {
-    const uint64_t step = own().first_step = FirstStepOf(*run_, own().weights_tag);
+    const uint64_t step = FirstStepOf(*run_, own().weights_tag);
+    own().first_step = step;
     own().record = {NewLineage(run_->origin(), own().weights_tag), /*round=*/0, step, step};
   }
   context_->TellHosts();
@@ -170,6 +193,7 @@ void FirstCopy::PullEnded(SegmentId segment, uint32_t buffer, PullEnd end) {
   ServeWaiting();
 }
 
+// Another founder asks for a segment. If that is not here yet, the request waits.
 void FirstCopy::Requested(const PullRequest& request) {
   if (Value(request.segment) >= in_arena_.size()) {
     context_->RequestRefused(request.peer, RequestRefusal::kUnknownSegment);

@@ -1,15 +1,19 @@
-// FirstCopy: a founder's part in giving all founders the same initial weights, bit for bit, before
-// the first round. Core thread.
+// FirstCopy: one replica's part in giving all *founders*, the replicas that start a run, the same
+// initial weights bit for bit. They may come with different seeds or checkpoints. Core thread.
 //
-//   1. Each founder reports a hash of its weights, their *tag*. Equal tags need no copy.
-//   2. The trainers that have the winning weights (core/run/first_weights.h) write them into their
-//      arenas.
-//   3. The other founders pull them, and serve each segment as soon as it has landed. The checksums
-//      are keyed with the tag, so it does not matter who passes a segment on.
-//   4. A trainer verifies and takes the whole copy. Then its replica reports the winning tag, too.
+// Only the trainer can touch its tensors. So the daemon gives it *tasks*, and the weights pass
+// through the *arena*, the memory that both share, one segment (slice of the model) at a time.
 //
-// The copy lies where the rounds have their slots. So a founder stays until all have the weights.
-// One that the others have left behind joins the run instead.
+// 1. Each founder reports a hash of its weights, their *tag*. Equal tags need no copy.
+// 2. The trainers that have the winning weights (core/run/first_weights.h) write them into their
+//    arenas.
+// 3. The other founders pull them, in one or more attempts (*passes*), and serve each segment as
+//    soon as it has arrived. The checksums are keyed with the tag, so it does not matter who passes
+//    a segment on.
+// 4. A trainer verifies and takes the whole copy. Then its replica reports the winning tag, too.
+//
+// The copy uses the same memory as the training rounds. So a founder cannot begin to train until
+// all have the weights. One that the others have left behind joins the run later instead.
 //
 // States:
 //   created       No sink_. Requests wait. Ends with Start.
@@ -38,8 +42,8 @@ class FirstCopy {
   // A founder that has the weights waits at least this long for others that make no progress.
   static constexpr absl::Duration kTimeoutMin = absl::Seconds(30);
 
-  // `run` and `context` must outlive this. It exists from the attach on, because other daemons may
-  // start the run sooner.
+  // `run` and `context` must outlive this. It is made as soon as the trainer attaches, because
+  // other daemons may start the run, and ask for weights, before this one does.
   FirstCopy(AttachId attach, ReplicaId replica, Run* run, StepContext* context,
             std::vector<uint64_t> segment_bytes, uint32_t sends_per_peer_max);
 
@@ -52,20 +56,21 @@ class FirstCopy {
   // Pulls and serves nothing more.
   void Close();
 
-  // The trainer has done task(). `results`: by segment, after kTake.
+  // The trainer has done task(). After kTake, `results` says which segments were intact.
   void TaskDone(absl::Span<const MixedSegmentResult> results);
 
-  // From the transport.
+  // From the transport. The first three are about other founders' pulls, and the last two about
+  // this one's.
   void Requested(const PullRequest& request);
   void Cancelled(NodeId peer, RequestId request_id);
   void SendEnded(SendId send_id, bool sent);
   void Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer);
   void PullEnded(SegmentId segment, uint32_t buffer, PullEnd end);
 
-  // For the control page: the word copy_task, and the weights that it is about.
+  // What the trainer is shown in shared memory: its task, and the weights that it is about.
   uint64_t task() const { return task_; }
   uint64_t tag() const { return tag_; }
-  // Null before Start.
+  // What makes this replica's pulls. Null before Start.
   const ReplicaSink* sink() const { return sink_.get(); }
   bool is_sending() const { return !transfers_.IsIdle(); }
   // Whether the others train without this replica.
@@ -90,8 +95,8 @@ class FirstCopy {
   StepContext* const context_;
   const std::vector<uint64_t> segment_bytes_;
 
-  WaitingRequests waiting_;
-  Transfers transfers_;
+  WaitingRequests waiting_;       // requests for segments that are not here yet
+  Transfers transfers_;           // the sends to other founders
   ReplicaStatistics statistics_;  // required by the sink; not reported, since this is no round
   std::unique_ptr<ReplicaSink> sink_;
 

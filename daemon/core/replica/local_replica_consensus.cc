@@ -1,7 +1,12 @@
-// The part of LocalReplica (local_replica.h) that handles a consensus, the call that gives all
-// replicas one model. Before each of its rounds the trainer asks whether the replicas have agreed,
-// which is called a *meeting*. This file answers, and records what the outcome means for the
-// replica's weights.
+// The part of LocalReplica that handles a *consensus*, the call that gives all replicas one
+// averaged model. It runs in numbered rounds, in each of which the replica pulls weights through
+// sink_. Before each round the trainer asks whether the replicas have agreed, and waits for the
+// answer. That exchange is called a *meeting*. This file answers it through page_, the control page
+// in shared memory.
+//
+// Three members do the work. exact_ computes an exact mean along a reduction tree. agreement_ is
+// the fallback, which gossips until the replicas are close enough. staleness_ records whether the
+// replica's weights still count as the run's.
 #include <algorithm>
 #include <utility>
 
@@ -9,6 +14,8 @@
 
 namespace weightmesh {
 
+// The trainer will exchange `round` without training, to get within `distance` of the others by
+// gossip. `first`: it is the first such round of its call.
 void LocalReplica::WantAgreement(Round round, double distance, bool first) {
   if (!Accepts(round)) return;
   if (first) sink_->ForgetDistances();
@@ -16,6 +23,7 @@ void LocalReplica::WantAgreement(Round round, double distance, bool first) {
   UpdateTrainer();
 }
 
+// The trainer begins a meeting. The first one of a call starts the consensus.
 void LocalReplica::Meet(const MeetingRequested& meeting) {
   ++meetings_;
   standstill_.WaitBegins(context_->now());
@@ -25,6 +33,7 @@ void LocalReplica::Meet(const MeetingRequested& meeting) {
   agrees_from_ = page_.next_round;
   staleness_.BeginConsensus(meeting.step, meeting.way == ConsensusWay::kReceive);
   const ConsensusWait& terms = meeting.terms;
+  // A trainer of an earlier release gives no patience, and its call needs all replicas.
   ConsensusCall call;
   if (terms.patience_ms != 0) {
     call = {.state = ConsensusCall::State::kOpen,
@@ -33,21 +42,25 @@ void LocalReplica::Meet(const MeetingRequested& meeting) {
             .is_at_stop = meeting.stop != 0 && meeting.stop <= meeting.step,
             .is_repeat = terms.is_repeat};
   }
-  // A replica that has not called may still be in the transfers of its last round.
+  // A replica that has not called may still be in the transfers of its last round. So wait at least
+  // that long, unless the user has set the limit.
   const absl::Duration patience = absl::Milliseconds(terms.patience_ms);
   exact_.Begin(meeting.way, agrees_from_, call,
                terms.is_hard ? patience : std::max(patience, LastRoundTime()));
 }
 
+// How long another replica may need to finish the round that it is in.
 absl::Duration LocalReplica::LastRoundTime() const {
   return times_.round_deadline + 2 * sink_->TransferTime();
 }
 
-// After that time only the trainer's own limit ends the wait for a replica that is not ready.
+// Whether the daemon should show the waiting trainer that it is still at work. It does so while
+// others may be finishing their last round. After that, only the trainer's own limit ends the wait.
 bool LocalReplica::WorksForMeeting() const {
   return is_meeting() && context_->now() < exact_.ready_since() + LastRoundTime();
 }
 
+// The trainer has found corrupt segments in a round of the tree, and asks for them again.
 void LocalReplica::PullAgain(const PullAgainRequested& request) {
   if (!TakesPart(state_) || gone_ || leaving_) return;
   sink_->PullAgain(request.round, request.segments);
@@ -55,46 +68,53 @@ void LocalReplica::PullAgain(const PullAgainRequested& request) {
   DeliverIfReady();
 }
 
+// Lets exact_ advance, and answers the trainer's meeting unless it must wait for other replicas.
 void LocalReplica::EndMeetingIfDecided() {
-  const bool decides = TakesPart(state_) && started() && !gone_;
-  if (decides) exact_.Decide(moved_at(), is_meeting());
-  if (decides && !exact_.is_averaging() && sink_->pulled_round() != kNoRound) {
+  const bool is_active = TakesPart(state_) && started() && !gone_;
+  if (is_active) exact_.Decide(moved_at(), is_meeting());
+  // If the tree has ended or failed, its open pulls are given up.
+  if (is_active && !exact_.is_averaging() && sink_->pulled_round() != kNoRound) {
     sink_->EndTreeRound();
     DeliverIfReady();
   }
   if (!is_meeting()) return;
-  const bool has_news = std::exchange(page_.meeting.state, exact_.state()) != exact_.state();
-  if (decides && exact_.waits()) {
+  const bool has_news = page_.meeting.state != exact_.state();
+  page_.meeting.state = exact_.state();
+  if (is_active && exact_.waits()) {
     if (has_news) context_->Emit(page_);
     return;
   }
   if (exact_.end().has_value()) statistics_.consensus_distance = 0;
   standstill_.WaitEnds(context_->now());
   UpdateTrainer();
-  if (decides) FollowMeeting();
-  page_.meetings = meetings_;
+  if (is_active) FollowMeeting();
+  page_.meetings = meetings_;  // this releases the trainer
   context_->Emit(page_);
 }
 
-// The trainer goes on from a meeting, which may be the last of its call.
+// Records what a meeting that has just ended means for the replica's weights, and tells the trainer
+// the step of the mean, and how much of the run shares it.
 void LocalReplica::FollowMeeting() {
-  const std::optional<ConsensusDecision>& meeting = exact_.meeting();
-  if (meeting.has_value() && exact_.is_averaging()) staleness_.Averages(meeting->step);
-  if (page_.agreed_at >= agrees_from_ && mixed_round() >= page_.agreed_at &&
-      !agreement_.gives_up()) {
-    staleness_.Agreed(page_.agreed_at, meeting);
-    for (uint32_t number : exact_.absent()) {  // the members have waited long enough for these
+  const std::optional<ConsensusDecision>& decision = exact_.meeting();
+  if (decision.has_value() && exact_.is_averaging()) staleness_.Averages(decision->step);
+  const bool has_agreed =
+      page_.agreed_at >= agrees_from_ && mixed_round() >= page_.agreed_at && !agreement_.gives_up();
+  if (has_agreed) {
+    staleness_.Agreed(page_.agreed_at, decision);
+    // The members have waited long enough for the absent replicas, so the next rounds do not.
+    for (uint32_t number : exact_.absent()) {
       sink_->NoteLateSource(number);
       source_.IgnoreSink(number);
     }
-    page_.heard.step = std::min(page_.heard.step, meeting.has_value() ? meeting->step : kStepMax);
+    // The trainer must not be told of a later step than that of the mean.
+    page_.heard.step = std::min(page_.heard.step, decision.has_value() ? decision->step : kStepMax);
   } else if (exact_.state() == ConsensusState::kNobodyCame) {
     staleness_.StayedAlone();
   }
   UpdateStaleness();
-  page_.agreed_step = meeting.has_value() ? meeting->step : 0;
+  page_.agreed_step = decision.has_value() ? decision->step : 0;
   page_.meeting.census =
-      Worse(meeting.has_value() ? meeting->census : Census{}, staleness_.census());
+      Worse(decision.has_value() ? decision->census : Census{}, staleness_.census());
 }
 
 }  // namespace weightmesh

@@ -1,6 +1,15 @@
-// The part of LocalReplica (local_replica.h) for runs that count training steps. It records the
-// replica's step and the *lineage* of its weights. If another lineage leads, or the replica is too
-// far behind or ahead, it cuts the trainer off, which then rejoins and takes the run's weights.
+// The part of LocalReplica for runs that count training steps. It records the replica's step and
+// its *lineage*, the id of weights that descend from one initial model. Only those may be averaged.
+// The lineage of the replica with the highest step *leads* the run.
+//
+// Weights that are far from the run's would damage it. So the daemon *cuts off* the trainer, which
+// then joins again and takes the others' weights. It does so in these cases:
+//
+// - Another lineage leads (FollowLead).
+// - The trainer has paused while the run went on (CutOffIfMissedSteps).
+// - It has waited in vain in a *consensus*, an average of all replicas (CutOffIfOutdated).
+// - It has trained on while the run waited in one (CutOffIfAhead).
+// - Its first step has taken too long (CutOffIfBehind).
 #include <algorithm>
 #include <utility>
 
@@ -10,20 +19,22 @@
 
 namespace weightmesh {
 
+// The replica will copy the weights of `lineage`. `own` describes those that it has come with.
 void LocalReplica::TakeWeightsOf(uint64_t lineage, const Newcomer& own) {
   lineage_ = lineage;
   newcomer_ = own;
   staleness_.Join(/*returns=*/own.lineage != 0);
 }
 
+// The replica's own weights outrank the run's, and begin the new `lineage`.
 void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
   lineage_ = lineage;
   run_->Find(replica_)->info.record = {lineage, /*round=*/0, step, step};
   page_.keeps_weights = true;
 }
 
-// After a change of lineage the trainer compares this count with its former run. So replicas that
-// have left, or that no daemon has claimed, must not count.
+// The size of the run, as the trainer is told it. After a change of lineage the trainer compares it
+// with its former run. Then only replicas that really take part may count.
 uint32_t LocalReplica::CountReplicas() const {
   const bool has_changed = newcomer_.lineage != 0 && newcomer_.lineage != lineage_;
   if (!has_changed && !page_.keeps_weights) return run_->live_replicas();
@@ -38,7 +49,8 @@ uint32_t LocalReplica::CountReplicas() const {
 void LocalReplica::FollowLead() {
   if (TakesPart(state_) && started() && !gone_) UpdateStaleness();
   if (lineage_ == 0 || !started() || !IsLive(state_) || leaving_ || is_cut_off()) return;
-  // Until it takes part, a replica that keeps its weights is no holder.
+  // A replica that keeps its weights cannot lead before it takes part, so there is nothing to
+  // judge.
   if (page_.keeps_weights && state_ == ReplicaState::kJoining) return;
   const Lead lead = context_->LeadOf(*run_);
   const ReplicaInfo& own = run_->MemberAt(own_).info;
@@ -54,25 +66,29 @@ void LocalReplica::FollowLead() {
   }
 }
 
-// Cuts off a trainer that has paused while the run went on. If most replicas have paused with it,
-// they keep their weights until they train again, because they may be about to call a consensus.
+// Cuts off a trainer that has paused while the run went on, and returns whether it has. If most
+// replicas have paused with it, they keep their weights until they train again, because they may be
+// about to call a consensus. `publishes`: the trainer is offering its weights for a round right
+// now.
 bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   if (!standstill_.HasPaused(context_->now())) return false;
-  const bool calls = run_->MemberAt(own_).info.attendance.call.is_running();
-  if (calls && staleness_.head_start().is_ahead()) return false;
-  // If all wait in a consensus, that gives it their weights. They would not serve a join.
-  const auto waits = [this](const auto& entry) {
+  const bool is_in_consensus = run_->MemberAt(own_).info.attendance.call.is_running();
+  if (is_in_consensus && staleness_.head_start().is_ahead()) return false;
+  // If all others wait in a consensus, they would not serve a join. That consensus will give this
+  // replica their weights anyway.
+  const auto waits_or_is_gone = [this](const auto& entry) {
     const Member& member = entry.second;
     return !TakesPart(member.info.state) || !context_->IsReachable(member) ||
            AwaitsTree(member.info);
   };
   if (staleness_.is_outdated() &&
-      std::all_of(run_->members().begin(), run_->members().end(), waits)) {
+      std::all_of(run_->members().begin(), run_->members().end(), waits_or_is_gone)) {
     return false;
   }
   const uint64_t newest = context_->LeadOf(*run_).step;
-  if (!standstill_.MissedSteps(newest) || ((calls || !publishes) && staleness_.HaveMostStayed()))
-    return false;
+  if (!standstill_.MissedSteps(newest)) return false;
+  const bool trains_again = publishes && !is_in_consensus;
+  if (!trains_again && staleness_.HaveMostStayed()) return false;
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " stood still after step ",
                       own.record.step, " while the run went on to step ", newest,
@@ -80,7 +96,8 @@ bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   return true;
 }
 
-// Cuts off a trainer that has given up a consensus, and would train on from outdated weights.
+// Cuts off a trainer that has given up a consensus, and would train on from outdated weights. A
+// round that agreement_ covers is still part of the consensus.
 bool LocalReplica::CutOffIfOutdated(Round round) {
   if (!page_.is_outdated || agreement_.Covers(round)) return false;
   CutOff(absl::StrCat("replica ", run_->MemberAt(own_).info.name, " of run ", run_->run_id(),
@@ -116,11 +133,12 @@ bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
   return true;
 }
 
-// Records the step that the trainer has just published.
+// Records the step at which the trainer has just published its weights for a round.
 void LocalReplica::NoteStep(const Published& event) {
   ReplicaInfo& own = run_->MemberAt(own_).info;
   const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
   own.record = {lineage_, Value(event.round), event.record.step, previous, event.record.marks};
+  // During an exact average, the weights count as those of the mean's step.
   if (const std::optional<ConsensusDecision>& meeting = exact_.meeting();
       meeting.has_value() && exact_.is_averaging()) {
     own.record.step = own.record.previous_step = meeting->step;
@@ -132,10 +150,14 @@ void LocalReplica::NoteStep(const Published& event) {
   }
   if (trains) {
     staleness_.Trained(event.stop);
-    // A fast loop that overruns its run would end before the next news of the others.
+    // A loop without a known last step may run past the run's end. If it is fast, it would finish
+    // before the next news of the others, so it is told at once.
     if (event.stop == 0 && !page_.is_apart && staleness_.is_apart()) UpdateStaleness();
   }
-  if (std::exchange(withholds_, event.is_withheld) || !event.is_withheld) return;
+  // The trainer withholds weights that have jumped far from the others'. Warn when that begins.
+  const bool begins_to_withhold = event.is_withheld && !withholds_;
+  withholds_ = event.is_withheld;
+  if (!begins_to_withhold) return;
   context_->Emit(
       Log{LogLevel::kWarning,
           absl::StrCat("the weights of replica ", own.name, " of run ", run_->run_id(),
@@ -143,9 +165,11 @@ void LocalReplica::NoteStep(const Published& event) {
                        ": it takes theirs, and nobody gets its own until they are calm")});
 }
 
-// The step and marks of the run, as the trainer is to be told them.
+// How far the run has trained, as the trainer is to be told. That normally arrives with the peers'
+// weights.
 StepRecord LocalReplica::ReceivedRecord() {
-  if (exact_.end().has_value()) {  // a barrier has no data, but each vote brings a record
+  // A consensus may end without moving weights. The records then come from the members' reports.
+  if (exact_.end().has_value()) {
     StepRecord received = sink_->heard();
     for (const auto& [replica, member] : run_->members()) {
       const StepRecord& record = member.info.record;
@@ -156,14 +180,17 @@ StepRecord LocalReplica::ReceivedRecord() {
   }
   if (has_published()) return sink_->heard();
   const ReplicaInfo& own = run_->MemberAt(own_).info;
-  // A founder, and a replica that keeps its weights, begin at their own step.
-  const bool holds = own.record.lineage != 0;
+  // Before the first round. A replica that starts the run or keeps its weights begins at its own
+  // step. A joiner begins where the others are just before its first round.
+  const bool has_weights = own.record.lineage != 0;
   const StepRecord received =
-      holds ? own.record
-            : RecordBefore(*run_, lineage_, own.active_from,
-                           [this](const Member& member) { return context_->IsReachable(member); });
+      has_weights ? own.record
+                  : RecordBefore(*run_, lineage_, own.active_from, [this](const Member& member) {
+                      return context_->IsReachable(member);
+                    });
+  // Note when the trainer can begin, so that CutOffIfBehind can time its first step.
   const bool may_begin =
-      holds || (own.active_from != kNoRound && received.round + 1 >= Value(own.active_from));
+      has_weights || (own.active_from != kNoRound && received.round + 1 >= Value(own.active_from));
   if (may_begin && trains_since_ == absl::InfiniteFuture()) {
     trains_since_ = context_->now();
     first_step_ = received.step;
