@@ -1,6 +1,10 @@
-// Chooses the replicas (*donors*) from which a joiner copies the run's weights and state
-// (catch_up_planner.h). It prefers those with the newest weights and those in the joiner's own
-// site, and spreads the segments over them so that none is slowed down.
+// Chooses the replicas (*donors*) from which a replica that joins a running run copies the weights
+// and the state. The weights are pulled in *passes* over all segments (slices of the model), from
+// many donors, so that none is slowed down. The state, such as the optimizer's, comes from one.
+//
+// A donor must have the run's current weights, of the right *lineage* (the id of their initial
+// model). Donors in the joiner's own *site*, behind the same uplink, are preferred, and so are
+// those with fast links. Replicas are named by their numbers in the run's list of members.
 #include "daemon/core/round/catch_up_planner.h"
 
 #include <algorithm>
@@ -22,27 +26,31 @@ constexpr absl::Duration kDonorLagMax = absl::Seconds(15);
 
 }  // namespace
 
-// One pass over all segments. Each segment's donor is drawn by replica and round, so that replicas
-// that join together, and later passes, ask other donors. It is one of the own site, unless the
-// pass before has brought nothing new.
+// Each segment's donor is drawn by a hash of the joiner and the pass. So replicas that join
+// together, and later passes, ask different donors. It is one of the own site, unless the last pass
+// has failed to bring that segment.
 RoundPlan CatchUpPlanner::PlanPass(Round round, size_t segments,
                                    const CatchUpProgress& progress) const {
   RoundPlan plan = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
-  if (plan.view->view().has_shares()) plan.view = plan.view->Uniform();  // for its redirects
+  // Slow replicas sit out some gossip exchanges. That must not affect where a failed pull goes
+  // next.
+  if (plan.view->view().has_shares()) plan.view = plan.view->Uniform();
   plan.record.lineage = lineage_;
   std::vector<uint32_t> all(plan.view->size());
   for (uint32_t rank = 0; rank < all.size(); ++rank) all[rank] = plan.view->NumberOf(rank);
   all = PreferFast(*run_, NewestOf(std::move(all)));
-  const std::vector<uint32_t> near = DonorsAtOwnSite();
+  const std::vector<uint32_t> same_site = DonorsAtOwnSite();
   for (uint32_t segment = 0; !all.empty() && segment < segments; ++segment) {
     const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
-    const bool stays = !near.empty() && !progress.HasFailed(segment);
-    plan.partners.push_back({stays ? near[draw % near.size()] : all[draw % all.size()], own_});
+    const bool stays_in_site = !same_site.empty() && !progress.HasFailed(segment);
+    plan.partners.push_back(
+        {stays_in_site ? same_site[draw % same_site.size()] : all[draw % all.size()], own_});
   }
   return plan;
 }
 
-// Leaves out the donors that wait or stand still while others train.
+// Drops the donors whose weights are far behind the newest, because they wait or have paused while
+// others train.
 std::vector<uint32_t> CatchUpPlanner::NewestOf(std::vector<uint32_t> donors) const {
   uint64_t newest = 0;
   for (const auto& [replica, member] : run_->members()) {
@@ -60,6 +68,7 @@ std::vector<uint32_t> CatchUpPlanner::NewestOf(std::vector<uint32_t> donors) con
   return donors;
 }
 
+// The donors in the joiner's site that have recent weights, and from which data arrives.
 std::vector<uint32_t> CatchUpPlanner::DonorsAtOwnSite() const {
   const ReplicaInfo& own = run_->MemberAt(own_).info;
   const Round newest = run_->newest_round();
@@ -67,25 +76,26 @@ std::vector<uint32_t> CatchUpPlanner::DonorsAtOwnSite() const {
   std::vector<uint32_t> donors;
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& info = member.info;
-    const bool holds = TakesPart(info.state) && info.record.lineage == lineage_ &&
-                       HasRunsWeights(info) && info.active_from <= Next(newest) &&
-                       Value(info.published_round) + lag_max >= Value(newest);
-    if (holds && ShareSite(info, own) && context_->HasPath(member)) donors.push_back(member.number);
+    const bool has_weights = TakesPart(info.state) && info.record.lineage == lineage_ &&
+                             HasRunsWeights(info) && info.active_from <= Next(newest) &&
+                             Value(info.published_round) + lag_max >= Value(newest);
+    if (has_weights && ShareSite(info, own) && context_->HasPath(member))
+      donors.push_back(member.number);
   }
   return PreferFast(*run_, std::move(donors));
 }
 
-// Donors take turns, which also spreads the load of a large model.
+// The hash spreads joiners over the donors. Every kDonorTime of waiting moves on to the next donor.
 uint64_t CatchUpPlanner::ChooseDonor(AttachId attach, absl::Time waits_since) const {
   std::vector<uint32_t> holders;
   for (const auto& [replica, member] : run_->members()) {
-    const bool holds = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
-    if (holds && HasRunsWeights(member.info) && context_->IsReachable(member)) {
+    const bool has_weights = TakesPart(member.info.state) && member.info.record.lineage == lineage_;
+    if (has_weights && HasRunsWeights(member.info) && context_->IsReachable(member)) {
       holders.push_back(member.number);
     }
   }
-  const std::vector<uint32_t> near = DonorsAtOwnSite();
-  holders = near.empty() ? PreferFast(*run_, std::move(holders)) : near;
+  const std::vector<uint32_t> same_site = DonorsAtOwnSite();
+  holders = same_site.empty() ? PreferFast(*run_, std::move(holders)) : same_site;
   if (holders.empty()) return 0;
   const auto turn = static_cast<uint64_t>((context_->now() - waits_since) / kDonorTime);
   const uint32_t donor = holders[(Hash64({replica_.low, Value(attach)}) + turn) % holders.size()];

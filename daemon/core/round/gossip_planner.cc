@@ -1,6 +1,10 @@
-// Plans a replica's gossip round (gossip_planner.h): from which peer it pulls each segment, and
-// with what mixing weight. It also logs whether the schedule follows the sites, and reduces the
-// replica's participation if its link is slow.
+// Plans the gossip rounds of one local replica. In each round the replica pulls every segment
+// (slice of the model) from one or more peers, and mixes it into its own weights with the weight
+// `alpha`. The run's schedule gives the peers, so that all daemons compute the same.
+//
+// This file also logs whether the schedule follows the *sites* (machines that share an uplink). And
+// it adapts the replica's *share*, the fraction of the exchanges in which it takes part, so that a
+// slow link does not delay the others.
 #include "daemon/core/round/gossip_planner.h"
 
 #include <algorithm>
@@ -14,6 +18,7 @@ namespace weightmesh {
 
 void GossipPlanner::ChoosePartners(uint32_t peers_max, RoundPlan* plan) const {
   uint32_t peers = run_->PeersIn(*plan->view);
+  // A model that is exchanged in fragments may use fewer peers in a training round.
   if (peers_max != 0 && run_->config().fragments != 0 && plan->kind == RoundKind::kTraining) {
     peers = std::min(peers, peers_max);
   }
@@ -35,19 +40,24 @@ void GossipPlanner::LogSites(const RoundView& view) {
   if (view.view().has_sites()) text = "follows its sites";
   if (!reason.empty())
     text = absl::StrCat("ignores its sites, so more crosses between them: ", reason);
-  if (std::exchange(run_->sites_logged, text) == text || text.empty()) return;
+  const bool is_news = run_->sites_logged != text;
+  run_->sites_logged = text;
+  if (!is_news || text.empty()) return;
   context_->Emit(Log{reason.empty() ? LogLevel::kInfo : LogLevel::kWarning,
                      absl::StrCat("run ", run_->run_id(), " ", text)});
 }
 
-// The share changes only in a round of training. So all members of a tree know the same one.
+// Lets the run's ShareRule judge the link, and announces and logs a new share. The share changes
+// only in a round of training. So it is stable during an exact average, whose plan depends on it.
 void GossipPlanner::FollowLink(const RoundPlan& plan, uint64_t round_bytes) {
   if (plan.kind != RoundKind::kTraining || run_->config().is_transfer) return;
+  // This round may use fewer peers than the run allows.
   const uint64_t peers = plan.partners.size() / segments_;
   JudgeLink(run_, own_, context_->now(), plan.round, round_bytes / run_->config().peers * peers);
   ReplicaInfo& own = run_->MemberAt(own_).info;
   const LinkShare before = std::exchange(own.share, run_->own_link().rule.share());
-  const bool warns = own.share.is_too_slow && !std::exchange(warned_too_slow_, true);
+  const bool warns = own.share.is_too_slow && !warned_too_slow_;
+  if (warns) warned_too_slow_ = true;
   if (own.share.from == before.from && !warns) return;
   run_->MemberChanged();
   context_->TellHosts();

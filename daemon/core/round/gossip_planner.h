@@ -1,5 +1,7 @@
-// GossipPlanner: chooses from which peers a local replica pulls each segment in a gossip round, and
-// lets it sit out some exchanges if its link is slow. Core thread.
+// GossipPlanner: plans the gossip rounds of one local replica. In each round the replica pulls
+// every segment (slice of the model) from one or more peers, and mixes it into its own weights. The
+// planner chooses those peers from the run's schedule. It also lets the replica sit out some
+// exchanges if its link is slow. Core thread.
 #pragma once
 
 #include <cstdint>
@@ -16,11 +18,15 @@ class GossipPlanner {
   GossipPlanner(uint32_t own, size_t segments, Run* run, StepContext* context)
       : own_(own), segments_(segments), run_(run), context_(context) {}
 
-  // Sets the partners and alpha of a plan that has its round, kind and view.
+  // Fills in the peers for each segment and the mixing weight `alpha`. `plan` must already have its
+  // round, kind and view (the list of the round's replicas). `peers_max`, if not 0, limits the
+  // peers of each segment in a training round of a model that is exchanged in fragments.
   void ChoosePartners(uint32_t peers_max, RoundPlan* plan) const;
-  // Call it when the view has changed.
+  // Logs whether the schedule takes sites (machines that share an uplink) into account. Call it
+  // when the view has changed.
   void LogSites(const RoundView& view);
-  // Fits the replica's share to its machine's link. `round_bytes`: of a round with all peers.
+  // Adapts the replica's *share*, the fraction of the exchanges in which it takes part, to the
+  // speed of its link. Call it in each round. `round_bytes`: of a round with all configured peers.
   void FollowLink(const RoundPlan& plan, uint64_t round_bytes);
 
  private:
