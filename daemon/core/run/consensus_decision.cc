@@ -1,7 +1,19 @@
-// The rules by which a replica that has called a consensus waits for others, closes the call, or
-// averages with those present (consensus_decision.h). Each rule is one function over the
-// *attendees*, the run's live replicas. All daemons with the same information reach the same
-// decision.
+// Decides what a replica does after its trainer has asked for a *consensus*, an exact average of
+// the replicas' weights. Some replicas may never call, so the callers must decide when to go on
+// without them. The *attendees* are the run's live replicas. The functions are pure, so all daemons
+// with the same information reach the same decision.
+//
+// DecideConsensus applies these rules in order:
+//
+// 1. If no weights have changed since the caller's last consensus, that result stands.
+// 2. If the others have already averaged at the caller's step, it has missed the consensus.
+// 3. If all attendees call, or this caller has *closed* (stopped waiting), it averages as soon as
+//    the other members are ready.
+// 4. It closes if another caller has closed, at its timeout, or if half of the run calls and nobody
+//    else is worth waiting for.
+//
+// A *newcomer* has just joined the run. A replica is *ahead* if it has trained past the step at
+// which the run waits. A trainer's *stop* is the step at which its loop ends.
 #include "daemon/core/run/consensus_decision.h"
 
 #include <algorithm>
@@ -31,8 +43,9 @@ std::vector<Attendee> SelectAttendees(Attendees attendees, const Test& test) {
   return selected;
 }
 
-// The step of the mean: the highest that half of the callers have reached. Callers whose weights
-// are outdated at that step have no vote, and neither have joiners. REQUIRES: there is a caller.
+// The step that the mean will count as: the median of the callers' steps. Newcomers count only if
+// all callers are newcomers. Callers whose weights would be too old at the median are dropped, and
+// the median is taken again. REQUIRES: there is a caller.
 uint64_t CommonStep(std::vector<Attendee> callers) {
   if (!std::ranges::all_of(callers, IsNewcomer)) std::erase_if(callers, IsNewcomer);
   std::ranges::sort(callers, {}, [](const Attendee& each) { return CallOf(each).step; });
@@ -45,22 +58,23 @@ uint64_t CommonStep(std::vector<Attendee> callers) {
   }
 }
 
-// Counts the callers against the size of the run. A joiner counts only if it calls, so a join never
-// costs the run its majority.
+// Counts the callers against the size of the run. A newcomer counts only if it calls, so that a
+// join never costs the run its majority.
 Census CountCallers(Attendees attendees, Attendees callers) {
   const auto size = static_cast<uint32_t>(attendees.size());
   return {static_cast<uint32_t>(callers.size()),
           size - CountAttendees(attendees, IsNewcomer) + CountAttendees(callers, IsNewcomer)};
 }
 
-// Whether a joiner has begun its loop after the consensus at `step`, and so waits for a later one.
+// Whether `each` is a newcomer whose loop ends after `step`. Its call means a later consensus than
+// the one at `step`.
 bool AwaitsLaterStop(const Attendee& each, uint64_t step) {
   return each.calls && IsNewcomer(each) && CallOf(each).is_at_stop && CallOf(each).step > step;
 }
 
-// Whether the caller's last consensus is still valid, because no weights have changed since. A
-// caller that is past the step of that result waits longer: if the others train on, they will call
-// again at the end of its loop.
+// Whether the result of the caller's last consensus is still valid, because no weights have changed
+// since. The caller *was early* if its own step is beyond the step of that result. It then waits
+// longer, because the others may train on, and call again when they reach its step.
 bool StillHolds(Attendees attendees, const Attendee& own, absl::Duration waited) {
   if (!CallOf(own).is_repeat) return false;
   const bool was_early = CallOf(own).step > AttendanceOf(own).agreed_step;
@@ -73,20 +87,24 @@ bool StillHolds(Attendees attendees, const Attendee& own, absl::Duration waited)
   return waited >= (was_early ? kPassedWait : kRepeatWait);
 }
 
-// Whether the others have already had the consensus that the caller means. A call from a loop
-// without a declared end accepts the next consensus instead, if that has begun.
+// Whether another replica has already completed the consensus that the caller means. If that
+// replica is calling again, the caller takes part in the new consensus instead, unless the caller's
+// loop has ended before the new step.
 bool HasMissed(Attendees attendees, const Attendee& own) {
   const ConsensusCall& call = CallOf(own);
-  return call.step != 0 && std::ranges::any_of(attendees, [&](const Attendee& other) {
-           const Attendance& theirs = AttendanceOf(other);
-           return theirs.agreed_round > AttendanceOf(own).agreed_round &&
-                  theirs.agreed_step >= call.step &&
-                  (!other.calls || (call.is_at_stop && theirs.call.step > call.step));
-         });
+  if (call.step == 0) return false;
+  return std::ranges::any_of(attendees, [&](const Attendee& other) {
+    const Attendance& theirs = AttendanceOf(other);
+    const bool has_had_it =
+        theirs.agreed_round > AttendanceOf(own).agreed_round && theirs.agreed_step >= call.step;
+    const bool calls_beyond_own_stop = call.is_at_stop && theirs.call.step > call.step;
+    return has_had_it && (!other.calls || calls_beyond_own_stop);
+  });
 }
 
-// Whether the half of the run that calls at `step` may average without `other`. It may if that
-// replica has just joined, or has passed the step and will not call before the timeout.
+// Whether the half of the run that calls at `step` need not wait for `other` any longer. That is so
+// if `other` calls. After kPassedWait it is also so if `other` has just joined, or has passed the
+// step and will not reach the end of its loop before the timeout.
 bool IsExcused(const Attendee& other, uint64_t step, const ConsensusTimes& times) {
   if (other.calls) return true;
   if (times.waited_as_half < kPassedWait) return false;
@@ -95,8 +113,8 @@ bool IsExcused(const Attendee& other, uint64_t step, const ConsensusTimes& times
          times.waited_as_half + AttendanceOf(other).time_to_stop > times.timeout;
 }
 
-// Plans the average among the attendees that pass `is_member`. If at least as many others have
-// trained far beyond them, their mean is not the run's model.
+// Plans the average among the attendees that pass `is_member`. Members whose weights are too old
+// only receive the mean.
 template <typename Test>
 ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, ConsensusDecision decision) {
   const std::vector<Attendee> members = SelectAttendees(attendees, is_member);
@@ -115,6 +133,8 @@ ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, Consensus
     outdated_at = std::max(outdated_at, member.call.outdated_at);
   }
   decision.census = CountCallers(attendees, members);
+  // If at least as many replicas have trained far beyond the members as contribute to the mean, the
+  // mean is stale. Zero holders say that it must not count as the run's model.
   const uint32_t gone_on = CountAttendees(attendees, [&](const Attendee& each) {
     return !is_member(each) && !IsNewcomer(each) && !AttendanceOf(each).is_ahead &&
            StepOf(*each.info) >= outdated_at;
@@ -134,6 +154,7 @@ uint64_t StepOf(const ReplicaInfo& info) {
 
 bool HasRunGoneOn(Attendees attendees, const ReplicaInfo& own) {
   return std::ranges::any_of(attendees, [&own](const Attendee& each) {
+    // Such a replica has only finished its loop at a higher step. It has not trained on since.
     const bool is_early = CallOf(each).is_at_stop && StepOf(*each.info) == CallOf(each).step &&
                           (!each.calls || CallOf(each).is_repeat) &&
                           AttendanceOf(each).agreed_round <= own.attendance.agreed_round;
@@ -165,6 +186,7 @@ ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const Conse
     return {ConsensusDecision::Next::kMissed, "the others have had this consensus already"};
   }
   const uint64_t step = CommonStep(SelectAttendees(attendees, &Attendee::calls));
+  // Newcomers that mean a later consensus form a group of their own. Only the own group counts.
   const bool is_for_later = AwaitsLaterStop(self, step);
   const auto is_caller = [&](const Attendee& each) {
     return each.calls && AwaitsLaterStop(each, step) == is_for_later;
@@ -187,9 +209,11 @@ ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const Conse
     return is_caller(each) &&
            (all_close || std::ranges::binary_search(closed_steps, CallOf(each).step));
   };
+  // The average begins when all members are in the same attempt, and none waits for more callers.
   const auto has_settled = [&](const Attendee& each) {
-    return !is_member(each) || (CallOf(each).attempt == CallOf(self).attempt &&
-                                (HasClosed(each) || callers.size() == attendees.size()));
+    if (!is_member(each)) return true;
+    const bool has_stopped_waiting = HasClosed(each) || callers.size() == attendees.size();
+    return CallOf(each).attempt == CallOf(self).attempt && has_stopped_waiting;
   };
   const auto is_excused = [&](const Attendee& each) { return IsExcused(each, step, times); };
 

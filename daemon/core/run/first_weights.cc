@@ -1,6 +1,12 @@
-// Chooses whose initial weights a new run takes, and from whom each other replica pulls each
-// segment of them (first_weights.h). Replicas that lack the weights pass segments on to each other,
-// so no link carries more than one model.
+// Chooses the initial weights of a new run, and plans how they spread. The replicas that start a
+// run (its *founders*) may come with different weights. Each founder's daemon calls these pure
+// functions on the others' reports, and all reach the same choice.
+//
+// A *tag* is a hash of a founder's weights. The founder that sorts first by Precedes is the
+// *winner*. Founders with its tag are *holders*, and the others are *takers*. A taker pulls the
+// model segment by segment, in one or more attempts called *passes*. Takers relay segments to each
+// other, so that no link carries more than one model, and a segment enters each *site* (machines
+// that share an uplink) once.
 #include "daemon/core/run/first_weights.h"
 
 #include <algorithm>
@@ -11,10 +17,11 @@
 namespace weightmesh {
 namespace {
 
-// After this many passes the own site has failed, and any holder will do.
+// If a taker still lacks segments after this many passes, its own site cannot supply them. From
+// then on it ignores sites, and pulls from any holder.
 constexpr uint32_t kPassesBySite = 3;
 
-// Those of one site.
+// The founders of one site.
 struct Founders {
   std::vector<uint32_t> holders;
   std::vector<uint32_t> takers;
@@ -23,17 +30,22 @@ struct Founders {
   uint32_t EntryOf(uint32_t segment) const { return takers[segment % takers.size()]; }
 };
 
+// From whom the taker `own` pulls `segment`. In the first pass, if takers outnumber holders, one
+// taker pulls the segment from a holder and relays it to the others. Otherwise it is a holder.
 uint32_t SourceAmong(const std::vector<uint32_t>& holders, const std::vector<uint32_t>& takers,
                      uint32_t own, uint32_t segment, uint32_t pass) {
-  // The segments that a pass has left are evenly spaced. In turns they might all get one holder.
+  // The segments that a failed source has left are evenly spaced, so round robin might give them
+  // all to one holder. A hash spreads them.
   if (pass > 0) return holders[(Hash64({segment, own}) + pass) % holders.size()];
   if (holders.size() >= takers.size()) return holders[(segment + own) % holders.size()];
-  // Each relay has one holder. So a slow holder delays only some sources, which become stragglers.
+  // Each relay pulls from only one holder, so that a slow holder delays only some of the relays.
   const size_t relay = segment % takers.size();
   return takers[relay] == own ? holders[relay % holders.size()] : takers[relay];
 }
 
-// A checkpoint of the run itself goes before one of another run, if all daemons know of that.
+// Whether the weights of `a` are preferred to those of `b`. A checkpoint of this run goes before a
+// *foreign* one, from another run. Then the higher step wins, and then the lower name.
+// `knows_foreign` is false if some daemon is too old to apply the first rule.
 bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b, bool knows_foreign) {
   if (knows_foreign && a.is_foreign != b.is_foreign && a.first_step != 0 && b.first_step != 0) {
     return b.is_foreign;
@@ -59,10 +71,11 @@ bool AreForeign(const Run& run, uint64_t tag) {
 
 FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   using Action = FirstWeights::Action;
+  // The reachable founders that have not begun to train, and so still take part in the copy.
   std::vector<const Member*> present;
-  size_t lost = 0;
+  size_t lost = 0;  // founders whose daemons cannot be reached
   const Member* winner = &own;
-  const Member* first_of_all = &own;  // the lost ones included
+  const Member* first_of_all = &own;  // the winner if the lost founders counted, too
   bool all_equal = true;
   bool others_train = false;
   const bool knows_foreign =
@@ -80,14 +93,17 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
       present.push_back(&member);
       if (Precedes(info, winner->info, knows_foreign)) winner = &member;
     } else if (is_equal) {
+      // That founder already trains from the same weights as this one has.
       return {Action::kEqual, info.weights_tag, {}, {}};
     } else {
       others_train = true;
     }
   }
-  FirstWeights weights{
-      others_train ? Action::kJoin : Action::kWait, winner->info.weights_tag, {}, {}};
-  // Of two parts of a mesh only one may choose, or two different models would train as one run.
+  FirstWeights weights;
+  weights.action = others_train ? Action::kJoin : Action::kWait;
+  weights.tag = winner->info.weights_tag;
+  // After a partition only one side may choose, or two different models would train as one run.
+  // That is the larger side, or of equal sides the one with the overall winner.
   const bool may_choose =
       present.size() > lost || (present.size() == lost && winner == first_of_all);
   if (others_train || !(may_choose || all_equal)) return weights;
@@ -101,6 +117,7 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
 
 std::vector<uint32_t> FirstWeightsSources(const FirstWeights& weights, const RoundView& view,
                                           uint32_t own, uint32_t segments, uint32_t pass) {
+  // Where sites are ignored, all replicas count as one site, 0.
   const auto site_of = [&view, pass](uint32_t number) -> uint64_t {
     const bool by_site = pass < kPassesBySite && view.SiteOf(number, number) == SourceSite::kOwn;
     return by_site ? view.view().site_hashes()[view.RankOf(number)] : 0;
@@ -116,6 +133,8 @@ std::vector<uint32_t> FirstWeightsSources(const FirstWeights& weights, const Rou
     } else if (here.EntryOf(segment) != own) {
       sources.push_back(here.EntryOf(segment));
     } else {
+      // This taker fetches the segment for its site. It and the entries of the other sites without
+      // a holder relay among themselves, as the takers within a site do.
       std::vector<uint32_t> entries;
       for (const auto& [hash, site] : sites) {
         if (site.holders.empty()) entries.push_back(site.EntryOf(segment));

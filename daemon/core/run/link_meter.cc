@@ -1,5 +1,10 @@
-// Computes the mean and the peak rate of this machine's link in each gossip round, from the times
-// of its transfers (link_meter.h). Only time in which some transfer was under way counts.
+// Computes the rate of this machine's network link in each gossip round, from the times of its
+// transfers. The daemon uses it to find out whether this machine slows the others down.
+//
+// Only time in which some transfer was under way counts. The *mean* rate covers all transfers of a
+// round, so one slow peer lowers it. The *peak* rate is the best one over the transfers that ended
+// first, and so shows what this link can do. If the machine shares an uplink with others (its
+// *site*), the peak is also limited by that uplink's rate.
 #include "daemon/core/run/link_meter.h"
 
 #include <algorithm>
@@ -14,13 +19,14 @@ namespace {
 constexpr double kPeakPartMin = 1.0 / 3;
 // Prevents a division by zero.
 constexpr absl::Duration kBusyTimeMin = absl::Microseconds(1);
-// A reader may ask for any round. Its transfers must not fill the meter for ever.
+// A peer may ask for a round far in the future. Transfers that are more than this many rounds ahead
+// are dropped, or they would fill the meter for ever.
 constexpr uint64_t kRoundsKeptMax = 16;
 
-// The union of spans of time, which are added in the order of their ends.
+// The total length of the union of time spans, which are added in the order of their ends.
 class BusyTime {
  public:
-  // So nothing is allocated for a round.
+  // Reserves room once, so that no round allocates.
   explicit BusyTime(size_t spans_max) { spans_.reserve(spans_max); }
 
   void Clear() {
@@ -28,6 +34,7 @@ class BusyTime {
     sum_ = absl::ZeroDuration();
   }
   void Add(absl::Time began, absl::Time ended) {
+    // Merge the spans that overlap the new one into it.
     for (; !spans_.empty() && spans_.back().second >= began; spans_.pop_back()) {
       began = std::min(began, spans_.back().first);
       sum_ -= spans_.back().second - spans_.back().first;
@@ -42,29 +49,33 @@ class BusyTime {
   absl::Duration sum_;
 };
 
-// Both rates are 0 if no transfer counts.
+// The rates of one round's transfers, which are in the order of their ends. With `of_uplink`, only
+// the transfers that measure the site's uplink count. Their rate is then scaled up by the round's
+// bytes over those that crossed, to be comparable with the link's. Both rates are 0 if no transfer
+// counts. `busy` is scratch space.
 RoundRates RatesOfRound(absl::Span<const MeteredTransfer> transfers, bool of_uplink,
                         BusyTime* busy) {
   const auto counts = [of_uplink](const MeteredTransfer& transfer) {
     return transfer.bytes > 0 && (!of_uplink || transfer.crossing == Crossing::kTimed);
   };
-  double all = 0;
-  double crossed = 0;
-  double counted = 0;
+  double all_bytes = 0;
+  double crossed_bytes = 0;
+  double counted_bytes = 0;
   for (const MeteredTransfer& transfer : transfers) {
-    all += static_cast<double>(transfer.bytes);
-    if (transfer.crossing != Crossing::kNone) crossed += static_cast<double>(transfer.bytes);
-    if (counts(transfer)) counted += static_cast<double>(transfer.bytes);
+    all_bytes += static_cast<double>(transfer.bytes);
+    if (transfer.crossing != Crossing::kNone) crossed_bytes += static_cast<double>(transfer.bytes);
+    if (counts(transfer)) counted_bytes += static_cast<double>(transfer.bytes);
   }
   RoundRates rates{transfers.front().round};
   busy->Clear();
-  double ended = 0;
+  double ended_bytes = 0;
   for (const MeteredTransfer& transfer : transfers) {
     if (!counts(transfer)) continue;
     busy->Add(std::min(transfer.began, transfer.ended), transfer.ended);
-    ended += static_cast<double>(transfer.bytes);
-    rates.mean = ended / busy->seconds() * (of_uplink ? all / crossed : 1);
-    if (ended >= kPeakPartMin * counted) rates.peak = std::max(rates.peak, rates.mean);
+    ended_bytes += static_cast<double>(transfer.bytes);
+    // The mean of the transfers so far. The peak is the best of these running means.
+    rates.mean = ended_bytes / busy->seconds() * (of_uplink ? all_bytes / crossed_bytes : 1);
+    if (ended_bytes >= kPeakPartMin * counted_bytes) rates.peak = std::max(rates.peak, rates.mean);
   }
   return rates;
 }
@@ -83,8 +94,8 @@ std::vector<RoundRates> LinkMeter::Take(Round end) {
     const auto last = std::upper_bound(first, transfers_.end(), *first, by_round);
     const absl::Span<const MeteredTransfer> round(&*first, last - first);
     RoundRates rates = RatesOfRound(round, /*of_uplink=*/false, &busy);
-    const RoundRates far = RatesOfRound(round, /*of_uplink=*/true, &busy);
-    if (far.peak > 0) rates.peak = std::min(rates.peak, far.peak);
+    const RoundRates uplink = RatesOfRound(round, /*of_uplink=*/true, &busy);
+    if (uplink.peak > 0) rates.peak = std::min(rates.peak, uplink.peak);
     if (rates.peak > 0) rounds.push_back(rates);
     first = last;
   }

@@ -1,4 +1,6 @@
-// LinkMeter: how fast one direction of this machine's link has carried each round. Pure.
+// LinkMeter: measures the rate of one direction of this machine's network link in each gossip
+// round. The daemon adds each finished transfer, and ShareRule uses the rates to decide whether
+// this machine is too slow to take part in every exchange. Pure.
 //
 // A slow peer keeps a fast link busy for as long as its own. So the mean rate of a round does not
 // show whose link is slow. The peak rate does: it leaves out the transfers that ended last.
@@ -12,11 +14,12 @@
 
 namespace weightmesh {
 
-// Whether a transfer has crossed the uplink of this machine's site.
+// Whether a transfer has crossed the uplink of this machine's site, the group of machines that
+// share one link to the rest.
 enum class Crossing : uint8_t {
-  kNone,
-  kTimed,
-  kUntimed,  // the link at its other end may have set its time
+  kNone,     // it stayed within the site
+  kTimed,    // it crossed, and its duration measures this site's uplink
+  kUntimed,  // it crossed, but the other site's uplink may have set its duration
 };
 
 struct MeteredTransfer {
@@ -27,25 +30,25 @@ struct MeteredTransfer {
   Crossing crossing = Crossing::kNone;
 };
 
-// Bytes for each second in which any of them were on their way. If the uplink is slower,
-// the peak is the rate at which the whole round would have ended with its part.
+// Rates in bytes for each second in which any transfer of the round was under way.
 struct RoundRates {
   Round round{};
-  double peak =
-      0;  // the best of the transfers that ended first, with at least a third of the bytes
+  // The best rate of the transfers that ended first, which must carry at least a third of the
+  // bytes. If the site's uplink is the bottleneck, it is the round's bytes over the uplink's time.
+  double peak = 0;
   double mean = 0;  // of all transfers
 };
 
 class LinkMeter {
  public:
-  // Later transfers do not count, until Take has made room.
+  // Bounds the memory. Add drops further transfers, until Take has made room.
   static constexpr size_t kTransfersMax = 8192;
 
   // Call it when the transfer has ended.
   void Add(const MeteredTransfer& transfer) {
     if (transfers_.size() < kTransfersMax) transfers_.push_back(transfer);
   }
-  // Returns the rounds before `end`, and forgets their transfers.
+  // Returns the rates of the rounds before `end`, in order, and forgets their transfers.
   std::vector<RoundRates> Take(Round end);
 
  private:

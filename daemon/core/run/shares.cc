@@ -1,6 +1,10 @@
-// Applies the reduced participation (*shares*) of replicas on slow links to the gossip schedule
-// (shares.h): in which rounds and segments such a replica has its turn. It also collects the link
-// measurements from which ShareRule chooses this machine's share.
+// Lets a replica on a slow link take part in only some gossip exchanges, so that it does not delay
+// the others. The fraction in which it takes part is its *share*, 1 / 2^halvings. This file decides
+// for which rounds and segments (slices of the model) such a replica has its *turn*. It also
+// collects the link measurements from which ShareRule chooses this machine's share.
+//
+// A *view* lists the replicas of one round, and a *rank* is an index into it. A *site* is a group
+// of machines that share an uplink.
 #include "daemon/core/run/shares.h"
 
 #include <algorithm>
@@ -18,11 +22,12 @@ namespace {
 constexpr uint64_t kShareWindowRounds = 2;
 constexpr absl::Duration kShareWindowTime = absl::Seconds(1);
 
+// Whether the replica's site has at most a quarter of the replicas, or only this one.
 bool IsAtSmallSite(const View& view, uint32_t rank) {
   return view.SiteSize(rank) <= std::max(view.size() / 4, 1U);
 }
 
-// None if a replica does not know shares.
+// One entry for each other machine. Empty if some replica's daemon is too old to know shares.
 std::vector<LinkShare> SharesOfOtherMachines(const Run& run, NodeId own) {
   std::vector<LinkShare> shares;
   std::set<NodeId> nodes = {own};
@@ -46,24 +51,29 @@ std::vector<uint8_t> SharesToFollow(const Run& run, absl::Span<const uint32_t> n
     if (!member.info.knows_shares && IsPresent(member)) return {};
     halvings.push_back(static_cast<uint8_t>(member.info.share.HalvingsIn(round)));
   }
-  const auto whole = static_cast<size_t>(std::count(halvings.begin(), halvings.end(), 0));
-  if (whole < 2 || whole == halvings.size()) return {};
+  // Shares apply only if some are reduced, and at least two replicas are left in every exchange.
+  const auto full = static_cast<size_t>(std::count(halvings.begin(), halvings.end(), 0));
+  if (full < 2 || full == halvings.size()) return {};
   return halvings;
 }
 
-// The turns shift by one segment with each exchange of the model. So all rounds have the same load,
-// and all segments the same gaps. The replicas of a site have the same turns, which keeps the other
-// segments off their uplink.
+// A replica has its turn for every `period`-th segment. The turns shift by one segment with each
+// exchange of the model. So all rounds have the same load, and all segments the same gaps. The
+// replicas of a site have the same turns, which keeps the other segments off their uplink.
 bool HasTurn(const Run& run, const View& view, Round round, SegmentId segment, uint32_t rank) {
   const uint32_t halvings = view.HalvingsOf(rank);
   if (halvings == 0) return true;
   const uint32_t segments = run.founding().segments;
+  // A large model is exchanged in fragments, one in each round.
   const uint64_t fragments = run.config().cycle_rounds();
+  const uint64_t model_exchanges = Value(round) / fragments;
+  const uint64_t segment_in_model = Value(round) % fragments * segments + Value(segment);
+  // The hash gives different sites, or replicas, different turns.
   const uint64_t hash = (view.has_sites() ? view.site_hashes() : view.replica_hashes())[rank];
-  const uint64_t place = (hash >> 32) + Value(round) / fragments +
-                         Value(round) % fragments * segments + Value(segment);
   const uint32_t period = SharePeriod(halvings, segments);
-  return place % period == 0 || (IsProbe(round) && place % period == period / 2);
+  const uint64_t phase = ((hash >> 32) + model_exchanges + segment_in_model) % period;
+  // A probe round tests whether the link could carry twice the share, so it has a second turn.
+  return phase == 0 || (IsProbe(round) && phase == period / 2);
 }
 
 std::vector<uint32_t> PreferFast(const Run& run, std::vector<uint32_t> numbers) {
@@ -74,8 +84,8 @@ std::vector<uint32_t> PreferFast(const Run& run, std::vector<uint32_t> numbers) 
   return numbers;
 }
 
-// Both ends of a link between two sites measure the same rate. Only the small site takes it for its
-// own, so that only that one reduces its share.
+// Both ends of a link between two sites measure the same rate, but only one should reduce its
+// share. So a large site does not blame its own uplink for a transfer with a small site.
 void MeterTransfer(const Run& run, uint32_t own, uint32_t peer, MeteredTransfer transfer,
                    LinkMeter* meter) {
   if (run.MemberAt(own).node == run.MemberAt(peer).node) return;
@@ -90,7 +100,8 @@ void MeterTransfer(const Run& run, uint32_t own, uint32_t peer, MeteredTransfer 
   meter->Add(transfer);
 }
 
-// Others may still read the round before `round`, so the window ends before that one.
+// Others may still be pulling the round before `round`, so the window of measurements ends before
+// that one.
 void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t round_bytes) {
   Run::OwnLink& link = run->own_link();
   if (link.window_first == kNoRound) {
@@ -105,6 +116,7 @@ void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t rou
   const Round first = std::exchange(link.window_first, end);
   const absl::Duration time = now - std::exchange(link.window_began_at, now);
   const absl::Duration round_time = time / static_cast<int64_t>(Value(end) - Value(first));
+  // A change is announced one round later than usual, because the news must cross a full link.
   link.rule.Judge({.first = first,
                    .received = link.received.Take(end),
                    .sent = link.sent.Take(end),
@@ -112,12 +124,12 @@ void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t rou
                    .round_time = round_time,
                    .round_bytes = round_bytes,
                    .segments = run->founding().segments,
-                   .announced = Next(run->AnnouncedRound(round_time))});  // the link is full
+                   .announced = Next(run->AnnouncedRound(round_time))});
 }
 
 std::string DescribeShare(const Run& run, const LinkShare& share) {
   if (share.halvings == 0 && !share.is_too_slow) return "";
-  // The faster direction was not full, so its rate says little.
+  // Name only the slower direction. The faster one was not saturated, so its rate says little.
   const bool is_sending =
       share.receive_rate == 0 || (share.send_rate != 0 && share.send_rate < share.receive_rate);
   std::string text = absl::StrCat("its link was ", is_sending ? "sending " : "receiving ",

@@ -1,6 +1,9 @@
-// Decides whether a run's gossip schedule can follow its sites, the groups of machines that share
-// an uplink, and explains why if it cannot (sites.h). It also counts the bytes that cross between
-// sites.
+// Decides whether a gossip round's schedule can follow the run's *sites*, the groups of machines
+// that share an uplink, and explains to the user why if it cannot. Following them means that each
+// segment of the model enters a site only once. It also counts the bytes that cross between sites.
+//
+// Only the schedule hash_cycle can follow sites. All daemons must compute the same schedule, so one
+// replica of a release without sites makes the whole round ignore them.
 #include "daemon/core/run/sites.h"
 
 #include <set>
@@ -10,8 +13,9 @@
 namespace weightmesh {
 namespace {
 
-// A founder's site is unknown until its daemon reports it. No round begins before that.
-bool IsBlindToSites(const ReplicaInfo& info) { return !info.knows_sites && !info.name.empty(); }
+// Whether the replica runs a release without sites. An empty name means that its daemon has not
+// reported it yet, so nothing is known. No round begins before that report.
+bool LacksSiteSupport(const ReplicaInfo& info) { return !info.knows_sites && !info.name.empty(); }
 
 bool CrossesSites(const ReplicaInfo& a, const ReplicaInfo& b) { return a.site != b.site; }
 
@@ -22,7 +26,7 @@ std::vector<absl::string_view> SitesToFollow(const Run& run, absl::Span<const ui
   std::vector<absl::string_view> sites;
   for (uint32_t number : numbers) {
     const ReplicaInfo& info = run.MemberAt(number).info;
-    if (IsBlindToSites(info)) return {};
+    if (LacksSiteSupport(info)) return {};
     sites.emplace_back(info.site);
   }
   return sites;
@@ -31,23 +35,24 @@ std::vector<absl::string_view> SitesToFollow(const Run& run, absl::Span<const ui
 std::string WhySitesAreIgnored(const Run& run, const RoundView& view) {
   if (view.view().has_sites() || run.config().has_global_model()) return "";
   std::set<absl::string_view> names;
-  const ReplicaInfo* blind = nullptr;
+  const ReplicaInfo* unsupported = nullptr;
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
     const ReplicaInfo& info = run.MemberAt(view.NumberOf(rank)).info;
     names.insert(info.site);
-    if (blind == nullptr && IsBlindToSites(info)) blind = &info;
+    if (unsupported == nullptr && LacksSiteSupport(info)) unsupported = &info;
   }
   if (names.size() < 2) return "";
   if (run.config().schedule != ScheduleKind::kHashCycle) {
     return absl::StrCat("its schedule is ", ScheduleName(run.config().schedule),
                         ", and only hash_cycle follows sites");
   }
-  if (blind == nullptr) return "";
-  // An older daemon sends no site, and an older library is an obstacle only with a modulo wire.
-  const char* const old = !IsModulo(run.config().wire) ? "daemon"
-                          : blind->site.empty()        ? "daemon or library"
-                                                       : "library";
-  return absl::StrCat("the ", old, " of replica ", blind->name,
+  if (unsupported == nullptr) return "";
+  // Guess which part is too old. An old daemon sends no site. An old client library matters only
+  // with the wire formats mod8 and mod4.
+  const char* const outdated_part = !IsModulo(run.config().wire) ? "daemon"
+                                    : unsupported->site.empty()  ? "daemon or library"
+                                                                 : "library";
+  return absl::StrCat("the ", outdated_part, " of replica ", unsupported->name,
                       " is of a release without sites; upgrade it");
 }
 

@@ -1,8 +1,9 @@
-// Sites: when a run follows them, and what crosses between them; pure.
+// Decides whether a gossip round's schedule takes sites into account, and counts the bytes that
+// cross between them. A *site* is a name for machines that share one link to all others. A schedule
+// that *follows* the sites sends each segment of the model into a site only once. Pure.
 //
-// A site is a name for machines that share a link to all others. The schedule of a round follows
-// the sites only if all replicas of its view know them. So a daemon of a release without sites
-// computes the same schedule as all others, from the round in which its replica takes part.
+// All daemons must compute the same schedule. So a round follows the sites only if all replicas of
+// its *view* (the round's list of participants) run a release that supports them.
 #pragma once
 
 #include <cstdint>
@@ -15,17 +16,20 @@
 
 namespace weightmesh {
 
-// The sites of the members `numbers`; none if a view of these members must ignore its sites.
+// The site names of the run's members `numbers`, in that order. Empty if a round of these members
+// must ignore sites.
 std::vector<absl::string_view> SitesToFollow(const Run& run, absl::Span<const uint32_t> numbers);
 
-// For people: why `view` ignores the sites that its members name, and the cure. Otherwise empty.
+// A message for the user: why `view` ignores the sites that its members name, and what to do. Empty
+// if it does not ignore any.
 std::string WhySitesAreIgnored(const Run& run, const RoundView& view);
 
+// Whether both replicas are at the same named site.
 inline bool ShareSite(const ReplicaInfo& a, const ReplicaInfo& b) {
   return !a.site.empty() && a.site == b.site;
 }
 
-// Add a transfer of `bytes` to the record of the replica `own`.
+// Both add a transfer of `bytes` to the per-site traffic counters of the replica `own`.
 void CountReceivedBySite(const ReplicaInfo& source, uint64_t bytes, ReplicaInfo* own);
 void CountSentBySite(const ReplicaInfo& reader, uint64_t bytes, ReplicaInfo* own);
 
