@@ -1,6 +1,9 @@
-// Detects that few of a replica's pulls of weights arrive, for a warning to the user
-// (arrival_watch.h). It counts the failed pulls by their cause, and reports the most frequent cause
-// at the end of each span of time.
+// Detects that few of the weights that a replica pulls from its peers arrive. A failed pull is no
+// error in gossip, but only means less averaging. So without this warning, a *shortfall*, the
+// replicas could drift apart unnoticed.
+//
+// It counts the pulls by the cause of their failure, over a *span* of several rounds and seconds.
+// If too few have arrived at its end, it reports the most frequent cause.
 #include "daemon/core/sink/arrival_watch.h"
 
 #include <algorithm>
@@ -9,7 +12,8 @@
 namespace weightmesh {
 namespace {
 
-// A shortfall begins below the first share of arrived pulls, and ends at the second.
+// A shortfall begins when less than the first percentage of pulls arrives, and ends at the second.
+// The gap keeps the warning from coming and going.
 constexpr uint64_t kPercentLow = 75;
 constexpr uint64_t kPercentGood = 85;
 
@@ -37,6 +41,7 @@ ShortfallCause CauseOf(Outcome outcome, ShortfallCause why_late) {
 
 void ArrivalWatch::Count(Outcome outcome, ShortfallCause why_late) {
   const ShortfallCause cause = CauseOf(outcome, why_late);
+  // Empty rounds carry no weights, so a missed one matters only if nothing gets through at all.
   const bool is_harmless = has_empty_rounds_ && cause != ShortfallCause::kUnreachable;
   ++pulls_[static_cast<size_t>(is_harmless ? ShortfallCause::kNone : cause)];
 }
@@ -44,19 +49,24 @@ void ArrivalWatch::Count(Outcome outcome, ShortfallCause why_late) {
 void ArrivalWatch::RoundBegins(absl::Time now, double rate) {
   if (rounds_ >= kRoundsMin && now - span_began_at_ >= kSpan) {
     const uint64_t all = std::accumulate(pulls_.begin(), pulls_.end(), uint64_t{0});
+    // Entry 0, for the cause kNone, counts the pulls that have arrived.
     const uint64_t percent = all == 0 ? 100 : 100 * pulls_[0] / all;
     const bool was_short = shortfall_.cause != ShortfallCause::kNone;
     const auto cause = std::max_element(pulls_.begin() + 1, pulls_.end()) - pulls_.begin();
     shortfall_ = {};
     if (percent < (was_short ? kPercentGood : kPercentLow)) {
+      const auto kilobytes_per_second =
+          static_cast<uint32_t>(std::min(rate / 1e3, 4e9));  // must fit
       shortfall_ = {static_cast<ShortfallCause>(cause), static_cast<uint8_t>(percent),
-                    static_cast<uint32_t>(std::min(rate / 1e3, 4e9))};
+                    kilobytes_per_second};
     }
     rounds_ = 0;
   }
-  if (rounds_++ > 0) return;
-  span_began_at_ = now;
-  pulls_ = {};
+  if (rounds_ == 0) {  // a new span begins
+    span_began_at_ = now;
+    pulls_ = {};
+  }
+  ++rounds_;
 }
 
 }  // namespace weightmesh

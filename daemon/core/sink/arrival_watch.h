@@ -1,5 +1,7 @@
 // ArrivalWatch: notices that few of the weights that a replica pulls from its peers arrive, and
-// finds the most frequent cause, for a warning to the user. Core thread.
+// finds the most frequent cause. A failed pull is no error in gossip, but only means less
+// averaging. So without this warning, a *shortfall*, the replicas could drift apart unnoticed. The
+// watch counts the outcomes of pulls, and gives a verdict every few seconds. Core thread.
 #pragma once
 
 #include <array>
@@ -17,22 +19,23 @@ class ArrivalWatch {
   static constexpr absl::Duration kSpan = absl::Seconds(10);
   static constexpr uint32_t kRoundsMin = 2;
 
-  // An empty round that is missed loses no weights. It shows only whether data gets through.
+  // `has_empty_rounds`: the run's rounds carry no weights, and only keep the replicas at one step.
+  // A missed pull then loses nothing, and counts only if its source is unreachable.
   explicit ArrivalWatch(bool has_empty_rounds) : has_empty_rounds_(has_empty_rounds) {}
 
-  // A pull has its outcome. `why_late` counts only for LATE.
+  // A pull has ended with `outcome`. `why_late` is its cause if that is kLate.
   void Count(Outcome outcome, ShortfallCause why_late);
-  // A round begins. `rate`: of the transfers, in bytes a second.
+  // A round begins, and may complete a verdict. `rate`: of the recent transfers, in bytes a second.
   void RoundBegins(absl::Time now, double rate);
 
-  // The last verdict.
+  // The last verdict. Its cause is kNone if enough arrives.
   const Shortfall& shortfall() const { return shortfall_; }
 
  private:
   const bool has_empty_rounds_;
   std::array<uint64_t, kShortfallCauseCount> pulls_{};  // by cause; kNone: they have arrived
   absl::Time span_began_at_;
-  uint32_t rounds_ = 0;
+  uint32_t rounds_ = 0;  // in the present span
   Shortfall shortfall_;
 };
 

@@ -1,6 +1,9 @@
-// Collects one measurement of the distance to a peer for every segment, while replicas gossip
-// towards one model (distance_sweep.h). Pulls that were late are repeated from the same source, so
-// that the sum is not biased towards the fast ones.
+// Measures how far this replica's weights are from the others', while they gossip without training
+// to agree on one model. The result decides when they may stop.
+//
+// A *row* is one pull of a round: one segment of the model from one random peer, its *source*. A
+// *sweep* sums the squared differences of all rows. A row that has not arrived keeps its source in
+// the next rounds, because otherwise the sum would be biased towards the fast peers.
 #include "daemon/core/sink/distance_sweep.h"
 
 #include <algorithm>
@@ -8,12 +11,14 @@
 namespace weightmesh {
 
 void DistanceSweep::Begin(const RoundPlan& plan) {
+  // In a uniform view every peer is equally likely, whatever its site or its link.
   const bool is_fair_sample = plan.view->size() >= 2 && plan.view->view().is_uniform();
   if (!is_fair_sample) return Reset();
   if (rows_.size() != plan.partners.size()) {
     rows_.assign(plan.partners.size(), Row{});
     sum_ = 0;
   }
+  // A row keeps its source unless it has none, or that replica has left.
   for (size_t row = 0; row < rows_.size(); ++row) {
     std::optional<uint32_t>& source = rows_[row].source;
     const bool takes_part = source.has_value() && plan.view->RankOf(*source) != RoundView::kNoRank;
@@ -31,6 +36,7 @@ void DistanceSweep::ReplaceSource(uint32_t row) {
   if (Needs(row)) rows_[row].source.reset();
 }
 
+// Returns the sum once all rows are measured, and ends the sweep.
 std::optional<double> DistanceSweep::TakeSum() {
   const auto is_measured = [](const Row& row) { return row.is_measured; };
   if (rows_.empty() || !std::all_of(rows_.begin(), rows_.end(), is_measured)) return std::nullopt;

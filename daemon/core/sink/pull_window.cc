@@ -1,6 +1,10 @@
-// Flow control for a replica's pulls of weights in one round (pull_window.h). Each source has a
-// queue of pulls. A pull starts when both the shared window and that source's link have room, in
-// the order of the round.
+// Flow control for one replica's pulls in a gossip round. The replica must *pull* (request) every
+// segment of the model from some peer, its *source*. A *row* is one such pull. Asking for all at
+// once would overflow the queues of the network.
+//
+// So each source has a queue of rows, and a row starts, in the order of the round, when HasRoom
+// allows it. This file also times the round, separately for *near* sources and for *far* ones,
+// which are in another site, behind a shared uplink.
 #include "daemon/core/sink/pull_window.h"
 
 #include <algorithm>
@@ -9,16 +13,19 @@
 namespace weightmesh {
 namespace {
 
-// However large the segments are, this many pulls fit: one moves while the next is asked for.
+// However large the segments are, this many pulls fit for one source, and for all together. So one
+// can move while the next is asked for.
 constexpr uint32_t kPullsOfSourceMin = 2;
 constexpr uint32_t kPullsMin = 4;
 
 }  // namespace
 
-// Steps by the golden ratio leave the most even gaps, after any number of rounds.
+// Returns floor(frac((round - 1) * golden ratio) * segments). Steps by the golden ratio leave the
+// most even gaps, after any number of rounds.
 uint32_t FirstSegmentOf(Round round, uint32_t segments) {
-  constexpr uint64_t kGoldenRatio = 0x9e3779b97f4a7c15;  // its fraction, times 2^64
-  return static_cast<uint32_t>(((Value(round) - 1) * kGoldenRatio >> 32) * segments >> 32);
+  constexpr uint64_t kGoldenRatio = 0x9e3779b97f4a7c15;               // its fraction, times 2^64
+  const uint64_t fraction = (Value(round) - 1) * kGoldenRatio >> 32;  // in units of 2^-32
+  return static_cast<uint32_t>(fraction * segments >> 32);
 }
 
 PullWindow::PullWindow(const Run* run, StepContext* context,
@@ -44,20 +51,27 @@ void PullWindow::Begin(absl::Time hard_deadline, const RoundView* view, uint32_t
 
 bool PullWindow::Admit(uint32_t row, uint32_t source) {
   Source& from = sources_[source];
-  if (!std::exchange(from.is_active, true)) {
+  if (!from.is_active) {
+    from.is_active = true;
     active_.push_back(source);
     from.is_far = view_->SiteOf(source, own_) == SourceSite::kOther;
     ++GroupOf(from).active;
     longest_round_trip_.reset();
   }
   if (from.first == kNoRow && HasRoom(row, source)) return true;
+  // Append the row to the source's queue.
   queued_[row] = {kNoRow, next_place_++};
-  (from.first == kNoRow ? from.first : queued_[from.last].next) = row;
+  if (from.first == kNoRow) {
+    from.first = row;
+  } else {
+    queued_[from.last].next = row;
+  }
   from.last = row;
   ++rows_queued_;
   return false;
 }
 
+// Of the rows at the heads of the queues, takes the earliest one that has room.
 std::optional<uint32_t> PullWindow::TakeNext() {
   if (rows_queued_ == 0) return std::nullopt;
   std::optional<uint32_t> best;
@@ -77,21 +91,24 @@ std::optional<uint32_t> PullWindow::TakeQueued(uint32_t source) {
   return std::exchange(from.first, queued_[from.first].next);
 }
 
+// Whether `row` may start now. A small amount always may. Beyond that it must be able to end by the
+// deadline. Then a source's first pull may start, and further ones if they fit both the window of
+// all sources and that of this source's link.
 bool PullWindow::HasRoom(uint32_t row, uint32_t source) {
   const Source& from = sources_[source];
-  const uint64_t of_source = from.bytes + BytesOf(row);
-  const uint64_t of_all = bytes_in_flight_ + BytesOf(row);
-  if (std::max(of_source, of_all) <= kWindowBytesMin) return true;
+  const uint64_t source_bytes = from.bytes + BytesOf(row);
+  const uint64_t total_bytes = bytes_in_flight_ + BytesOf(row);
+  if (std::max(source_bytes, total_bytes) <= kWindowBytesMin) return true;
   // Pulls share the link. Too many at once would all miss the deadline, and delay the next round.
   const double seconds_left = absl::ToDoubleSeconds(hard_deadline_ - context_->now());
-  if (in_flight_ > 0 && rate() > 0 && static_cast<double>(of_all) > rate() * seconds_left) {
+  if (in_flight_ > 0 && rate() > 0 && static_cast<double>(total_bytes) > rate() * seconds_left) {
     return false;
   }
   if (from.pulls == 0) return true;
-  if (in_flight_ >= kPullsMin && of_all > meter_.WindowBytes(LongestRoundTrip())) return false;
+  if (in_flight_ >= kPullsMin && total_bytes > meter_.WindowBytes(LongestRoundTrip())) return false;
   const NodeId node = run_->MemberAt(source).node;
   return from.pulls < kPullsOfSourceMin ||
-         of_source <= context_->link(node).inbound.WindowBytes(context_->LeastRoundTrip(node));
+         source_bytes <= context_->link(node).inbound.WindowBytes(context_->LeastRoundTrip(node));
 }
 
 absl::Duration PullWindow::LongestRoundTrip() {
@@ -103,32 +120,40 @@ absl::Duration PullWindow::LongestRoundTrip() {
   return longest_round_trip_.emplace(longest);
 }
 
+// Takes the pull out of the counts for its old use, and adds it to those for its new one.
 void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
   Source& from = sources_[source];
   Group& group = GroupOf(from);
   const uint64_t bytes = BytesOf(row);
   if (before == Use::kNone) {
-    group.with_pulls += from.pulls++ == 0;
+    if (from.pulls == 0) ++group.with_pulls;
+    ++from.pulls;
     from.bytes += bytes;
   } else if (before == Use::kWaiting) {
     --from.waiting;
-  } else {
-    if (--in_flight_ == 0) busy_time_ += context_->now() - busy_since_;
-    if (--group.in_flight == 0) group.busy_time += context_->now() - group.busy_since;
+  } else {  // kInFlight
+    --in_flight_;
+    --group.in_flight;
+    if (in_flight_ == 0) busy_time_ += context_->now() - busy_since_;
+    if (group.in_flight == 0) group.busy_time += context_->now() - group.busy_since;
     bytes_in_flight_ -= bytes;
   }
   if (after == Use::kNone) {
-    group.with_pulls -= --from.pulls == 0;
+    --from.pulls;
+    if (from.pulls == 0) --group.with_pulls;
     from.bytes -= bytes;
   } else if (after == Use::kWaiting) {
     ++from.waiting;
-  } else {
-    if (in_flight_++ == 0) busy_since_ = context_->now();
-    if (group.in_flight++ == 0) group.busy_since = context_->now();
+  } else {  // kInFlight
+    if (in_flight_ == 0) busy_since_ = context_->now();
+    if (group.in_flight == 0) group.busy_since = context_->now();
+    ++in_flight_;
+    ++group.in_flight;
     bytes_in_flight_ += bytes;
   }
 }
 
+// This and TransferEnded feed the rate meters. is_moving_ makes each transfer count exactly once.
 void PullWindow::TransferBegan(uint32_t row, uint32_t buffer, LinkStatistics* link) {
   if (std::exchange(is_moving_[row * kBuffersPerPeer + buffer], 1) == 1) return;
   link->inbound.Begin(context_->now(), BytesOf(row));
@@ -146,7 +171,9 @@ void PullWindow::Landed(uint32_t source) {
   from.landed_at = context_->now();
   if (from.pulls > 0 || from.first != kNoRow) return;
   Group& group = GroupOf(from);
-  if (++group.ended >= group.with_pulls) {
+  // This source has sent everything. The median is reached when as many have ended as still work.
+  ++group.ended;
+  if (group.ended >= group.with_pulls) {
     group.median_ended_at = std::min(group.median_ended_at, from.landed_at);
   }
 }

@@ -1,9 +1,17 @@
-// PullWindow: which of a round's pulls a replica asks for next. Core thread.
+// PullWindow: flow control for one replica's pulls in a gossip round. The replica must *pull*
+// (request) every segment of the model from some peer, its *source*. A *row* is one such pull. The
+// window decides which rows are requested now, and which are queued. Core thread.
 //
-// A reader that asks for everything at once overflows the queues of the network. So it keeps one
+// A replica that asks for everything at once overflows the queues of the network. So it keeps one
 // window in bytes over all sources (RateMeter::WindowBytes), and fills it in the order of the
-// round. No source can hold up the others: each may always have one pull, none gets more than its
-// own link carries, and a pull that waits for a publish takes no room from other sources.
+// round. No source can hold up the others:
+//
+// - Each may always have one pull.
+// - None gets more than its own link carries.
+// - A pull whose source has not published its weights yet takes no room from other sources.
+//
+// It also times the round. For that it tells *near* sources from *far* ones, which are in another
+// site, behind a shared uplink.
 #pragma once
 
 #include <cstdint>
@@ -18,11 +26,11 @@
 
 namespace weightmesh {
 
-// The segment with which all readers begin `round`. If only a part of each round arrives, every
-// segment has its turn equally often.
+// The segment with which all replicas begin their pulls in `round`. It varies, so that every
+// segment is exchanged equally often even if only a part of each round arrives.
 uint32_t FirstSegmentOf(Round round, uint32_t segments);
 
-// Rows are those of RoundPlan, and sources are numbers in the run's list of members.
+// Sources are named by their numbers in the run's list of members.
 class PullWindow {
  public:
   // What a pull takes of the window.
@@ -44,10 +52,11 @@ class PullWindow {
   std::optional<uint32_t> TakeNext();
   // Takes the next row out of one source's queue, whether there is room or not.
   std::optional<uint32_t> TakeQueued(uint32_t source);
+  // Call it whenever a pull's use of the window changes.
   void Change(uint32_t row, uint32_t source, Use before, Use after);
 
-  // Data begins to move into `buffer` (0 or 1) of `row`; the transport lets go of that buffer. A
-  // transfer may outlive its round.
+  // Data begins to move into `buffer` (0 or 1) of `row`, or the transport lets go of that buffer.
+  // These two measure the rates. A transfer may outlive its round.
   void TransferBegan(uint32_t row, uint32_t buffer, LinkStatistics* link);
   void TransferEnded(uint32_t row, uint32_t buffer, bool landed, LinkStatistics* link);
   // A pull of this round has landed, and no longer uses the window.
@@ -61,8 +70,9 @@ class PullWindow {
   absl::Time LandedAt(uint32_t source) const { return sources_[source].landed_at; }
   bool has_pulls_in_flight() const { return in_flight_ > 0; }
   bool is_receiving() const { return meter_.is_busy(); }
-  // When half of the sources had sent all their segments; InfiniteFuture until then. With sites it
-  // is half of the sources at other sites, too, because the uplink sets the pace of a round.
+  // When half of the sources had sent all their segments; InfiniteFuture until then. Much slower
+  // sources then count as stragglers. With sites, half of the far sources must have ended, too,
+  // because the uplink sets the pace of a round.
   absl::Time median_source_ended_at() const;
   // For how long pulls of this round were in flight. Waits for a publish do not count.
   absl::Duration busy_time() const { return busy_time_; }
@@ -74,28 +84,28 @@ class PullWindow {
  private:
   static constexpr uint32_t kNoRow = std::numeric_limits<uint32_t>::max();
   struct Source {
-    uint32_t first = kNoRow;  // of its queue, a list within queued_
+    uint32_t first = kNoRow;  // its queue of rows, a linked list within queued_
     uint32_t last = kNoRow;
-    uint32_t pulls = 0;    // that use the window
-    uint32_t waiting = 0;  // of these
-    uint64_t bytes = 0;    // of `pulls`
-    bool is_active = false;
-    bool is_far = false;  // at another site
+    uint32_t pulls = 0;      // that use the window
+    uint32_t waiting = 0;    // of these
+    uint64_t bytes = 0;      // of `pulls`
+    bool is_active = false;  // it is a source in this round
+    bool is_far = false;     // at another site
     absl::Time landed_at = absl::InfinitePast();
   };
-  // The sources at other sites, or all other sources.
+  // The near sources, or the far ones.
   struct Group {
-    uint32_t active = 0;
-    uint32_t with_pulls = 0;
-    uint32_t ended = 0;
+    uint32_t active = 0;      // sources in this round
+    uint32_t with_pulls = 0;  // sources whose pulls use the window now
+    uint32_t ended = 0;       // sources that have sent everything
     absl::Time median_ended_at = absl::InfiniteFuture();
-    uint32_t in_flight = 0;
+    uint32_t in_flight = 0;  // pulls
     absl::Time busy_since;
     absl::Duration busy_time;
   };
   struct QueuedRow {
-    uint32_t next = kNoRow;
-    uint32_t place = 0;  // in the order of the round
+    uint32_t next = kNoRow;  // in its source's queue
+    uint32_t place = 0;      // in the order of the round
   };
 
   uint64_t BytesOf(uint32_t row) const { return (*segment_bytes_)[row % segment_bytes_->size()]; }

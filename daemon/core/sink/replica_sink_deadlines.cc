@@ -1,8 +1,15 @@
-// What ends a pull without an answer: a silent source, the deadline, or the end of progress.
+// The timeouts of ReplicaSink, which *pulls* the segments (slices) of other replicas' weights in
+// each gossip round. A *row* is one pull, and its *source* is the replica that is asked. A pull
+// that fails only means less averaging, so the replica must never wait for one for long.
 //
-// A round that follows progress ends when nothing has come or gone for round_deadline, or for as
-// long as the links explain. It also ends when only stragglers are left: sources that need several
-// times as long as the median source.
+// - If a source is silent, the pull is given up there, and may go to another source.
+// - With a hard deadline, all open pulls are late at round_deadline after the round's start.
+// - Otherwise the round *follows progress*. It ends when no data has moved for round_deadline, or
+//   for as long as the links explain. It also ends when only *stragglers* are left: sources that
+//   need several times as long as the median source.
+//
+// Data may still arrive for a pull that was given up, so its buffer is *quarantined* until the
+// transport lets go of it. A *site* is a group of machines that share an *uplink*.
 #include <algorithm>
 
 #include "daemon/core/sink/replica_sink.h"
@@ -12,15 +19,17 @@ namespace {
 
 // A source that takes so many times as long as the median source is a straggler.
 constexpr int kStragglerFactor = 3;
-// A source may publish so many transfer times late, because it still pulls its round before.
+// A source may publish its weights this many transfer times late, because it is still pulling its
+// previous round.
 constexpr int kTransfersBehindMax = 2;
 // Others may pull more segments over the uplink than this replica, and need so many times as long.
 constexpr int kUplinkFactor = 2;
-// A long time of the uplink fades by this factor with each shorter one.
+// The estimate of the uplink's time rises at once, and falls by at most this factor in each round.
 constexpr double kUplinkTimeKept = 0.8;
 
 }  // namespace
 
+// Checks all timeouts. repeats() holds in the rounds of an exact mean, which have no deadline.
 void ReplicaSink::Tick() {
   if (context_->now() < next_deadline_) return;
   // A tick that is so late means that this daemon was paused. Answers may be unread, so the sources
@@ -37,12 +46,14 @@ void ReplicaSink::Tick() {
   ScheduleTick();
 }
 
-// A transfer that is in quarantine for so long never ends by itself.
+// A transfer that is in quarantine for so long will never end by itself, so its link is cut.
 absl::Duration ReplicaSink::StuckAfter(NodeId peer) const {
   return std::max(
       {training_->StuckTimeMin(), 2 * times_.round_deadline, context_->LinkPatience(peer)});
 }
 
+// Gives up the pulls from silent sources. It also renews requests that have waited for a whole
+// deadline, because their sources forget them then.
 void ReplicaSink::LeaveSilentSources() {
   for (uint32_t row = 0; open_pulls_ > 0 && row < pulls_.size(); ++row) {
     SegmentPull& pull = pulls_[row];
@@ -65,7 +76,8 @@ absl::Time ReplicaSink::SilentSince(const SegmentPull& pull) const {
 }
 
 // A source is silent if it has not answered for probe_timeout, and its link does not explain that.
-// One that has promised data may take longer, as long as its node gives signs of life.
+// One that has promised data may take longer, as long as its daemon gives signs of life. This also
+// asks for such signs, and reports an unanswered pull to the failure detector.
 bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
   const bool is_asked = pull.state == PullState::kAsked;
   const bool is_moving = pull.state == PullState::kMoving && FollowsProgress();
@@ -85,19 +97,22 @@ bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
   return false;
 }
 
-// Learns from the round that has just ended.
+// Estimates from the last round how long the site's uplink needs for a round.
 void ReplicaSink::MeasureUplink() {
   if (view_ == nullptr || !traits().trains) return;
   const bool has_sites = view_->SiteOf(own_, own_) != SourceSite::kNoSites;
   site_size_ = has_sites ? view_->view().SiteSize(view_->RankOf(own_)) : 0;
   const absl::Duration busy = window_.far_busy_time();
-  if (busy > absl::ZeroDuration() || !has_sites) {
-    uplink_time_ =
-        has_sites ? std::max(kUplinkFactor * busy, uplink_time_ * kUplinkTimeKept) : busy;
+  if (!has_sites) {
+    uplink_time_ = busy;
+  } else if (busy > absl::ZeroDuration()) {
+    uplink_time_ = std::max(kUplinkFactor * busy, uplink_time_ * kUplinkTimeKept);
   }
 }
 
-// With sites, a replica's own rate says little: its sources may need the uplink while it does not.
+// How long the transfers of a round are expected to take. With sites, this replica's own rate says
+// little, because its sources may need the uplink while it does not. In a consensus every replica
+// of the site may pull across it.
 absl::Duration ReplicaSink::TransferTime() const {
   if (window_.rate() == 0) return absl::ZeroDuration();
   const bool all_may_cross = traits().needs_every_source;
@@ -105,15 +120,16 @@ absl::Duration ReplicaSink::TransferTime() const {
                   uplink_time_ * (all_may_cross ? site_size_ : 1));
 }
 
-// An agreement needs every segment from its source, so it has no stragglers.
+// From when on the remaining sources are stragglers. A consensus needs every segment from its
+// source, so it has none.
 absl::Time ReplicaSink::StragglersBeginAt() const {
   if (traits().needs_every_source) return absl::InfiniteFuture();
   return began_at_ + kStragglerFactor * (window_.median_source_ended_at() - began_at_);
 }
 
-// If the model does not fit the deadline, all rounds are equally long. A replica that has fallen
-// behind would stay there, and the others could never read it. So it shortens its round to catch
-// up.
+// The fixed end of this round, if the run has one. If the model does not fit the deadline, all
+// rounds are equally long. A replica that has fallen behind would then stay behind, and the others
+// could never read it. So it shortens its round, by up to a half, to catch up.
 absl::Time ReplicaSink::HardDeadline() const {
   if (FollowsProgress()) return absl::InfiniteFuture();
   const absl::Time full = began_at_ + times_.round_deadline;
@@ -123,7 +139,7 @@ absl::Time ReplicaSink::HardDeadline() const {
   return std::clamp(run_->newest_round_at() + times_.round_deadline, half, full);
 }
 
-// When the open pulls are LATE, unless more data moves until then.
+// When the open pulls count as late, unless more data moves until then.
 absl::Time ReplicaSink::EndOfPatience() {
   if (!FollowsProgress()) return hard_deadline_;
   const absl::Time waits_since = std::max(collected_at_, awake_since_);
@@ -137,16 +153,20 @@ absl::Time ReplicaSink::EndOfPatience() {
     for_stragglers = std::max(for_stragglers, context_->CallTimeout(node));
   }
   patience += kTransfersBehindMax * TransferTime();
-  return std::min(std::max(waits_since, progress_at_) + patience,
-                  std::max(waits_since, StragglersBeginAt()) + for_stragglers);
+  const absl::Time progress_ends_at = std::max(waits_since, progress_at_) + patience;
+  const absl::Time stragglers_end_at = std::max(waits_since, StragglersBeginAt()) + for_stragglers;
+  return std::min(progress_ends_at, stragglers_end_at);
 }
 
-// At the deadline every open pull is LATE. If a source was late for a whole round, the next pulls
-// do not wait for it, nor for others that have been at its round all that time. Otherwise each
-// replica that pauses would cost a deadline, in which the rest of the run leaves this one behind.
+// Gives up all open pulls once their time is over. A source that has published nothing for a whole
+// round is noted as late, and so are all replicas that are no further than it. The next rounds do
+// not wait for these. Otherwise each replica that pauses would cost a deadline, in which the rest
+// of the run leaves this one behind.
 void ReplicaSink::MeetDeadline() {
   if (open_pulls_ == 0 || context_->now() < EndOfPatience()) return;
   ran_out_of_time_ = bytes_landed_ > 0 && 2 * TransferTime() > times_.round_deadline;
+  // The newest round that a late source has published. If it stays empty, no round compares below
+  // it.
   std::optional<Round> late_round;
   for (const SegmentPull& pull : pulls_) {
     if (SourceWasLate(pull)) late_round = std::max(late_round, std::optional(pull.source_round));
@@ -160,21 +180,24 @@ void ReplicaSink::MeetDeadline() {
   AbandonAll(Outcome::kLate);
 }
 
+// No pull waits for this source until it publishes a newer round.
 void ReplicaSink::NoteLateSource(uint32_t source) {
   late_sources_.resize(run_->roster_size());
   late_sources_[source] = run_->MemberAt(source).info.published_round;
 }
 
-// Whether the source had no snapshot that was new enough. In async, a source within
-// staleness_rounds_max has one; then the pull waited for this replica's other transfers from it.
+// Whether the pull has failed because its source had not published new enough weights. In the async
+// mode somewhat older weights will do. If the source had those, the pull has only waited behind
+// this replica's other transfers.
 bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
   if (!AwaitsSnapshot(pull.state) || !traits().is_in_step) return false;
   return run_->config().mode != Mode::kAsync ||
          pull.source_round < OldestRound(run_->config(), round_);
 }
 
-// Overlap, async: whether the round is worth another step. If rounds take several steps, the
-// replicas begin them some steps apart, so a source that has not published yet gets that time.
+// In the overlap and async modes, the transfers run while the trainer computes. Returns whether the
+// round should stay open for another training step. If rounds take several steps, the replicas
+// begin them some steps apart, so a source that has not published yet gets that time.
 bool ReplicaSink::GoesOnAfterStep() {
   if (!may_defer_) return false;
   if (window_.has_pulls_in_flight()) return true;
@@ -185,14 +208,14 @@ bool ReplicaSink::GoesOnAfterStep() {
     const bool link_fills_step =
         2 * (TransferTime() + context_->LeastRoundTrip(node)) > collected_at_ - began_at_;
     if (!was_deferred_ && !last_was_deferred_ && !link_fills_step) return false;
-    const absl::Duration apart = TransferTime() + context_->CallTimeout(node);
+    const absl::Duration time_apart = TransferTime() + context_->CallTimeout(node);
     return window_.HasPulls(source) &&
-           context_->now() < std::min(began_at_ + apart, StragglersBeginAt());
+           context_->now() < std::min(began_at_ + time_apart, StragglersBeginAt());
   });
 }
 
-// next_deadline_ may belong to a pull that has ended since. Then Tick runs once too early, and this
-// sets the right time.
+// Sets next_deadline_ to the earliest timeout. That may belong to a pull that ends before it. Tick
+// then runs once for nothing, and calls this again.
 void ReplicaSink::ScheduleTick() {
   next_deadline_ = inbox_.NextStuck([this](NodeId peer) { return StuckAfter(peer); });
   if (open_pulls_ == 0) return;

@@ -1,6 +1,15 @@
-// The differences between the kinds of round in which a replica pulls weights (round_rules.h):
-// training, the empty rounds of a global model, agreement by gossip, and a joiner's catch-up. Each
-// says which sources are skipped, how long pulls are awaited, and what is recorded afterwards.
+// The differences between the kinds of round in which a replica pulls weights. In every round,
+// replicas *publish* their weights, and *pull* the segments (slices of the model) from other
+// replicas, their *sources*. A *row* is one pull. The kinds here are:
+//
+// - TrainingRound: ordinary gossip between training steps.
+// - EmptyRound: for a run with a global model, whose updates travel separately as *datagrams*. It
+//   carries no weights, and only keeps the replicas at one step. A replica that is *left out* there
+//   has a link too slow for most exchanges.
+// - AgreementRound: gossip without training, until the replicas are close enough.
+// - CatchUpRound: a joining replica copies the run's weights.
+//
+// *Marks* are counters that travel with the pulls, and that replicas merge by taking the maximum.
 #include "daemon/core/sink/round_rules.h"
 
 #include <algorithm>
@@ -10,39 +19,46 @@
 namespace weightmesh {
 namespace {
 
-// A replica's first rounds wait longer. They show equal batches (daemon/RULES.md, "A round"), and
-// tell a joiner the run's step. They are two, because the first step of a warm-up may move nothing.
+// A replica's first rounds wait longer for their sources. Only they can compare weights of the same
+// step, which shows whether replicas train on identical batches. They also tell a joiner the run's
+// step. They are two, because the first step of a warm-up may change nothing.
 constexpr uint64_t kEarlyRounds = 2;
-// However long the deadline is, a slow first step of another replica holds this one up no longer.
+// The limit of that longer wait, so that another replica's slow first step cannot hold this one up.
 constexpr absl::Duration kOpeningTimeMax = absl::Seconds(5);
+// How long an empty pull may take, plus a few round trips, before its link counts as congested.
 constexpr absl::Duration kEmptyPullTime = absl::Seconds(1);
-// The others may wait for their links, which a replica that is left out never does. If it went on
-// meanwhile, they would have to skip its steps. Its own wait holds nobody up.
+// How long a replica that is left out waits for the others. They may wait for their links, which it
+// never does. If it went on meanwhile, they would have to skip its steps. Its wait holds nobody up.
 constexpr absl::Duration kLeftOutWaitTime = absl::Minutes(5);
-// It may wait behind datagrams, and their mailbox finds a link that hangs.
+// An empty pull may queue behind datagrams for long. A link that really hangs is found by those.
 constexpr absl::Duration kEmptyPullStuckTime = absl::Minutes(1);
 
 }  // namespace
 
+// A source that has trained *ahead* while the run waited is not read, except by another such
+// replica.
 bool RoundRules::PassesOver(const SegmentPull& pull, Round /*round*/) const {
   return run().MemberAt(pull.source).info.attendance.is_ahead &&
          !run().MemberAt(own()).info.attendance.is_ahead;
 }
 
 void TrainingRound::Begin(const RoundPlan& /*plan*/) {
-  if (++begun_ == 1) opening_ends_at_ = context().now() + kOpeningTimeMax;
+  ++begun_;
+  if (begun_ == 1) opening_ends_at_ = context().now() + kOpeningTimeMax;
 }
 
 bool TrainingRound::is_early() const { return begun_ <= kEarlyRounds; }
 
 bool TrainingRound::IsOpening() const { return is_early() && context().now() < opening_ends_at_; }
 
-// The first source is asked even if it is idle, for its marks.
+// A pull that was redirected (hops > 0) also skips a source that is idle, waiting for an average.
+// The planned source is asked even then, because its answer brings its marks.
 bool TrainingRound::PassesOver(const SegmentPull& pull, Round round) const {
   return (pull.hops > 0 && IsIdleIn(run().MemberAt(pull.source).info, round)) ||
          RoundRules::PassesOver(pull, round);
 }
 
+// Measures the link. The transfer counts from when its data could begin to arrive.
 void TrainingRound::Landed(const SegmentPull& pull, Round round, uint64_t bytes) {
   const absl::Duration round_trip = context().LeastRoundTrip(run().MemberAt(pull.source).node);
   const absl::Time began = std::max(pull.asked_at + round_trip, pull.waited_until);
@@ -50,8 +66,11 @@ void TrainingRound::Landed(const SegmentPull& pull, Round round, uint64_t bytes)
                 &run().own_link().received);
 }
 
+// Waits a whole deadline for a source that has not reached this step, unless that one is left out.
+// An answer that is merely on its way gets a short time, and none if its link was congested before.
 std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
                                                 const DerivedTimes& times) const {
+  // Overload in a large mesh makes every wait longer.
   const absl::Duration slack = context().Slack(run());
   if (is_early()) return since + times.round_deadline + slack;
   if (run().MemberAt(own()).info.global_part.is_left_out != 0) return since + kLeftOutWaitTime;
@@ -73,7 +92,8 @@ std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
 
 absl::Duration EmptyRound::StuckTimeMin() const { return kEmptyPullStuckTime; }
 
-// Nobody waits for the answers of a slow replica, but its requests and syncs bring its marks, too.
+// Nobody waits for the answers of a slow replica, but its marks also arrive with its requests and
+// its daemon's status. This merges those of the replicas that train together with this one.
 void EmptyRound::Overhear(const RoundView& view, Round round, StepRecord* heard) const {
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
     const ReplicaInfo& other = run().MemberAt(view.NumberOf(rank)).info;
@@ -84,6 +104,7 @@ void EmptyRound::Overhear(const RoundView& view, Round round, StepRecord* heard)
   }
 }
 
+// Remembers the sources whose answers were late because of the network, and not their own step.
 void EmptyRound::Mixed(const RoundView& /*view*/, Pulls pulls, Results /*results*/,
                        MixSummary* /*summary*/) {
   for (const SegmentPull& pull : pulls) {
@@ -95,6 +116,7 @@ void EmptyRound::Mixed(const RoundView& /*view*/, Pulls pulls, Results /*results
   }
 }
 
+// sweep_ measures the distance between the replicas, and needs each row from one fixed source.
 std::optional<RoundRules::Choice> AgreementRound::Choose(uint32_t row, uint32_t planned) const {
   return sweep_.Needs(row) ? Choice{sweep_.SourceOf(row), /*goes_first=*/true} : Choice{planned};
 }
@@ -102,15 +124,23 @@ std::optional<RoundRules::Choice> AgreementRound::Choose(uint32_t row, uint32_t 
 // Whether data comes from more than half of the replicas that take part. Any two replicas of which
 // that is true share a source, so they cannot agree on two different models.
 bool AgreementRound::HasPathToMost(const RoundView& view) const {
-  int surplus = 0;
+  int reachable = 0;
+  int unreachable = 0;
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
     const Member& member = run().MemberAt(view.NumberOf(rank));
-    if (IsLive(member.info.state) && !member.host_gone)
-      surplus += context().HasPath(member) ? 1 : -1;
+    if (!IsLive(member.info.state) || member.host_gone) continue;
+    if (context().HasPath(member)) {
+      ++reachable;
+    } else {
+      ++unreachable;
+    }
   }
-  return surplus > 0;
+  return reachable > unreachable;
 }
 
+// Adds the round's differences to the sweep, and reports the distance when that is complete. A pull
+// that was redirected around an unreachable source counts only if most replicas are reachable.
+// Otherwise a cut-off minority would measure only itself, and seem to agree.
 void AgreementRound::Mixed(const RoundView& view, Pulls pulls, Results results,
                            MixSummary* summary) {
   const bool redirects_count = HasPathToMost(view);
@@ -126,6 +156,8 @@ void AgreementRound::Mixed(const RoundView& view, Pulls pulls, Results results,
   }
   const std::optional<double> sum = sweep_.TakeSum();
   if (!sum.has_value()) return;
+  // Two random replicas are on average 2n / (n - 1) times as far apart, in squared distance, as one
+  // is from the mean. The sum covers each segment once for each peer.
   const double n = view.size();
   summary->swept_distance = ClampDistance((n - 1) / (2 * n) * *sum / run().PeersIn(view));
 }

@@ -1,6 +1,8 @@
-// RoundRules: the strategy by which a replica pulls weights in one kind of round, such as training,
-// a consensus or a joiner's catch-up. It says which sources are asked, how long they are awaited,
-// and what happens if one fails. A ReplicaSink has one object of each kind. Core thread.
+// RoundRules: the strategy by which a replica pulls weights in one kind of round. In every round,
+// replicas *publish* their weights, and a ReplicaSink *pulls* the segments (slices of the model)
+// from other replicas, its *sources*. The trainer then *mixes* them into its own. The rules say
+// which sources are asked, how long they are awaited, and what happens if one fails. A ReplicaSink
+// has one object of each subclass below. Core thread.
 #pragma once
 
 #include <cstdint>
@@ -16,26 +18,26 @@
 
 namespace weightmesh {
 
-// Rows are those of RoundPlan, and sources are numbers in the run's list of members.
+// A *row* is one pull of a round. Replicas are named by their numbers in the run's list of members.
 class RoundRules {
  public:
-  // The pointers must outlive the rules.
+  // The replica that pulls. The pointers must outlive the rules.
   struct Reader {
     uint32_t own;
     Run* run;
     StepContext* context;
   };
-  // What follows when a source fails.
+  // What follows when a source fails: ask another one, ask the same one again, or give up.
   enum class Fallback : uint8_t { kNextSource, kRepeat, kNone };
   struct Traits {
-    bool trains = false;              // other rounds wait for every pull, in any mode
+    bool trains = false;              // it is a round of training; all others wait for every pull
     bool is_in_step = false;          // the sources publish this very round, so they can be late
-    bool needs_every_source = false;  // so there are no stragglers
+    bool needs_every_source = false;  // so even very slow sources are awaited
     Fallback fallback = Fallback::kNextSource;
   };
   struct Choice {
     uint32_t source;
-    bool goes_first = false;
+    bool goes_first = false;  // the row is requested before the others
   };
   using Pulls = absl::Span<const SegmentPull>;
   using Results = absl::Span<const MixedSegmentResult>;
@@ -46,22 +48,26 @@ class RoundRules {
   const Traits& traits() const { return traits_; }
 
   virtual void Begin(const RoundPlan& /*plan*/) {}
-  // Nothing if the row is not pulled.
+  // From whom to pull `row`, for which the schedule names `planned`. Nothing: it is not pulled.
   virtual std::optional<Choice> Choose(uint32_t /*row*/, uint32_t planned) const {
     return Choice{planned};
   }
-  // PullRequest::oldest_round.
+  // The oldest published round that will do for a pull of `round`. kNoRound: no special rule.
   virtual Round OldestWanted(Round /*round*/) const { return kNoRound; }
   // Whether the pull goes on to the next source without asking this one.
   virtual bool PassesOver(const SegmentPull& pull, Round round) const;
-  // When the open pulls are LATE. Nothing: when their progress ends.
+  // When the open pulls count as late, for a trainer that has waited `since` then. Nothing: when
+  // they stop making progress.
   virtual std::optional<absl::Time> EndOfWait(Pulls /*pulls*/, absl::Time /*since*/,
                                               const DerivedTimes& /*times*/) const {
     return std::nullopt;
   }
+  // The data of a pull has arrived.
   virtual void Landed(const SegmentPull& /*pull*/, Round /*round*/, uint64_t /*bytes*/) {}
-  // At the collect: adds to `heard` what has come in other ways than by the round's pulls.
+  // Called when the trainer asks for the round's result. Adds to `heard`, the run's progress as the
+  // trainer is told it, what has come in other ways than with the pulled weights.
   virtual void Overhear(const RoundView& /*view*/, Round /*round*/, StepRecord* /*heard*/) const {}
+  // The trainer has mixed the round, with one result for each row.
   virtual void Mixed(const RoundView& /*view*/, Pulls /*pulls*/, Results /*results*/,
                      MixSummary* /*summary*/) {}
 
@@ -75,6 +81,7 @@ class RoundRules {
   const Traits traits_;
 };
 
+// An ordinary gossip round between training steps. A failed pull goes to another source.
 class TrainingRound : public RoundRules {
  public:
   explicit TrainingRound(Reader reader)
@@ -83,21 +90,24 @@ class TrainingRound : public RoundRules {
   void Begin(const RoundPlan& plan) override;
   bool PassesOver(const SegmentPull& pull, Round round) const override;
   void Landed(const SegmentPull& pull, Round round, uint64_t bytes) override;
-  // Overlap, async: whether the round also waits for a source that has not published yet.
+  // Whether this is one of the replica's first rounds, which wait for sources that have not
+  // published yet, even in the modes that normally do not wait.
   bool IsOpening() const;
-  // A transfer may stay in quarantine at least so long before its link is cut.
+  // A transfer whose pull was given up may go on at least this long before its link is cut.
   virtual absl::Duration StuckTimeMin() const { return absl::ZeroDuration(); }
 
+  // Whether this is one of the replica's first two rounds.
  protected:
   bool is_early() const;
 
  private:
-  uint64_t begun_ = 0;
+  uint64_t begun_ = 0;  // rounds so far
   absl::Time opening_ends_at_ = absl::InfinitePast();
 };
 
-// Of a global model. It only keeps the replicas at one step, so it waits for their steps, and not
-// for a full link.
+// A round of a run that keeps a global model, whose updates travel by other means. It carries no
+// weights, and only keeps the replicas at one step. So it waits for their steps, but not for a
+// congested link.
 class EmptyRound final : public TrainingRound {
  public:
   using TrainingRound::TrainingRound;
@@ -112,6 +122,8 @@ class EmptyRound final : public TrainingRound {
   std::set<uint32_t> congested_;  // sources whose last pull was held up on its way
 };
 
+// Gossip without training, by which replicas converge on one model. It also measures how far apart
+// they still are.
 class AgreementRound final : public RoundRules {
  public:
   explicit AgreementRound(Reader reader)
@@ -129,6 +141,8 @@ class AgreementRound final : public RoundRules {
   DistanceSweep sweep_;
 };
 
+// A round of an exact mean along a reduction tree. Only the planned source has the right data, so a
+// failed pull is repeated.
 class ExactRound final : public RoundRules {
  public:
   explicit ExactRound(Reader reader)
@@ -137,6 +151,8 @@ class ExactRound final : public RoundRules {
   Round OldestWanted(Round round) const override { return round; }
 };
 
+// One attempt of a joining replica to copy the run's weights. It pulls only the segments that are
+// still missing or too old, and takes any round that a source has.
 class CatchUpRound final : public RoundRules {
  public:
   CatchUpRound(Reader reader, size_t segments) : RoundRules(reader, {}), progress_(segments) {}
@@ -151,6 +167,7 @@ class CatchUpRound final : public RoundRules {
   CatchUpProgress progress_;
 };
 
+// One attempt to copy the initial weights, when a run starts. Its caller plans the next attempt.
 class FirstCopyRound final : public RoundRules {
  public:
   explicit FirstCopyRound(Reader reader) : RoundRules(reader, {.fallback = Fallback::kNone}) {}

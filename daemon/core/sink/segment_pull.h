@@ -1,5 +1,9 @@
-// SegmentPull: the state of one request for a segment of a peer's weights, from the first source
-// that is asked until its outcome. Plain data.
+// SegmentPull: the state of one *pull*, a replica's request for one segment (slice of the model) of
+// a peer's weights in a gossip round. ReplicaSink keeps one for each pull of the round. Plain data.
+//
+// The peer that is asked is the *source*. It can send only after it has *published* its weights for
+// that round, as a *snapshot*. If it fails, the pull may be redirected to another source. The usual
+// way is kDue, kAsked, perhaps kWaiting or kQueued, kMoving and kLanded.
 #pragma once
 
 #include <cstdint>
@@ -11,30 +15,32 @@
 namespace weightmesh {
 
 enum class PullState : uint8_t {
-  kNone,      // there is nothing to pull, or it is mixed
-  kDue,       // its source is to be asked when the window has room
-  kPaused,    // of the tree: it has failed or has no path, and is due again at the next tick
+  kNone,      // there is nothing to pull, or the trainer has already averaged it in
+  kDue,       // the source will be asked when flow control allows it
+  kPaused,    // in an exact mean: it has failed, and is due again at the next tick
   kAsked,     // the source has not answered yet
-  kWaiting,   // the source has no snapshot yet that will do
+  kWaiting,   // the source has not published the wanted round yet
   kQueued,    // the source will send the data after other transfers
   kMoving,    // the data is coming
-  kEnding,    // this source will not send it; the transport has yet to let go of the buffer
+  kEnding,    // this source will not send it, but the transport still holds the buffer
   kRenewing,  // as kEnding, but the source is asked again: it forgets a request that waits long
-  kLanded,    // the data is in the inbox
+  kLanded,    // the data is in the buffer
   kFailed,    // no source has sent it
 };
 struct SegmentPull {
   PullState state = PullState::kNone;
   uint32_t source = 0;  // its number in the run's list of members
   uint32_t hops = 0;    // redirects or repeats so far
-  uint32_t buffer = 0;  // 0 or 1, among those of its row
+  uint32_t buffer = 0;  // which of the pull's two receive buffers it uses: 0 or 1
   RequestId request{};
-  Outcome failure = Outcome::kNone;        // kEnding: of this source; kFailed: the pull's outcome
+  // In kEnding: why this source has failed. In kFailed: the outcome of the whole pull.
+  Outcome failure = Outcome::kNone;
   Outcome first_failure = Outcome::kNone;  // of the first source that failed
-  Round source_round{};  // kWaiting: the newest one published; from kMoving on: the data's
+  // In kWaiting: the newest round that the source has published. From kMoving on: the data's round.
+  Round source_round{};
   absl::Time asked_at;
-  absl::Time waited_until;  // for its source to publish
-  ShortfallCause why_late = ShortfallCause::kSlowSource;
+  absl::Time waited_until;  // when the wait for the source's snapshot ended
+  ShortfallCause why_late = ShortfallCause::kSlowSource;  // for the warning, if the pull is late
 };
 
 // Whether the pull has no outcome yet.

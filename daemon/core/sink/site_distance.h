@@ -1,8 +1,11 @@
-// SiteDistance: a replica's estimate of the consensus distance in rounds that follow sites; pure.
+// SiteDistance: a replica's estimate of the *consensus distance*, the replicas' mean squared
+// distance from their average. It comes from the differences to the peers whose weights the replica
+// pulls in a gossip round. This class is for runs with *sites*, groups of machines that share an
+// uplink. Pure.
 //
-// Most pulls of such a round come from the own site, which may be much nearer than the others. So
-// the own site and the other sites are measured apart, and each counts by its number of replicas
-// (stratified sampling). If a round has no pull of one kind, the last such pulls stand in.
+// There most pulls come from the own site, whose weights may be much closer than the others'. So
+// the own site and the other sites are measured separately, and each counts by its number of
+// replicas (stratified sampling). If a round has no pull of one kind, the last such pulls stand in.
 #pragma once
 
 #include <cstdint>
@@ -11,10 +14,12 @@
 
 namespace weightmesh {
 
-// Replicas are numbers in the run's list of members. REQUIRES: `view` has sites, and contains them.
+// Replicas are named by their numbers in the run's list of members. REQUIRES: `view`, the list of
+// the round's replicas, has sites and contains them.
 class SiteDistance {
  public:
-  // A pull of `bytes` was mixed.
+  // The replica `own` has pulled `bytes` of weights from `source`, which differ from its own by
+  // that squared norm.
   void Add(const RoundView& view, uint32_t own, uint32_t source, double difference_squared,
            uint64_t bytes);
   // Ends the round. Returns (1/n)·Σ‖xᵢ − x̄‖² for each byte of the model.
@@ -22,9 +27,9 @@ class SiteDistance {
 
  private:
   struct Stratum {
-    double sum = 0;      // of this round's pulls, each times the replicas that it stands for
-    uint64_t bytes = 0;  // of those pulls
-    double sum_a_byte = 0;
+    double sum = 0;         // of this round's pulls, each times the replicas that it stands for
+    uint64_t bytes = 0;     // of those pulls
+    double sum_a_byte = 0;  // sum / bytes, of the last round that had such pulls
   };
 
   Stratum own_site_;
