@@ -1,6 +1,9 @@
-// The replicated table of machines that operators have evicted or readmitted (evictions.h). Rows
-// from other daemons are merged one by one, and the higher version wins, so the order of messages
-// does not matter.
+// The table of machines that operators have banned from the mesh, or admitted again. Every daemon
+// keeps a copy, and merges the *rows* that the others send it. The higher version of a row wins, so
+// the order of messages does not matter.
+//
+// A row *holds* while its machine is evicted. Afterwards it stays in the table, so that an older
+// copy cannot evict the machine once more.
 #include "daemon/core/steering/evictions.h"
 
 #include <algorithm>
@@ -9,6 +12,7 @@ namespace weightmesh {
 
 bool Evictions::Merge(const Eviction& row) {
   if (row.version <= VersionOf(row.node)) return false;
+  // If the table is full, only an eviction gets in, and only in place of an admitted machine.
   if (rows_.size() >= kEvictionsMax && !rows_.contains(row.node)) {
     const auto admitted =
         std::ranges::find_if(rows_, [](const auto& entry) { return !entry.second.holds(); });
@@ -19,6 +23,8 @@ bool Evictions::Merge(const Eviction& row) {
   return true;
 }
 
+// An eviction covers the daemon that it names, and all other daemons of the same machine, such as
+// that of a later launch. The machine 0 is unknown, and matches nothing.
 const Eviction* Evictions::Find(NodeId node, MachineId machine) const {
   for (const auto& [evicted, row] : rows_) {
     if (row.holds() && (evicted == node || (machine != 0 && row.machine == machine))) return &row;

@@ -1,7 +1,9 @@
-// Evictions: the machines that operators have evicted from the mesh, or admitted again. Pure.
+// Evictions: the table of machines that operators have banned from the mesh, or admitted again.
+// Every daemon keeps a copy, with one *row* for each such daemon. Pure.
 //
-// Each sync carries all rows, and the higher version of a row wins. So all daemons come to the same
-// table in any order of messages. A row of an admitted machine stays, to outrank older copies.
+// Daemons send each other all rows in their regular status messages, and the higher version of a
+// row wins. So all come to the same table in any order of messages. The row of a machine that was
+// admitted again stays, so that an older copy cannot evict it once more.
 #pragma once
 
 #include <map>
@@ -13,13 +15,15 @@ namespace weightmesh {
 
 class Evictions {
  public:
-  // Returns whether that has changed a row. A new row in a table of kEvictionsMax replaces that of
-  // an admitted machine. If there is none, it is ignored.
+  // Takes in a row, and returns whether the table has changed. If it is full, a new eviction
+  // replaces the row of an admitted machine. If there is none, the new row is ignored.
   bool Merge(const Eviction& row);
-  // The row that evicts this node, or its machine (0: it has no launcher). Null: there is none.
+  // The row that evicts this daemon, or any daemon of its `machine`. Null: there is none. `machine`
+  // is 0 for a daemon that no launcher has started.
   const Eviction* Find(NodeId node, MachineId machine) const;
   // 0 if the node has no row.
   uint64_t VersionOf(NodeId node) const;
+  // All rows, to be sent to other daemons.
   std::vector<Eviction> Report() const;
 
   const std::map<NodeId, Eviction>& all() const { return rows_; }

@@ -1,5 +1,7 @@
 // Resolves the name that an operator gives to `evict`, `admit` or `undrain` to the daemons of one
-// machine (machine_names.h). If no machine or several fit, the error lists the candidates.
+// machine. The name may be a host name, an address with or without its port, the start of a
+// daemon's id, or the name of a replica there. If no machine or several fit, the error lists the
+// candidates.
 #include "daemon/core/steering/machine_names.h"
 
 #include <algorithm>
@@ -14,19 +16,21 @@ namespace weightmesh {
 namespace {
 
 constexpr size_t kShortIdDigits = 8;  // as weightmeshctl shows an id
-// A gRPC status is a header, and clients refuse more than 8 KiB of those.
+// Limits a list of names in an error. gRPC sends errors as headers, and clients refuse more than 8
+// KiB of those.
 constexpr size_t kListBytesMax = 700;
 
 bool FitsName(const NamedNode& node, absl::string_view name) {
   const absl::string_view address = node.control_address;
   const absl::string_view host = address.substr(0, address.rfind(':'));
   if (name.empty()) return false;
-  return name == node.host_name || name == address || name == host ||
-         host == absl::StrCat("[", name, "]") ||
-         (name.size() >= kShortIdDigits && absl::StartsWith(node.node.ToString(), name)) ||
-         std::ranges::find(node.replica_names, name) != node.replica_names.end();
+  const bool is_host = name == host || host == absl::StrCat("[", name, "]");  // IPv6 has brackets
+  const bool is_id = name.size() >= kShortIdDigits && absl::StartsWith(node.node.ToString(), name);
+  const bool is_replica = std::ranges::find(node.replica_names, name) != node.replica_names.end();
+  return name == node.host_name || name == address || is_host || is_id || is_replica;
 }
 
+// Daemons that a launcher has started know their machine. For the others it is 0.
 bool ShareMachine(const NamedNode& a, const NamedNode& b) {
   return a.node == b.node || (a.machine != 0 && a.machine == b.machine);
 }
@@ -54,7 +58,8 @@ std::string ListNames(const std::vector<std::string>& names) {
   size_t listed = 0;
   for (const std::string& name : names) {
     if (listed > 0 && text.size() + name.size() > kListBytesMax) break;
-    absl::StrAppend(&text, listed++ == 0 ? "" : ", ", name);
+    absl::StrAppend(&text, listed == 0 ? "" : ", ", name);
+    ++listed;
   }
   if (listed < names.size()) absl::StrAppend(&text, " and ", names.size() - listed, " more");
   return text;
@@ -70,6 +75,7 @@ absl::StatusOr<std::vector<NamedNode>> FindMachine(absl::string_view name,
     return absl::NotFoundError(
         absl::StrCat("no machine is named ", shown, "; there are ", ListMachines(nodes)));
   }
+  // A daemon that is gone may have had the same name, so those that answer are preferred.
   if (std::ranges::any_of(found, &NamedNode::answers)) {
     std::erase_if(found, [](const NamedNode& node) { return !node.answers; });
   }
@@ -79,6 +85,7 @@ absl::StatusOr<std::vector<NamedNode>> FindMachine(absl::string_view name,
     return absl::InvalidArgumentError(absl::StrCat(
         shown, " fits several machines, so give the id of one: ", ListMachines(found)));
   }
+  // The action applies to all living daemons of that machine, even if the name fits only one.
   found = {first};
   std::ranges::copy_if(nodes, std::back_inserter(found), [&](const NamedNode& node) {
     return node.answers && node.node != first.node && is_there(node);

@@ -1,6 +1,13 @@
-// Handles an operator's gRPC calls to checkpoint or stop a run (steer_calls.h). It checks that the
-// trainers can obey, gives the order, and keeps the call open until each replica has answered or
-// the caller's time is over. steer_calls_machines.cc has the calls about machines.
+// Handles an operator's gRPC calls to checkpoint or stop a run. Both make the trainers save.
+//
+// 1. BeginSave finds the run, checks that its trainers can obey, and gives an *order*, which
+//    Steering spreads to all daemons. A stop is refused unless all trainers can obey it.
+// 2. Each daemon reports a TrainerRow for each of its trainers, with the orders that it has
+//    answered.
+// 3. UpdateSaves collects those, until each replica has answered or is lost, or the caller's time
+//    is over.
+//
+// steer_calls_machines.cc has the calls about machines.
 #include "daemon/core/steering/steer_calls.h"
 
 #include <algorithm>
@@ -14,21 +21,23 @@
 namespace weightmesh {
 namespace {
 
-// A replica that joins its run again is gone for a moment, and may still answer afterwards.
+// A replica counts as lost after it has been unreachable for this long. One that rejoins its run is
+// gone for a moment, and may still answer afterwards.
 constexpr absl::Duration kReturnAwaited = absl::Seconds(3);
+// A trainer that has joined reports within this many gossip rounds that it takes requests.
 constexpr uint64_t kRoundsUntilReport = 2;
 
-bool IsOnRun(SteerAction action) {
+bool IsActionOnRun(SteerAction action) {
   return action == SteerAction::kCheckpoint || action == SteerAction::kStop;
 }
 
-// Its trainer says only after its entry that it takes requests.
+// Whether the member may just not have reported yet that it takes requests.
 bool HasJustJoined(const Run& run, const Member& member) {
   const Round first = member.info.active_from;
   return first != kNoRound && Value(run.newest_round()) <= Value(first) + kRoundsUntilReport;
 }
 
-// Names the replicas that cannot follow, with the reason of the first.
+// Words the problem of the first replica that cannot obey, and names all that have the same one.
 std::string DescribeUnable(const std::vector<ReplicaSave>& replicas) {
   std::vector<std::string> names;
   std::string problem;
@@ -48,8 +57,8 @@ void SteerCalls::On(const SteerRequested& event) {
   absl::Status begun = absl::ResourceExhaustedError(absl::StrCat(
       kSteerCallsMax, " actions wait for their results here; try again later, or elsewhere"));
   if (calls_.size() < kSteerCallsMax) {
-    begun = IsOnRun(request.action) ? BeginSave(request.name, &call)
-                                    : BeginOnMachine(request.name, &call);
+    begun = IsActionOnRun(request.action) ? BeginSave(request.name, &call)
+                                          : BeginOnMachine(request.name, &call);
   }
   if (!begun.ok()) return context_->Emit(AnswerSteer{event.call, begun});
   calls_.emplace(event.call, std::move(call));
@@ -59,7 +68,7 @@ void SteerCalls::On(const SteerRequested& event) {
 void SteerCalls::AnswerFinished() {
   for (auto entry = calls_.begin(); entry != calls_.end();) {
     Call& call = entry->second;
-    const bool is_finished = IsOnRun(call.action) ? UpdateSaves(&call) : UpdateNodes(&call);
+    const bool is_finished = IsActionOnRun(call.action) ? UpdateSaves(&call) : UpdateNodes(&call);
     if (is_finished || context_->now() >= call.deadline) {
       context_->Emit(AnswerSteer{entry->first, std::move(call.result)});
       entry = calls_.erase(entry);
@@ -83,7 +92,9 @@ bool SteerCalls::HasStopped(const Member& member) const {
   return row.has_value() && row->has_stopped;
 }
 
-// A run that has stopped counts if none trains, so that a repeated stop gets the same answer.
+// Resolves the operator's name for a run. An empty name means the only one. The shards of an FSDP2
+// model count as one run. A run that has stopped counts, too, so that a repeated stop gets the same
+// answer.
 absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
   std::set<std::string> training;
   std::set<std::string> stopped;
@@ -94,8 +105,8 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
       if (HasStopped(member)) stopped.emplace(WithoutShard(run_id));
     }
   }
-  const std::string whole(WithoutShard(name));
-  if (training.contains(whole) || stopped.contains(whole)) return whole;
+  const std::string unsharded_name(WithoutShard(name));
+  if (training.contains(unsharded_name) || stopped.contains(unsharded_name)) return unsharded_name;
   const std::set<std::string>& known = training.empty() ? stopped : training;
   if (known.empty()) return absl::FailedPreconditionError("no run trains in this mesh");
   if (name.empty() && known.size() == 1) return *known.begin();
@@ -105,6 +116,7 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
                                           "\" trains; there are ", list));
 }
 
+// Why the member's trainer cannot obey an order, for the operator. Empty if it can.
 std::string SteerCalls::WhyUnable(const Member& member) const {
   if (!context_->IsReachable(member)) return "";  // it may come back, and answer then
   if (steering_->SteeringStateOf(member.node).readiness == Readiness::kUnknown) {
@@ -116,17 +128,18 @@ std::string SteerCalls::WhyUnable(const Member& member) const {
          "weightmesh_poll_requests, of a release after 0.4, and must have begun to train";
 }
 
+// Lists the run's replicas in the call's result, and gives the order if they can obey it.
 absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
   const absl::StatusOr<std::string> found = FindRun(name);
   if (!found.ok()) return found.status();
   const bool stops = call->action == SteerAction::kStop;
   std::vector<ReplicaSave>& replicas = call->result.replicas;
-  bool trains = false;
+  bool any_trains = false;
   for (const auto& [run_id, run] : runs_) {
     if (WithoutShard(run_id) != *found || run->config().is_transfer) continue;
     for (const auto& [replica, member] : run->members()) {
       if (!Trains(member) && !(stops && HasStopped(member))) continue;
-      trains |= Trains(member);
+      any_trains |= Trains(member);
       const std::string problem = stops && HasJustJoined(*run, member) ? "" : WhyUnable(member);
       replicas.push_back({.run_id = run_id,
                           .name = member.info.name,
@@ -150,12 +163,14 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
   call->result.run_id = *found;
   call->seen_at.assign(replicas.size(), context_->now());
   const OrderKind kind = stops ? OrderKind::kStop : OrderKind::kCheckpoint;
-  if (trains)
+  // If all have stopped already, the call only reports their checkpoints.
+  if (any_trains)
     call->order =
         steering_->Give({.kind = kind, .run_id = *found, .at_next_save = call->at_next_save});
   return absl::OkStatus();
 }
 
+// Updates each pending replica from its daemon's last report. Returns whether none is pending.
 bool SteerCalls::UpdateSaves(Call* call) const {
   bool is_finished = true;
   for (size_t k = 0; k < call->result.replicas.size(); ++k) {
@@ -169,7 +184,9 @@ bool SteerCalls::UpdateSaves(Call* call) const {
     const std::optional<TrainerRow> row =
         member == nullptr ? std::nullopt : steering_->RowOf(*member);
     if (member != nullptr && context_->IsReachable(*member)) call->seen_at[k] = context_->now();
-    if (row.has_value() && (row->has_stopped || std::ranges::count(row->answered, call->order))) {
+    const bool has_answered =
+        row.has_value() && (row->has_stopped || std::ranges::count(row->answered, call->order) > 0);
+    if (has_answered) {
       save.problem = row->status.checkpoint_error;
       save.state = save.problem.empty() ? SaveState::kSaved : SaveState::kFailed;
       if (save.state == SaveState::kFailed) continue;

@@ -1,6 +1,7 @@
-// SteerCalls: serves an operator's gRPC calls to checkpoint, stop, evict, admit or undrain. It
-// validates the call, starts the action, and answers when that is complete or the caller's time is
-// over. Core thread.
+// SteerCalls: serves an operator's gRPC calls to checkpoint or stop a run, to evict a machine from
+// the mesh or admit it again, and to let a drained daemon accept trainers again (*undrain*). It
+// validates the call, and hands the action to Steering, which spreads it to all daemons. It keeps
+// the call open until those have confirmed the action, or the caller's time is over. Core thread.
 //
 // An action that some daemon or trainer could not carry out is refused as a whole, except for a
 // checkpoint, which is useful even if only one trainer writes it.
@@ -29,9 +30,10 @@ class SteerCalls {
   SteerCalls(NodeContext* context, const RunTable* runs, Steering* steering)
       : context_(context), runs_(*runs), steering_(steering) {}
 
-  // AnswerSteer follows exactly once, perhaps in a later Step.
+  // Begins a call. The action AnswerSteer is emitted for it exactly once, now or later.
   void On(const SteerRequested& event);
-  // To be called after each sync and each report of a trainer, and several times a second.
+  // Answers the calls that are complete or out of time. Call it after each status message of
+  // another daemon, after each report of a trainer, and several times a second.
   void AnswerFinished();
   // Whether an operator still waits for the result of a stop.
   bool AwaitsStop() const;
@@ -41,20 +43,22 @@ class SteerCalls {
     SteerAction action = SteerAction::kCheckpoint;
     absl::Time deadline;
     bool at_next_save = false;
-    OrderId order = 0;
-    SteerResult result = {};
+    OrderId order = 0;                     // by which the trainers' answers name this action
+    SteerResult result = {};               // filled in as the confirmations arrive
     std::vector<absl::Time> seen_at = {};  // of result.replicas: when each was last reachable
   };
 
-  // steer_calls.cc. The two Update methods return whether the call has nothing left to wait for.
+  // Checkpoints and stops, in steer_calls.cc. The two Update methods refresh the call's result, and
+  // return whether it has nothing left to wait for.
   absl::Status BeginSave(const std::string& name, Call* call);
   absl::StatusOr<std::string> FindRun(const std::string& name) const;
   bool Trains(const Member& member) const;
   bool HasStopped(const Member& member) const;
+  // Why the member's trainer cannot obey, for the operator; empty if it can.
   std::string WhyUnable(const Member& member) const;
   bool UpdateSaves(Call* call) const;
 
-  // steer_calls_machines.cc
+  // Actions on machines, in steer_calls_machines.cc.
   absl::Status BeginOnMachine(const std::string& name, Call* call);
   std::vector<NamedNode> AllNodes() const;
   absl::Status Evict(const NamedNode& node);

@@ -1,6 +1,11 @@
-// Handles an operator's gRPC calls to evict a machine from the mesh, admit it again, or end its
-// drain (steer_calls.h). Each call finds the machine's daemons by name, records the action for the
-// syncs to spread, and waits until those daemons confirm it.
+// Handles an operator's gRPC calls about a machine:
+//
+// - *Evict* bans it from the mesh. Its replicas leave, and its daemons refuse trainers.
+// - *Admit* lifts that ban.
+// - *Undrain* lets a daemon accept trainers again after a *drain*, in which its replicas have left.
+//
+// Each call finds the machine's daemons by name, and hands the action to Steering, which spreads it
+// to all daemons. It then waits until the machine's own daemons confirm it in their status.
 #include <map>
 #include <utility>
 
@@ -10,7 +15,8 @@
 namespace weightmesh {
 namespace {
 
-// A daemon that has been silent for so long is out of the job, whether it knows that or not.
+// An eviction counts as complete once the daemon has been silent for this long, even if it has not
+// heard of it.
 constexpr absl::Duration kSilenceOfGone = absl::Seconds(5);
 
 absl::Status CannotSteer(const NamedNode& node, absl::string_view why) {
@@ -25,14 +31,17 @@ bool SteerCalls::Answers(NodeId node) const {
   return node == context_->self().node_id || (peer != nullptr && !peer->silent());
 }
 
-// The mesh forgets a daemon that is gone, but an evicted machine must keep its names.
+// All daemons that an operator can name, with their names. The mesh forgets a daemon that is gone,
+// but an evicted one must stay nameable, so that it can be admitted again.
 std::vector<NamedNode> SteerCalls::AllNodes() const {
   std::map<NodeId, NamedNode> nodes;
   const auto add = [&](const NodeInfo& info) {
-    const NodeSteeringState standing = steering_->SteeringStateOf(info.node_id);
-    nodes[info.node_id] = {
-        info.node_id, standing.machine,     standing.host_name, info.control_address,
-        {},           Answers(info.node_id)};
+    const NodeSteeringState state = steering_->SteeringStateOf(info.node_id);
+    nodes[info.node_id] = {.node = info.node_id,
+                           .machine = state.machine,
+                           .host_name = state.host_name,
+                           .control_address = info.control_address,
+                           .answers = Answers(info.node_id)};
   };
   add(context_->self());
   for (const auto& [node, peer] : context_->mesh().peers()) add(peer.info);
@@ -52,12 +61,14 @@ std::vector<NamedNode> SteerCalls::AllNodes() const {
   return all;
 }
 
+// Starts the action on each daemon of the machine, unless one of them is too old for it.
 absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
   const bool means_self = name.empty() && call->action == SteerAction::kUndrain;
   const absl::StatusOr<std::vector<NamedNode>> found =
       FindMachine(means_self ? context_->self().node_id.ToString() : name, AllNodes());
   if (!found.ok()) return found.status();
   for (const NamedNode& node : *found) {
+    // Daemons of earlier releases report no readiness. Nor does an evicted one that is gone.
     const bool is_old = steering_->SteeringStateOf(node.node).readiness == Readiness::kUnknown &&
                         steering_->evictions().VersionOf(node.node) == 0;
     if (is_old && call->action != SteerAction::kAdmit) {
@@ -77,6 +88,7 @@ absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
   return absl::OkStatus();
 }
 
+// An eviction is a row with a version that counts the changes: odd is evicted, and even admitted.
 absl::Status SteerCalls::Evict(const NamedNode& node) {
   const Evictions& evictions = steering_->evictions();
   if (evictions.Find(node.node, node.machine) != nullptr) return absl::OkStatus();
@@ -88,6 +100,7 @@ absl::Status SteerCalls::Evict(const NamedNode& node) {
       kEvictionsMax, " machines are evicted already; admit one that no longer exists"));
 }
 
+// Several rows may evict the daemon, one for each daemon of its machine.
 void SteerCalls::Admit(const NamedNode& node) {
   while (const Eviction* row = steering_->evictions().Find(node.node, node.machine)) {
     Eviction admitted = *row;
@@ -108,19 +121,25 @@ absl::Status SteerCalls::Undrain(const NamedNode& node) {
   return absl::OkStatus();
 }
 
+// Updates the result for each daemon. Returns whether all have confirmed the action, or do not
+// answer. It is confirmed when:
+//
+// - after an undrain, the daemon accepts trainers;
+// - after an admission, it no longer takes itself for evicted;
+// - after an eviction, its replicas have left, or it is ending or gone.
 bool SteerCalls::UpdateNodes(Call* call) const {
   bool is_finished = true;
   for (SteeredNode& node : call->result.nodes) {
-    const NodeSteeringState standing = steering_->SteeringStateOf(node.node);
+    const NodeSteeringState state = steering_->SteeringStateOf(node.node);
     const bool answers = Answers(node.node);
-    bool is_done = answers && standing.readiness == Readiness::kOpen;
-    if (call->action == SteerAction::kAdmit) is_done = !answers || !standing.knows_eviction;
+    bool is_done = answers && state.readiness == Readiness::kOpen;
+    if (call->action == SteerAction::kAdmit) is_done = !answers || !state.knows_eviction;
     if (call->action == SteerAction::kEvict) {
       const Peer* peer = context_->mesh().Find(node.node);
       const bool is_gone =
           !answers && (peer == nullptr || context_->now() >= peer->silence->since + kSilenceOfGone);
-      is_done = is_gone || standing.readiness == Readiness::kEnding ||
-                (standing.knows_eviction && standing.readiness == Readiness::kDrained);
+      is_done = is_gone || state.readiness == Readiness::kEnding ||
+                (state.knows_eviction && state.readiness == Readiness::kDrained);
     }
     if (is_done) {
       node.problem = "";

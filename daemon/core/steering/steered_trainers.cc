@@ -1,6 +1,10 @@
-// Passes operators' orders to checkpoint or stop to this daemon's trainers, and records their
-// answers (steered_trainers.h). Each order becomes a request with a rising ticket number in the
-// trainer's control page, and the trainer's report names the ticket that it has served.
+// Passes an operator's *orders* to checkpoint or stop a run to this daemon's trainers, and records
+// their answers for the daemon that the operator has called.
+//
+// An order becomes a *request* in the memory that a trainer shares with the daemon. Requests have
+// rising numbers, called *tickets*, and the trainer sees only the newest. It answers with a report
+// that names the ticket, which also answers all earlier ones. A stop is never replaced by a later
+// request, and holds until the trainer fails to save for it.
 #include "daemon/core/steering/steered_trainers.h"
 
 #include <algorithm>
@@ -11,6 +15,8 @@
 
 namespace weightmesh {
 
+// Finds or creates the record of the replica's trainer. A new trainer of the same replica gets a
+// fresh one, but one that only reconnects with its weights keeps its own.
 SteeredTrainers::Trainer& SteeredTrainers::Adopt(const LocalReplica& replica) {
   const auto [entry, is_new] = trainers_.try_emplace(replica.replica());
   Trainer& trainer = entry->second;
@@ -21,6 +27,7 @@ SteeredTrainers::Trainer& SteeredTrainers::Adopt(const LocalReplica& replica) {
   return trainer;
 }
 
+// Gives each local trainer the orders for its run that it has not had yet.
 void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
   for (const auto& [attach, replica] : replicas_) {
     const Run& run = replica->run();
@@ -34,13 +41,17 @@ void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
       const bool stops = entry.order.kind == OrderKind::kStop;
       if (entry.order.run_id != WithoutShard(run.run_id()) || trainer.tickets.contains(id))
         continue;
+      // An order concerns only the trainers that were there when it was given. The exception is a
+      // stop that is still under way, because a later trainer would otherwise train on alone.
       const bool came_later = trainer.attached_at > entry.given_at;
       if (came_later && !(stops && is_stopping(run))) continue;
-      // A stop from before the run has resumed must not override the present one.
-      const bool waits =
+      // A later trainer goes by the newest stop, because an older one may be from before a restart.
+      const bool waits_for_next_save =
           came_later ? orders_.NewestStopWaits(entry.order.run_id) : entry.order.at_next_save;
-      if (!trainer.request.stops) trainer.request = {++last_ticket_, stops, stops && waits};
-      if (stops && !waits) trainer.request.at_next_save = false;
+      if (!trainer.request.stops)
+        trainer.request = {++last_ticket_, stops, stops && waits_for_next_save};
+      // A plain stop overrides one that waits, and keeps its ticket.
+      if (stops && !waits_for_next_save) trainer.request.at_next_save = false;
       trainer.tickets[id] = trainer.request.ticket;
     }
     ProlongWaitingStop(trainer);
@@ -51,6 +62,7 @@ void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
   });
 }
 
+// Keeps a stop from expiring while the trainer waits for its script's next checkpoint.
 void SteeredTrainers::ProlongWaitingStop(const Trainer& trainer) {
   if (!trainer.stops() || !trainer.request.at_next_save) return;
   for (const auto& [id, ticket] : trainer.tickets) {
@@ -60,6 +72,7 @@ void SteeredTrainers::ProlongWaitingStop(const Trainer& trainer) {
   }
 }
 
+// Takes in a trainer's report, whose texts and numbers are not trusted.
 void SteeredTrainers::Take(AttachId attach, const steering::Report& report) {
   LocalReplica* replica = replicas_.FindStarted(attach);
   if (replica == nullptr || !replicas_.IsNewestLife(*replica)) return;
@@ -80,6 +93,8 @@ void SteeredTrainers::Take(AttachId attach, const steering::Report& report) {
   if (is_news) context_->SpreadNews();
 }
 
+// Logs the trainer's answer, and sends it at once to the daemons that operators have called. If the
+// trainer could not save, its stop is withdrawn.
 void SteeredTrainers::NoteAnswer(uint64_t ticket, LocalReplica* replica, Trainer* trainer) {
   trainer->answered = ticket;
   const TrainerStatus& status = trainer->status;
@@ -101,6 +116,7 @@ void SteeredTrainers::NoteAnswer(uint64_t ticket, LocalReplica* replica, Trainer
   });
 }
 
+// The trainer's status, as the other daemons are told it.
 TrainerRow SteeredTrainers::RowOf(ReplicaId replica, const Trainer& trainer) const {
   TrainerRow row{replica, trainer.status};
   row.status.stops = trainer.stops();

@@ -1,6 +1,13 @@
-// Spreads operators' orders and evictions through the syncs between daemons, and acts on those that
-// concern this daemon (steering.h): it passes checkpoints and stops to the trainers, and drains the
-// daemon if it is evicted.
+// Spreads what an operator asks of one daemon to all daemons, and carries out what concerns this
+// one.
+//
+// - An *order* asks a run's trainers to checkpoint or stop, or a drained daemon to accept trainers
+//   again (*undrain*).
+// - An *eviction* bans a machine from the mesh. Its daemon then *drains*: it refuses trainers, and
+//   lets its replicas leave.
+//
+// Both travel in the regular status messages between daemons: Record is what this one sends, and
+// Merge takes in another one's. After each change, Follow applies them here.
 #include "daemon/core/steering/steering.h"
 
 #include <algorithm>
@@ -32,8 +39,10 @@ Steering::Steering(std::string host_name, MachineId machine, NodeContext* contex
 OrderId Steering::Give(Order order) {
   const NodeInfo& self = context_->self();
   order.origin = self.node_id;
+  // The id is a hash of this daemon's process and a counter, so it is unique in the mesh.
+  ++orders_given_;
   order.id =
-      MakeRunKey(absl::StrCat(self.node_id.ToString(), " ", self.session, " ", ++orders_given_));
+      MakeRunKey(absl::StrCat(self.node_id.ToString(), " ", self.session, " ", orders_given_));
   Take(order);
   Follow();
   SpreadToAll();
@@ -47,6 +56,7 @@ bool Steering::Change(const Eviction& row) {
   return true;
 }
 
+// Sends this daemon's status to all others at once, instead of with the next regular message.
 void Steering::SpreadToAll() {
   context_->mesh().SpreadNews([this] {
     std::set<NodeId> all;
@@ -90,6 +100,7 @@ void Steering::Tick() {
   Follow();
 }
 
+// Stores and logs an order if it is new. An undrain of this daemon is carried out here.
 void Steering::Take(const Order& order) {
   if (!orders_.Add(context_->now(), order)) return;
   const std::string who = absl::StrCat("an operator at ", Describe(order.origin));
@@ -100,11 +111,13 @@ void Steering::Take(const Order& order) {
   }
   context_->Inform(absl::StrCat(who, " undrains ", Describe(order.target)));
   if (order.target != context_->self().node_id || is_evicted_) return;
+  // Only a drain that had begun before the order ends, so an old order cannot end a later drain.
   draining_->End(/*begun_by=*/context_->now() - order.age);
 }
 
+// Stores and logs an eviction or an admission. Returns whether it has changed the table.
 bool Steering::Take(const Eviction& row) {
-  const bool was_evicted = evictions_.VersionOf(row.node) % 2 == 1;
+  const bool was_evicted = evictions_.VersionOf(row.node) % 2 == 1;  // odd versions are evictions
   if (!evictions_.Merge(row)) return false;
   if (row.holds() != was_evicted) {
     context_->Inform(absl::StrCat("an operator has ", row.holds() ? "evicted " : "admitted ",
@@ -120,15 +133,19 @@ std::string Steering::Describe(NodeId node) const {
   return DescribeMachine(node, SteeringStateOf(node).host_name, info.control_address);
 }
 
+// Applies the orders and evictions to the local trainers, the drain and the launcher's job.
 void Steering::Follow() {
   trainers_.Follow([this](const Run& run) { return job_->is_told_to_stop() || IsStopping(run); });
   FollowEviction();
-  // The launcher ends its trainers, so it hears of an eviction when their replicas have left.
+  // The launcher kills its trainers when it hears of an eviction. So it is told only after their
+  // replicas have left.
   job_->Steer({.stopped_runs = StoppedRuns(),
                .trainer_stops = trainers_.AnyStops(),
                .is_evicted = is_evicted_ && draining_->readiness() != Readiness::kDraining});
 }
 
+// A trainer that could not save trains on. The orders that it has answered so have not stopped the
+// run.
 void Steering::NoteFailedStops(const std::vector<TrainerRow>& rows) {
   for (const TrainerRow& row : rows) {
     if (row.status.stops || row.status.checkpoint_error.empty()) continue;
@@ -148,6 +165,8 @@ std::set<std::string> Steering::StoppedRuns() const {
   return runs;
 }
 
+// Drains this daemon when it is evicted. The admission ends that drain, but not one that had begun
+// before for another reason.
 void Steering::FollowEviction() {
   const bool is_evicted = IsEvicted(context_->self().node_id);
   if (std::exchange(is_evicted_, is_evicted) == is_evicted) return;
@@ -162,6 +181,7 @@ void Steering::FollowEviction() {
   SpreadToAll();
 }
 
+// Whether a reachable trainer of the run is obeying a stop.
 bool Steering::IsStopping(const Run& run) const {
   return std::ranges::any_of(run.members(), [this](const auto& entry) {
     if (!context_->IsReachable(entry.second)) return false;
@@ -185,6 +205,7 @@ bool Steering::IsEvicted(NodeId node) const {
          evictions_.Find(node, SteeringStateOf(node).machine) != nullptr;
 }
 
+// The status of the member's trainer, from this daemon or from the last report of its own.
 std::optional<TrainerRow> Steering::RowOf(const Member& member) const {
   if (member.node == context_->self().node_id) return trainers_.Find(member.info.replica_id);
   const auto other = others_.find(member.node);
@@ -193,6 +214,7 @@ std::optional<TrainerRow> Steering::RowOf(const Member& member) const {
   const auto found = std::ranges::find(rows, member.info.replica_id, &TrainerRow::replica);
   if (found == rows.end()) return std::nullopt;
   TrainerRow row = *found;
+  // The checkpoint has aged since that report.
   if (!row.status.checkpoint_path.empty()) {
     row.status.checkpoint_age += context_->now() - other->second.told_at;
   }

@@ -1,8 +1,13 @@
-// Steering: spreads what operators ask for (checkpoint, stop, evict, undrain) to all daemons, and
-// carries out what concerns this one. Core thread.
+// Steering: spreads what an operator asks of one daemon to all daemons, and carries out what
+// concerns this one. Core thread.
 //
-// Everything travels in syncs, so it takes the same routes as they do, and needs no call of its
-// own. Each daemon also tells how far it has come. SteerCalls answers the operator from that.
+// - An *order* asks a run's trainers to checkpoint or stop, or a drained daemon to accept trainers
+//   again (*undrain*).
+// - An *eviction* bans a machine from the mesh, until it is admitted again.
+//
+// Both travel in the *syncs*, the regular status messages between daemons, and so need no call of
+// their own. Each daemon also reports there how far it has obeyed. SteerCalls answers the operator
+// from those reports.
 #pragma once
 
 #include <cstdint>
@@ -25,9 +30,9 @@ namespace weightmesh {
 // What a daemon has last said of itself.
 struct NodeSteeringState {
   std::string host_name = {};
-  MachineId machine = 0;
-  Readiness readiness = Readiness::kUnknown;
-  bool knows_eviction = false;
+  MachineId machine = 0;  // equal for all daemons of one machine; 0: it has no launcher
+  Readiness readiness = Readiness::kUnknown;  // whether it accepts trainers
+  bool knows_eviction = false;                // it knows that it is evicted
 };
 
 class Steering {
@@ -38,13 +43,14 @@ class Steering {
 
   // --- operators of this daemon ---
 
-  // Fills in the id and the origin, and returns the id.
+  // Spreads a new order. Fills in its id and its origin, and returns the id.
   OrderId Give(Order order);
-  // Returns false if the table of evictions is full.
+  // Spreads an eviction or an admission. Returns false if the table of evictions is full.
   bool Change(const Eviction& row);
 
   // --- other daemons, trainers and time ---
 
+  // What this daemon sends in each sync, and what it does with another one's.
   SteeringRecord Record() const;
   void Merge(const SyncMessage& message);
   void Forget(NodeId node) { others_.erase(node); }
@@ -57,23 +63,27 @@ class Steering {
   // Of any node, also this one.
   NodeSteeringState SteeringStateOf(NodeId node) const;
   bool IsEvicted(NodeId node) const;
-  // None if its trainer or its daemon has told nothing.
+  // The status of the member's trainer. None if that or its daemon has reported nothing.
   std::optional<TrainerRow> RowOf(const Member& member) const;
   const Evictions& evictions() const { return evictions_; }
 
  private:
+  // Another daemon's last report.
   struct Other {
     NodeSteeringState standing;
     std::vector<TrainerRow> trainers;
     absl::Time told_at;
   };
 
+  // These two store and log what is new.
   void Take(const Order& order);
   bool Take(const Eviction& row);
   std::string Describe(NodeId node) const;
+  // Whether a reachable trainer of the run is obeying a stop.
   bool IsStopping(const Run& run) const;
   void NoteFailedStops(const std::vector<TrainerRow>& rows);
   std::set<std::string> StoppedRuns() const;
+  // Applies the orders and evictions to this daemon's trainers, its drain and its job.
   void Follow();
   void FollowEviction();
   void SpreadToAll();
@@ -90,7 +100,8 @@ class Steering {
   std::set<OrderId> failed_stops_;  // of orders_: a replica could not save, and trains on
   uint64_t orders_given_ = 0;
   bool is_evicted_ = false;
-  bool drains_for_eviction_ = false;  // no operator has asked for the drain itself
+  bool drains_for_eviction_ =
+      false;  // the drain ends with the eviction, since nobody else asked for it
 };
 
 }  // namespace weightmesh
