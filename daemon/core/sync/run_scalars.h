@@ -1,7 +1,8 @@
-// The means of the numbers that the trainers of a run report; core thread.
+// Averages the *scalars* of a run, the named numbers that its trainers report, such as the loss.
+// Each trainer can read the means back without an all-reduce. Core thread.
 //
-// Each replica's numbers are part of its ReplicaInfo, so they travel with the syncs. They are no
-// news: a new value causes no call.
+// A replica's newest values are part of its status, which the daemons send each other regularly
+// anyway. A new value causes no extra message, so the means lag a little.
 #pragma once
 
 #include <vector>
@@ -14,11 +15,12 @@
 
 namespace weightmesh {
 
-// The mean of each name over the replicas that report it, live and can be reached; sorted by name.
-// Of more than kScalarsMax names, those with the most replicas are kept.
+// The mean of each name over the live and reachable replicas that report it, sorted by name. If
+// there are more than kScalarsMax names, those with the most replicas are kept.
 std::vector<RunScalar> MeanScalars(const NodeContext& context, const Run& run);
 
-// Keeps the numbers for the next syncs, and emits ShowScalars for each of these trainers.
+// Stores the values that were read from the local trainers, for the next status messages. Then
+// emits ShowScalars for each of these trainers, which gives it the means of its run.
 void TakeScalars(const ScalarsRead& event, const LocalReplicas& replicas, NodeContext* context);
 
 }  // namespace weightmesh
