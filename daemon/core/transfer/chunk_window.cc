@@ -1,6 +1,15 @@
-// Moves the chunks of a state transfer through one trainer's shared-memory window (chunk_window.h,
-// which lists a chunk's states). It pulls each chunk from the previous member of the chain, has the
-// trainer verify it, and serves it to the next member.
+// The sliding window of one trainer in a *transfer*, the exact copy of state along a chain of
+// trainers. The state has numbered *parts*, which are cut into *chunks*. Each chunk takes a slot of
+// the memory that the daemon shares with the trainer, and goes through these states:
+//
+//   kMissing      It is *pulled* (requested) from the previous trainer, its *source*.
+//   kDue          It is in its slot, or is the trainer's own. It waits for the chunks before it.
+//   kWithTrainer  The trainer has the *task* to verify it, or to write it if it is its own.
+//   kVerified     It is served to the next trainer, its *reader*, and acknowledged to the source.
+//   kSettled      The source has answered that. The chunk leaves once the reader acknowledges it.
+//
+// Requests are those of gossip. Their field `round` carries the chunk's position, and
+// `oldest_round` says whether they ask for the chunk or acknowledge it.
 #include "daemon/core/transfer/chunk_window.h"
 
 #include <algorithm>
@@ -9,17 +18,19 @@
 namespace weightmesh {
 namespace {
 
-// A source answers BUSY after this time, and the reader asks again. So every pull ends soon, and
-// one that does not shows a link that hangs.
+// A source holds a request for a chunk that it lacks for kHoldTime. It then answers kBusy, and the
+// reader asks again. So every pull ends soon, and one that takes kHangTime shows a link that hangs.
 constexpr absl::Duration kHoldTime = absl::Seconds(2);
 constexpr absl::Duration kHangTime = absl::Seconds(7);
 // Bounds the early requests that a peer can park here. An honest one has at most a window of them.
 constexpr size_t kHeldRequestsMax = size_t{4} * transfer::kWindowSlots;
 
+// Identifies and orders the chunks: the part in the high half, and the chunk's number from 1 below.
 Round PositionOf(const transfer::Task& task) {
   return Round{(uint64_t{task.part} << 32) + task.offset / transfer::kChunkBytes + 1};
 }
 
+// Whether `member` has sent the request.
 bool IsFrom(const PullRequest& request, const TransferMember* member) {
   return member != nullptr && member->node == request.peer &&
          Value(member->attach) == request.reader.low;
@@ -32,6 +43,8 @@ void ChunkWindow::Add(uint32_t part, uint64_t bytes, ChainNeighbors place) {
   if (bytes > 0 && has_neighbour) parts_.push_back({part, bytes, place});
 }
 
+// Lets finished chunks leave at the front of the window, and new ones enter at the back. A
+// neighbour that was dropped is not waited for.
 void ChunkWindow::Admit() {
   while (!chunks_.empty()) {
     const Chunk& oldest = chunks_.begin()->second;
@@ -45,11 +58,16 @@ void ChunkWindow::Admit() {
   while (!parts_.empty() && chunks_.size() < slots_) {
     Part& part = parts_.front();
     const bool is_own = part.place.source == nullptr;
+    // An own part whose reader is gone is of no use to anybody, and is skipped.
     if (!is_own || !dropped_.contains(part.place.reader)) {
       const uint64_t bytes = std::min<uint64_t>(part.bytes - part.offset, transfer::kChunkBytes);
-      const transfer::Task task{part.offset, is_own ? 0 : ++arrivals_, part.number,
-                                static_cast<uint32_t>(bytes),
-                                static_cast<uint32_t>(entered_++ % slots_)};
+      if (!is_own) ++arrivals_;
+      const transfer::Task task{.offset = part.offset,
+                                .arrival = is_own ? 0 : arrivals_,
+                                .part = part.number,
+                                .bytes = static_cast<uint32_t>(bytes),
+                                .slot = static_cast<uint32_t>(entered_ % slots_)};
+      ++entered_;
       chunks_.emplace(
           PositionOf(task),
           Chunk{task, part.place, is_own ? State::kDue : State::kMissing, absl::InfiniteFuture()});
@@ -60,6 +78,8 @@ void ChunkWindow::Admit() {
   }
 }
 
+// Takes the next step for each chunk. The trainer gets its tasks in order, so none after a missing
+// chunk. Pulls start in order, too.
 void ChunkWindow::Advance() {
   Admit();
   bool has_gap = false;
@@ -68,20 +88,21 @@ void ChunkWindow::Advance() {
     if (chunk.state == State::kMissing) {
       has_gap = true;
       if (dropped_.contains(chunk.place.source)) lost_source_ = chunk.place.source;
-      may_pull = may_pull && Ask(position, &chunk);
+      if (may_pull) may_pull = Ask(position, &chunk);
     } else if (chunk.state == State::kDue && !has_gap) {
       chunk.state = State::kWithTrainer;
       tasks_.push_back(&chunk);
       context_->Emit(AssignTask{own_.attach, chunk.task});
     } else if (chunk.state >= State::kVerified) {
-      if (chunk.state == State::kVerified) Ask(position, &chunk);
+      if (chunk.state == State::kVerified) Ask(position, &chunk);  // the acknowledgement
       Serve(position, &chunk);
     }
   }
 }
 
-// The bytes on their way are limited as in a round, but one chunk moves while the next is asked
-// for.
+// Requests a missing chunk from its source, or acknowledges a verified one. Returns false if that
+// must wait. The bytes in flight are limited to what the link carries, but two chunks always fit,
+// so that one moves while the next is asked for.
 bool ChunkWindow::Ask(Round position, Chunk* chunk) {
   if (chunk->is_asked) return true;
   const TransferMember& source = *chunk->place.source;
@@ -89,7 +110,7 @@ bool ChunkWindow::Ask(Round position, Chunk* chunk) {
   LinkStatistics& link = context_->link(source.node);
   if (wants_data && bytes_asked_ > transfer::kSlotBytes &&
       bytes_asked_ >= link.inbound.WindowBytes(context_->LeastRoundTrip(source.node))) {
-    chunk->answered_at = absl::InfiniteFuture();
+    chunk->answered_at = absl::InfiniteFuture();  // waiting for room is not the source's fault
     return false;
   }
   chunk->answered_at = std::min(chunk->answered_at, context_->now());
@@ -125,7 +146,8 @@ void ChunkWindow::On(const PullAnswered& event) {
   if (found == pulls_.end()) return;
   Move& pull = found->second;
   if (event.answer.verdict == wire::Verdict::kDead) Drop(pull.chunk->place.source);
-  if (event.answer.verdict != wire::Verdict::kData || std::exchange(pull.has_data, true)) return;
+  if (event.answer.verdict != wire::Verdict::kData || pull.has_data) return;
+  pull.has_data = true;
   context_->link(pull.peer).inbound.Begin(context_->now(), pull.chunk->wire_bytes());
 }
 
@@ -142,7 +164,7 @@ void ChunkWindow::On(const PullEnded& event) {
   if (is_answered) chunk.answered_at = absl::InfiniteFuture();
   if (chunk.state == State::kMissing) bytes_asked_ -= chunk.wire_bytes();
   chunk.is_asked = false;
-  if (chunk.state == State::kVerified && is_answered) {
+  if (chunk.state == State::kVerified && is_answered) {  // it was the acknowledgement
     chunk.state = State::kSettled;
   } else if (has_landed) {
     chunk.state = State::kDue;
@@ -150,7 +172,7 @@ void ChunkWindow::On(const PullEnded& event) {
     ++link.pulls_landed;
     context_->mesh().FrameCame(pull.peer);
   } else {
-    is_paused_ = true;
+    is_paused_ = true;  // the next Tick asks again, which avoids a busy loop
   }
 }
 
@@ -159,10 +181,15 @@ bool ChunkWindow::TaskEnded(bool is_done) {
   Chunk& chunk = *tasks_.front();
   tasks_.pop_front();
   const bool is_own = chunk.place.source == nullptr;
-  chunk.state = is_own ? State::kSettled : is_done ? State::kVerified : State::kMissing;
+  if (is_own) {
+    chunk.state = State::kSettled;
+  } else {
+    chunk.state = is_done ? State::kVerified : State::kMissing;
+  }
   return true;
 }
 
+// The reader acknowledges a chunk, or asks for one. A request is held until Serve answers it.
 void ChunkWindow::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   const auto chunk = chunks_.find(request.round);
@@ -178,6 +205,7 @@ void ChunkWindow::On(const PullRequested& event) {
   if (!is_there) Answer(request, wire::Verdict::kWaiting);
 }
 
+// Sends the chunk if its reader has asked for it. At most two sends of it are open at a time.
 void ChunkWindow::Serve(Round position, Chunk* chunk) {
   const auto held = held_.find(position);
   if (held == held_.end() || chunk->sends > 1 || !IsFrom(held->second.request, chunk->place.reader))
@@ -204,6 +232,8 @@ void ChunkWindow::On(const SendEnded& event) {
   ++link.sends_ended;
 }
 
+// Ends the requests that were held too long, cuts the links that hang, and drops the sources that
+// no longer answer.
 void ChunkWindow::Tick() {
   const absl::Time now = context_->now();
   is_paused_ = false;
@@ -212,14 +242,14 @@ void ChunkWindow::Tick() {
     return now >= entry.second.until;
   });
   std::set<NodeId> hung;
-  const auto look_at = [&](Move& move) {
+  const auto check_for_hang = [&](Move& move) {
     if (move.peer == own_.node || now < move.since + kHangTime + context_->LinkPatience(move.peer))
       return;
     move.since = now;
     hung.insert(move.peer);
   };
-  for (auto& [id, pull] : pulls_) look_at(pull);
-  for (auto& [id, send] : sends_) look_at(send);
+  for (auto& [id, pull] : pulls_) check_for_hang(pull);
+  for (auto& [id, send] : sends_) check_for_hang(send);
   for (const NodeId node : hung) context_->mesh().CutLink(node, "a transfer over it hangs");
   for (const auto& [position, chunk] : chunks_) {
     if (chunk.answered_at == absl::InfiniteFuture()) continue;

@@ -1,15 +1,18 @@
-// ChunkWindow: the sliding window of one trainer in a transfer, the exact copy of state along a
-// chain of trainers. It pulls chunks from the previous member into slots of shared memory, and
-// serves them to the next. Core thread.
+// ChunkWindow: the sliding window of one trainer in a *transfer*, the exact copy of state along a
+// chain of trainers (its *members*). The state has numbered *parts*, which are cut into *chunks*.
+// The window *pulls* (requests) each chunk from the previous member, its *source*, into a *slot* of
+// the memory that it shares with the trainer. It gives the trainer the *task* to verify the chunk,
+// and then serves it to the next member, its *reader*. Where the chain begins, the task is to write
+// the chunk instead. Core thread.
 //
 // Chunks enter and leave in the order of part and offset. That order is the same on all members, so
 // their waits cannot form a cycle. A chunk has one of these states:
 //
 //   kMissing      It must be pulled. A pull that fails is repeated, and leaves it in this state.
-//   kDue          It has landed, or it is the trainer's own. It waits for the chunks before it.
+//   kDue          It has arrived, or it is the trainer's own. It waits for the chunks before it.
 //   kWithTrainer  The trainer verifies or writes the slot. If it rejects the chunk: kMissing.
 //   kVerified     The reader may have it. A pull without data acknowledges it to the source.
-//   kSettled      The source has answered that, or there is none.
+//   kSettled      The source has answered that acknowledgement, or there is no source.
 //
 // A settled chunk leaves when its reader has acknowledged it, and no transport uses its slot. So a
 // source can always send again what its reader lacks, and its trainer reads each byte once.
@@ -26,16 +29,17 @@
 
 namespace weightmesh {
 
-// A transfer outlasts a link or a node that is silent for this long.
+// A transfer survives a link or a daemon that is silent for this long.
 constexpr absl::Duration kTransferOutageMax = absl::Seconds(20);
 
 class ChunkWindow {
  public:
-  // `own`, `context` and the members of each place must outlive this.
+  // `own`, `context` and all sources and readers must outlive this.
   ChunkWindow(const TransferMember* own, uint32_t slots, NodeContext* context)
       : own_(*own), slots_(slots), context_(context) {}
 
-  // REQUIRES: `part` is higher than those before.
+  // Queues a part, with this member's neighbours in its chain. REQUIRES: `part` is higher than
+  // those before.
   void Add(uint32_t part, uint64_t bytes, ChainNeighbors place);
   // The member has ended: it gets no more chunks and no more acknowledgements.
   void Drop(const TransferMember* member) { dropped_.insert(member); }
@@ -46,7 +50,8 @@ class ChunkWindow {
   // Pulls and serves nothing more.
   void Close();
 
-  // From the trainer, about its oldest task. Returns false if it has none.
+  // The trainer has ended its oldest task, and has rejected the chunk unless `is_done`. Returns
+  // false if it had no task.
   bool TaskEnded(bool is_done);
   // From the transport. They ignore ids that are not theirs.
   void On(const PullRequested& event);
@@ -58,7 +63,7 @@ class ChunkWindow {
   bool awaits_trainer() const { return !tasks_.empty(); }
   // Whether no transport uses the window's memory.
   bool is_idle() const { return pulls_.empty() && sends_.empty(); }
-  // The source of a missing chunk that has ended, or has answered no pull for too long. Or null.
+  // A source that is still needed, but has ended or has answered no pull for too long. Or null.
   const TransferMember* lost_source() const { return lost_source_; }
 
  private:
@@ -73,7 +78,7 @@ class ChunkWindow {
     transfer::Task task;
     ChainNeighbors place;  // the reader is null once it has acknowledged the chunk
     State state;
-    absl::Time answered_at;  // by the source, or when the chunk has begun to wait for that
+    absl::Time answered_at;  // since when it waits for its source's answer; else InfiniteFuture
     bool is_asked = false;   // it has an open pull
     uint32_t sends = 0;      // that are open
     uint32_t wire_bytes() const { return task.bytes + transfer::kChunkChecksumBytes; }
@@ -85,11 +90,13 @@ class ChunkWindow {
     absl::Time since;
     bool has_data = false;  // the link's RateMeter counts it
   };
+  // A reader's request for a chunk that cannot be sent yet.
   struct HeldRequest {
     PullRequest request;
     absl::Time until;
   };
 
+  // Lets finished chunks leave the window, and new ones enter.
   void Admit();
   // Returns false if the chunk's pull cannot begin now.
   bool Ask(Round position, Chunk* chunk);
@@ -100,17 +107,17 @@ class ChunkWindow {
   const uint32_t slots_;
   NodeContext* const context_;
   std::deque<Part> parts_;         // with chunks that have not entered
-  std::map<Round, Chunk> chunks_;  // by position: PullRequest::round of a chunk
-  std::deque<Chunk*> tasks_;
+  std::map<Round, Chunk> chunks_;  // by position, which requests carry in their field `round`
+  std::deque<Chunk*> tasks_;       // the chunks that are with the trainer, oldest first
   std::map<RequestId, Move> pulls_;
   std::map<SendId, Move> sends_;
   std::map<Round, HeldRequest> held_;  // for chunks that are not verified yet
   std::set<const TransferMember*> dropped_;
   const TransferMember* lost_source_ = nullptr;
-  uint64_t entered_ = 0;
-  uint64_t arrivals_ = 0;
-  uint64_t bytes_asked_ = 0;
-  bool is_paused_ = false;  // until the next Tick, because a pull has brought nothing
+  uint64_t entered_ = 0;      // all chunks so far
+  uint64_t arrivals_ = 0;     // those of them that come from a source
+  uint64_t bytes_asked_ = 0;  // in open pulls
+  bool is_paused_ = false;    // until the next Tick, because a pull has brought nothing
 };
 
 }  // namespace weightmesh

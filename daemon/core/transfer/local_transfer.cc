@@ -1,6 +1,14 @@
-// Takes one local trainer through the stages of a state transfer (local_transfer.h): finding the
-// other members, comparing its parts with the sender's manifest, and moving the parts that differ.
-// It ends the transfer if a needed member is lost.
+// Takes one local trainer through a *transfer*, which copies state exactly from one trainer (the
+// *winner*) to the other *members*. Each daemon reports its members' stages to the others:
+//
+// 1. kWaiting: Meet waits until the requested number of members has come.
+// 2. kMet: part 0 moves. It is the *manifest*, with the sizes and checksums of the winner's parts.
+// 3. kCompared: the trainer has reported which of its parts differ from that.
+// 4. kPlanned: all have compared, and the differing parts move through window_.
+//
+// The member has *ended* when its window is empty and all have planned, or when a member that it
+// needs is lost. After a success the *reply* to its trainer waits until nobody fetches any more, so
+// that all trainers go on together.
 #include "daemon/core/transfer/local_transfer.h"
 
 #include <algorithm>
@@ -12,8 +20,10 @@
 namespace weightmesh {
 namespace {
 
-// A trainer reports each second, unless one of its callbacks takes longer.
+// The transfer fails if it waits for its trainer this long. A trainer reports each second, unless
+// one of its callbacks takes longer.
 constexpr absl::Duration kTrainerSilenceMax = absl::Seconds(15);
+// This often the waiting trainer is shown that its daemon lives.
 constexpr absl::Duration kHeartbeatInterval = absl::Seconds(10);
 
 }  // namespace
@@ -46,37 +56,45 @@ bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
     return false;
   }
   const TransferStage before = own_.stage;
-  before == TransferStage::kWaiting ? Meet(reported) : Refresh(reported);
+  if (before == TransferStage::kWaiting) {
+    Meet(reported);
+  } else {
+    Refresh(reported);
+  }
   return has_ended_ || Advance() || own_.stage != before;
 }
 
-// Members that have met without this one belong to an earlier transfer of the same key.
+// Fixes the members once enough have come. `group` is a hash of that set, by which the others
+// verify that they have fixed the same one. Members that have met in another group belong to an
+// earlier transfer with the same key, which must end first.
 void LocalTransfer::Meet(absl::Span<const TransferMember* const> reported) {
-  std::vector<const TransferMember*> there;
+  std::vector<const TransferMember*> present;
   uint64_t group = 0;
   for (const TransferMember* member : reported) {
     if (!context_->mesh().Answers(member->node, member->session)) continue;
-    there.push_back(member);
+    present.push_back(member);
     group += Hash64({member->node.high, member->node.low, member->session, Value(member->attach)});
   }
-  const size_t others = std::erase_if(there, [group](const TransferMember* member) {
+  const size_t in_other_groups = std::erase_if(present, [group](const TransferMember* member) {
     return member->stage != TransferStage::kWaiting && member->group != group;
   });
-  if (there.size() < request_.replicas || others > 0) {
+  if (present.size() < request_.replicas || in_other_groups > 0) {
     if (context_->now() < began_at_ + patience()) return;
     return End(attach::ReplyCode::kStartTimeout,
-               absl::StrCat(there.size(), " of ", request_.replicas,
+               absl::StrCat(present.size(), " of ", request_.replicas,
                             " replicas have come to the transfer within ",
                             absl::FormatDuration(patience()),
                             "; if all are there, update all trainers and daemons to one release"));
   }
-  for (const TransferMember* member : there) members_.push_back(*member);
+  for (const TransferMember* member : present) members_.push_back(*member);
   std::ranges::sort(members_, WinsOver);
   own_.stage = TransferStage::kMet;
   own_.group = group;
   AddPart(0, request_.parts * sizeof(transfer::ManifestEntry));
 }
 
+// Updates the members' stages from their daemons' reports, and plans the parts once all have
+// compared.
 void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
   bool all_have_compared = true;
   all_have_planned_ = true;
@@ -84,9 +102,11 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
     const auto found =
         std::ranges::find_if(reported, [&](const auto* one) { return one->Is(member); });
     const bool answers = context_->mesh().Answers(member.node, member.session);
-    if (found == reported.end() ||
-        ((*found)->stage != TransferStage::kWaiting && (*found)->group != own_.group) ||
+    const bool has_left = found == reported.end() || ((*found)->stage != TransferStage::kWaiting &&
+                                                      (*found)->group != own_.group);
+    if (has_left ||
         (!answers && context_->now() >= context_->HeardFrom(member.node) + kTransferOutageMax)) {
+      // Before the plan, every member is needed. Afterwards one may simply have finished.
       if (own_.stage != TransferStage::kPlanned) return EndWithout(member);
       window_.Drop(&member);
       continue;
@@ -103,25 +123,33 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
   }
 }
 
+// Queues a part in the window, with this member's neighbours in the chain along which it moves.
 void LocalTransfer::AddPart(uint32_t part, uint64_t bytes) {
   const auto own = std::ranges::find_if(members_, [this](const auto& one) { return one.Is(own_); });
   window_.Add(part, bytes, NeighborsInChain(members_, *own, part));
 }
 
 bool LocalTransfer::Advance() {
-  const bool compares = own_.stage == TransferStage::kMet && window_.is_empty();
-  if (!compares && !window_.awaits_trainer()) trainer_at_ = context_->now();
+  const bool trainer_is_comparing = own_.stage == TransferStage::kMet && window_.is_empty();
+  // The trainer's silence counts only while it has something to do.
+  if (!trainer_is_comparing && !window_.awaits_trainer()) trainer_at_ = context_->now();
   window_.Advance();
   if (window_.lost_source() != nullptr) {
     EndWithout(*window_.lost_source());
   } else if (all_have_planned_ && window_.is_empty()) {
-    members_.size() > 2 ? Close() : End(attach::ReplyCode::kOk, "");
+    // Success. With only two members nobody else can still be fetching, so the reply need not wait.
+    if (members_.size() > 2) {
+      Close();
+    } else {
+      End(attach::ReplyCode::kOk, "");
+    }
   } else if (context_->now() >= trainer_at_ + std::max(kTrainerSilenceMax, patience())) {
     End(attach::ReplyCode::kUnavailable, "this trainer stood still during the transfer");
   }
   return has_ended_;
 }
 
+// A report of the trainer. One that does not fit the stage ends the transfer.
 void LocalTransfer::On(const transfer::Report& report) {
   using Kind = transfer::Report::Kind;
   trainer_at_ = context_->now();
@@ -142,6 +170,7 @@ void LocalTransfer::EndWithout(const TransferMember& member) {
       absl::StrCat("replica ", member.name, " has left the transfer, or is out of reach"));
 }
 
+// Whether that member, which has not ended yet, wants parts and can be reached.
 bool LocalTransfer::IsFetching(const TransferMember& reported) const {
   const auto known =
       std::ranges::find_if(members_, [&](const auto& one) { return one.Is(reported); });

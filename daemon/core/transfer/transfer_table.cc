@@ -1,6 +1,10 @@
-// Keeps the members of all state transfers, both the local trainers and those that other daemons
-// report (transfer_table.h). It passes events to the local ones, and frees a member's shared memory
-// once it has ended and no transport uses it.
+// The daemon's entry point for *transfers*. A transfer copies bytes exactly from one trainer to
+// others, such as the optimizer's state for a replica that joins. Its trainers are its *members*,
+// and find each other by a key, which their daemons report in every *sync*, the status message
+// between daemons.
+//
+// This file keeps the local members and those that other daemons report, and passes events to the
+// local ones. It frees a member's shared memory once that has ended and no transport uses it.
 #include "daemon/core/transfer/transfer_table.h"
 
 #include <set>
@@ -33,6 +37,8 @@ bool TransferTable::On(const TrainerGone& event) {
   return true;
 }
 
+// Another member asks for a chunk of the bytes. It names the source by its connection here, and the
+// transfer by its key.
 void TransferTable::On(const PullRequested& event) {
   const auto found = locals_.find(AttachId{event.request.source.low});
   if (found == locals_.end() || found->second->has_ended() ||
@@ -51,14 +57,20 @@ std::vector<TransferMember> TransferTable::Report() const {
   return members;
 }
 
+// Replaces the members that the sender has reported before. A daemon that is too old for transfers
+// sends no list at all, and that is remembered, too.
 void TransferTable::Merge(const SyncMessage& message) {
   const NodeInfo& from = message.self;
   if (message.transfers.has_value() && message.transfers->empty()) {
     reported_.erase(from.node_id);
-  } else if (auto& members = reported_[from.node_id] = message.transfers; members.has_value()) {
-    for (TransferMember& member : *members) {
-      member.node = from.node_id;
-      member.session = from.session;
+  } else {
+    std::optional<std::vector<TransferMember>>& members = reported_[from.node_id];
+    members = message.transfers;
+    if (members.has_value()) {
+      for (TransferMember& member : *members) {
+        member.node = from.node_id;
+        member.session = from.session;
+      }
     }
   }
   Follow();
@@ -76,14 +88,19 @@ std::vector<const TransferMember*> TransferTable::AllMembers() const {
   return all;
 }
 
+// Advances all local members, frees those that are done, and tells the other daemons of changes.
 void TransferTable::Follow(bool has_news) {
-  for (bool goes_on = true; std::exchange(goes_on, false); has_news |= goes_on) {
+  // One member's progress may let another local one advance, so repeat until nothing changes.
+  bool has_changed = true;
+  while (has_changed) {
+    has_changed = false;
     for (auto& [attach, local] : locals_) {
       if (local->has_replied()) continue;
       std::vector<const TransferMember*> members = AllMembers();
       std::erase_if(members, [key = local->own().key](const auto* one) { return one->key != key; });
-      goes_on |= local->Follow(members);
+      if (local->Follow(members)) has_changed = true;
     }
+    has_news |= has_changed;
   }
   std::erase_if(locals_, [this](const auto& entry) {
     const bool is_free = entry.second->has_replied() && entry.second->window().is_idle();
@@ -91,6 +108,7 @@ void TransferTable::Follow(bool has_news) {
     return is_free;
   });
   if (!has_news) return;
+  // A replica that is invited is no member yet, so the daemons of all runs are told, too.
   context_->mesh().SyncSoon([this] {
     std::set<NodeId> nodes = runs_.Hosts();
     for (const TransferMember* member : AllMembers()) nodes.insert(member->node);
@@ -108,6 +126,7 @@ void TransferTable::Tick() {
   Follow();
 }
 
+// A waiting member may invite a replica to take part. Returns the id of such a transfer, or 0.
 uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) const {
   for (const TransferMember* member : AllMembers()) {
     if (member->invitee == replica.low && member->is_for_weights == is_for_weights &&
@@ -119,11 +138,14 @@ uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) con
   return 0;
 }
 
-// In place of a transfer such trainers found a run "RUN@NUMBER-PURPOSE". Its seed is the
-// transfer_id, except at a start. A long RUN is cut.
+// Returns an error for the user if `local` waits in vain, because a trainer or a daemon that it
+// needs is of a release without transfers.
 std::string TransferTable::FindEarlierRelease(const LocalTransfer& local) const {
   const transfer::Request& request = local.request();
-  const std::string prefix = (request.run_id + "@").substr(0, 190);
+  // In place of a transfer, such a trainer starts a run named "RUN@NUMBER-PURPOSE", where a long
+  // RUN is truncated. Its seed is the transfer_id, unless its purpose is "start".
+  constexpr size_t kPrefixBytesMax = 190;
+  const std::string prefix = (request.run_id + "@").substr(0, kPrefixBytesMax);
   for (const auto& [run_id, run] : runs_) {
     if (run->config().is_transfer && !run->started() && absl::StartsWith(run_id, prefix) &&
         (run->config().seed == request.transfer_id || absl::EndsWith(run_id, "-start")) &&
