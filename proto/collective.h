@@ -1,6 +1,6 @@
-// The protocol between the agent of `weightmesh run --ddp` and its daemon, over the attach socket.
-// The agent takes the place of torchrun on one machine, and asks the daemon for collectives across
-// machines. client/python/weightmesh/ddp/daemon_client.py mirrors this file.
+// The protocol between the *agent* of `weightmesh run --ddp` and its daemon, over the daemon's Unix
+// socket. The agent takes the place of torchrun on one machine, and asks the daemon for collectives
+// across machines. client/python/weightmesh/ddp/daemon_client.py mirrors this file.
 //
 //   agent  -> daemon   kAgentRequest   first kEnter, and then one request at a time
 //   daemon -> agent    kAgentAnswer    any number of kNotice, then one other answer
@@ -9,8 +9,10 @@
 // only collective is an all-gather of bytes. After kGatherFirst, and after a reconnection, the
 // agent repeats its request.
 //
-// No machine can join a *restartable* training loop. One that returns waits in kEnter, until the
-// others close their connections and enter again, with new ids and asking for their old ranks.
+// A machine may come late, or return after a failure. If the script's training loop lets it join,
+// it gets the *join info*, opaque bytes from the others' agents. If the loop is *restartable*
+// instead, it waits in kEnter, until the others close their connections and enter again, with new
+// ids and asking for their old ranks.
 //
 // The name of a machine's replica begins with "RANK-NAME/". RANK has as many digits as the highest
 // node rank, and NAME is the value of kEnter. By that the daemon matches replicas with members.
@@ -38,6 +40,7 @@ constexpr size_t kJoinInfoBytesMax = 64 << 10;
 constexpr size_t kValueBytesMax = 17 << 20;
 constexpr size_t kGatherBytesMax = 16 * kValueBytesMax;
 
+// What an all-gather is for.
 enum class Purpose : uint64_t {
   kAverage = 0,    // one machine wants to average the weights, and the others must take part
   kScript = 1,     // a collective of the script, which all machines call in the same order
@@ -58,7 +61,8 @@ struct Key {
 };
 
 // A machine's identity, and how far its script has come. The agent keeps a copy, so that it
-// survives a restart of the daemon. Training step n begins at *barrier* n, counted from 1.
+// survives a restart of the daemon. Before each training step a machine passes a *barrier*, where
+// it waits if it is too far ahead of the others. Barriers are counted from 1.
 struct MemberPosition {
   uint64_t world = 0;          // a hash of the run's name
   uint64_t id = 0;             // drawn by the agent; not 0
@@ -70,7 +74,7 @@ struct MemberPosition {
   uint64_t tenure = 0;         // if two machines have one node rank, the higher tenure keeps it
   uint64_t first_barrier = 0;  // where a late machine begins; kNone until it is ready to train
   uint64_t count = 0;          // of the script's collectives
-  uint64_t step = 0;
+  uint64_t step = 0;           // the training steps so far
   uint64_t reached_barrier = 0;
   uint64_t passed_barrier = 0;
 
@@ -78,13 +82,14 @@ struct MemberPosition {
   bool IsValid() const {
     return id != 0 && machines >= 1 && machines <= kMachinesMax &&
            (node_rank < machines || (node_rank == kNone && !has_rank())) &&
+           // The limit is a power of two, so the OR is below it exactly if all four are.
            (count | step | reached_barrier | passed_barrier) < kCountMax;
   }
 };
 
 enum class RequestType : uint64_t {
   kEnter = 0,    // `value` is the machine's name. kGo gives a late machine the join info.
-  kBegin = 1,    // training begins. `value` is the join info; empty if nobody may join late.
+  kBegin = 1,    // training begins. `value` is the join info, or empty if nobody may join.
   kBarrier = 2,  // may the next step begin? `key` has the count and the step.
   kGather = 3,   // kGo has the values, equal on all machines that reach each other
   kPeek = 4,     // does not wait. The answer is kGatherFirst if another machine needs this one.
@@ -112,7 +117,7 @@ struct Request {
 };
 
 enum class AnswerType : uint64_t {
-  kGo = 0,
+  kGo = 0,           // the request is done, and the agent may go on
   kGatherFirst = 1,  // take part in the gather `key`, and then repeat the request
   kNotice = 2,       // `text` is a message for the user, and the request stays open
   kRefused = 3,      // `text` says why the request has failed
@@ -130,8 +135,8 @@ struct Answer {
   bool may_restart = false;
 };
 
-// Each struct is sent with its length, so that later releases can append fields. Returns false if
-// the request is malformed.
+// Each struct is sent as a byte string with its length, so that later releases can append fields.
+// Returns false if the request is malformed.
 inline bool Decode(std::string_view payload, Request* request) {
   ByteReader reader(payload);
   reader.Text().copy(reinterpret_cast<char*>(&request->options), sizeof(RequestOptions));

@@ -1,17 +1,21 @@
 // Marks a run that keeps a global model (local_steps="auto"), by a fixed text at the start of its
-// settings. Daemons refuse a replica whose settings differ, so the text also keeps incompatible
-// libraries apart. A new field would not do that, since earlier releases would ignore it.
+// *settings*. Those are a string that each trainer gives its daemon, which refuses a replica whose
+// settings differ from the run's.
+//
+// So the text also keeps libraries with incompatible protocols out of one run. A new field in the
+// message would not do that, since daemons of earlier releases would ignore it.
 #pragma once
 
 #include <string_view>
 
 namespace weightmesh {
 
-// The number counts the incompatible changes of the trainers' protocol.
+// The number after "global" must rise with each incompatible change of the trainers' protocol.
 inline constexpr std::string_view kGlobalSettings =
     "local_steps=auto (global 3; all trainers need one release)";
 
-// True for every such number. An "auto" without one gossips.
+// Whether `settings` are those of a run with a global model, in any version of that protocol. A run
+// whose settings say "auto" without "(global" syncs by gossip instead.
 constexpr bool NamesGlobalModel(std::string_view settings) {
   return settings.starts_with("local_steps=auto (global");
 }

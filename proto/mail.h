@@ -1,5 +1,7 @@
-// The protocol between a trainer and its daemon for a *mailbox*, through which the replicas of a
-// global model send each other datagrams. A mailbox has its own connection to the attach socket.
+// The protocol between a trainer and its daemon for a *mailbox*. Trainers that keep a global model
+// (in the manner of DiLoCo) send each other their updates as *datagrams*, and the daemons carry
+// those. A mailbox has its own connection to the daemon's Unix socket. A star marks a message that
+// may come any number of times.
 //
 //   trainer -> daemon   kMailRequest
 //   daemon  -> trainer  kArena              the shared memory: its size, and one descriptor
@@ -26,22 +28,27 @@ constexpr uint32_t kSlotsMax = 3 * 4096;
 constexpr uint32_t kSlotBytesMax = 1 << 20;
 constexpr uint32_t kNotesMax = 1024;  // in one message
 
-// All these structs are sent as they lie in memory.
+// All the structs below are sent as they lie in memory.
+
+// Opens a mailbox.
 struct Request {
-  uint64_t replica_high = 0;  // of a replica that is attached to this daemon
+  uint64_t replica_high = 0;  // the two halves of the id of a replica on this daemon
   uint64_t replica_low = 0;
   uint32_t slots = 0;
   uint32_t slot_bytes = 0;
 
-  bool IsValid() const { return slots - 1 < kSlotsMax && slot_bytes - 1 < kSlotBytesMax; }
+  bool IsValid() const {
+    return slots >= 1 && slots <= kSlotsMax && slot_bytes >= 1 && slot_bytes <= kSlotBytesMax;
+  }
   uint64_t window_bytes() const { return uint64_t{2} * slots * slot_bytes; }
 };
 
+// Hands one slot to the other side.
 struct Note {
   enum class Kind : uint32_t {
     kSend = 1,     // from the trainer: the slot holds `bytes` for `peer`
-    kSent = 2,     // the slot is free again; `bytes`: the size of datagrams that suits `peer`
-    kArrived = 3,  // the slot holds `bytes` from `peer`
+    kSent = 2,     // from the daemon: it is free again; `bytes`: a good size for `peer`
+    kArrived = 3,  // from the daemon: the slot holds `bytes` from `peer`
     kRead = 4,     // from the trainer: that slot is free again
   };
   uint64_t peer = 0;  // the low half of a replica's id
@@ -53,30 +60,32 @@ struct Note {
 
 // One replica of the run. The list includes the mailbox's own replica.
 struct Member {
-  uint64_t id = 0;             // as Note::peer
-  uint64_t site = 0;           // a hash of its name, or else of its machine; 0: none
+  uint64_t id = 0;  // as Note::peer
+  // A hash of the name of its site (machines that share an uplink), or else of its machine.
+  uint64_t site = 0;
   uint32_t round_trip_ms = 0;  // for the own replica: the delay that overload adds to each message
-  uint16_t is_joining = 0;
-  uint16_t is_ahead = 0;  // see daemon/core/consensus/head_start.h
+  uint16_t is_joining = 0;     // it is still fetching the run's weights
+  uint16_t is_ahead = 0;       // it has trained on while the run waited, so its step does not count
 
   friend bool operator==(const Member&, const Member&) = default;
 };
 
-// Fields as GlobalPart of proto/weightmesh/v1/global_part.proto.
+// What the replica does for the global model. It mirrors weightmesh/v1/global_part.proto.
 struct Report {
-  uint64_t parameters = 0;  // 0: there is no report
-  uint64_t owned_parameters = 0;
-  uint64_t updates = 0;
-  uint64_t late_updates = 0;
-  uint64_t repairs = 0;
-  uint32_t local_steps = 0;
-  uint16_t bits = 0;
-  uint16_t is_left_out = 0;
-  uint64_t regime = 0;
+  uint64_t parameters = 0;        // of the whole model; 0: there is no report
+  uint64_t owned_parameters = 0;  // for which this replica computes the outer steps
+  uint64_t updates = 0;           // its updates that have entered the model
+  uint64_t late_updates = 0;      // those of them that have missed an exchange
+  uint64_t repairs = 0;           // slices that it has had to copy from another replica
+  uint32_t local_steps = 0;       // between two updates of a slice
+  uint16_t bits = 0;              // of a weight in an update
+  uint16_t is_left_out = 0;       // it is too slow to own a slice, and no exchange waits for it
+  uint64_t regime = 0;            // a v1::Regime: which outer steps are orthogonalized
 
   friend bool operator==(const Report&, const Report&) = default;
 };
 
+// The payload of a message is an array of one of these structs.
 template <typename Row>
 std::string Encode(const std::vector<Row>& rows) {
   static_assert(std::has_unique_object_representations_v<Row>);

@@ -1,20 +1,23 @@
-// A replica on a slow link takes part in only one of 2^halvings gossip exchanges, which is its
-// *share*. The daemon tells the trainer these numbers with each pull, because the mixing depends on
-// them. Plain data.
+// In gossip, a replica on a slow link takes part in only one of 2^halvings exchanges, so that it
+// does not delay the others. That fraction is its *share*. Such a replica drifts further from the
+// others between its exchanges, and the trainer's arithmetic must allow for that. So the daemon
+// tells the trainer these numbers with each *pull*, the fetch of a slice of a peer's weights. Plain
+// data.
 #pragma once
 
 #include <cstdint>
 
 namespace weightmesh {
 
-// With a smaller share a replica would drift too far from the others.
+// The smallest share is 1/32. With less, a replica would drift too far from the others.
 constexpr uint32_t kHalvingsMax = 5;
 
-// What a trainer learns with each pull. All are 0 in a run with equal shares.
+// The halvings of the replicas that one pull concerns. All are 0 in a run with equal shares.
 struct PullHalvings {
-  uint8_t own = 0;
-  uint8_t source = 0;
-  // Of the sink in the same row of the next round; only with a modulo wire.
+  uint8_t own = 0;     // of this replica
+  uint8_t source = 0;  // of the peer that the weights came from
+  // Of the peer that will pull this slice from this replica in the next round. It is set only for
+  // the formats mod8 and mod4, which need a wider range for a reader that has drifted further.
   uint8_t next_reader = 0;
 };
 

@@ -1,5 +1,7 @@
-// Shortfall: little of a replica's pulls has arrived for a while, and why. The daemon finds it out.
-// Daemon and client library both put it into words.
+// Shortfall: the warning that few of the weights that a replica fetches from its peers arrive, with
+// the cause. In gossip a failed fetch is no error, but only means less averaging, so the user would
+// not notice otherwise. The daemon detects a shortfall, and passes it to the trainer in one word of
+// their shared memory. Both put it into words with DescribeShortfall.
 #pragma once
 
 #include <algorithm>
@@ -8,18 +10,18 @@
 
 namespace weightmesh {
 
-// Values are part of the contract.
+// The values pass between releases, and must not change. A *source* is a peer that is fetched from.
 enum class ShortfallCause : uint8_t {
   kNone = 0,
-  kDeadline = 1,     // the given round deadline ends the transfers
-  kShortSteps = 2,   // overlap, async: the trainer ends each round before its transfers end
+  kDeadline = 1,     // the user's round deadline ends the transfers
+  kShortSteps = 2,   // transfers overlap with training, and the steps are too short for them
   kSlowSource = 3,   // transfers from some sources trickle or hang
-  kLateSource = 4,   // sources do not publish in time
-  kUnreachable = 5,  // DEAD
-  kLeftBehind = 6,   // GONE
-  kNotFinite = 7,    // REFUSED
-  kCorrupt = 8,
-  kBusy = 9,  // BUSY, SKIPPED
+  kLateSource = 4,   // sources do not offer their weights in time
+  kUnreachable = 5,  // sources are dead or silent
+  kLeftBehind = 6,   // sources have already dropped the round that this replica asks for
+  kNotFinite = 7,    // the sources' weights contain NaN or infinity
+  kCorrupt = 8,      // checksums are wrong
+  kBusy = 9,         // a daemon has reached a limit, or sources have skipped the round
 };
 constexpr uint32_t kShortfallCauseCount = 10;
 
@@ -31,7 +33,7 @@ struct Shortfall {
   friend bool operator==(const Shortfall&, const Shortfall&) = default;
 };
 
-// As one word of the control page.
+// Packs the cause into bits 0 to 7, the percentage into 8 to 15, and the rate into 32 to 63.
 constexpr uint64_t ShortfallWord(const Shortfall& shortfall) {
   return static_cast<uint64_t>(shortfall.cause) | uint64_t{shortfall.percent_arrived} << 8 |
          uint64_t{shortfall.kilobytes_a_second} << 32;
@@ -41,12 +43,15 @@ constexpr Shortfall ShortfallOfWord(uint64_t word) {
           static_cast<uint32_t>(word >> 32)};
 }
 
-// For people: "0.25", "4.2", "328". The locale has no effect. REQUIRES: number >= 0.
+// Formats a number with at least two significant digits, and no trailing zeros: "0.25", "4.2",
+// "328". The locale has no effect. REQUIRES: number >= 0.
 inline std::string RoundedNumber(double number) {
   constexpr size_t kDecimalsMax = 6;
+  // Shift the decimal point until there are two digits before it, and round half up.
   size_t decimals = 0;
   for (; number < 10 && decimals < kDecimalsMax; ++decimals) number *= 10;
   auto digits = (static_cast<uint64_t>(2 * std::min(1e18, number)) + 1) / 2;
+  // Drop trailing zeros, and put the point back.
   for (; decimals > 0 && digits % 10 == 0; --decimals) digits /= 10;
   std::string text = std::to_string(digits);
   if (decimals == 0) return text;
@@ -63,7 +68,7 @@ inline std::string DescribeTransferTime(uint64_t round_bytes, uint32_t kilobytes
          " s at the measured " + RoundedNumber(kilobytes_a_second * 8e-3) + " Mbit/s";
 }
 
-// The cause and the cure, on one line. Empty if there is no shortfall.
+// The cause and the advice for the user, on one line. Empty if there is no shortfall.
 inline std::string DescribeShortfall(const Shortfall& shortfall, uint64_t round_bytes,
                                      uint64_t round_deadline_ms) {
   const std::string share =

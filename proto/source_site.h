@@ -1,6 +1,7 @@
-// SourceSite: whether a pulled segment comes from the reader's own site, the group of machines that
-// share an uplink. The trainer needs to know, because replicas in other sites drift further apart.
-// Plain data.
+// SourceSite: whether weights that a replica has fetched in gossip come from its own *site*, the
+// group of machines that share an uplink. Most exchanges stay within a site, so replicas in other
+// sites drift further apart. The daemon therefore tells the trainer this with each fetched slice,
+// and the trainer keeps separate estimates of that distance. Plain data.
 #pragma once
 
 #include <cstdint>
@@ -8,7 +9,7 @@
 namespace weightmesh {
 
 enum class SourceSite : uint32_t {
-  kNoSites = 0,  // the round's schedule follows no sites
+  kNoSites = 0,  // the round's schedule does not take sites into account
   kOwn = 1,
   kOther = 2,
 };

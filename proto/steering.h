@@ -1,8 +1,11 @@
-// How a daemon passes an operator's requests to a trainer, and how the trainer answers.
+// How a daemon passes an operator's *requests* to checkpoint or stop to a trainer, and how the
+// trainer answers. The daemon writes the newest request into the *control page*, their shared
+// memory, where the trainer polls for it. The trainer sends a Report over its socket.
 //
-// Older releases refuse a control page of another size. So the requests lie in the words
-// Command::reserved that run_scalars.h leaves free. An older daemon leaves them 0, and would refuse
-// the message kTrainerReport. An older trainer overwrites them, and never reads them.
+// Older releases refuse a control page of another size. So the request uses spare words: the field
+// `reserved` of those entries in the page's ring of commands that run_scalars.h leaves free. An
+// older daemon leaves them 0, and would refuse a report. An older trainer overwrites them, and
+// never reads them.
 #pragma once
 
 #include <atomic>
@@ -18,49 +21,55 @@
 
 namespace weightmesh::steering {
 
-// These limits bound a trainer's report, whose texts then travel in the daemons' syncs.
+// These limits bound a trainer's report, whose texts the daemons then send each other.
 constexpr size_t kPathBytesMax = 1024;
 constexpr size_t kErrorBytesMax = 512;
 constexpr size_t kReportBytesMax = 4096;
 
-// The newest request for a trainer. Tickets grow within a daemon's process.
+// The newest request for a trainer. It always asks for a checkpoint.
 struct Request {
-  uint64_t ticket = 0;  // 0: there was none
-  bool stops = false;
+  uint64_t ticket = 0;  // its number, which rises within a daemon's process; 0: there was none
+  bool stops = false;   // the trainer is to end after that checkpoint
   bool at_next_save = false;  // the stop may wait for the script's own next checkpoint
 
   friend bool operator==(const Request&, const Request&) = default;
 };
 
+// Reads and writes the request in the control page, without a lock.
 class RequestWords {
  public:
   // `page` must outlive this.
   explicit RequestWords(control_page::ControlPage* page) : page_(page) {}
 
-  // Daemon -> trainer.
+  // For the daemon.
   void Put(Request request) {
     // This word comes first, so that a trainer never takes a waiting stop for a plain one.
     Word(kWaitingTicket).store(request.at_next_save ? request.ticket : 0);
     Word(kRequest).store((request.ticket << 1) | (request.stops ? 1 : 0));
     Word(kTakesReports).store(1);
   }
+  // The rest is for the trainer.
   Request Get() const {
     const uint64_t word = Word(kRequest).load();
     const bool stops = (word & 1) != 0;
-    return {word >> 1, stops, stops && Word(kWaitingTicket).load() == word >> 1};
+    const uint64_t ticket = word >> 1;
+    const bool at_next_save = stops && Word(kWaitingTicket).load() == ticket;
+    return {ticket, stops, at_next_save};
   }
+  // Whether the daemon is new enough to accept a Report.
   bool takes_reports() const { return Word(kTakesReports).load() == 1; }
 
-  // The trainer's own note. The page of a new attachment lacks it.
+  // The trainer notes here that it has sent a report. After a reconnection the page is new, and the
+  // missing note makes it report again.
   void NoteReport() { Word(kHasReport).store(1); }
   bool has_report() const { return Word(kHasReport).load() == 1; }
 
  private:
   enum Index : uint8_t {
-    kTakesReports = 3 * control_page::kScalarsMax,
-    kRequest,
+    kTakesReports = 3 * control_page::kScalarsMax,  // the first word after the table of scalars
+    kRequest,                                       // the ticket, and below it one bit for `stops`
     kHasReport,
-    kWaitingTicket
+    kWaitingTicket  // the ticket of a stop with at_next_save, or 0
   };
   static_assert(kWaitingTicket < control_page::kCommandsMax);
 
@@ -74,15 +83,15 @@ class RequestWords {
 // The payload of kTrainerReport. It replaces the trainer's earlier reports.
 struct Report {
   bool is_steerable = false;  // the trainer polls for requests
-  uint64_t run_steps = 0;     // 0: unknown
-  uint64_t local_steps = 0;   // the same
-  uint64_t answered = 0;      // the newest ticket of this attachment that it has answered
+  uint64_t run_steps = 0;     // the step at which its training ends; 0: unknown
+  uint64_t local_steps = 0;   // between two syncs of a weight; 0: unknown
+  uint64_t answered = 0;      // the newest ticket that it has answered on this connection
   // Of the last checkpoint. The path is empty if there is none.
   std::string path = {};
   uint64_t step = 0;
   uint64_t age_ms = 0;
   std::string error = {};  // of the last write; empty: it has succeeded
-  Effort effort = {};
+  Effort effort = {};      // where its time goes
   // Set if `path` has only weights: the step of the script's own checkpoint, or 0 without one.
   std::optional<uint64_t> resume_step = {};
 };
@@ -114,7 +123,7 @@ inline bool Decode(std::string_view payload, Report* report) {
   report->step = in.U64();
   report->age_ms = in.U64();
   report->error = in.Text();
-  // That of another release may be missing, or longer.
+  // Older trainers end here. Another release's Effort may be shorter or longer than this one's.
   if (!in.AtEnd()) in.Text().copy(reinterpret_cast<char*>(&report->effort), sizeof report->effort);
   if (!in.AtEnd()) {
     const bool is_set = in.U32() != 0;

@@ -1,8 +1,23 @@
-// What CPUs and GPUs share in a run that streams: the tables that describe a fragment, and the
-// formulas for one parameter (client/src/weights/streamer.h).
+// The tables and the per-weight formulas of a gossip run that *streams*: it exchanges one
+// *fragment* of the model in each round, and applies an outer step with momentum to it. The CPU
+// loops and the CUDA kernels share this file, and WEIGHTMESH_ANYWHERE compiles a function for both.
+//
+// For each weight, x is the trainer's live value, y its copy as it was *published* to the peers,
+// and s its value in the outer optimizer's buffer. Q is the rounding of the *wire*, the number
+// format in which weights are sent. A *pull* is a difference Q(y) - Q(y_peer). A round computes:
+//
+//   w = y - alpha · (sum of the pulls)               the gossip average
+//   s = s + rate · (w - s)
+//   target = w + lead · (w - s), with the old s      the momentum
+//   x = target,   or   x += target - y               to keep the steps since the publish
 //
 // The formulas subtract a pull where they could add its opposite. So a pull of 0 changes no bit of
 // a weight, not even the sign of a zero.
+//
+// A fragment is sent in *blocks* with one checksum each. A block has *ranges* with one quantization
+// header each, and a *piece* is the part of one tensor in a range. A *modulo* wire sends only the
+// low bits of each weight, and works only for peers that are *in reach* (modulo_wire.h). A *running
+// statistic*, such as BatchNorm's, is averaged without an outer step.
 #pragma once
 
 #include <cstdint>
@@ -14,7 +29,7 @@
 namespace weightmesh {
 
 // Parameters of a block that share a header. No range crosses a multiple of kStreamRangeParameters.
-// It has one piece, unless its block has too little room for headers.
+// It has one piece, unless its block has too little room for a header for each.
 struct StreamRange {
   uint32_t block;
   uint32_t first;  // number of its first parameter in the block
@@ -30,20 +45,21 @@ struct StreamPiece {
   uint32_t block;
   uint32_t first;  // number of its first parameter in the block
   uint32_t parameters;
-  uint32_t stretch;  // counted over the whole model
+  uint32_t stretch;  // its group of pieces with one reach, counted over the whole model
   uint32_t is_statistic;
 };
 
-// What a publish finds in a piece.
+// What is measured in a piece when it is published.
 struct PieceMeasure {
   int32_t largest;  // MagnitudeBits of y
   int32_t move;     // MagnitudeBits of y - s
   float squared;    // sum of (y - s)²
-  float first;      // the first y
+  float first;      // the smallest and the largest y
   Int8Extent extent;
 };
 
-// The part of a tensor in a fragment. Running statistics have none.
+// The part of a tensor in a fragment, for the checks of the outer step. Running statistics have
+// none.
 struct StreamPart {
   uint64_t offset;  // of its first parameter, from the start of the tensor
   uint64_t first;   // number of that parameter in the model
@@ -60,15 +76,17 @@ WEIGHTMESH_ANYWHERE uint32_t SamplesOf(uint64_t parameters) {
   return parameters < kPartSamplesMax ? static_cast<uint32_t>(parameters) : kPartSamplesMax;
 }
 
-// Which of `parameters` weights is sample `k`. Each lies in a stretch of its own, at a place that
-// varies, so that they do not fall into one column of a matrix.
+// The index of sample `k` among `parameters` weights. Each sample lies in an interval of its own,
+// at a hashed place, so that they do not all fall into one column of a matrix.
 WEIGHTMESH_ANYWHERE uint64_t SamplePlace(uint64_t parameters, uint32_t k) {
   if (parameters <= kPartSamplesMax) return k;
   const uint64_t begin = parameters * k / kPartSamplesMax;
   const uint64_t end = parameters * (k + 1) / kPartSamplesMax;
-  return begin + ((end - begin) * (k * 0x9e3779b9u >> 16) >> 16);
+  const uint32_t fraction = k * 0x9e3779b9u >> 16;  // in units of 2^-16
+  return begin + ((end - begin) * fraction >> 16);
 }
 
+// In int8 the two words of a header hold the range's two floats.
 WEIGHTMESH_ANYWHERE Int8Range Int8RangeOf(const RangeHeader& header) {
   return {Fp32FromBits(header.scale), Fp32FromBits(header.check)};
 }
@@ -79,7 +97,13 @@ struct OwnRange {
   uint32_t is_finite;  // 0: the round leaves the range as it is, so that s stays finite
 };
 
-enum class RangeVerdict : uint32_t { kAbsent = 0, kMixed, kOnlyRounding, kOutOfReach };
+// What becomes of one peer's values in a range.
+enum class RangeVerdict : uint32_t {
+  kAbsent = 0,    // they have not arrived
+  kMixed,         // they are averaged in
+  kOnlyRounding,  // left out: they differ by no more than a coarse rounding
+  kOutOfReach     // left out: the peer is too far away for the modulo wire
+};
 
 // What a round finds in a range of one peer.
 struct RangeComparison {
@@ -89,9 +113,9 @@ struct RangeComparison {
   float squared;   // sum of (Q(y_peer) - Q(y))²
 };
 
-// Of the pulls of one peer in a range: (Q(y) - Q(y_peer)) / 2.
+// A summary of the halved pulls (Q(y) - Q(y_peer)) / 2 from one peer in a range of a modulo wire.
 struct ModuloDifferences {
-  uint32_t check;
+  uint32_t check;  // computed from the decoded values; it must equal the peer's
   float largest;
   float squared;  // sum of their squares
 };
@@ -106,7 +130,7 @@ WEIGHTMESH_ANYWHERE RangeComparison CompareModulo(const ModuloGrid& own, const R
 
 // The numbers of one round.
 struct StepFactors {
-  float alpha;
+  float alpha;     // the weight of each peer in the average
   float per_pull;  // alpha; twice as much with a modulo wire, whose pulls are halves
   float limit;  // kLargestFp32. With a constant, g++ does not use the vector minimum and maximum.
 };
@@ -114,15 +138,15 @@ struct StepFactors {
 // The outer step of one tensor. The default only averages: s = w, and x keeps its steps since the
 // publish.
 struct OuterStep {
-  float rate = 1;
-  float lead = 0;
-  uint32_t replaces = 0;  // x = …, instead of x += …
+  float rate = 1;         // how far s moves towards w
+  float lead = 0;         // how far the target lies beyond w
+  uint32_t replaces = 0;  // x = target, instead of x += target - y
   // A weight that has moved further than this since the publish is not replaced.
   float far = kLargestFp32;
-  // A weight passes these only as far as its average w does.
+  // Soft limits: the step takes a weight beyond these only as far as its average w is.
   float low = -kLargestFp32;
   float high = kLargestFp32;
-  // It does not pass these at all.
+  // Hard limits: the step never takes a weight beyond these.
   float floor = -kLargestFp32;
   float ceiling = kLargestFp32;
 };
@@ -132,7 +156,7 @@ WEIGHTMESH_ANYWHERE bool HasLimits(const OuterStep& outer) {
          outer.ceiling != kLargestFp32;
 }
 
-// NaN stays NaN.
+// Clamps `value`. NaN stays NaN.
 WEIGHTMESH_ANYWHERE float Between(float low, float high, float value) {
   const float raised = low > value ? low : value;
   return high < raised ? high : raised;
@@ -141,8 +165,9 @@ WEIGHTMESH_ANYWHERE float Between(float low, float high, float value) {
 WEIGHTMESH_ANYWHERE float LowerOf(float a, float b) { return a < b ? a : b; }
 WEIGHTMESH_ANYWHERE float HigherOf(float a, float b) { return a > b ? a : b; }
 
-// The round for one weight. `pull` is the sum over the peers of Q(y) - Q(y_peer). A weight at the
-// end of fp32's range stays finite. `averages`: the rate is 1.
+// The round for one weight, which updates *s and *x. `pull` is the sum of the pulls of all peers. A
+// weight at the end of fp32's range stays finite. `averages` says that the rate is 1, and
+// `replaces` repeats outer.replaces. The conditions use & instead of &&, to avoid branches.
 //
 // Training does not hit 0 exactly, so a weight that has become 0 was pruned. If that was before the
 // publish, it has no outer step. If it was afterwards, the round leaves it alone.
@@ -153,6 +178,7 @@ WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep&
                                     float* x) {
   const float w =
       Between(-factors.limit, factors.limit, y - RoundedProduct(factors.per_pull, pull));
+  // The old s. For a weight that was pruned before the publish it is w, which cancels the momentum.
   const float trail = ((y == 0) & (*s != 0)) ? w : *s;
   const float behind = trail - w;
   *s = averages ? w : trail - RoundedProduct(outer.rate, behind);
@@ -161,18 +187,20 @@ WEIGHTMESH_ANYWHERE void StepWeight(const StepFactors& factors, const OuterStep&
   const float old = *x;
   const float added = old - (y - target);
   const bool is_far = Fp32FromBits(static_cast<uint32_t>(MagnitudeBits(old - y))) > outer.far;
+  // The limits never move a weight that is already beyond them.
   const float low = LowerOf(old, HigherOf(outer.floor, LowerOf(outer.low, w)));
   const float high = HigherOf(old, LowerOf(outer.ceiling, HigherOf(outer.high, w)));
   const float stepped = Between(low, high, (replaces & !is_far) ? target : added);
   *x = ((old == 0) & (y != 0)) ? old : stepped;
 }
 
-// s after it has taken a pull, too. StepWeight then gives that pull no gain.
+// Adds the pull of a peer that has long been alone to s, too. In StepWeight it then cancels out of
+// w - s, so that its large and coarse difference does not become momentum.
 WEIGHTMESH_ANYWHERE float FollowPull(const StepFactors& factors, float pull, float s) {
   return Between(-factors.limit, factors.limit, s - RoundedProduct(factors.per_pull, pull));
 }
 
-// The smallest and the largest weight that may have given a peer's wire data.
+// The smallest and the largest weight that round to the value which a peer has sent.
 struct PeerInterval {
   float low;
   float high;
@@ -190,6 +218,7 @@ WEIGHTMESH_ANYWHERE PeerInterval IntervalOfInt8(const Int8Range& range, int8_t b
   return {value - range.step < -kLargestFp32 ? -kLargestFp32 : value - 0.5f * range.step,
           value + range.step > kLargestFp32 ? kLargestFp32 : value + 0.5f * range.step};
 }
+// `whole` is the integer that a modulo wire has decoded.
 WEIGHTMESH_ANYWHERE PeerInterval IntervalOfWhole(const ModuloGrid& grid, uint32_t whole) {
   // Half a unit, and a quarter more because y · (1 / unit) is rounded twice.
   const float error = RoundedProduct(grid.half_unit, 0.75f);
@@ -197,7 +226,8 @@ WEIGHTMESH_ANYWHERE PeerInterval IntervalOfWhole(const ModuloGrid& grid, uint32_
   return {2 * (half - error), 2 * (half + error)};
 }
 
-// `code` is the peer's wire data of one parameter, and `own` the replica's y.
+// The interval for any wire format. `code` is the peer's data for one parameter, and `own` is this
+// replica's y.
 WEIGHTMESH_ANYWHERE PeerInterval IntervalOfCode(uint32_t bits, bool is_modulo,
                                                 const RangeHeader& header, uint32_t code,
                                                 float own) {
@@ -222,6 +252,8 @@ class StatisticStep {
     high_ = value > high_ ? value : high_;
   }
 
+  // Sets s to the average w, and adds w - y to x, but only as far as x stays between its old value
+  // and w.
   WEIGHTMESH_ANYWHERE void Finish(float* s, float* x) const {
     const float w = Between(low_, high_, y_ - pull_);
     const float old = *x;
@@ -232,7 +264,7 @@ class StatisticStep {
  private:
   float y_;
   float alpha_;
-  float low_;
+  float low_;  // this and high_: the extent of y and the peers' values, which bounds w
   float high_;
   float pull_ = 0;
 };

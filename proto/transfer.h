@@ -3,7 +3,7 @@
 // bytes.
 //
 // These are the messages between one trainer and its daemon, on a connection of their own to the
-// attach socket (attach.h).
+// daemon's Unix socket (attach.h). A star marks a message that may come any number of times.
 //
 //   trainer -> daemon   kTransferRequest
 //   daemon  -> trainer  kArena             the window: its size, and one descriptor
@@ -12,9 +12,13 @@
 //   trainer -> daemon   kTransferReport *  one for each task, in order; the comparison; heartbeats
 //   daemon  -> trainer  kAttachReply       the transfer has ended for this trainer
 //
-// The bytes are numbered parts, cut into chunks. Part 0 is the *manifest*, with the size and the
-// checksum of each of the winner's parts. The window is a row of slots. Each holds one chunk, and
-// then its checksum. Only trainers read the bytes.
+// The bytes are numbered *parts*, cut into *chunks*. Part 0 is the *manifest*, with the size and
+// the checksum of each of the winner's parts. The others compare their own parts with it, and get
+// only those that differ.
+//
+// The *window* is shared memory with a row of slots. Each holds one chunk, and then its checksum.
+// The daemon gives the trainer a *task* for each chunk: to write it into its slot, or to verify and
+// take it. Only trainers read the bytes.
 #pragma once
 
 #include <algorithm>
@@ -34,10 +38,10 @@ constexpr uint64_t kPartBytesMax = uint64_t{1} << 48;
 // ones lose more when a link breaks.
 constexpr uint32_t kChunkBytes = 128 << 10;
 constexpr uint32_t kChunkChecksumBytes = 8;
-constexpr uint64_t kSlotBytes = kChunkBytes + 64;
-constexpr uint32_t kWindowSlots = 256;  // fewer if the daemon is short of memory
-constexpr uint32_t kMessageBytesMax = 128 << 10;
-constexpr size_t kTextBytesMax = 255;
+constexpr uint64_t kSlotBytes = kChunkBytes + 64;  // the chunk, its checksum and padding
+constexpr uint32_t kWindowSlots = 256;             // fewer if the daemon is short of memory
+constexpr uint32_t kMessageBytesMax = 128 << 10;   // of one message on this connection
+constexpr size_t kTextBytesMax = 255;              // of a name in a request
 
 struct ManifestEntry {
   uint64_t bytes = 0;
@@ -47,22 +51,23 @@ struct ManifestEntry {
 };
 static_assert(kPartsMax * sizeof(ManifestEntry) <= kChunkBytes);
 
-// Fields as in weightmesh_transfer, whose `meeting` is `transfer_id`.
+// Begins a transfer. Replicas with the same run_id, transfer_id and counts take part in the same
+// one.
 struct Request {
   std::string run_id = {};
   std::string replica_name = {};
   uint64_t transfer_id = 0;
-  uint32_t replicas = 2;
+  uint32_t replicas = 2;  // how many take part
   uint32_t parts = 1;
   uint64_t rank = 0;         // the priority, and no process rank
   uint64_t patience_ms = 0;  // how long to wait for the other replicas
-  // The low half of the id of a replica that is asked to take part; 0: none. It finds `transfer_id`
-  // in its control page: as weights_invitation if `is_for_weights`, otherwise as invitation.
+  // The low half of the id of a replica that is asked to take part; 0: none. Its daemon shows it
+  // `transfer_id`, as a request for its weights if `is_for_weights`, and otherwise for its state.
   uint64_t invitee = 0;
   uint32_t is_for_weights = 0;
 };
 
-// Sent as it lies in memory.
+// What the trainer must do with one chunk. It is sent as it lies in memory.
 struct Task {
   uint64_t offset = 0;  // of the chunk in its part
   // 0: write the chunk into the slot. Otherwise it has landed there, and this counts such chunks
@@ -75,7 +80,8 @@ struct Task {
 };
 static_assert(sizeof(Task) == 32);
 
-// The parts in which a replica differs from the winner, in ascending order. It holds all others.
+// The parts in which a replica differs from the winner, in ascending order. It already has the
+// winner's bytes in all others.
 struct Differences {
   std::vector<uint32_t> wanted;
   std::vector<uint32_t> ignored;  // the trainer has declined these
@@ -91,12 +97,13 @@ struct Differences {
   }
 };
 
+// From the trainer to its daemon.
 struct Report {
   enum class Kind : uint32_t {
     kHeartbeat = 1,  // the trainer is busy with its parts
-    kDone = 2,       // the oldest open task
-    kRejected = 3,   // the same: its chunk is damaged, or out of order
-    kCompared = 4,   // the own parts with the manifest
+    kDone = 2,       // it has done its oldest open task
+    kRejected = 3,   // the chunk of its oldest open task is damaged, or out of order
+    kCompared = 4,   // it has compared its own parts with the manifest
   };
   Kind kind = Kind::kHeartbeat;
   // With kCompared.
