@@ -1,6 +1,8 @@
-// Reads the HTTP proxy from https_proxy and no_proxy, and decides which addresses go through it
-// (proxy.h). gRPC can read these variables itself, but its releases differ, it ignores the
-// upper-case names, and it fails on a password with "@".
+// Reads the HTTP proxy from the environment's https_proxy and no_proxy, and decides which addresses
+// may go through it. A daemon that cannot dial another one directly may get through that way.
+//
+// gRPC can read these variables itself. But its releases differ, it ignores the upper-case names,
+// and it fails on a password with "@".
 #include "daemon/control/channel/proxy.h"
 
 #include <arpa/inet.h>
@@ -19,20 +21,22 @@
 namespace weightmesh {
 namespace {
 
+// Replaces each "%XX" of a URL with its byte.
 std::string PercentDecoded(absl::string_view text) {
   std::string decoded;
   while (!text.empty()) {
     const bool is_code = text.size() >= 3 && text[0] == '%' && absl::ascii_isxdigit(text[1]) &&
                          absl::ascii_isxdigit(text[2]);
     int code = 0;
-    decoded += is_code && absl::SimpleHexAtoi(text.substr(1, 2), &code) ? static_cast<char>(code)
-                                                                        : text[0];
+    const bool is_parsed = is_code && absl::SimpleHexAtoi(text.substr(1, 2), &code);
+    decoded += is_parsed ? static_cast<char>(code) : text[0];
     text.remove_prefix(is_code ? 3 : 1);
   }
   return decoded;
 }
 
-// An IP address as 32 or 128 binary digits. Empty for a name.
+// An IP address as a string of 32 or 128 binary digits, so that a network is a prefix of its
+// addresses. Empty for a host name.
 std::string BinaryDigits(absl::string_view host) {
   const bool is_v6 = absl::StrContains(host, ':');
   std::array<unsigned char, 16> bytes{};
@@ -44,13 +48,15 @@ std::string BinaryDigits(absl::string_view host) {
   return digits.substr(0, is_v6 ? 128 : 32);
 }
 
-// `entry` is one of no_proxy.
+// Whether one entry of no_proxy covers `target`. An entry is "*", a domain, an IP address or a CIDR
+// network, and may end with a port.
 bool IsExcepted(const HostPort& target, absl::string_view entry) {
   if (entry == "*") return true;
+  // A bare IPv6 address may end in what looks like a port, so it is left whole.
   if (BinaryDigits(entry).empty()) absl::ConsumeSuffix(&entry, absl::StrCat(":", target.port));
   entry = absl::StripSuffix(absl::StripPrefix(entry, "["), "]");
   const std::string digits = BinaryDigits(target.host);
-  if (digits.empty()) {
+  if (digits.empty()) {  // a host name matches a domain and all its subdomains
     entry = absl::StripPrefix(absl::StripPrefix(entry, "*"), ".");
     return absl::EndsWithIgnoreCase(absl::StrCat(".", target.host), absl::StrCat(".", entry));
   }
@@ -78,6 +84,7 @@ bool Proxy::Serves(absl::string_view target) const {
   return !is_excepted;
 }
 
+// The value has the form [http://][USER[:PASSWORD]@]HOST[:PORT][/...].
 absl::StatusOr<Proxy> FindProxy(const std::function<std::string(const char*)>& variable) {
   const auto either = [&variable](const char* lower, const char* upper) {
     return variable(variable(lower).empty() ? upper : lower);
@@ -89,6 +96,7 @@ absl::StatusOr<Proxy> FindProxy(const std::function<std::string(const char*)>& v
   constexpr absl::string_view kScheme = "http://";
   if (absl::StartsWithIgnoreCase(url, kScheme)) url.remove_prefix(kScheme.size());
   const bool is_http = !absl::StrContains(url, "://");
+  // The last "@" ends the credentials, because a password may contain one.
   if (const size_t at = url.rfind('@'); at != absl::string_view::npos) {
     proxy.credentials = PercentDecoded(url.substr(0, at));
     if (!absl::StrContains(proxy.credentials, ':')) proxy.credentials += ':';

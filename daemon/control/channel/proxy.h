@@ -1,4 +1,6 @@
-// Proxy: the HTTP proxy that the environment names, and the addresses that it serves. Pure.
+// Proxy: the HTTP proxy that the environment names, and the addresses that it serves. A daemon that
+// cannot dial another one directly, as in a corporate network, may get through by that proxy. Pure.
+//
 // The launcher's proxy.py reads the same forms, to explain why a machine cannot join.
 #pragma once
 
@@ -10,8 +12,8 @@
 
 namespace weightmesh {
 
-// Stands before "host:port" in an address that is dialed through the proxy. ParseHostPort refuses
-// such an address, so no other daemon can name one.
+// Within the daemon, this prefix before "host:port" marks an address that is to be dialed through
+// the proxy. ParseHostPort refuses such an address, so no other daemon can announce one.
 constexpr absl::string_view kByProxy = "proxy/";
 
 struct Proxy {
@@ -23,8 +25,9 @@ struct Proxy {
   bool Serves(absl::string_view target) const;
 };
 
-// Reads https_proxy and no_proxy, or the same names in capitals. `variable` gives "" for one that
-// is not set. InvalidArgument: no HTTP proxy is named. The message never has the password.
+// Reads https_proxy and no_proxy, or the same names in capitals. `variable` looks up the
+// environment, and gives "" for a name that is not set. Without https_proxy the result has no
+// address. InvalidArgument: its value is no HTTP proxy. The message never contains the password.
 absl::StatusOr<Proxy> FindProxy(const std::function<std::string(const char*)>& variable);
 
 }  // namespace weightmesh

@@ -1,10 +1,12 @@
-// Converts a run's progress (core/messages/progress.h), and the traffic between daemons, to the
-// protobuf messages that the operators' gRPC service returns.
+// Converts the reports on training runs from the daemon's own structs (core/messages/progress.h) to
+// the protobuf messages that its gRPC service returns to operators. A report says how far a run is,
+// and what limits its speed. Fields are copied one to one.
 #include "daemon/control/mesh/convert_mesh.h"
 
 namespace weightmesh {
 namespace {
 
+// Enums are converted by a cast, so their values must match.
 static_assert(v1::RUN_PHASE_CRASHED == static_cast<int>(RunPhase::kCrashed));
 static_assert(v1::BottleneckKind_ARRAYSIZE == Bottleneck::kKinds);
 
@@ -48,6 +50,7 @@ void FillMachine(const MachineProgress& machine, v1::MachineProgress* row) {
 
 }  // namespace
 
+// The loss curve is large, so it is included only on request.
 v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve) {
   v1::Progress proto;
   for (const RunProgress& run : runs) {
@@ -77,6 +80,8 @@ v1::Progress ToProto(const std::vector<RunProgress>& runs, bool with_curve) {
   return proto;
 }
 
+// The mesh's topology, with the recent rates between its daemons. Each receiving daemon gets one
+// row, which has a rate for each daemon of `topology`, in that order.
 v1::Topology ToProtoWithTraffic(const TopologySnapshot& topology) {
   v1::Topology proto = ToProto(topology);
   for (const auto& [reader, rates] : topology.traffic) {

@@ -9,12 +9,13 @@ namespace weightmesh {
 
 // The bytes are those of the messages, without the headers of gRPC, TLS and TCP.
 struct ControlTraffic {
+  // The one instance, which the daemon's gRPC client and server both count in.
   static ControlTraffic& OfProcess() {
     static ControlTraffic traffic;
     return traffic;
   }
 
-  // A call was answered.
+  // Counts one answered call, with the bytes that this daemon has sent and received in it.
   void Count(uint64_t sent, uint64_t received) {
     ++calls;
     bytes_sent += sent;

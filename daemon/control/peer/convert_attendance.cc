@@ -1,5 +1,9 @@
-// Converts a replica's Attendance, which says where it stands in a consensus, to and from protobuf
-// for the syncs between daemons. Every field from a peer is validated.
+// Converts a replica's Attendance to and from protobuf, for the status messages between daemons. It
+// says whether the replica has called for a *consensus*, an exact average of all replicas' weights,
+// and whether it is worth waiting for.
+//
+// What comes from a peer is not trusted. Rounds and steps that could overflow are refused with an
+// error, and an unknown state or time is read as none.
 #include <algorithm>
 #include <utility>
 
@@ -10,6 +14,7 @@ namespace weightmesh {
 
 v1::Attendance ToProto(const Attendance& attendance) {
   v1::Attendance proto;
+  // On the wire 0 means unknown, so a known time is at least 1 ms. An infinite one is left out.
   if (attendance.time_to_stop <= kRunAgeMax) {
     proto.set_time_to_stop_ms(
         std::max<int64_t>(absl::ToInt64Milliseconds(attendance.time_to_stop), 1));
@@ -18,7 +23,7 @@ v1::Attendance ToProto(const Attendance& attendance) {
   proto.set_is_ahead(attendance.is_ahead);
   proto.set_agreed_round(Value(attendance.agreed_round));
   proto.set_agreed_step(attendance.agreed_step);
-  if (attendance.call == ConsensusCall{}) return proto;
+  if (attendance.call == ConsensusCall{}) return proto;  // the trainer has made no call
   v1::ConsensusCall* const call = proto.mutable_call();
   call->set_state(static_cast<v1::ConsensusCall::State>(attendance.call.state));
   call->set_step(attendance.call.step);

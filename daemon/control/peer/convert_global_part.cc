@@ -1,5 +1,7 @@
-// Converts a trainer's statistics about the global model (mail::Report) to and from protobuf for
-// the syncs between daemons. They are only shown to operators, so any value is accepted.
+// Converts a trainer's statistics to and from protobuf, for the status messages between daemons.
+// They describe its part in a run with a global model (in the manner of DiLoCo), such as how much
+// of that model it computes the outer steps for. mail::Report is the struct in which the trainer
+// has passed them to its daemon. No value can do harm, so those from a peer are not checked.
 #include "daemon/control/peer/convert_peer.h"
 
 namespace weightmesh {

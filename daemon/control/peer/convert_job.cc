@@ -1,6 +1,10 @@
-// Converts the records of a launcher's job (core/messages/job_record.h) to and from protobuf. What
-// comes from a peer or a launcher is not trusted: lists are cut to their limits, and texts are
-// cleaned.
+// Converts the records of a `weightmesh run` job between the daemon's own structs and protobuf.
+// Daemons send each other a JobRecord. The launcher sends its daemon a Launch, and gets a JobState
+// back. Fields are copied one to one. The job's first machine is `first_node` in the structs, and
+// `opener` in protobuf.
+//
+// What comes from a peer or a launcher is not trusted: lists and texts are truncated to their
+// limits, and unprintable characters are removed.
 #include "daemon/control/peer/convert_job.h"
 
 #include <algorithm>
@@ -15,12 +19,14 @@
 namespace weightmesh {
 namespace {
 
-// The ellipsis of a text that was cut counts, so that the next daemon does not cut it again.
+// CleanText appends an ellipsis to a text that it truncates. That must fit the limit, too, or the
+// next daemon would truncate the text again.
 std::string CleanFailure(const std::string& failure) {
   const bool fits = failure.size() <= kFailureBytesMax;
   return CleanText(failure, fits ? kFailureBytesMax : kFailureBytesMax - std::strlen("…"));
 }
 
+// At most the first `count` elements.
 std::set<uint64_t> FirstOf(const google::protobuf::RepeatedField<uint64_t>& all, size_t count) {
   return {all.begin(), all.begin() + std::min(all.size(), static_cast<int>(count))};
 }

@@ -1,6 +1,9 @@
-// The messages of job.proto: the core's form <-> protobuf; pure, any thread.
+// Converts the records of a `weightmesh run` job between the daemon's own structs
+// (core/messages/job_record.h) and protobuf (job.proto). Daemons send each other a JobRecord. The
+// launcher sends its daemon a Launch, and gets a JobState back. Pure, any thread.
 //
-// FromProto cuts what exceeds a limit of job_record.h, and cleans texts.
+// FromProto does not trust its input, and never fails: it truncates lists and texts to their
+// limits, and removes unprintable characters.
 #pragma once
 
 #include "daemon/core/messages/job_record.h"

@@ -1,8 +1,11 @@
-// Converts the messages of --ddp collectives to and from protobuf, and validates those from peers.
+// Converts the messages that daemons exchange for the collectives of `weightmesh run --ddp` to and
+// from protobuf, and validates those from peers. A message has the *status* of one machine, and any
+// number of *notes*. A note is a piece of a value in an all-gather, a skip of an all-gather, a
+// decision on its result, or the grant of a node rank.
 //
-// The wire has older names: a MemberMessage is a Letter, a node rank is a seat, a barrier is a
-// gate, a Decision is a verdict, and the join info is a memo. A number that can be kNone is sent
-// plus one, so that kNone is 0.
+// The wire has other names: a MemberMessage is a Letter, a node rank is a seat, a barrier is a
+// gate, a Decision is a verdict, and the join info is a memo. A number that can be kNone (2^64 - 1)
+// is sent plus one, so that kNone becomes 0.
 #include "daemon/control/peer/convert_letter.h"
 
 #include <algorithm>
@@ -82,13 +85,14 @@ void Write(const Grant& grant, v1::SeatNote* proto) {
   proto->mutable_grant()->set_memo(grant.join_info);
 }
 
-// Each returns whether the value is possible.
+// Each Read returns whether a correct daemon could have sent the value.
 
 bool Read(const v1::GatherKey& proto, Key* key) {
   *key = {proto.count(), Purpose{proto.purpose()}, proto.step()};
   return key->IsValid();
 }
 
+// Node ranks must ascend strictly, and be below the limit.
 bool Read(const google::protobuf::RepeatedField<uint32_t>& proto,
           std::vector<uint32_t>* node_ranks) {
   node_ranks->assign(proto.begin(), proto.end());
@@ -127,6 +131,7 @@ bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
   return status->position.IsValid();
 }
 
+// Appends the note. One of an unknown kind, from a later release, is ignored.
 bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
   Key key;
   std::vector<uint32_t> node_ranks;
@@ -143,6 +148,7 @@ bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
   const uint32_t bytes = piece.value_bytes();
   notes->emplace_back(Piece{key, piece.seat(), bytes, piece.index(),
                             std::make_shared<const std::string>(piece.data())});
+  // Each piece but the last of its value must be full.
   return bytes <= kValueBytesMax && piece.index() < PiecesOf(bytes) &&
          piece.data().size() == std::min(kPieceBytes, bytes - piece.index() * kPieceBytes);
 }

@@ -1,5 +1,6 @@
-// Converts the messages of --ddp collectives (core/messages/member_message.h) to and from their
-// protobuf form, v1::Letter. Pure, any thread.
+// Converts the messages that daemons exchange for the collectives of `weightmesh run --ddp`,
+// between their own struct (core/messages/member_message.h) and protobuf. There the message is
+// called a Letter. It carries one machine's status, and pieces of all-gathers. Pure, any thread.
 #pragma once
 
 #include <memory>
@@ -11,7 +12,7 @@
 namespace weightmesh {
 
 v1::Letter ToProto(const collective::MemberMessage& message);
-// InvalidArgument names the part that no daemon would send.
+// Validates a peer's message. InvalidArgument names the part that no correct daemon would send.
 absl::StatusOr<std::shared_ptr<const collective::MemberMessage>> MemberMessageFromProto(
     const v1::Letter& proto);
 

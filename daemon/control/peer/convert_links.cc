@@ -1,6 +1,12 @@
-// Converts to and from protobuf the messages with which two daemons set up their data link: each
-// side's offer of transports, the hello that opens a gRPC pipe, and the tickets for tunnels.
-// Addresses and sizes from a peer are validated.
+// Converts the messages with which two daemons set up their data link to and from protobuf.
+// Addresses and sizes from a peer are validated, and an error names the field.
+//
+// - An *offer* lists a daemon's transports (*paths*: RDMA, TCP and the gRPC stream), with the
+//   address of each, or the problem that keeps it from being used. The request and the reply of the
+//   call Connect both carry one.
+// - A *hello* opens a *pipe*, a bidirectional gRPC stream that carries *frames* of weights, or a
+//   tunnel to a daemon that cannot be dialed.
+// - A *ticket* tells such a daemon to dial one tunnel.
 #include "daemon/control/peer/convert_links.h"
 
 #include <string>
@@ -22,6 +28,7 @@ absl::Status CheckHostPort(absl::string_view field, const std::string& address) 
   return parsed.ok() ? parsed : Within(parsed, field);
 }
 
+// `Proto` is ConnectRequest or ConnectReply, which have the same fields for an offer.
 template <typename Proto>
 Proto OfferToProto(const LinkOffer& offer) {
   Proto proto;
@@ -43,6 +50,7 @@ Proto OfferToProto(const LinkOffer& offer) {
   return proto;
 }
 
+// A path with a problem is not offered, so its other fields do not matter.
 absl::StatusOr<PathOffer> PathFromProto(const v1::PathOffer& proto) {
   if (!proto.problem().empty()) return PathOffer{CleanText(proto.problem(), kReasonBytesMax)};
   absl::Status status = CheckCount("address", proto.address().size(), kTransportAddressBytesMax);
@@ -56,6 +64,8 @@ absl::StatusOr<PathOffer> PathFromProto(const v1::PathOffer& proto) {
       "", proto.address(), proto.traits(), {proto.listeners().begin(), proto.listeners().end()}};
 }
 
+// An earlier release lists no paths, and has only the transport of transport_address. A path that
+// is not listed counts as missing there, and one with an unknown name is ignored.
 template <typename Proto>
 absl::Status PathsFromProto(const Proto& proto, LinkOffer* offer) {
   if (proto.paths().empty()) return absl::OkStatus();
@@ -73,6 +83,7 @@ absl::Status PathsFromProto(const Proto& proto, LinkOffer* offer) {
                                        : CheckHostPort("inner_address", proto.inner_address());
 }
 
+// `message` is the name of the message, for errors.
 template <typename Proto>
 absl::StatusOr<LinkOffer> OfferFromProto(const Proto& proto, absl::string_view message) {
   LinkOffer offer;
@@ -134,6 +145,7 @@ absl::StatusOr<PipeRequest> FromProto(const v1::PipeHello& proto) {
   if (!self.ok()) return Within(self.status(), "PipeHello.self");
   PipeRequest request{*std::move(self), CalleeFromProto(proto.meant_for()),
                       Callee{CalleeFromProto(proto.target()), ""}, proto.bulk(), proto.ticket()};
+  // Only a tunnel has a target.
   if (request.target.node.IsZero()) return request;
   const absl::Status address = CheckHostPort("PipeHello.target_address", proto.target_address());
   if (!address.ok()) return address;

@@ -1,4 +1,7 @@
-// Messages about links and pipes: their plain form <-> protobuf, as in convert_peer.h. Pure.
+// Converts the messages about *pipes* between the daemon's own structs and protobuf. A pipe is a
+// bidirectional gRPC stream between two daemons. It begins with a *hello*, and then carries
+// *frames* of weights, or a tunnel to a daemon that cannot be dialed. Such a daemon polls for
+// *tickets*, each of which tells it to dial one tunnel. Pure, any thread.
 #pragma once
 
 #include "absl/status/statusor.h"
@@ -7,14 +10,15 @@
 
 namespace weightmesh {
 
-// With protocol_version set to ours.
+// The hello also gets this daemon's protocol version.
 v1::PipeHello ToProto(const PipeRequest& request);
 v1::AwaitTunnelsReply ToProto(const TunnelTickets& tickets);
 
+// Both validate a peer's message. InvalidArgument names the field that is wrong.
 absl::StatusOr<PipeRequest> FromProto(const v1::PipeHello& proto);
 absl::StatusOr<TunnelTickets> FromProto(const v1::AwaitTunnelsReply& proto);
 
-// Checks the number and the sizes of the frames.
+// InvalidArgument if a message of a pipe has too many frames, or one that is too large.
 absl::Status CheckFrames(const v1::PipeMessage& message);
 
 }  // namespace weightmesh

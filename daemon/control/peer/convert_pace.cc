@@ -1,6 +1,9 @@
-// Converts a replica's Pace, its speed and where its time goes, to and from protobuf for the syncs
-// between daemons. It is only shown to operators, so a value out of range is clamped and not
-// refused.
+// Converts a replica's Pace, its speed and where its time goes, to and from protobuf, for the
+// status messages between daemons. Fields are copied one to one, except that *shares* of the time
+// are fractions in the struct, and whole percentages on the wire.
+//
+// The values are only shown to operators. So one from a peer that is out of range or NaN is
+// clamped, and not refused.
 #include <cmath>
 
 #include "daemon/control/peer/convert_peer.h"

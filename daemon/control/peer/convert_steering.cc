@@ -1,6 +1,10 @@
-// Converts operators' orders and evictions, and the trainers' answers (core/messages/steering.h),
-// to and from protobuf. What comes from a peer is not trusted: lists are cut to their limits, texts
-// are cleaned, and unreadable rows are left out.
+// Converts the messages about an operator's actions between the daemon's own structs and protobuf.
+// Daemons send each other a SteeringRecord. It has the *orders* to checkpoint, stop or undrain, the
+// *evictions* of machines, and a row with each local trainer's answers. The operator gets a
+// SaveReply or a MachineReply.
+//
+// What comes from a peer is not trusted: lists and texts are truncated to their limits, unprintable
+// characters are removed, and unreadable rows are left out.
 #include "daemon/control/peer/convert_steering.h"
 
 #include <algorithm>
@@ -14,10 +18,12 @@
 namespace weightmesh {
 namespace {
 
+// Enums are converted by a cast, so their values must match.
 static_assert(v1::READINESS_ENDING == static_cast<int>(Readiness::kEnding));
 static_assert(v1::ORDER_KIND_UNDRAIN == static_cast<int>(OrderKind::kUndrain));
 static_assert(v1::SAVE_STATE_LOST == static_cast<int>(SaveState::kLost));
 
+// The limit keeps arithmetic with a peer's times finite.
 absl::Duration AgeFromProto(uint64_t age_ms) {
   return std::min(absl::Milliseconds(static_cast<double>(age_ms)), kRunAgeMax);
 }
@@ -46,6 +52,7 @@ TrainerRow ReadTrainerRow(const v1::TrainerRow& proto) {
       .answered = {proto.answered().begin(), proto.answered().begin() + answers}};
 }
 
+// An order of an unknown kind, from a later release, is left out.
 void ReadOrders(const v1::SteeringRecord& proto, SteeringRecord* record) {
   for (const v1::Order& order : proto.orders()) {
     if (record->orders.size() == kOrdersMax) return;
@@ -62,6 +69,7 @@ void ReadOrders(const v1::SteeringRecord& proto, SteeringRecord* record) {
   }
 }
 
+// A version near the end of its range could never be outranked, so such a row is left out.
 void ReadEvictions(const v1::SteeringRecord& proto, SteeringRecord* record) {
   for (const v1::Eviction& row : proto.evictions()) {
     if (record->evictions.size() == kEvictionsMax) return;
@@ -165,7 +173,7 @@ v1::MachineReply ToMachineReply(const SteerResult& result) {
 SteeringRecord FromProto(const v1::SteeringRecord& proto) {
   SteeringRecord record;
   record.host_name = CleanText(proto.host_name(), kHostNameBytesMax);
-  // A state of a later release is another way of refusing trainers.
+  // An unknown readiness, from a later release, can only be another way of refusing trainers.
   const bool is_known = proto.readiness() >= 0 && proto.readiness() <= v1::READINESS_ENDING;
   record.readiness = is_known ? static_cast<Readiness>(proto.readiness()) : Readiness::kDrained;
   record.is_evicted = proto.is_evicted();

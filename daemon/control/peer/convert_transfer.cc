@@ -1,6 +1,7 @@
-// Converts the members of exact state transfers (core/messages/transfer_member.h) to and from
-// protobuf. Daemons report them in each sync, which is how the trainers of one transfer find each
-// other. Impossible members from a peer are left out.
+// Converts the *members* of transfers to and from protobuf. A transfer copies state exactly from
+// one trainer to others, such as the optimizer's for a replica that joins. Each daemon lists its
+// trainers that take part in one in its status messages, which is how they find each other. Fields
+// are copied one to one.
 #include "daemon/control/peer/convert_transfer.h"
 
 #include <utility>
@@ -31,6 +32,8 @@ v1::TransferMembers ToProto(const std::vector<TransferMember>& members) {
   return proto;
 }
 
+// A peer is not trusted. Members with an invalid name or list of parts are left out, and so are
+// those beyond the limit for one daemon.
 std::vector<TransferMember> FromProto(const v1::TransferMembers& proto) {
   std::vector<TransferMember> members;
   for (const v1::TransferMember& row : proto.members()) {

@@ -1,5 +1,7 @@
-// Converts the members of exact state transfers (core/messages/transfer_member.h) to and from
-// protobuf, for the syncs between daemons. Pure, any thread.
+// Converts the *members* of transfers to and from protobuf. A transfer copies state exactly from
+// one trainer to others, such as the optimizer's for a replica that joins. Each daemon lists its
+// trainers that take part in one (core/messages/transfer_member.h) in its status messages, which is
+// how they find each other. Pure, any thread.
 #pragma once
 
 #include <vector>
@@ -10,7 +12,8 @@
 namespace weightmesh {
 
 v1::TransferMembers ToProto(const std::vector<TransferMember>& members);
-// Leaves out members that are impossible, and those beyond the limit.
+// Does not trust the peer, and never fails. It leaves out members with an invalid name or list of
+// parts, and those beyond the limit for one daemon.
 std::vector<TransferMember> FromProto(const v1::TransferMembers& proto);
 
 }  // namespace weightmesh

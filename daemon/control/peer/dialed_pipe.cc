@@ -1,6 +1,10 @@
-// The calling side of a pipe, the bidirectional gRPC stream between two daemons (dialed_pipe.h). It
-// connects gRPC's client reactor to PipeCall, and checks in the other side's hello that the
-// intended daemon has answered.
+// The calling side of a *pipe*, the bidirectional gRPC stream over which two daemons exchange
+// weights or a tunnel. PipeCall has the state machine, and this file connects it to gRPC's client
+// reactor.
+//
+// Each side first sends a *hello*. From the other's hello and its TLS certificate, this side checks
+// that the intended daemon has answered. The *gatekeeper* holds this daemon's own certificate, and
+// judges those of others. It is null without TLS.
 #include "daemon/control/peer/dialed_pipe.h"
 
 #include <grpcpp/generic/generic_stub.h>
@@ -21,9 +25,11 @@
 namespace weightmesh {
 namespace {
 
-// A port with TLS breaks off every call after an hour (server.cc).
+// A daemon with TLS breaks off every call after an hour (server.cc). So a pipe counts as outdated
+// well before that, and its owner moves to a new one.
 constexpr absl::Duration kPipeAgeMax = absl::Minutes(30);
 
+// Words a call's final status for people.
 std::string WhyPipeEnded(const grpc::Status& status) {
   if (status.ok() || status.error_code() == grpc::StatusCode::CANCELLED) {
     return "the other daemon has closed it";
@@ -39,7 +45,7 @@ class DialedPipe final : public PipeCall,
       : PipeCall(/*is_caller=*/true),
         callee_(callee),
         options_(std::move(options)),
-        own_(options_.gatekeeper == nullptr ? nullptr : options_.gatekeeper->own()) {}
+        own_certificate_(options_.gatekeeper == nullptr ? nullptr : options_.gatekeeper->own()) {}
 
   void Dial(const PipeRequest& request) {
     if (const absl::Status allowed = options_.on_begin(&context_); !allowed.ok()) {
@@ -47,22 +53,26 @@ class DialedPipe final : public PipeCall,
     }
     const std::string method = absl::StrCat("/", v1::PeerService::service_full_name(), "/OpenPipe");
     grpc::GenericStub(options_.channel).PrepareBidiStreamingCall(&context_, method, {}, this);
-    AddHold();  // until Release, since operations begin outside of reactions, too
+    // The hold keeps the call alive until Release, because operations also begin outside of gRPC's
+    // callbacks.
+    AddHold();
     Begin();
     SendHello(ToProto(request));
     StartCall();
   }
 
+  // The certificate is checked again each time, because it may expire while the pipe is open.
   bool is_trusted() const override {
-    const MutexLock lock(&shown_mutex_);
-    return !shown_.has_value() ||
-           options_.gatekeeper->CheckNode(*shown_, callee_, absl::Now()).ok();
+    const MutexLock lock(&peer_certificate_mutex_);
+    return !peer_certificate_.has_value() ||
+           options_.gatekeeper->CheckNode(*peer_certificate_, callee_, absl::Now()).ok();
   }
 
+  // With TLS, a pipe should be replaced if either certificate has changed, or if it is old.
   bool is_outdated() const override {
-    if (own_ == nullptr) return false;
-    return own_ != options_.gatekeeper->own() || absl::Now() - dialed_at_ > kPipeAgeMax ||
-           !is_trusted();
+    if (own_certificate_ == nullptr) return false;
+    return own_certificate_ != options_.gatekeeper->own() ||
+           absl::Now() - dialed_at_ > kPipeAgeMax || !is_trusted();
   }
 
  private:
@@ -81,9 +91,9 @@ class DialedPipe final : public PipeCall,
       return absl::NotFoundError("another daemon answers at its address");
     }
     if (options_.gatekeeper == nullptr) return absl::OkStatus();
-    const MutexLock lock(&shown_mutex_);
-    shown_ = CertificateIn(*context_.auth_context());
-    return options_.gatekeeper->CheckNode(*shown_, callee_, absl::Now());
+    const MutexLock lock(&peer_certificate_mutex_);
+    peer_certificate_ = CertificateIn(*context_.auth_context());
+    return options_.gatekeeper->CheckNode(*peer_certificate_, callee_, absl::Now());
   }
 
   void OnReadDone(bool ok) override { ReadDone(ok); }
@@ -96,11 +106,11 @@ class DialedPipe final : public PipeCall,
 
   const NodeId callee_;
   const DialedPipeOptions options_;
-  const std::shared_ptr<const TlsMaterial> own_;  // null: plaintext
+  const std::shared_ptr<const TlsMaterial> own_certificate_;  // null: plaintext
   const absl::Time dialed_at_ = absl::Now();
   grpc::ClientContext context_;
-  mutable Mutex shown_mutex_;
-  std::optional<ShownCertificate> shown_ ABSL_GUARDED_BY(shown_mutex_);
+  mutable Mutex peer_certificate_mutex_;
+  std::optional<ShownCertificate> peer_certificate_ ABSL_GUARDED_BY(peer_certificate_mutex_);
 };
 
 }  // namespace

@@ -1,5 +1,5 @@
-// Opens a Pipe to another daemon. A pipe is a bidirectional gRPC stream (PeerService.OpenPipe) that
-// carries weights or a tunnel. Any thread.
+// Opens a Pipe to another daemon. A *pipe* is a bidirectional gRPC stream (PeerService.OpenPipe).
+// It carries weights, or a tunnel to a daemon that cannot be dialed. Any thread.
 //
 // Includes gRPC, so only .cc files may include it.
 #pragma once
@@ -17,15 +17,16 @@ namespace weightmesh {
 
 struct DialedPipeOptions {
   std::shared_ptr<grpc::Channel> channel;  // may be null if on_begin refuses the call
-  std::shared_ptr<Gatekeeper> gatekeeper;  // null: plaintext
+  std::shared_ptr<Gatekeeper> gatekeeper;  // checks TLS certificates; null: plaintext
   // Called before the call begins. An error ends the pipe.
   std::function<absl::Status(grpc::ClientContext*)> on_begin;
-  // Called on a gRPC thread when the call has ended, if on_begin has allowed it. The function that
-  // it returns is called last, when this thread no longer refers to the call.
+  // Called on a gRPC thread when the call has ended, if on_begin has allowed it. It returns a
+  // second function, which is called last, when this thread no longer refers to the call.
   std::function<std::function<void()>(grpc::ClientContext*)> on_end;
 };
 
-// No frame leaves before the callee has shown that it is request.meant_for.
+// Returns at once, and a failure shows as the pipe's end. No data leaves before the other side has
+// shown that it is the daemon request.meant_for.
 std::shared_ptr<Pipe> DialPipe(const PipeRequest& request, DialedPipeOptions options);
 
 }  // namespace weightmesh

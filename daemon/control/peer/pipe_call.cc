@@ -1,7 +1,11 @@
-// The state machine of a pipe, the bidirectional gRPC stream of frames between two daemons
-// (pipe_call.h). gRPC allows one read and one write at a time, and calls back on any thread. So
-// each method changes the state under the lock, and then calls Pump, which starts the operations
-// that have become possible without holding the lock.
+// The state machine of a *pipe*, the bidirectional gRPC stream of *frames* (byte strings) between
+// two daemons. It is the same on the side that has dialed (the *caller*) and on the other one. Each
+// side first sends a *hello*, and frames flow only after both. The pipe's *owner* reads and writes
+// without blocking, and a derived class, the *reactor*, makes the gRPC calls.
+//
+// gRPC allows one read and one write at a time, and calls back on any thread. So each method
+// changes the state under the lock, and then calls Pump. That asks Next which operation has become
+// possible, and starts it without holding the lock.
 #include "daemon/control/peer/pipe_call.h"
 
 #include <utility>
@@ -13,12 +17,12 @@
 namespace weightmesh {
 namespace {
 
-// gRPC reads on while the owner has less than this to take.
+// The pipe reads on only while its owner has less than this to take. That slows the other side.
 constexpr size_t kReadAheadBytes = size_t{1} << 20;
 // Frames are joined into one message up to this size.
 constexpr size_t kJoinedBytes = size_t{1} << 20;
 
-// Empty frames take memory, too.
+// What a frame counts in a queue. Its struct counts, too, so that empty frames cannot pile up.
 size_t BytesOf(const PipeFrame& frame) {
   return sizeof frame + frame.head.size() + frame.data.size();
 }
@@ -26,6 +30,8 @@ size_t BytesOf(const grpc::Slice& frame) { return sizeof frame + frame.size(); }
 
 }  // namespace
 
+// The owner's pointer has a deleter of its own, which breaks the call off. The object itself lives
+// on until gRPC is done with it.
 std::shared_ptr<Pipe> PipeCall::Hand() {
   return {this, [call = shared_from_this()](Pipe* /*pipe*/) mutable {
             call->SetWake(nullptr);
@@ -57,6 +63,7 @@ std::optional<PipeFrame> PipeCall::Read() {
     frame = std::move(in_.front());
     in_.pop_front();
     in_bytes_ -= BytesOf(*frame);
+    // If no read is open, the room that has just been made may allow one.
     if (is_reading_) return frame;
   }
   Pump();
@@ -94,6 +101,7 @@ void PipeCall::Close(const absl::Status& reason) {
   Pump();
 }
 
+// The owner learns of the end only after it has read all frames.
 std::optional<std::string> PipeCall::end() const {
   const MutexLock lock(&mutex_);
   return in_.empty() ? ended_ : std::nullopt;
@@ -120,6 +128,7 @@ void PipeCall::SendHello(v1::PipeHello hello) {
   Pump();
 }
 
+// A message has arrived, or with !ok the other side has ended its writes.
 void PipeCall::ReadDone(bool ok) {
   bool is_first = false;
   {
@@ -129,16 +138,17 @@ void PipeCall::ReadDone(bool ok) {
   absl::StatusOr<DecodedPipeMessage> message =
       ok ? DecodePipeMessage(reading_) : DecodedPipeMessage{};
   reading_.Clear();
-  absl::Status good = message.status();
-  if (ok && good.ok() && is_first) good = OnHello(message->hello);
+  absl::Status validity = message.status();
+  if (ok && validity.ok() && is_first) validity = OnHello(message->hello);
   {
     const MutexLock lock(&mutex_);
-    is_reading_ = !good.ok();  // nothing more is read after a fault
+    is_reading_ = !validity.ok();  // nothing more is read after a fault
     reads_ended_ = !ok;
-    if (!good.ok() && is_first && !is_caller_) {
-      closing_ = good;
-    } else if (!good.ok()) {
-      broken_ = std::string(good.message());
+    // The callee ends the call in order after a bad hello, so that the caller learns the reason.
+    if (!validity.ok() && is_first && !is_caller_) {
+      closing_ = validity;
+    } else if (!validity.ok()) {
+      broken_ = std::string(validity.message());
     } else if (ok) {
       has_received_hello_ = true;
       for (PipeFrame& frame : message->frames) {
@@ -147,7 +157,7 @@ void PipeCall::ReadDone(bool ok) {
       }
     }
   }
-  if (ok && good.ok()) Wake();
+  if (ok && validity.ok()) Wake();
   Pump();
 }
 
@@ -162,7 +172,7 @@ void PipeCall::WriteDone(bool ok) {
 }
 
 void PipeCall::Done(std::string reason) {
-  const std::shared_ptr<PipeCall> last_use = std::move(self_);
+  const std::shared_ptr<PipeCall> keep_alive = std::move(self_);
   {
     const MutexLock lock(&mutex_);
     ended_ = broken_.value_or(std::move(reason));
@@ -177,6 +187,7 @@ void PipeCall::Wake() {
   if (wake_) wake_();
 }
 
+// Moves the hello, or else the queued frames, into writing_. Returns false if nothing may be sent.
 bool PipeCall::FillMessage() {
   std::vector<grpc::Slice> fields;
   if (hello_.has_value()) {
@@ -198,9 +209,12 @@ bool PipeCall::FillMessage() {
   return true;
 }
 
+// Chooses the next operation, and records it as begun. In order: cancel a broken call, read, write,
+// release a call that is over, and end the caller's writes after Close.
 PipeCall::Operation PipeCall::Next() {
   if (is_released_) return Operation::kNone;
-  // A caller that has ended its side may not read, and then a write of the callee never ends.
+  // A caller that has ended its side may have stopped reading. A write of the callee would then
+  // never end, so it is cancelled.
   const bool must_cancel = broken_.has_value() || (reads_ended_ && is_writing_ && !is_caller_);
   if (must_cancel && !std::exchange(is_cancelled_, true)) return Operation::kCancel;
   const bool is_over = is_cancelled_ || reads_ended_;
@@ -222,18 +236,20 @@ PipeCall::Operation PipeCall::Next() {
   return Operation::kNone;
 }
 
-// Only one thread pumps. It looks at the state again after each operation, so the others may leave.
+// Starts operations until none is possible. Only one thread does so at a time. It looks at the
+// state again after each operation, so other threads can leave their changes to it.
 void PipeCall::Pump() {
   const std::shared_ptr<PipeCall> alive = shared_from_this();
-  for (bool is_mine = false;; is_mine = true) {
+  for (bool is_own_turn = false;; is_own_turn = true) {
     Operation operation = Operation::kNone;
     absl::Status status;
     bool has_new_room = false;
     {
       const MutexLock lock(&mutex_);
-      if (is_pumping_ && !is_mine) return;
+      if (is_pumping_ && !is_own_turn) return;
       const size_t unsent = out_bytes_;
       operation = Next();
+      // The owner may be waiting for a long queue to shrink.
       has_new_room = unsent >= kPipeRoomBytes && out_bytes_ < unsent;
       is_pumping_ = operation != Operation::kNone;
       if (operation == Operation::kRelease) status = closing_.value_or(absl::OkStatus());

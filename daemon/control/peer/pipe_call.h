@@ -1,11 +1,15 @@
-// PipeCall: a Pipe over one call of PeerService.OpenPipe. This part is the same on both sides; the
-// reactors of caller (dialed_pipe.cc) and callee (served_pipes.cc) derive from it. Thread-safe.
+// PipeCall: a Pipe over one call of PeerService.OpenPipe. A *pipe* carries *frames* (byte strings)
+// in both directions between two daemons, for weights or for a tunnel. Its *owner* reads and writes
+// without blocking, and this class queues the frames and drives gRPC.
+//
+// This part is the same on both sides. The gRPC *reactors* of the caller (dialed_pipe.cc) and the
+// callee (served_pipes.cc) derive from it. Thread-safe.
 //
 // States:
-//   greeting  Until a hello was sent and one received. Written frames are only queued.
+//   greeting  Until each side has sent its *hello*, the first message. Frames are only queued.
 //   open      Frames flow, with at most one read and one write in gRPC.
-//   ending    After Close (closing_) or Break (broken_).
-//   released  is_released_. No operation begins any more; Done follows.
+//   ending    After Close (closing_), which sends the queue first, or Break (broken_).
+//   released  is_released_. No operation begins any more, and Done follows.
 #pragma once
 
 #include <grpcpp/support/byte_buffer.h>
@@ -26,7 +30,8 @@ namespace weightmesh {
 
 class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
  public:
-  // The pipe for its owner. When the last copy is gone, the call is broken off. Called once.
+  // Returns the pipe for its owner. When the last copy is gone, the call is broken off. Call it
+  // once.
   std::shared_ptr<Pipe> Hand();
   // Breaks the call off.
   void Break(std::string reason);
@@ -40,7 +45,8 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
   std::optional<std::string> end() const override;
 
  protected:
-  // `is_caller`: frames wait for the other side's hello, and that side ends the call.
+  // `is_caller`: this side has dialed. It closes by ending its writes, and the callee then ends the
+  // call.
   explicit PipeCall(bool is_caller) : is_caller_(is_caller) {}
 
   // gRPC's operations. They are called one at a time, without a lock, and none after Release.
@@ -48,14 +54,17 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
   virtual void BeginWrite(const grpc::ByteBuffer* message) = 0;
   virtual void EndWrites() = 0;  // only for the caller
   virtual void Cancel() = 0;
+  // This class is done with the call. The callee finishes it with `status`.
   virtual void Release(const absl::Status& status) = 0;
   // Judges the other side's hello. An error ends the call.
   virtual absl::Status OnHello(const v1::PipeHello& hello) = 0;
 
-  // For the reactor. Until Done the call keeps itself alive.
+  // The rest is for the reactor. From Begin until Done the call keeps itself alive.
   void Begin();
+  // Instead of Begin: the pipe ends at once.
   void NeverBegins(std::string reason);
   void SendHello(v1::PipeHello hello);
+  // gRPC's callbacks.
   void ReadDone(bool ok);
   void WriteDone(bool ok);
   void Done(std::string reason);
@@ -63,15 +72,19 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
  private:
   enum class Operation { kNone, kRead, kWrite, kEndWrites, kCancel, kRelease };
 
+  // Starts all operations that are possible now, without holding the lock.
   void Pump();
+  // Chooses the next operation, and records it as begun.
   Operation Next() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
+  // Moves the hello or some frames into writing_. Returns false if there is nothing to send.
   bool FillMessage() ABSL_EXCLUSIVE_LOCKS_REQUIRED(mutex_);
+  // Tells the owner that there is something to read, room to write, or an end.
   void Wake() ABSL_LOCKS_EXCLUDED(mutex_);
 
   const bool is_caller_;
-  grpc::ByteBuffer reading_;  // gRPC's while is_reading_
-  grpc::ByteBuffer writing_;  // gRPC's while is_writing_
-  std::shared_ptr<PipeCall> self_;
+  grpc::ByteBuffer reading_;        // gRPC's while is_reading_
+  grpc::ByteBuffer writing_;        // gRPC's while is_writing_
+  std::shared_ptr<PipeCall> self_;  // from Begin until Done
 
   // A lock of its own, or the woken owner would at once wait for mutex_.
   Mutex wake_mutex_;
@@ -86,7 +99,7 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
   std::optional<absl::Status> closing_ ABSL_GUARDED_BY(mutex_);  // Close was called
   std::optional<std::string> broken_ ABSL_GUARDED_BY(mutex_);    // Break was called
   std::optional<std::string> ended_ ABSL_GUARDED_BY(mutex_);
-  bool is_flushed_ ABSL_GUARDED_BY(mutex_) = false;  // until out_ is empty
+  bool is_flushed_ ABSL_GUARDED_BY(mutex_) = false;  // out_ is to be sent, until it is empty
   bool has_sent_hello_ ABSL_GUARDED_BY(mutex_) = false;
   bool has_received_hello_ ABSL_GUARDED_BY(mutex_) = false;
   bool is_pumping_ ABSL_GUARDED_BY(mutex_) = false;

@@ -1,7 +1,13 @@
-// Serializes and parses a PipeMessage by hand, to avoid the copies that generated protobuf code
-// makes of the weights in it (pipe_message.h). A message that has only frames, as daemons write
-// them, is read in place. Any other goes to the generated parser, which alone decides what is
-// malformed.
+// Serializes and parses a PipeMessage by hand. Those are the messages of a *pipe*, the gRPC stream
+// over which two daemons exchange weights. Generated protobuf code would copy the weights several
+// times. The schema is:
+//
+//   PipeMessage { PipeHello hello; repeated PipeFrame frames; }
+//   PipeFrame { bytes head; bytes data; }
+//
+// Each of these fields is encoded as a tag byte, a varint length, and that many bytes. A message
+// that has only frames, as daemons write them, is read in place. Any other goes to the generated
+// parser, which alone decides what is malformed.
 #include "daemon/control/peer/pipe_message.h"
 
 #include <google/protobuf/io/coded_stream.h>
@@ -22,17 +28,18 @@ namespace {
 
 using google::protobuf::io::CodedOutputStream;
 
-// The tag of a field that has a length, in protobuf's encoding.
+// The tag of a field that has a length: its number, and protobuf's wire type 2.
 constexpr uint8_t TagOfField(int number) { return static_cast<uint8_t>(number << 3 | 2); }
 constexpr uint8_t kFrameTag = TagOfField(v1::PipeMessage::kFramesFieldNumber);
 constexpr uint8_t kHeadTag = TagOfField(v1::PipeFrame::kHeadFieldNumber);
 constexpr uint8_t kDataTag = TagOfField(v1::PipeFrame::kDataFieldNumber);
 
-// An empty field is left out.
+// The encoded size of a field with `length` bytes. An empty field is left out.
 size_t EncodedFieldBytes(size_t length) {
   return length == 0 ? 0 : 1 + CodedOutputStream::VarintSize64(length) + length;
 }
 
+// These two write at `out`, and return the position after that.
 uint8_t* BeginField(uint8_t tag, size_t length, uint8_t* out) {
   *out = tag;
   return CodedOutputStream::WriteVarint64ToArray(length, out + 1);
@@ -51,7 +58,7 @@ class SliceCursor {
 
   size_t left() const { return left_; }
 
-  // REQUIRES: bytes <= left().
+  // Consumes `bytes`, and returns views of them. REQUIRES: bytes <= left().
   std::vector<absl::string_view> Take(size_t bytes) {
     std::vector<absl::string_view> parts;
     for (; bytes > 0; bytes -= parts.back().size()) {
@@ -61,10 +68,11 @@ class SliceCursor {
     return parts;
   }
 
-  // If a field with `tag` follows, goes to its value and returns its length; otherwise 0. Nothing
-  // if the field would leave fewer than `left_min` bytes, or is longer than any frame.
+  // If a field with `tag` follows, consumes its tag and length, and returns the length. Returns 0
+  // if no such field follows. The enclosing message ends where `left_min` bytes are left. Returns
+  // nullopt if the field would reach beyond that, or is longer than any frame.
   std::optional<size_t> Enter(uint8_t tag, size_t left_min) {
-    constexpr int kLengthBitsMax = 21;
+    constexpr int kLengthBitsMax = 21;  // three bytes of varint, which hold the length of any frame
     if (left_ <= left_min || static_cast<uint8_t>(Rest().front()) != tag) return 0;
     Skip(1);
     size_t length = 0;
@@ -95,7 +103,8 @@ class SliceCursor {
   size_t left_;
 };
 
-// Nothing if the message has anything but frames within the limits, each with its head first.
+// The fast path: the frames' data stays in `slices`. Returns nullopt if the message has anything
+// but frames within the limits, each with its head first.
 std::optional<std::vector<PipeFrame>> ReadFramesInPlace(
     const std::shared_ptr<std::vector<grpc::Slice>>& slices, size_t bytes) {
   std::vector<PipeFrame> frames;

@@ -1,5 +1,7 @@
-// The bytes of a PipeMessage (proto/weightmesh/v1/peer.proto), written and read without the copies
-// that generated code makes of a frame's data. Pure, any thread.
+// Serializes and parses a PipeMessage (proto/weightmesh/v1/peer.proto) by hand. Those are the
+// messages of a *pipe*, the gRPC stream over which two daemons exchange weights. The first has a
+// *hello*, and the others have *frames*, each with a small head and its data. Generated protobuf
+// code would copy that data several times. Pure, any thread.
 //
 // Includes gRPC, so only .cc files and the headers of pipes may include it.
 #pragma once
@@ -17,10 +19,12 @@
 
 namespace weightmesh {
 
-// One field of a message. Any sequence of such slices is a message.
+// Both encode one field of a message. Any sequence of such slices is a valid message. A frame's
+// data is the concatenation of `data`.
 //
 // A slice has its own copy of the data. gRPC keeps the slices of a cancelled call until the socket
-// has taken them, so a slice that pointed into a slot would let a frozen reader hold that slot.
+// has taken them. If one pointed into the trainer's memory, a peer that has stopped reading could
+// keep that memory in use.
 grpc::Slice EncodePipeFrame(absl::string_view head, absl::Span<const absl::string_view> data);
 grpc::Slice EncodePipeHello(const v1::PipeHello& hello);
 

@@ -1,6 +1,10 @@
-// The accepting side of a pipe, the bidirectional gRPC stream between two daemons (served_pipes.h).
-// It connects gRPC's server reactor to PipeCall, checks the caller's hello, and hands the pipe to
-// the PipeHandler.
+// The accepting side of a *pipe*, the bidirectional gRPC stream over which two daemons exchange
+// weights or a tunnel. PipeCall has the state machine, and this file connects it to gRPC's server
+// reactor.
+//
+// The caller's first message, its *hello*, says who it is and what it wants. If that passes the
+// checks, the pipe goes to the PipeHandler, which accepts it by letting this side send its own
+// hello. The *gatekeeper* judges TLS certificates, and is null without TLS.
 #include "daemon/control/peer/served_pipes.h"
 
 #include <grpcpp/grpcpp.h>
@@ -29,15 +33,17 @@ class ServedPipe final : public PipeCall,
 
   using PipeCall::Begin;
 
+  // The certificate is checked again each time, because it may expire while the pipe is open.
   bool is_trusted() const override {
-    return gatekeeper_ == nullptr || gatekeeper_->CheckNode(shown_, caller_, absl::Now()).ok();
+    return gatekeeper_ == nullptr ||
+           gatekeeper_->CheckNode(caller_certificate_, caller_, absl::Now()).ok();
   }
-  bool is_outdated() const override { return false; }  // the caller decides that
+  bool is_outdated() const override { return false; }  // it is the caller that replaces pipes
 
  private:
   void BeginRead(grpc::ByteBuffer* message) override { StartRead(message); }
   void BeginWrite(const grpc::ByteBuffer* message) override { StartWrite(message); }
-  void EndWrites() override {}
+  void EndWrites() override {}  // the callee finishes the call instead
   void Cancel() override { context_->TryCancel(); }
   void Release(const absl::Status& status) override { Finish(ToGrpcStatus(status)); }
 
@@ -47,7 +53,7 @@ class ServedPipe final : public PipeCall,
     absl::StatusOr<PipeRequest> request = FromProto(hello);
     if (!request.ok()) return request.status();
     caller_ = request->self.node_id;
-    if (gatekeeper_ != nullptr) shown_ = CertificateIn(*context_->auth_context());
+    if (gatekeeper_ != nullptr) caller_certificate_ = CertificateIn(*context_->auth_context());
     auto call = std::static_pointer_cast<ServedPipe>(shared_from_this());
     handler_->OnPipe(*std::move(request), Hand(), [call = std::move(call)](const NodeInfo& self) {
       call->SendHello(ToProto(PipeRequest{self, {}}));
@@ -66,7 +72,7 @@ class ServedPipe final : public PipeCall,
   const ServedPipes::CheckHello check_;
   // Set before the pipe is handed over.
   NodeId caller_;
-  ShownCertificate shown_;
+  ShownCertificate caller_certificate_;
 };
 
 }  // namespace
@@ -74,6 +80,7 @@ class ServedPipe final : public PipeCall,
 grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* ServedPipes::Serve(
     grpc::CallbackServerContext* context, CheckHello check) {
   const auto call = std::make_shared<ServedPipe>(context, handler_, gatekeeper_, std::move(check));
+  // From here on the call keeps itself alive, until gRPC is done with it.
   call->Begin();
   const MutexLock lock(&mutex_);
   std::erase_if(calls_, [](const std::weak_ptr<PipeCall>& one) { return one.expired(); });
@@ -81,6 +88,7 @@ grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* ServedPipes::Serve(
   return call.get();
 }
 
+// The calls are broken off without the lock, because that may call back into gRPC.
 void ServedPipes::End() {
   std::vector<std::weak_ptr<PipeCall>> calls;
   {

@@ -1,5 +1,7 @@
-// ServedPipes: accepts the pipes that other daemons open to this one. A pipe is a bidirectional
-// gRPC stream (PeerService.OpenPipe) that carries weights or a tunnel. Thread-safe.
+// ServedPipes: accepts the *pipes* that other daemons open to this one, for the gRPC server. A pipe
+// is a bidirectional stream (PeerService.OpenPipe) that carries weights, or a tunnel to a daemon
+// that cannot be dialed. Its first message, the *hello*, says who calls and why. After that has
+// been checked, the pipe goes to the PipeHandler. Thread-safe.
 #pragma once
 
 #include <functional>
@@ -20,14 +22,14 @@ class ServedPipes {
   // Checks the version of a hello, and that its sender has the certificate of the call.
   using CheckHello = std::function<absl::Status(const v1::PipeHello&)>;
 
-  // `handler` must outlive the server; if it is null, all pipes are refused. `gatekeeper` is null
-  // for plaintext.
+  // `handler` must outlive the server. If it is null, all pipes are refused. `gatekeeper` checks
+  // TLS certificates, and is null for plaintext.
   ServedPipes(PipeHandler* handler, std::shared_ptr<Gatekeeper> gatekeeper)
       : handler_(handler), gatekeeper_(std::move(gatekeeper)) {}
 
   PipeHandler* handler() const { return handler_; }
 
-  // The reactor of a new call, for gRPC.
+  // Begins to serve a new call, and returns its reactor for gRPC. The reactor frees itself.
   grpc::ServerBidiReactor<grpc::ByteBuffer, grpc::ByteBuffer>* Serve(
       grpc::CallbackServerContext* context, CheckHello check);
 
@@ -38,7 +40,7 @@ class ServedPipes {
   PipeHandler* const handler_;
   const std::shared_ptr<Gatekeeper> gatekeeper_;
   Mutex mutex_;
-  std::vector<std::weak_ptr<PipeCall>> calls_ ABSL_GUARDED_BY(mutex_);
+  std::vector<std::weak_ptr<PipeCall>> calls_ ABSL_GUARDED_BY(mutex_);  // for End
 };
 
 }  // namespace weightmesh
