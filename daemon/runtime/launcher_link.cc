@@ -1,6 +1,10 @@
-// The daemon's side of its link to `weightmesh run` (launcher_link.h). Standard input is a packet
-// socket, and each packet is one protobuf message as JSON. When the socket closes, the launcher has
-// ended and the daemon leaves.
+// The daemon's connection to `weightmesh run`, the launcher that has started it. The launcher
+// reports the state of its machine's trainers (Launch), and the daemon reports that of the whole
+// job (JobState).
+//
+// The daemon's standard input is a packet socket, which is used in both directions. Each packet is
+// one protobuf message as JSON. When the socket closes, the launcher has ended and the daemon
+// leaves.
 #include "daemon/runtime/launcher_link.h"
 
 #include <google/protobuf/util/json_util.h>
@@ -22,6 +26,7 @@ namespace {
 // The receive buffer for one packet, which must hold the largest job record.
 constexpr size_t kLaunchBytesMax = size_t{256} << 10;
 
+// Blocks until the next message. Fails if the socket has closed, or the message is invalid.
 absl::StatusOr<v1::Launch> ReadLaunch() {
   std::string packet(kLaunchBytesMax, '\0');
   ssize_t size = 0;
@@ -51,6 +56,7 @@ absl::StatusOr<Launch> LauncherLink::ReadFirst() {
   return FromProto(*first);
 }
 
+// Never blocks, because the daemon's event loop calls it. If the socket is full, the state is lost.
 void LauncherLink::Send(const JobState& state) {
   const std::string packet = ToJson(ToProto(state), /*one_line=*/true).value_or("");
   if (send(STDIN_FILENO, packet.data(), packet.size(), MSG_DONTWAIT | MSG_NOSIGNAL) >= 0) return;
@@ -67,7 +73,7 @@ LauncherLink::LauncherLink(std::function<void(Launch)> on_change, std::function<
       }) {}
 
 LauncherLink::~LauncherLink() {
-  shutdown(STDIN_FILENO, SHUT_RD);
+  shutdown(STDIN_FILENO, SHUT_RD);  // ends the reader's recv
   reader_.join();
 }
 

@@ -1,7 +1,9 @@
-// LauncherLink: the link to the launcher that has started this daemon (--launched).
+// LauncherLink: the daemon's connection to `weightmesh run`, the launcher that has started it with
+// the flag --launched. The launcher reports the state of its machine's trainers (Launch), and the
+// daemon reports that of the whole job (JobState). The daemon leaves when the launcher ends.
 //
-// Standard input is a socket for packets. Each packet is a message of job.proto as JSON: Launch
-// comes in, and JobState goes out.
+// The daemon's standard input is a packet socket. Each packet is one of those two messages of
+// job.proto, as JSON.
 #pragma once
 
 #include <functional>
@@ -16,11 +18,11 @@ class LauncherLink {
  public:
   // Waits for the launcher's first message. The error says what is wrong with standard input.
   static absl::StatusOr<Launch> ReadFirst();
-  // Does not wait. Any thread.
+  // Sends the launcher the job's state, without waiting. Any thread.
   static void Send(const JobState& state);
 
-  // On a thread of its own, calls `on_change` for each further message. Calls `on_leave` once:
-  // after a message that asks for that, or when the launcher has ended.
+  // Starts a thread that calls `on_change` for each further message. It calls `on_leave` once:
+  // after a message that asks the daemon to leave, or when the launcher has ended.
   LauncherLink(std::function<void(Launch)> on_change, std::function<void()> on_leave);
   ~LauncherLink();
   LauncherLink(const LauncherLink&) = delete;

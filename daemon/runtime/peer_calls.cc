@@ -1,6 +1,11 @@
-// Turns the core's actions, such as Sync and Probe, into gRPC calls to other daemons, and feeds
-// their results back as events (peer_calls.h). Each call goes through the Router, which supplies
-// the address to dial.
+// Makes the gRPC calls to other daemons. The daemon's *core* is a state machine without I/O, which
+// returns *actions* and takes *events*. Each Run turns one action into a call, and feeds the result
+// back as an event.
+//
+// All calls go through the Router, which finds the address to dial, and repeats a call if it finds
+// another route. So each passes it two functions: one that makes an attempt at a given address, and
+// one that takes the final result. Two statuses have a special meaning. NotFound: another daemon
+// answers at that address. AlreadyExists: another process has this daemon's id.
 #include "daemon/runtime/peer_calls.h"
 
 #include <algorithm>
@@ -12,8 +17,8 @@
 namespace weightmesh {
 namespace {
 
-// How long a new link waits for the trial of its best path, at least and at most, and in round
-// trips. Then its first pulls take the next path.
+// A new data link waits for the test of its best transport: the minimum plus this many round trips,
+// up to the maximum. After that its first transfers use the next best one.
 constexpr absl::Duration kBestPathWaitMin = absl::Seconds(1);
 constexpr absl::Duration kBestPathWaitMax = absl::Seconds(3);
 constexpr int kBestPathRoundTrips = 10;
@@ -30,13 +35,17 @@ absl::Duration PeerCalls::ForDistance(absl::Duration timeout) const {
   return std::max(timeout, options_.loop->core().LongestCallTimeout());
 }
 
-// The search for a cause costs both sides several handshakes. In a busy mesh the cause is known.
+// Asks for a diagnosis of the network to `callee`, which may be losing packets. That costs both
+// sides several handshakes. So it is skipped under overload, where the cause is known, and for a
+// daemon that is not dialed directly.
 void PeerCalls::Doubt(const Callee& callee) {
   if (options_.loop->core().CallsAreSlow() || options_.router->RouteOf(callee).kind > Route::kSeed)
     return;
   options_.on_doubt(options_.router->AddressOf(callee));
 }
 
+// Exchanges the full status with a daemon. `action.node` is zero for a *seed*, a configured address
+// whose daemon is not known yet.
 void PeerCalls::Run(const Sync& action) {
   const Callee callee{action.node, action.address};
   SyncMessage message = options_.loop->core().MakeSync();
@@ -63,6 +72,7 @@ void PeerCalls::Run(const Sync& action) {
       });
 }
 
+// A ping of the failure detector.
 void PeerCalls::Run(const Probe& action) {
   const NodeId node = action.node;
   if (action.follows_loss) Doubt({node, action.address});
@@ -82,6 +92,7 @@ void PeerCalls::Run(const Probe& action) {
       });
 }
 
+// A message of the SWIM membership protocol. It has nothing to do with gossiping weights.
 void PeerCalls::Run(const Gossip& action) {
   options_.router->Call<swim::Message>(
       {action.message.meant_for, action.address}, action.timeout,
@@ -96,6 +107,7 @@ void PeerCalls::Run(const Gossip& action) {
       });
 }
 
+// Asks the daemon `via` to ping another one, which does not answer this one.
 void PeerCalls::Run(const swim::IndirectProbe& action) {
   options_.router->Call<IndirectProbeResult>(
       {action.via, action.via_address}, action.timeout,
@@ -117,7 +129,8 @@ void PeerCalls::Run(const Connect& action) {
          });
 }
 
-// An older daemon lacks this method, so another try would not help.
+// Delivers a message of a --ddp collective. An older daemon lacks this method. That counts as
+// delivered, because another try would not help.
 void PeerCalls::Run(const SendMemberMessage& action) {
   options_.router->Call<v1::LetterReply>(
       {action.message->meant_for, action.address}, action.timeout,
@@ -131,6 +144,8 @@ void PeerCalls::Run(const SendMemberMessage& action) {
       });
 }
 
+// Exchanges offers of transports with a daemon, opens the data link, and waits a moment until the
+// best transport has been tested.
 void PeerCalls::LinkTo(const Callee& callee, absl::Duration timeout, Done<SessionId> done) {
   const NodeId node = callee.node;
   LinkOffer offer = options_.data_plane->OfferTo(node);
@@ -152,6 +167,7 @@ void PeerCalls::LinkTo(const Callee& callee, absl::Duration timeout, Done<Sessio
       });
 }
 
+// Fetches a part of a run's list of tensors.
 void PeerCalls::AskForSchema(const std::string& address, SchemaQuery query, absl::Duration timeout,
                              Done<SchemaPart> done) {
   query.self = options_.self;
@@ -163,6 +179,8 @@ void PeerCalls::AskForSchema(const std::string& address, SchemaQuery query, absl
       std::move(done));
 }
 
+// Fetches the small *blob* of user data that a run's trainers have left for those who join, from
+// one of the daemons that have it.
 void PeerCalls::AskForBlob(const std::string& run_id, std::function<void(std::string)> done) {
   BlobFetchOptions options;
   options.addresses = BlobHosts(options_.loop->core().Topology(Executor::Now(), run_id), run_id);

@@ -1,6 +1,13 @@
-// The part of AttachServer (attach_server.h) that serves the attach socket's other kinds of
-// connection: state transfers, the mailboxes of global models, and the agents of --ddp. It decodes
-// and validates their messages, and passes them to the handler.
+// The part of AttachServer, the server of the daemon's Unix socket, for the connections that are
+// not a trainer's main one. There are three kinds:
+//
+// - a *transfer*, by which a trainer copies state exactly to or from others;
+// - a *mailbox*, through which a trainer with a global model sends and receives updates;
+// - the *agent* of `weightmesh run --ddp`, which asks for collectives across machines.
+//
+// A new connection is in the stage kHello, and has a deadline for its first message. That message
+// sets its kind and lifts the deadline. The functions here decode and validate each message, and
+// pass it to the handler.
 #include <utility>
 
 #include "daemon/runtime/attach/attach_server.h"
@@ -10,6 +17,7 @@ namespace weightmesh {
 using attach::MessageType;
 using attach::ReplyCode;
 
+// The first message is the request for the transfer, and all later ones are reports.
 void AttachServer::OnTransferMessage(AttachId id, Connection* connection,
                                      const std::string& payload) {
   transfer::Request request;
@@ -26,6 +34,8 @@ void AttachServer::OnTransferMessage(AttachId id, Connection* connection,
   }
 }
 
+// The first message is the request for the mailbox. Later ones are statistics, or *notes* that hand
+// over slots of shared memory.
 void AttachServer::OnMailMessage(AttachId id, Connection* connection, const std::string& payload) {
   if (static_cast<MessageType>(connection->reader.header().type) == MessageType::kMailReport) {
     mail::Report report;  // that of a later release may be longer
@@ -46,9 +56,11 @@ void AttachServer::OnMailMessage(AttachId id, Connection* connection, const std:
 
 void AttachServer::OnAgentMessage(AttachId id, Connection* connection, const std::string& payload) {
   collective::Request request;
-  if (!collective::Decode(payload, &request) ||
-      (connection->stage == Stage::kHello) !=
-          (request.options.type == collective::RequestType::kEnter)) {
+  const bool is_decoded = collective::Decode(payload, &request);
+  // The first request must be kEnter, and no later one may be.
+  const bool is_first = connection->stage == Stage::kHello;
+  const bool is_enter = request.options.type == collective::RequestType::kEnter;
+  if (!is_decoded || is_first != is_enter) {
     return Refuse(
         id, connection, ReplyCode::kInvalid,
         "the request of a --ddp agent cannot be decoded; install the same release of the daemon "
@@ -56,6 +68,7 @@ void AttachServer::OnAgentMessage(AttachId id, Connection* connection, const std
   }
   connection->stage = Stage::kAgent;
   connection->deadline = absl::InfiniteFuture();
+  // The result of an all-gather is much larger than any other answer on this socket.
   connection->writer.RaiseLimitBy(collective::kGatherBytesMax);
   handler_->OnAgentRequest(id, std::move(request));
 }

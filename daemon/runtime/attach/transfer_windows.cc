@@ -1,6 +1,9 @@
-// Allocates the shared memory of a state transfer or a mailbox, and registers it with the
-// transports (transfer_windows.h). It counts against the same memory budget as the trainers'
-// arenas.
+// Allocates the *windows*, areas of shared memory with equal *slots*, through which a trainer
+// passes bytes to and from the network. Each exact copy of state between trainers (a *transfer*)
+// has one, and so does each mailbox for the updates of a global model.
+//
+// A window counts against the budget for all of the daemon's shared memory. It must be registered
+// with the transports before they can use it, and is freed only after they have released it.
 #include "daemon/runtime/attach/transfer_windows.h"
 
 #include <algorithm>
@@ -21,9 +24,11 @@ struct TransferWindows::Window {
 };
 
 TransferWindows::Shape TransferWindows::ShapeOfTransfer() const {
-  constexpr uint64_t kShare = 16;  // the other members may be on this node, too
-  const uint64_t fitting =
-      (budget_->limit().bytes - budget_->taken()) / kShare / transfer::kSlotBytes;
+  // A window takes at most this fraction of the free budget, because the transfer's other trainers
+  // may be on this daemon, too.
+  constexpr uint64_t kFreeBudgetDivisor = 16;
+  const uint64_t free_bytes = budget_->limit().bytes - budget_->taken();
+  const uint64_t fitting = free_bytes / kFreeBudgetDivisor / transfer::kSlotBytes;
   return {static_cast<uint32_t>(std::clamp<uint64_t>(fitting, 1, transfer::kWindowSlots)),
           transfer::kSlotBytes};
 }
@@ -49,6 +54,7 @@ MemoryRegion TransferWindows::Slot(AttachId attach, uint32_t slot, uint32_t byte
   return PartOf(window.memory->region(), slot * window.slot_bytes, bytes);
 }
 
+// The callback keeps the window alive until the transports have released its memory.
 void TransferWindows::Free(AttachId attach) {
   const auto found = windows_.extract(attach);
   if (!found.empty())

@@ -1,5 +1,8 @@
-// TransferWindows: owns the *windows* of shared memory through which trainers pass state transfers
-// and datagrams to the daemon (proto/transfer.h, proto/mail.h). Executor's thread.
+// TransferWindows: owns the *windows*, areas of shared memory with equal *slots*, through which a
+// trainer passes bytes to and from the network. Each exact copy of state between trainers (a
+// *transfer*, proto/transfer.h) has one, and so does each mailbox for the updates of a global model
+// (proto/mail.h). A window belongs to one connection of a trainer, its AttachId. Used on the event
+// loop's thread.
 #pragma once
 
 #include <cstdint>
@@ -16,7 +19,8 @@ namespace weightmesh {
 
 class TransferWindows {
  public:
-  // `budget` must outlive `registry`, and both this.
+  // `budget` limits all shared memory of the daemon, and `registry` registers memory with the
+  // transports. `budget` must outlive `registry`, and both must outlive this.
   TransferWindows(ArenaBudget* budget, ArenaRegistry* registry)
       : budget_(budget), registry_(registry) {}
 
@@ -24,11 +28,11 @@ class TransferWindows {
     uint32_t slots = 0;
     uint64_t slot_bytes = 0;
   };
-  // It has fewer slots if the budget is short.
+  // The shape for a new transfer. It has fewer slots if the budget is short.
   Shape ShapeOfTransfer() const;
 
-  // Makes a window, and registers it. `done` is as in ArenaRegistry::Register. ResourceExhausted:
-  // there is no memory for it.
+  // Allocates a window, and begins to register it. That can take long, so `done` gets its result
+  // later. ResourceExhausted: there is no memory for the window.
   absl::Status Open(AttachId attach, Shape shape, std::function<void(const absl::Status&)> done);
   // Null if the trainer has no window.
   const DeviceMemory* Find(AttachId attach) const;

@@ -1,6 +1,14 @@
-// Tests whether each transport (*path*) to another daemon really carries data, before weights are
-// sent over it (path_trials.h). A trial first checks the path by calls, and then pulls a small
-// buffer. Every change of a link ends in Advance, which does what the link's PathChoice asks for.
+// Tests whether each transport (*path*: RDMA, TCP or the gRPC stream) to another daemon really
+// carries data, before weights are sent over it. A path that both daemons offer may still fail, as
+// behind a firewall or with a wrong MTU.
+//
+// A test is called a *trial*. Begin checks the path over the control connection, Pull then requests
+// a small buffer over it, and End records the result. Serve answers the trials of other daemons.
+// Each link's PathChoice decides when a trial is due, and every change of a link ends in Advance,
+// which does what that asks for.
+//
+// Trials use the transports' ordinary requests, with ids of their own. Take filters their events
+// out, so that the daemon's *core*, which pulls the weights, never sees them.
 #include "daemon/runtime/loop/path_trials.h"
 
 #include <algorithm>
@@ -13,17 +21,19 @@
 namespace weightmesh {
 namespace {
 
-// More than three of the largest packets.
+// More than three of the largest packets, so that a trial finds a network that drops those.
 constexpr uint64_t kTrialBytes = uint64_t{32} << 10;
+// A trial's request names a run and a replica that cannot exist.
 constexpr RunKey kTrialRun = 0;
-constexpr ReplicaId kTrialSource{0, 3};  // doctor/test_pulls.cc has the lower ones
+constexpr ReplicaId kTrialSource{0, 3};  // `weightmeshctl doctor` uses the lower numbers
 constexpr Round kTrialRound{1};
-// Above the core's ids, and below the doctor's.
+// The ids of trials lie above those of the core, and below those of `weightmeshctl doctor`.
 constexpr uint64_t kFirstTrialId = uint64_t{1} << 62;
-// A trial may take this long, and this many round trips: UCX opens its connection first.
+// A trial's pull may take this long, plus this many round trips, because UCX opens its connection
+// first.
 constexpr absl::Duration kTrialTimeout = absl::Seconds(3);
 constexpr int kTrialRoundTrips = 10;
-// Open trials of one peer over one path. So it cannot use up the sends of the transport.
+// The most open trials of one peer over one path, so that it cannot use up the transport's sends.
 constexpr int kTrialSendsMax = 16;
 
 bool IsTrialId(uint64_t id) { return id >= kFirstTrialId && id < 2 * kFirstTrialId; }
@@ -39,7 +49,7 @@ absl::StatusOr<std::unique_ptr<PathTrials>> PathTrials::Create(PathTrialsOptions
   return trials;
 }
 
-// The memory has a landing place for each path, and then the zeros to send.
+// The memory has a receive buffer for each path, and then the zeros to send.
 PathTrials::PathTrials(PathTrialsOptions options, Executor* executor)
     : options_(std::move(options)),
       executor_(executor),
@@ -66,6 +76,7 @@ void PathTrials::Remove(NodeId peer) {
   for (auto& done : removed.mapped().settled) executor_->Post(std::move(done));
 }
 
+// Starts the link's trials. `done` is called when its best path is known, or after `timeout`.
 void PathTrials::Settle(NodeId peer, absl::Duration timeout, std::function<void()> done) {
   Link* link = Find(peer);
   if (link == nullptr) return done();
@@ -75,6 +86,7 @@ void PathTrials::Settle(NodeId peer, absl::Duration timeout, std::function<void(
   Advance(peer);
 }
 
+// Returns the path for a pull of weights, and notes that the link is in use.
 std::optional<DataPath> PathTrials::Ask(NodeId peer, bool expects_answer) {
   Link* link = Find(peer);
   if (link == nullptr) return std::nullopt;
@@ -91,6 +103,7 @@ void PathTrials::WasCut(NodeId peer) {
   if (link != nullptr) link->choice.Broke(Executor::Now(), link->choice.best());
 }
 
+// The path in use, and for each better one the reason why it is not.
 std::optional<PathTrials::Chosen> PathTrials::ChosenFor(NodeId peer) const {
   const auto found = links_.find(peer);
   if (found == links_.end()) return std::nullopt;
@@ -132,14 +145,15 @@ void PathTrials::Begin(Link* link, DataPath path) {
   if (!options_.hooks.check) return Pull(link, path, kTrialTimeout);
   const NodeId peer = link->theirs.self.node_id;
   options_.hooks.check(link->theirs, path, [=, this, serial = link->serial](CheckedPath checked) {
-    Link* same = Find(peer);
-    if (same == nullptr || same->serial != serial) return;
+    // The link may have been removed or replaced during the check.
+    Link* current_link = Find(peer);
+    if (current_link == nullptr || current_link->serial != serial) return;
     if (!checked.peer_answers) {
-      same->choice.TrialEnded(Executor::Now(), path, PathChoice::Outcome::kPeerSilent);
+      current_link->choice.TrialEnded(Executor::Now(), path, PathChoice::Outcome::kPeerSilent);
     } else if (!checked.problem.empty()) {
-      End(same, path, std::move(checked.problem));
+      End(current_link, path, std::move(checked.problem));
     } else {
-      Pull(same, path, kTrialTimeout + kTrialRoundTrips * checked.round_trip);
+      Pull(current_link, path, kTrialTimeout + kTrialRoundTrips * checked.round_trip);
     }
     Advance(peer);
   });
@@ -159,7 +173,8 @@ void PathTrials::Pull(Link* link, DataPath path, absl::Duration timeout) {
       request, PartOf(memory(), static_cast<uint64_t>(path) * kTrialBytes, kTrialBytes));
 }
 
-// `problem` is empty if the trial has passed. A path that fails is cut if something may hang on it.
+// Ends a trial, and logs a changed result. `problem` is empty if it has passed. A path that fails
+// is cut if a transfer may hang on it.
 void PathTrials::End(Link* link, DataPath path, std::string problem) {
   const NodeInfo& peer = link->theirs.self;
   const bool has_pull = std::exchange(link->pulls[path], RequestId{}) != RequestId{};
@@ -177,6 +192,7 @@ void PathTrials::End(Link* link, DataPath path, std::string problem) {
   link->problems[path] = std::move(problem);
 }
 
+// The transport has ended a trial's pull. That is ignored if the trial was given up before.
 void PathTrials::OnPullEnded(const PullEnded& event) {
   const auto ended = pulls_.extract(event.request_id);
   Link* link = ended.empty() ? nullptr : Find(ended.mapped().peer);
@@ -190,6 +206,7 @@ void PathTrials::OnPullEnded(const PullEnded& event) {
     End(link, trial.path, "the other daemon cannot use it now; its log says why");
   } else if (event.end == PullEnd::kFailed) {
     std::string problem = "its connection broke in the trial";
+    // If UCX has given a reason, that says more.
     for (const PathReport& report : options_.transports[trial.path]->Paths()) {
       const bool has_reason = report.peer == trial.peer && absl::StartsWith(report.reason, "UCX");
       if (has_reason && report.transport.empty()) problem = report.reason;
@@ -201,6 +218,7 @@ void PathTrials::OnPullEnded(const PullEnded& event) {
   Advance(trial.peer);
 }
 
+// Answers a peer's trial with zeros, or refuses it if this daemon cannot use the path now.
 void PathTrials::Serve(DataPath path, const PullRequest& request) {
   Link* link = Find(request.peer);
   if (link == nullptr) return;
@@ -220,6 +238,7 @@ void PathTrials::Serve(DataPath path, const PullRequest& request) {
 
 // --- events ---
 
+// Returns true if the core must not see the event.
 bool PathTrials::Take(DataPath path, const Event& event) {
   if (const auto* asked = std::get_if<PullRequested>(&event)) {
     const PullRequest& request = asked->request;
@@ -227,7 +246,8 @@ bool PathTrials::Take(DataPath path, const Event& event) {
       Serve(path, request);
       return true;
     }
-    // No data could follow an answer. Without one, the reader soon tries the path.
+    // A real request over a blocked path is dropped, because no data could follow an answer. The
+    // silence makes the peer test the path soon.
     return !options_.why_blocked(path).empty();
   }
   if (const auto* answered = std::get_if<PullAnswered>(&event)) {
@@ -249,6 +269,7 @@ bool PathTrials::Take(DataPath path, const Event& event) {
   } else if (const auto* down = std::get_if<LinkDown>(&event)) {
     Link* link = Find(down->peer);
     if (link == nullptr) return false;
+    // The core cares only if the path in use has broken.
     if (path != link->choice.best()) return true;
     link->choice.Broke(Executor::Now(), path);
   }

@@ -1,8 +1,10 @@
-// PathTrials: tests each transport (*path*) to other daemons with a small pull, when
-// core/paths/path_choice.h asks for that, and answers such tests of other daemons. Executor's
-// thread.
+// PathTrials: tests whether each transport (*path*: RDMA, TCP or the gRPC stream) to another daemon
+// really carries data, and says which one to use. A path that both daemons offer may still fail, as
+// behind a firewall or with a wrong MTU. Used on the event loop's thread.
 //
-// A trial pulls some packets' worth of zeros, of a run that cannot exist.
+// A test is called a *trial*. It first checks the path over the control connection, and then
+// *pulls* (requests) a few packets of zeros over it. A PathChoice for each peer decides when a
+// trial is due. This class carries it out, and answers the trials of other daemons.
 #pragma once
 
 #include <cstddef>
@@ -24,7 +26,7 @@
 
 namespace weightmesh {
 
-// What calls have found out about a path.
+// The result of the check that precedes a trial's pull.
 struct CheckedPath {
   bool peer_answers = true;
   std::string problem = {};  // why a pull is not worth trying, for people; empty: it is
@@ -32,7 +34,8 @@ struct CheckedPath {
 };
 
 struct PathHooks {
-  // Calls `done` once, on the executor's thread. Null: every path is worth trying.
+  // Checks a path to the daemon that has made the offer `theirs`. Calls `done` once, on the event
+  // loop's thread. Null: every path is worth a pull.
   std::function<void(const LinkOffer& theirs, DataPath path, std::function<void(CheckedPath)> done)>
       check = nullptr;
   // Any thread. May be null.
@@ -54,20 +57,23 @@ class PathTrials {
   static absl::StatusOr<std::unique_ptr<PathTrials>> Create(PathTrialsOptions options,
                                                             Executor* executor);
 
-  // The owner registers it with all transports.
+  // The buffers of the trials. The owner must register them with all transports.
   MemoryRegion memory() const { return HostRegion(memory_); }
 
-  // `problems` as PlanLink gives them. Replaces the peer's earlier link. REQUIRES: one is empty.
+  // Adds the link to a peer, in place of an earlier one. `problems` says for each path why it may
+  // not be used. REQUIRES: at least one has no problem.
   void Add(const LinkOffer& theirs, const ByPath<std::string>& problems);
   void Remove(NodeId peer);
   // Begins the trials of a link, and calls `done` when its best path is known, or after `timeout`.
   void Settle(NodeId peer, absl::Duration timeout, std::function<void()> done);
 
-  // The path for a pull that begins now; none if the peer has no link.
+  // The path for a pull of weights that begins now; none if the peer has no link. With
+  // `expects_answer`, a long silence after this pull causes a trial.
   std::optional<DataPath> Ask(NodeId peer, bool expects_answer = true);
   // All paths to the peer have been cut.
   void WasCut(NodeId peer);
-  // Looks at an event that came over `path`. True: the core must not see it.
+  // Must see each event of a transport first. Returns true if that is the end of the event, because
+  // it belongs to a trial or to a path that is not in use.
   bool Take(DataPath path, const Event& event);
 
   // The path that pulls from `peer` take, and why they take no better one.
@@ -81,13 +87,14 @@ class PathTrials {
   struct Link {
     LinkOffer theirs;
     PathChoice choice;
-    uint64_t serial = 0;
+    uint64_t serial = 0;  // tells it from an earlier link to the same peer
     ByPath<std::string> problems;
-    ByPath<RequestId> pulls = {};  // of the open trials; 0: none
-    ByPath<int> sends = {};        // open ones, for the peer's trials
-    std::vector<std::function<void()>> settled = {};
+    ByPath<RequestId> pulls = {};                     // of the open trials; 0: none
+    ByPath<int> sends = {};                           // open ones, for the peer's trials
+    std::vector<std::function<void()>> settled = {};  // the callbacks of Settle that still wait
     absl::Time settle_until = absl::InfiniteFuture();
   };
+  // The open pull of a trial.
   struct Trial {
     NodeId peer;
     DataPath path;
@@ -96,11 +103,13 @@ class PathTrials {
 
   PathTrials(PathTrialsOptions options, Executor* executor);
   Link* Find(NodeId peer);
+  // Begins or gives up the trials that the link's PathChoice asks for.
   void Advance(NodeId peer);
   void Begin(Link* link, DataPath path);
   void Pull(Link* link, DataPath path, absl::Duration timeout);
   void End(Link* link, DataPath path, std::string problem);
   void OnPullEnded(const PullEnded& event);
+  // Answers a peer's trial.
   void Serve(DataPath path, const PullRequest& request);
   void WakeAt(absl::Time time);
   void OnTimer();

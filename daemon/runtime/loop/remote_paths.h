@@ -1,4 +1,6 @@
-// RemotePaths: the transports of a daemon to other daemons, and what it offers of them; plain data.
+// RemotePaths: a daemon's transports to other daemons, as they were opened at its start. The
+// DataPlane takes them over. A *path* is one of RDMA, TCP and the gRPC stream. Daemons *offer* each
+// other their paths, and each link uses the best one that works. Plain data.
 #pragma once
 
 #include <functional>
@@ -13,28 +15,31 @@
 
 namespace weightmesh {
 
-// One transport to other daemons.
+// One opened transport.
 struct RemoteTransport {
   std::string kind;  // "ucx", "loopback"
   std::unique_ptr<Transport> transport;
-  std::map<std::string, std::string> settings;  // for GetConfig
-  bool has_rdma = false;                        // or needs no network
-  // UcxTransport::rdma_reaches_gpus; null: always true.
+  std::map<std::string, std::string> settings;  // in effect, to be shown to operators
+  bool has_rdma = false;                        // it uses RDMA, or needs no network at all
+  // Whether RDMA can read and write GPU memory directly. Null: always true.
   std::function<bool()> rdma_reaches_gpus = nullptr;
 };
 
+// One path. It has no transport if this daemon cannot use it.
 struct RemotePath {
   std::unique_ptr<Transport> transport = nullptr;
-  // DataPlane fills in the address. It has a problem if there is no transport, and may have one
-  // even if there is: then only daemons of earlier releases get the path.
+  // What other daemons are told about it. DataPlane fills in the address. The offer names a problem
+  // if there is no transport. If it names one although there is, only daemons of earlier releases,
+  // which know no offers, get this path.
   PathOffer offer = {};
-  // UcxTransport::WhyUnfit; null: all fit.
+  // Why a peer's transport with these properties cannot work with this one, or an empty string.
+  // Null: all can.
   std::function<std::string(absl::string_view traits)> why_unfit = nullptr;
 };
 
 struct RemotePaths {
   RemotePaths() = default;
-  // A daemon with one transport. It offers no choice, as daemons of earlier releases did.
+  // For a daemon with only one transport. Like those of earlier releases, it offers no choice.
   explicit RemotePaths(RemoteTransport only)
       : kind(std::move(only.kind)),
         offers_choice(false),
@@ -47,8 +52,9 @@ struct RemotePaths {
   std::string kind;
   ByPath<RemotePath> paths;
   bool offers_choice = true;
-  bool requires_encryption = false;
-  std::string inner_address;  // for LinkOffer
+  bool requires_encryption = false;  // weights must not take a path in plaintext
+  // Where this daemon listens, if the address that it announces is translated, as by NAT.
+  std::string inner_address;
   // As in RemoteTransport, for all paths together.
   std::map<std::string, std::string> settings;
   bool has_rdma = false;

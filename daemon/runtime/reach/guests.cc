@@ -1,5 +1,9 @@
-// Keeps the long-polling calls of daemons that cannot be dialed, and the tunnels that wait for them
-// to dial in (guests.h). Timeouts are checked once a second, and only while there is such a guest.
+// Serves the daemons that cannot be dialed, as behind NAT. Such a *guest* keeps a long-polling call
+// open here, its *wait*. To reach it, this daemon *parks* a *tunnel*, a stream that carries a whole
+// gRPC connection and so far has only its near end. The wait then returns a random *ticket*. The
+// guest dials in with it, and *takes up* the tunnel as its far end.
+//
+// Timeouts are checked once a second, and only while there is a guest.
 #include "daemon/runtime/reach/guests.h"
 
 #include <algorithm>
@@ -11,7 +15,7 @@ namespace weightmesh {
 namespace {
 
 constexpr absl::Duration kGuestTick = absl::Seconds(1);
-// As long as a channel waits for its connection.
+// A parked tunnel is dropped after this time, for which a gRPC channel waits for its connection.
 constexpr absl::Duration kParkedMax = absl::Seconds(7);
 
 }  // namespace
@@ -20,6 +24,7 @@ void Guests::Wait(absl::Time now, const Callee& callee, Done done) {
   Guest& guest = guests_[callee];
   if (guest.done) guest.done(absl::AbortedError("a newer call of this node waits here"));
   guest.done = std::move(done);
+  // One tick early, so that the answer is never later than kTunnelWait.
   guest.answer_at = now + kTunnelWait - kGuestTick;
   next_tick_ = std::min(next_tick_, now + kGuestTick);
   if (!guest.unsent.empty()) Answer(callee, &guest, /*needless=*/false);
@@ -30,6 +35,8 @@ void Guests::Dismiss(const Callee& callee) {
   if (found != guests_.end()) Answer(callee, &found->second, /*needless=*/true);
 }
 
+// Ends the guest's open wait with the tickets that it has not had yet. `needless` tells it not to
+// wait again.
 void Guests::Answer(const Callee& callee, Guest* guest, bool needless) {
   if (!guest->done) return;
   std::exchange(guest->done, nullptr)(TunnelTickets{std::exchange(guest->unsent, {}), needless});
@@ -54,6 +61,7 @@ std::optional<Splicer::Tunnel> Guests::TakeUp(const Callee& callee, uint64_t tic
   return std::move(parked.mapped().tunnel);
 }
 
+// Drops the tunnels that were not taken up in time, and answers the waits that are due.
 void Guests::Tick(absl::Time now) {
   if (now < next_tick_) return;
   for (auto& [callee, guest] : guests_) {

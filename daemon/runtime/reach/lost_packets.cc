@@ -1,6 +1,8 @@
-// Diagnoses a network that silently drops large packets (lost_packets.h). It sends packets of
-// several sizes to a daemon's port, and asks the kernel which were acknowledged. Each size has its
-// own connection, because TCP delivers nothing after a lost packet.
+// Diagnoses a network that silently drops large packets, as a VPN with a small MTU does if ICMP is
+// blocked. Connections then open and small calls work, but nothing large arrives.
+//
+// It sends packets of several sizes to another daemon's port, and asks the kernel which were
+// acknowledged. Each size has its own connection, because TCP delivers nothing after a lost packet.
 #include "daemon/runtime/reach/lost_packets.h"
 
 #include <linux/sockios.h>
@@ -53,24 +55,28 @@ int AwaitConnection(const FileDescriptor& socket, absl::Time until) {
   return SocketOption(socket, SOL_SOCKET, SO_ERROR);
 }
 
-// Does not send a packet that the kernel knows to be too large.
+// Sends junk that makes one IP packet of packet->bytes, unless the kernel knows that to be too
+// large.
 void SendPacket(int family, bool speaks_tls, Packet* packet) {
   const int headers = family == AF_INET6 ? 72 : 52;  // with TCP's timestamps
   const int payload = packet->bytes - headers;
   if (payload > SocketOption(packet->socket, IPPROTO_TCP, TCP_MAXSEG)) return;
   std::string bytes(static_cast<size_t>(payload), '\0');
-  bytes[0] = speaks_tls ? '\x16' : 'P';  // or the daemon would report a caller of the other kind
+  // Begin as a TLS handshake or as HTTP/2 does. Otherwise the daemon would warn of a caller that
+  // disagrees with it about TLS.
+  bytes[0] = speaks_tls ? '\x16' : 'P';
   packet->is_sent = send(packet->socket.get(), bytes.data(), bytes.size(), MSG_NOSIGNAL) == payload;
 }
 
-// A reset, too, shows that the daemon has read the packet.
+// Whether the packet has left the socket's send queue. A reset, too, shows that it has arrived.
 bool IsAcknowledged(const Packet& packet) {
   int unacknowledged = 0;
   return ioctl(packet.socket.get(), SIOCOUTQ, &unacknowledged) != 0 || unacknowledged == 0 ||
          SocketOption(packet.socket, SOL_SOCKET, SO_ERROR) != 0;
 }
 
-// Returns the packets that were sent.
+// Opens one connection for each size, sends its packet, and waits for the acknowledgements. Returns
+// the packets that were sent.
 std::vector<Packet> SendPackets(const addrinfo& to, const std::vector<int>& sizes, bool speaks_tls,
                                 PortFindings* findings) {
   const absl::Time began = absl::Now();
@@ -106,9 +112,9 @@ PortFindings ExaminePort(const HostPort& address, bool speaks_tls) {
   const absl::StatusOr<AddressList> list = ResolveAddress(address);
   if (!list.ok()) return findings;
   std::vector<int> sizes(std::begin(kPacketSizes), std::end(kPacketSizes));
-  int arrives = 0;  // the size below the first that is lost
-  // A packet may be lost by chance, or the whole network. So the second pass repeats the first size
-  // that was lost, beside the one below it.
+  int arrives = 0;  // the largest size below the first that is lost
+  // One packet may be lost by chance, or the whole network may fail meanwhile. So a second pass
+  // repeats the first size that was lost, beside the one below it, and must find the same.
   for (int pass = 0; pass < 2; ++pass) {
     const std::vector<Packet> packets = SendPackets(**list, sizes, speaks_tls, &findings);
     const auto lost = std::ranges::find(packets, false, &Packet::has_arrived);

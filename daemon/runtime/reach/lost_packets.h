@@ -1,8 +1,9 @@
-// Finds out what becomes of packets to a control port. Any thread; blocks for some seconds.
+// Diagnoses why another daemon's TCP port does not work, for a message to the user. It finds a
+// closed port, and a network that silently drops large packets. Any thread; it blocks for some
+// seconds.
 //
-// A tunnel with a small MTU drops large packets, and if the ICMP message about that is dropped,
-// too, TCP repeats them for ever. Connections then open and small calls work, but nothing large
-// arrives.
+// A VPN with a small MTU drops large packets. If the ICMP message about that is dropped, too, TCP
+// repeats them for ever. Connections then open and small calls work, but nothing large arrives.
 #pragma once
 
 #include <string>
@@ -12,14 +13,14 @@
 namespace weightmesh {
 
 struct PortFindings {
-  bool accepts = false;  // connections
+  bool accepts = false;  // the port accepts connections
   bool refuses = false;  // its machine answers that nothing listens there
-  // Which sizes of packets vanish on the way there, and after a semicolon the cure. Empty: none.
+  // Which sizes of packets vanish on the way there, and after a semicolon what to do. Empty: none.
   std::string packet_problem;
 };
 
 // Sends one packet of each of several sizes, and sees which of them the other kernel acknowledges.
-// The daemon there takes them for bad handshakes.
+// The daemon there takes them for bad handshakes. `speaks_tls`: it expects TLS.
 PortFindings ExaminePort(const HostPort& address, bool speaks_tls);
 
 }  // namespace weightmesh

@@ -1,6 +1,12 @@
-// Checks whether a UCX transport to another daemon can work, before it is tried (path_check.h). It
-// asks three questions in turn: does the daemon answer, is an address translated on the way, and is
-// its data port open?
+// Finds out whether a transport (*path*) to another daemon can work at all, before it is tested
+// with data, and words the reason for the user if not. `theirs` is that daemon's offer of
+// transports. Each step is asynchronous, and leads to the next:
+//
+// 1. Check: does the daemon answer a control call? That is all for RDMA and the gRPC stream.
+// 2. CheckTcp: can this machine dial its own interface directly? UCX over TCP needs that, in both
+//    directions, so it fails behind NAT.
+// 3. CheckDataPort: does it see this machine under one of its own addresses, and is its data port
+//    open?
 #include "daemon/runtime/reach/path_check.h"
 
 #include <utility>
@@ -13,6 +19,7 @@
 namespace weightmesh {
 namespace {
 
+// Whether the daemon `node` has answered, and not another one at the same address.
 bool IsFrom(const absl::StatusOr<v1::ProbeReply>& reply, NodeId node) {
   if (!reply.ok()) return false;
   const v1::Id& id = reply->self().node_id();
@@ -23,6 +30,7 @@ bool IsFrom(const absl::StatusOr<v1::ProbeReply>& reply, NodeId node) {
 
 void PathCheck::Check(const LinkOffer& theirs, DataPath path, const Done& done) {
   const NodeId node = theirs.self.node_id;
+  // Look is a ping whose reply also says from which address it has come.
   const auto attempt = [this, node](const std::string& address, absl::Duration timeout,
                                     const Router::Done<v1::ProbeReply>& answered) {
     options_.peers->Look(address, options_.self, 0, timeout,
@@ -36,13 +44,14 @@ void PathCheck::Check(const LinkOffer& theirs, DataPath path, const Done& done) 
   options_.router->Call<v1::ProbeReply>(
       {node, theirs.self.control_address}, kFirstCallTimeout, attempt,
       [=, this, began = Executor::Now()](const absl::StatusOr<v1::ProbeReply>& reply) {
-        const Done timed = [done, round_trip = Executor::Now() - began](CheckedPath checked) {
+        const Done done_with_round_trip = [done, round_trip =
+                                                     Executor::Now() - began](CheckedPath checked) {
           checked.round_trip = round_trip;
           done(std::move(checked));
         };
         if (!reply.ok()) return done({.peer_answers = false});
-        if (path != DataPath::kTcp) return timed({});
-        CheckTcp(theirs, *reply, timed);
+        if (path != DataPath::kTcp) return done_with_round_trip({});
+        CheckTcp(theirs, *reply, done_with_round_trip);
       });
 }
 
@@ -53,8 +62,9 @@ void PathCheck::CheckTcp(const LinkOffer& theirs, const v1::ProbeReply& reply, c
                                          peer.control_address)});
   }
   if (theirs.inner_address.empty()) return CheckDataPort(theirs, reply, done);
-  // Two machines of one private network reach each other in spite of their outer addresses.
-  const auto looked = [=, this](const absl::StatusOr<v1::ProbeReply>& inner) {
+  // The peer is behind NAT, and inner_address is that of its interface. If both machines are in one
+  // private network, that address works all the same.
+  const auto on_inner_reply = [=, this](const absl::StatusOr<v1::ProbeReply>& inner) {
     if (IsFrom(inner, theirs.self.node_id)) return CheckDataPort(theirs, *inner, done);
     done({.problem = absl::StrCat("UCX does not pass address translation, and the other machine "
                                   "has the address ",
@@ -62,10 +72,10 @@ void PathCheck::CheckTcp(const LinkOffer& theirs, const v1::ProbeReply& reply, c
   };
   options_.peers->Look(
       theirs.inner_address, options_.self, 0, PortTrials::kPatience,
-      [this, looked, address = theirs.inner_address](absl::StatusOr<v1::ProbeReply> inner) {
+      [this, on_inner_reply, address = theirs.inner_address](absl::StatusOr<v1::ProbeReply> inner) {
         options_.executor->Post([=, this, inner = std::move(inner)] {
           options_.peers->Forget(address);
-          looked(inner);
+          on_inner_reply(inner);
         });
       });
 }
@@ -81,6 +91,7 @@ void PathCheck::CheckDataPort(const LinkOffer& theirs, const v1::ProbeReply& rep
   const std::vector<std::string>& listeners = (*theirs.paths)[DataPath::kTcp].listeners;
   ports_.Try(listeners, [done, ports = absl::StrJoin(listeners, ", ")](const std::string& problem) {
     if (problem.empty()) return done({});
+    // The connection may have failed only because this daemon is out of descriptors.
     if (const char* shortage = DescriptorShortage(1)) return done({.problem = shortage});
     done({.problem = absl::StrCat("its control port answers, but its data port ", ports,
                                   " does not (", problem,

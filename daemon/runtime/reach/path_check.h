@@ -1,8 +1,10 @@
-// PathCheck: finds out by calls whether a path to another daemon is worth a trial pull, and if not,
-// why. Used on the executor's thread.
+// PathCheck: finds out whether a transport (*path*) to another daemon can work at all, and if not,
+// tells the user why. It uses only control calls and TCP connections. If it finds no problem, the
+// caller goes on to test the path with real data. Used on the event loop's thread.
 //
-// UCX connects to the address of the other daemon's interface, and both daemons dial. Behind
-// address translation that address leads nowhere, or to some other daemon, or to this one.
+// The hard case is UCX over TCP. It connects to the address of the other daemon's own interface,
+// and both daemons dial. Behind NAT that address leads nowhere, or to some other daemon, or to this
+// one.
 #pragma once
 
 #include <functional>
@@ -32,10 +34,11 @@ class PathCheck {
   explicit PathCheck(PathCheckOptions options)
       : options_(std::move(options)), ports_(options_.executor) {}
 
-  // Calls `done` once, later.
+  // Checks `path` to the daemon that has made the offer `theirs`. Calls `done` once, later.
   void Check(const LinkOffer& theirs, DataPath path, const Done& done);
 
  private:
+  // The further steps for TCP. `reply` is the other daemon's answer to the first call.
   void CheckTcp(const LinkOffer& theirs, const v1::ProbeReply& reply, const Done& done);
   void CheckDataPort(const LinkOffer& theirs, const v1::ProbeReply& reply, const Done& done);
 

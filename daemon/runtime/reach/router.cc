@@ -1,6 +1,13 @@
-// Makes calls to other daemons over the route that Routes chooses (router.h). If a call does not
-// arrive, it is held while other routes are probed, and is repeated over the one that works.
-// router_tunnels.cc builds the tunnels that some routes need.
+// Gets this daemon's gRPC calls to other daemons (*callees*) through NATs, firewalls and proxies.
+// routes_ is a pure state machine that chooses each callee's *route*, and returns *actions*.
+// Perform carries those out, with one Run for each kind.
+//
+// A call has one or more *attempts*. If one does not arrive, the call is *held* while *trials*
+// (test calls) try other routes. It is repeated over the one that works, or fails when the search
+// has ended. A route other than the direct one is a *detour*.
+//
+// router_tunnels.cc builds the *tunnels* to daemons that cannot be dialed. A call enters one at a
+// local socket, its *entrance*, and such a daemon waits here as a *guest*.
 #include "daemon/runtime/reach/router.h"
 
 #include <algorithm>
@@ -16,14 +23,16 @@ namespace {
 
 // Bounds how often one call is repeated while routes keep changing.
 constexpr int kAttemptsPerCallMax = 4;
+// How often the gRPC channels that have no connection are looked for and closed.
 constexpr absl::Duration kChannelSweepInterval = absl::Milliseconds(500);
-// How long a channel without a connection outlives its last call. The first is longer than the
-// pause between two syncs with a seed. The second holds while calls are slow: a handshake may still
-// end.
+// How long such a channel outlives its last call. The first is longer than the pause between two
+// calls to a configured address. The second holds under overload, when a slow handshake may still
+// succeed.
 constexpr absl::Duration kFailedChannelKept = absl::Milliseconds(1250);
 constexpr absl::Duration kSlowChannelKept = absl::Minutes(1);
 
-// Whether a call with this result has not got to its daemon.
+// Whether a call with this result has not got to its daemon. NotFound means that another one has
+// answered.
 bool HasNotArrived(const absl::Status& status) {
   return absl::IsUnavailable(status) || absl::IsDeadlineExceeded(status) ||
          absl::IsNotFound(status) || absl::IsCancelled(status);
@@ -58,7 +67,7 @@ void Router::Begin(OpenCall call) {
   const uint64_t id = ++last_call_;
   calls_.emplace(id, std::move(call));
   MakeAttempt(id);
-  Perform({}, {});
+  Perform({}, {});  // only sets the timer
 }
 
 void Router::MakeAttempt(uint64_t id) {
@@ -68,14 +77,16 @@ void Router::MakeAttempt(uint64_t id) {
   call.held = nullptr;
   held_.erase(id);
   const std::string address = AddressOf(call.callee, call.route);
-  // People do not know the entrance of a tunnel.
+  // The address of a tunnel's entrance means nothing to the user, so errors name the callee
+  // instead.
   const std::string shown =
       call.route.kind == Route::kDirect
           ? ""
           : absl::StrCat(call.callee.address, " (", Describe(call.route), ")");
+  ++call.attempts;
   call.attempt(address, call.deadline - now,
-               [=, this, executor = options_.executor, attempt = ++call.attempts,
-                route = call.route](absl::Status status, Deliver deliver) {
+               [=, this, executor = options_.executor, attempt = call.attempts, route = call.route](
+                   absl::Status status, Deliver deliver) {
                  if (!status.ok() && !shown.empty()) {
                    status = absl::Status(status.code(),
                                          absl::StrReplaceAll(status.message(), {{address, shown}}));
@@ -86,8 +97,8 @@ void Router::MakeAttempt(uint64_t id) {
                });
 }
 
-// The first attempt that gets an answer ends the call. Of the failures only the newest one's
-// counts.
+// The first attempt that gets an answer ends the call. A failure counts only if it is that of the
+// newest attempt, and the call is then held if another route may be found.
 void Router::AttemptEnded(uint64_t id, int attempt, const Route& route, const absl::Status& status,
                           const Deliver& deliver) {
   const auto found = calls_.find(id);
@@ -122,13 +133,16 @@ std::vector<uint64_t> Router::CallsTo(const Callee& callee) const {
   return ids;
 }
 
-// The caller may begin other calls, so it receives the failure in a task of its own.
+// Ends a held call with its failure. The caller may begin other calls when it hears of that, so it
+// is told in a task of its own.
 void Router::FailIfHeld(uint64_t id) {
   if (held_.erase(id) > 0) options_.executor->Post(std::move(calls_.extract(id).mapped().held));
 }
 
 // --- routes ---
 
+// A status message has come from `sender`. Its *hints* say whether it wants this daemon as a guest,
+// and whether it can relay.
 void Router::Synced(const NodeInfo& sender, RouteHints hints, const std::string& seed_address) {
   const Callee callee{sender.node_id, sender.control_address};
   if (!seed_address.empty()) routes_.AnsweredAtSeed(Executor::Now(), callee, seed_address);
@@ -147,10 +161,12 @@ void Router::DropTunnels(NodeId node) {
   for (const Callee& callee : routes_.DropTunnels(node)) CloseDetour(callee);
 }
 
+// Carries out `actions`, which concern `callee`, and sets the timer.
 void Router::Perform(const RouteActions& actions, const Callee& callee) {
   for (const RouteAction& action : actions) {
     std::visit([this](const auto& one) { Run(one); }, action);
   }
+  // A daemon that can be dialed need not wait here as a guest.
   const Route* route = routes_.Working(callee);
   if (route != nullptr && route->dials()) guests_.Dismiss(callee);
   absl::Time next =
@@ -159,6 +175,7 @@ void Router::Perform(const RouteActions& actions, const Callee& callee) {
   timer_->Set(next);
 }
 
+// Makes a trial: a ping over the route, which must be answered by the right daemon.
 void Router::Run(const TryRoute& action) {
   const auto ended = [this, action, executor = options_.executor](const absl::Status& result) {
     executor->Post([this, action, result] { TrialEnded(action, result); });
@@ -179,6 +196,7 @@ void Router::Run(const TryRoute& action) {
 void Router::TrialEnded(const TryRoute& trial, const absl::Status& result) {
   const auto& [callee, route, is_patient] = trial;
   const bool answered = result.ok();
+  // If a configured address cannot be reached even by the proxy, the user should learn why.
   if (!answered && route.kind == Route::kProxy && callee.node.IsZero()) {
     const std::string why = WhyNotConnected(result.message());
     if (std::exchange(proxy_problems_[callee], why) != why) {
@@ -189,7 +207,8 @@ void Router::TrialEnded(const TryRoute& trial, const absl::Status& result) {
   RouteActions actions;
   routes_.TrialEnded(Executor::Now(), callee, route, answered, &actions);
   if (!route.dials() && entrances_.contains(callee)) entrances_[callee][route].is_in_trial = false;
-  // A channel that stays open dials again every second.
+  // A channel to a dead address would dial again every second. Close it, if this callee is reached
+  // by a detour, and no other one is at that address.
   const bool is_dead_end = !answered && route.kind == Route::kDirect &&
                            routes_.At(callee.address) == std::vector<Callee>{callee} &&
                            RouteOf(callee).kind != Route::kDirect;
@@ -198,6 +217,8 @@ void Router::TrialEnded(const TryRoute& trial, const absl::Status& result) {
   CloseUnusedEntrances(callee);
 }
 
+// Repeats the calls that wait for a route or took the old one. Then tells the transport for
+// weights, and the log, about the new one.
 void Router::Run(const RouteChanged& action) {
   const auto& [callee, route] = action;
   for (const uint64_t id : CallsTo(callee)) {
@@ -224,6 +245,7 @@ void Router::Run(const RouteChanged& action) {
                                    callee.address, "; the route to it is now: ", Describe(route)));
 }
 
+// No route was found, so the held calls fail.
 void Router::Run(const SearchEnded& action) {
   for (const uint64_t id : CallsTo(action.callee)) FailIfHeld(id);
 }
@@ -239,6 +261,7 @@ void Router::Run(const CalleeForgotten& action) {
   CloseDetour(callee);
 }
 
+// Frees what a route that is no longer in use has needed.
 void Router::CloseDetour(const Callee& callee) {
   CloseUnusedEntrances(callee);
   if (detours_.erase(callee) > 0 && options_.stream != nullptr) {
@@ -248,7 +271,7 @@ void Router::CloseDetour(const Callee& callee) {
 
 void Router::OnTimer() {
   const absl::Time now = Executor::Now();
-  for (const auto& [id, deadline] : std::map(held_)) {
+  for (const auto& [id, deadline] : std::map(held_)) {  // a copy, because FailIfHeld changes held_
     if (now >= deadline) FailIfHeld(id);
   }
   if (now >= next_channel_sweep_) {

@@ -1,8 +1,12 @@
-// Router: gets calls to other daemons over the routes that core/paths/routes.h chooses, and makes
-// the tunnels for them. Used on the executor's thread.
+// Router: gets this daemon's gRPC calls to other daemons through NATs, firewalls and proxies.
+// Routes (core/paths/routes.h) decides which *route* to take to each *callee*, and this class does
+// the I/O. If a call does not arrive, it is *held* while other routes are tried, and is then
+// repeated. Used on the event loop's thread.
 //
-// A tunnel carries the bytes of a whole gRPC connection. So TLS runs from end to end, and a relay
-// can neither read nor forge what it passes on.
+// A daemon that cannot be dialed keeps a long-polling call open at others, as their *guest*. It is
+// reached through a *tunnel*, which it dials back on request, perhaps by way of a *relay*. A tunnel
+// carries the bytes of a whole gRPC connection, which enters it at a local socket, its *entrance*.
+// So TLS runs from end to end, and a relay can neither read nor forge what it passes on.
 #pragma once
 
 #include <cstdint>
@@ -33,10 +37,10 @@ struct RouterOptions {
   std::string listen_address;
   Executor* executor = nullptr;
   PeerClient* peers = nullptr;
-  StreamTransport* stream = nullptr;  // null: there is none
+  StreamTransport* stream = nullptr;  // the transport for weights over gRPC; may be null
   double relay_bytes_per_second = 0;  // 0: this daemon relays nothing
-  // A daemon that waits at another machine can be called from there. So one that only this machine
-  // may reach must not.
+  // Whether this daemon may be a guest at other machines. That lets them call it, so it is false
+  // for a daemon that is meant to be reached only from its own machine.
   bool may_wait_at_other_machines = false;
   Proxy proxy;  // that of `peers`
   std::function<void(bool is_warning, std::string text)> log;
@@ -46,32 +50,34 @@ class Router {
  public:
   template <typename T>
   using Done = std::function<void(absl::StatusOr<T>)>;
-  // Makes a call by PeerClient, to `address`.
+  // Makes one attempt of a call, with PeerClient, at `address`.
   template <typename T>
   using Attempt = std::function<void(const std::string& address, absl::Duration timeout, Done<T>)>;
 
   // ResourceExhausted when descriptors run out.
   static absl::StatusOr<std::unique_ptr<Router>> Create(RouterOptions options);
 
-  // As in Routes.
+  // Set while the mesh is overloaded. A late answer is then no reason to try other routes.
   void set_calls_are_slow(bool are_slow) {
     calls_are_slow_ = are_slow;
     routes_.set_calls_are_slow(are_slow);
   }
 
-  // Makes a call to `callee`, whose node is zero for a seed. If the route changes meanwhile, the
-  // call is made again, so it may arrive twice. Calls `done` once, later, on the executor's thread.
-  // NotFound must mean that another daemon has answered.
+  // Makes a call to `callee`, whose node is zero if only its address is known. If the route changes
+  // meanwhile, the call is made again, so it may arrive twice. Calls `done` once, later, on the
+  // event loop's thread. `attempt` must report NotFound if another daemon has answered.
   template <typename T>
   void Call(const Callee& callee, absl::Duration timeout, Attempt<T> attempt, Done<T> done);
 
-  // For questions that any daemon at `address` may answer: asks them in turn until one does. `done`
-  // as for Call.
+  // For questions that any daemon at `address` may answer. Behind different NATs, several may have
+  // that address, and are asked in turn until one answers. `done` as for Call.
   template <typename T>
   void Ask(const std::string& address, absl::Duration timeout, Attempt<T> attempt, Done<T> done);
 
+  // Daemons tell each other in their status messages whether they want a guest, and can relay.
   RouteHints HintsFor(const Callee& callee) const { return routes_.HintsFor(callee); }
-  // A sync has come from `sender`. `seed_address`: where it has answered as a seed, or empty.
+  // A status message has come from `sender`. `seed_address`: the configured address at which it has
+  // answered, or empty.
   void Synced(const NodeInfo& sender, RouteHints hints, const std::string& seed_address);
   Route RouteOf(const Callee& callee) const { return routes_.RouteOf(callee); }
   // The address for PeerClient that leads to `callee` now.
@@ -80,7 +86,7 @@ class Router {
   // The node is dead or has left: closes the entrances of its tunnels.
   void DropTunnels(NodeId node);
 
-  // As in PipeHandler.
+  // Another daemon has opened a stream, for weights or a tunnel, or polls here as a guest.
   void OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
               const PipeHandler::Greet& greet);
   void OnAwaitTunnels(const NodeInfo& guest, Done<TunnelTickets> done);
@@ -89,7 +95,8 @@ class Router {
   void Stop();
 
  private:
-  // The result of one attempt, and the function that gives it, or another status, to the caller.
+  // These two erase the type of a call's result. An attempt Reports its status, together with a
+  // function that Delivers its result, or a changed status, to the caller.
   using Deliver = std::function<void(const absl::Status&)>;
   using Report = std::function<void(absl::Status, Deliver)>;
   struct OpenCall {
@@ -100,11 +107,12 @@ class Router {
     int attempts = 0;
     std::function<void()> held = nullptr;  // delivers the failure, unless a route is found
   };
-  // The entrances of one tunnelled route.
+  // The entrances of one tunnelled route. Weights (`bulk`) have their own, so that calls never wait
+  // behind them.
   struct Entrances {
     std::unique_ptr<Entrance> calls;
     std::unique_ptr<Entrance> bulk;
-    bool is_in_trial = false;
+    bool is_in_trial = false;  // the route is being tested, so they must stay open
   };
 
   explicit Router(RouterOptions options);
@@ -147,12 +155,12 @@ class Router {
   std::map<uint64_t, absl::Time> held_;  // the deadlines of held calls
   uint64_t last_call_ = 0;
   absl::Time next_channel_sweep_ = Executor::Now();
-  std::unique_ptr<Splicer> splicer_;  // null until the first tunnel
+  std::unique_ptr<Splicer> splicer_;  // copies the bytes of tunnels; null until the first
   Guests guests_;
   std::map<Callee, std::map<Route, Entrances>> entrances_;
-  std::map<Callee, Route> detours_;               // as the log and the stream know them
-  std::map<Callee, std::string> proxy_problems_;  // of seeds, as the log knows them
-  std::string last_problem_;
+  std::map<Callee, Route> detours_;  // the routes that are not direct, as last announced
+  std::map<Callee, std::string> proxy_problems_;  // as last logged
+  std::string last_problem_;                      // of WarnOnce
   bool calls_are_slow_ = false;
   bool is_stopped_ = false;
 };

@@ -1,6 +1,16 @@
-// The part of Router (router.h) that builds tunnels, which carry a gRPC connection to a daemon that
-// cannot be dialed. A daemon can have three roles in a tunnel: it opens the local entrance, it
-// relays between two others, or it connects the far end to its own control port.
+// The part of Router that builds *tunnels*. A tunnel carries the bytes of a whole gRPC connection
+// to a daemon that cannot be dialed, as behind NAT. Its parts are *pipes* (gRPC streams between
+// daemons) and local sockets, which the *splicer* joins in pairs.
+//
+// Such a daemon is a *guest*: it keeps a long-polling call open at its *host* (it *waits* there).
+// To reach it, the host *parks* the near end of a tunnel, and answers that call with a *ticket*.
+// The guest then opens a pipe with the ticket. A daemon can have three roles in a tunnel:
+//
+// - At the start, its gRPC client dials a local socket, the *entrance* (Enter).
+// - In the middle, it relays between two others (Relay).
+// - At the end, it connects the tunnel to its own gRPC port (LeadToOwnPort).
+//
+// A *bulk* tunnel is for weights, and is separate so that calls never wait behind those.
 #include "absl/strings/str_cat.h"
 #include "absl/strings/strip.h"
 #include "daemon/control/base/address.h"
@@ -8,6 +18,7 @@
 
 namespace weightmesh {
 
+// The splicer has a thread of its own, so it starts only with the first tunnel.
 absl::Status Router::StartSplicer() {
   if (is_stopped_) return absl::CancelledError("this daemon is stopping");
   if (splicer_ != nullptr) return absl::OkStatus();
@@ -18,6 +29,7 @@ absl::Status Router::StartSplicer() {
   return absl::OkStatus();
 }
 
+// Logs that tunnels fail for lack of descriptors or threads, but not twice in a row for one cause.
 void Router::WarnOnce(const absl::Status& problem) {
   if (!absl::IsResourceExhausted(problem) || problem.message() == last_problem_) return;
   last_problem_ = std::string(problem.message());
@@ -27,6 +39,8 @@ void Router::WarnOnce(const absl::Status& problem) {
 
 // --- the entrance ---
 
+// The address that the gRPC client must dial to reach `callee` over `route`. For a tunnel it is the
+// entrance, if that is open.
 std::string Router::AddressOf(const Callee& callee, const Route& route, bool bulk) const {
   if (route.kind == Route::kSeed) return route.via.address;
   if (route.kind == Route::kProxy) return absl::StrCat(kByProxy, route.via.address);
@@ -37,6 +51,7 @@ std::string Router::AddressOf(const Callee& callee, const Route& route, bool bul
   return (bulk ? found->second.bulk : found->second.calls)->address();
 }
 
+// Opens the two entrances of a route that is about to be tested, if it needs a tunnel.
 absl::Status Router::OpenEntrances(const Callee& callee, const Route& route) {
   if (route.dials()) return absl::OkStatus();
   if (absl::Status started = StartSplicer(); !started.ok()) return started;
@@ -57,7 +72,8 @@ absl::Status Router::OpenEntrances(const Callee& callee, const Route& route) {
   return absl::OkStatus();
 }
 
-// Connections that are open go on until their calls have ended.
+// Closes the entrances of all routes that are neither in use nor being tested. Connections that are
+// open go on until their calls have ended.
 void Router::CloseUnusedEntrances(const Callee& callee) {
   const auto all = entrances_.find(callee);
   if (all == entrances_.end()) return;
@@ -70,6 +86,8 @@ void Router::CloseUnusedEntrances(const Callee& callee) {
   if (all->second.empty()) entrances_.erase(all);
 }
 
+// The gRPC client has connected to an entrance. Continues that connection to a guest, or to a
+// relay. If that is not possible, it is dropped, which the client sees as a failed connection.
 void Router::Enter(const Callee& callee, const Route& route, bool bulk, FileDescriptor connection) {
   Splicer::Tunnel tunnel{{splicer_->PipeOver(std::move(connection))}, options_.self.node_id};
   const absl::Time now = Executor::Now();
@@ -77,7 +95,7 @@ void Router::Enter(const Callee& callee, const Route& route, bool bulk, FileDesc
     if (routes_.IsGuest(now, callee)) guests_.Park(now, callee, std::move(tunnel), bulk);
     return Perform({}, {});
   }
-  // Two daemons must not be each other's relay.
+  // The way to a relay must not be relayed itself, or two daemons could be each other's relay.
   const Route to_relay = RouteOf(route.via);
   if (to_relay.kind == Route::kRelay) return;
   tunnel.ends[1] = options_.peers->OpenPipe(AddressOf(route.via, to_relay, bulk),
@@ -87,11 +105,13 @@ void Router::Enter(const Callee& callee, const Route& route, bool bulk, FileDesc
 
 // --- pipes that other daemons have dialed ---
 
+// A pipe is for weights, or it is a guest's end of a parked tunnel, a tunnel to this daemon, or one
+// to be relayed.
 void Router::OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
                     const PipeHandler::Greet& greet) {
   const Callee caller{request.self.node_id, request.self.control_address};
-  absl::Status taken = request.is_tunnel() ? StartSplicer() : absl::OkStatus();
-  if (!taken.ok()) return WarnOnce(taken);
+  absl::Status splicer_status = request.is_tunnel() ? StartSplicer() : absl::OkStatus();
+  if (!splicer_status.ok()) return WarnOnce(splicer_status);
   greet(options_.self);
   if (!request.is_tunnel()) {
     if (options_.stream != nullptr) options_.stream->Accept(caller.node, std::move(pipe));
@@ -107,8 +127,8 @@ void Router::OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
   }
 }
 
-// Only for guests and to guests. Where all daemons dial each other, a network that splits shows as
-// what it is, and is not bridged at the cost of a third daemon's link.
+// Passes a tunnel on, but only to a guest or from a guest. If daemons that normally dial each other
+// cannot, the network has split. That should show, and not be bridged over a third daemon's link.
 void Router::Relay(const PipeRequest& request, std::shared_ptr<Pipe> pipe) {
   const absl::Time now = Executor::Now();
   const Callee caller{request.self.node_id, request.self.control_address};
@@ -126,6 +146,8 @@ void Router::Relay(const PipeRequest& request, std::shared_ptr<Pipe> pipe) {
   splicer_->Join(std::move(tunnel));
 }
 
+// Ends a tunnel at this daemon's own gRPC port. `owner` is the daemon whose limit of tunnels it
+// counts against.
 absl::Status Router::LeadToOwnPort(std::shared_ptr<Pipe> pipe, NodeId owner) {
   absl::StatusOr<FileDescriptor> connection = ConnectToOwnPort(options_.listen_address);
   if (!connection.ok()) return connection.status();
@@ -133,33 +155,37 @@ absl::Status Router::LeadToOwnPort(std::shared_ptr<Pipe> pipe, NodeId owner) {
   return absl::OkStatus();
 }
 
-// --- waiting ---
+// --- hosts and guests ---
 
+// The host's side: a guest has come to wait.
 void Router::OnAwaitTunnels(const NodeInfo& guest, Done<TunnelTickets> done) {
   const Callee callee{guest.node_id, guest.control_address};
   const absl::Time now = Executor::Now();
-  if (is_stopped_ || !routes_.GuestWaits(now, callee)) return done(TunnelTickets{{}, true});
+  if (is_stopped_ || !routes_.GuestWaits(now, callee))
+    return done(TunnelTickets{{}, /*needless=*/true});
   guests_.Wait(now, callee, std::move(done));
   Perform({}, callee);
 }
 
+// The guest's side: waits at the host, and opens a tunnel to the own port for each ticket.
 void Router::Run(const WaitAt& action) {
   const Callee& host = action.host;
   const std::string address = AddressOf(host);
   const auto ended = [this, host, address](const absl::StatusOr<TunnelTickets>& answer) {
     for (const auto& [ticket, bulk] : answer.value_or(TunnelTickets{}).tickets) {
-      absl::Status led = StartSplicer();
-      if (led.ok()) {
-        led = LeadToOwnPort(
+      absl::Status status = StartSplicer();
+      if (status.ok()) {
+        status = LeadToOwnPort(
             options_.peers->OpenPipe(address, {options_.self, host.node, {}, bulk, ticket}),
             host.node);
       }
-      WarnOnce(led);
+      WarnOnce(status);
     }
     RouteActions actions;
     routes_.WaitEnded(host, answer.ok() && !answer->needless && !is_stopped_, &actions);
     Perform(actions, host);
   };
+  // Waiting lets the host call this daemon, which the configuration may allow only on this machine.
   const absl::StatusOr<HostPort> parsed = ParseHostPort(absl::StripPrefix(address, kByProxy));
   if (!parsed.ok() || !(options_.may_wait_at_other_machines || IsLoopbackHost(parsed->host))) {
     return ended(TunnelTickets{{}, /*needless=*/true});

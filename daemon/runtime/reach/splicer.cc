@@ -1,6 +1,9 @@
-// Copies data in both directions between the two pipes of each tunnel, on its own thread
-// (splicer.h). An end is read only while the other has room, so the slowest part of a tunnel sets
-// its pace, and no queue grows.
+// Copies the bytes of *tunnels*, which carry gRPC connections to daemons that cannot be dialed. On
+// this daemon a tunnel has two *ends*, each a Pipe: a local socket, or a gRPC stream to another
+// daemon. All copying happens in Pump, on the splicer's own thread, whenever an end has news.
+//
+// An end is read only while the other has room, so the slowest part of a tunnel sets its pace, and
+// no queue grows. Tunnels that are *relayed* between two other daemons also share a rate limit.
 #include "daemon/runtime/reach/splicer.h"
 
 #include <system_error>
@@ -16,7 +19,7 @@ namespace {
 constexpr size_t kTunnelQueueBytes = size_t{256} << 10;
 // After this many frames of one tunnel the others get their turn.
 constexpr int kFramesPerPass = 16;
-// How long the second end of a tunnel may take to end.
+// After one end of a tunnel has ended, the other has this long to send what it has and end, too.
 constexpr absl::Duration kTunnelLinger = absl::Seconds(10);
 
 }  // namespace
@@ -55,10 +58,11 @@ void Splicer::Join(Tunnel tunnel) {
   executor_->Post([this, tunnel = std::move(tunnel)]() mutable { Add(std::move(tunnel)); });
 }
 
+// A tunnel beyond the limits is dropped, which breaks its ends.
 void Splicer::Add(Tunnel tunnel) {
   if (tunnels_.size() >= kTunnelsMax || by_owner_[tunnel.owner] >= kTunnelsPerOwnerMax) return;
   ++by_owner_[tunnel.owner];
-  relayed_ += tunnel.is_relayed ? 1 : 0;
+  if (tunnel.is_relayed) ++relayed_;
   const uint64_t id = ++last_id_;
   const Joined& joined = tunnels_[id] = Joined{std::move(tunnel)};
   for (const auto& end : joined.tunnel.ends) end->SetWake([this, id] { PumpSoon(id); });
@@ -69,6 +73,8 @@ void Splicer::PumpSoon(uint64_t id) {
   executor_->Post([this, id] { Pump(id); });
 }
 
+// Copies in both directions. Closes the second end when the first has ended, and frees the tunnel
+// when both have, or after kTunnelLinger.
 void Splicer::Pump(uint64_t id) {
   const auto found = tunnels_.find(id);
   if (found == tunnels_.end()) return;
@@ -78,22 +84,29 @@ void Splicer::Pump(uint64_t id) {
   second->Flush();
   Pass(id, &joined, 1);
   first->Flush();
-  const int ended = (first->end().has_value() ? 1 : 0) + (second->end().has_value() ? 1 : 0);
-  if (ended == 1 && joined.drop_at == absl::InfiniteFuture()) {
+  const bool first_has_ended = first->end().has_value();
+  const bool second_has_ended = second->end().has_value();
+  if (first_has_ended != second_has_ended && joined.drop_at == absl::InfiniteFuture()) {
     (first->end().has_value() ? second : first)->Close(absl::OkStatus());
     joined.drop_at = Executor::Now() + kTunnelLinger;
     PumpAt(joined.drop_at, id);
     PumpSoon(id);
   }
-  if (ended < 2 && Executor::Now() < joined.drop_at) return;
-  if (--by_owner_[joined.tunnel.owner] == 0) by_owner_.erase(joined.tunnel.owner);
-  relayed_ -= joined.tunnel.is_relayed ? 1 : 0;
+  const bool both_have_ended = first_has_ended && second_has_ended;
+  if (!both_have_ended && Executor::Now() < joined.drop_at) return;
+  const NodeId owner = joined.tunnel.owner;
+  --by_owner_[owner];
+  if (by_owner_[owner] == 0) by_owner_.erase(owner);
+  if (joined.tunnel.is_relayed) --relayed_;
   tunnels_.erase(found);
 }
 
+// Copies from the end `from` to the other one, as far as that has room and the rate limit allows.
 void Splicer::Pass(uint64_t id, Joined* joined, size_t from) {
   Pipe& source = *joined->tunnel.ends[from];
   Pipe& target = *joined->tunnel.ends[1 - from];
+  // If the target has ended, the source is still read, because only then does it report its own
+  // end.
   const bool discards = target.end().has_value();
   for (int frames = 0; discards || target.unsent_bytes() < kTunnelQueueBytes; ++frames) {
     if (frames == kFramesPerPass) return PumpSoon(id);
@@ -103,6 +116,7 @@ void Splicer::Pass(uint64_t id, Joined* joined, size_t from) {
     if (!frame.has_value()) return;
     if (discards) continue;
     if (joined->tunnel.is_relayed) {
+      // Each relayed tunnel is two flows, one in each direction.
       joined->read_at[from] = pace_->Passed(now, frame->data.size(), 2 * relayed_);
     }
     target.Write("", frame->data.parts());

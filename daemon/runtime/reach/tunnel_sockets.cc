@@ -1,6 +1,9 @@
-// Opens the local sockets at both ends of a tunnel between daemons (tunnel_sockets.h). The entrance
-// is a Unix socket in the abstract namespace, so it leaves no file behind. Such a socket has no
-// permissions, so connections from other processes are closed.
+// Opens the local sockets at the two ends of a *tunnel*, which carries a gRPC connection to a
+// daemon that cannot be dialed, as behind NAT. The calling daemon's gRPC client dials an *entrance*
+// in its own process. The called daemon connects the far end to its own gRPC port.
+//
+// The entrance is a Unix socket in the abstract namespace, so it leaves no file behind. Such a
+// socket has no permissions, so connections from other processes are closed.
 #include "daemon/runtime/reach/tunnel_sockets.h"
 
 #include <netdb.h>
@@ -24,7 +27,8 @@ namespace weightmesh {
 namespace {
 
 constexpr int kSocketFlags = SOCK_NONBLOCK | SOCK_CLOEXEC;
-// Segments that wait in the kernel delay the answers behind them.
+// The receive buffer of the connection to the own port. It is small, because weights that wait in
+// the kernel delay the answers behind them.
 constexpr int kOwnPortBufferBytes = 256 << 10;
 
 absl::Status SocketError(absl::string_view what) {
@@ -45,7 +49,7 @@ absl::StatusOr<std::unique_ptr<Entrance>> Entrance::Open(
   const std::string name = absl::StrCat("weightmesh-tunnel-", absl::Hex(RandomBits()));
   sockaddr_un address{};
   address.sun_family = AF_UNIX;
-  std::memcpy(address.sun_path + 1, name.data(), name.size());
+  std::memcpy(address.sun_path + 1, name.data(), name.size());  // a first byte of 0 means abstract
   const auto size = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + name.size());
   FileDescriptor listener(socket(AF_UNIX, SOCK_STREAM | kSocketFlags, 0));
   const int fd = listener.get();
@@ -53,7 +57,7 @@ absl::StatusOr<std::unique_ptr<Entrance>> Entrance::Open(
       listen(fd, SOMAXCONN) != 0) {
     return SocketError("no socket for a tunnel");
   }
-  // By edges: if descriptors have run out, a waiting connection must not keep the loop busy.
+  // Edge-triggered: if descriptors have run out, a waiting connection must not keep the loop busy.
   const absl::Status watched =
       executor->Watch(fd, EPOLLIN | EPOLLET, [fd, enter = std::move(enter)](uint32_t /*events*/) {
         while (true) {

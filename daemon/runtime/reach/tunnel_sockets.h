@@ -1,7 +1,10 @@
-// The sockets at the two ends of a tunnel. Used on the executor's thread.
+// The local sockets at the two ends of a *tunnel*, which carries a gRPC connection to a daemon that
+// cannot be dialed, as behind NAT. Used on the event loop's thread.
 //
-// gRPC can only dial an address. So a channel that needs a tunnel dials an Entrance, a socket of
-// this process. At the far end a connection to that daemon's own control port takes the bytes.
+// gRPC can only dial an address. So a channel that needs a tunnel dials an Entrance, a listening
+// socket of this same process, and the daemon passes the bytes on. At the far end they go into a
+// connection to that daemon's own gRPC port. Neither gRPC's client nor its server knows of the
+// tunnel.
 #pragma once
 
 #include <functional>
@@ -16,15 +19,15 @@ namespace weightmesh {
 
 class Entrance {
  public:
-  // `enter` gets each connection of this process; those of others are closed. ResourceExhausted
-  // when descriptors run out.
+  // Listens, and calls `enter` with each connection from this process. Those of other processes are
+  // closed. ResourceExhausted when descriptors run out.
   static absl::StatusOr<std::unique_ptr<Entrance>> Open(
       Executor* executor, std::function<void(FileDescriptor connection)> enter);
   ~Entrance();
   Entrance(const Entrance&) = delete;
   Entrance& operator=(const Entrance&) = delete;
 
-  // For PeerClient: "@NAME", never the same twice.
+  // The address to dial: "@NAME", an abstract Unix socket with a random name.
   const std::string& address() const { return address_; }
 
  private:
@@ -35,7 +38,7 @@ class Entrance {
   const std::string address_;
 };
 
-// Begins to connect to the control port of this daemon, which listens at `listen_address`.
+// Begins a non-blocking connection to this daemon's own gRPC port, which is at `listen_address`.
 absl::StatusOr<FileDescriptor> ConnectToOwnPort(const std::string& listen_address);
 
 }  // namespace weightmesh

@@ -1,6 +1,9 @@
-// Reports why the daemon has failed or crashed, in its last log line and in a note beside the
-// attach socket, from which trainers quote (failure.h). If a resource limit is the cause, it names
-// the limit. The code that signal handlers call allocates no memory.
+// Makes a daemon that fails or crashes say why. It leaves the cause in its last log line, and in
+// the *failure note*, a file beside its Unix socket from which the trainers quote.
+//
+// gRPC and UCX abort without a word when memory, descriptors or threads run out. So a handler for
+// SIGABRT checks which of them is short, and names the limit to raise. The code that signal
+// handlers call allocates no memory.
 #include "daemon/runtime/surroundings/failure.h"
 
 #include <fcntl.h>
@@ -35,13 +38,14 @@ constexpr int kAbortRoomDescriptors = 2;
 
 using Pieces = std::initializer_list<absl::string_view>;
 
-// Empty: there is no note.
+// Fixed buffers, for the signal handlers. If the path is empty, no note is written.
 std::array<char, PATH_MAX> note_path{};
-std::array<char, PATH_MAX> socket_lock_path{};
+std::array<char, PATH_MAX> socket_lock_path{};  // the daemon that has the socket locks this
 // Why a thread could not start; null if all could.
 std::atomic<const char*> thread_shortage{nullptr};
 
-// Writes the pieces as one line. Gives up if `file` has no room, as in a pipe that nobody reads.
+// Writes the pieces as one line, truncated to the buffer. Gives up if `file` has no room, as a pipe
+// that nobody reads, so that the process cannot hang here.
 void WriteLine(int file, Pieces pieces) {
   std::array<char, failure_note::kBytesMax> line{};
   size_t size = 0;
@@ -64,7 +68,7 @@ void WriteNote(Pieces pieces) {
   WriteLine(note.get(), pieces);
 }
 
-// REQUIRES: the process ends next.
+// Writes the last log line and the note. REQUIRES: the process ends next.
 void SayLast(const char* what, const char* cause) {
   WriteLine(STDERR_FILENO, {"weightmeshd: ", what, cause});
   ::close(STDIN_FILENO);  // frees a descriptor for the note
@@ -84,7 +88,8 @@ void OnFatalSignal(int number) {
   ::raise(number);  // SA_RESETHAND has restored the default action
 }
 
-// The kernel sends SIGXCPU at the soft limit, and SIGKILL at the hard one.
+// The kernel sends SIGXCPU at the soft limit of processor time, and SIGKILL at the hard one. If
+// both are equal there is no time to explain, so the soft one is set a second lower.
 void AskForWarningOfCpuLimit() {
   rlimit seconds{};
   if (::getrlimit(RLIMIT_CPU, &seconds) != 0 || seconds.rlim_max == RLIM_INFINITY ||
@@ -95,7 +100,8 @@ void AskForWarningOfCpuLimit() {
   ::setrlimit(RLIMIT_CPU, &seconds);
 }
 
-// The parts that fail without these report only that they have not found something.
+// Hints about a broken environment. Without them, the error would only say that something was not
+// found.
 std::string WhatIsMissing() {
   std::string missing;
   if (::access("/sys/class/net", F_OK) != 0) {
@@ -139,6 +145,8 @@ void ExplainFailures(const std::string& attach_socket) {
 
 absl::Status NoteFailure(const absl::Status& failure) {
   const std::string text = absl::StrCat(failure.message(), WhatIsMissing());
+  // The note belongs to the daemon that has the socket. If another one holds the lock, leave it
+  // alone.
   const FileDescriptor lock(::open(socket_lock_path.data(), O_RDWR | O_CLOEXEC | O_NOFOLLOW));
   if (!lock.valid() || ::flock(lock.get(), LOCK_EX | LOCK_NB) == 0) WriteNote({text});
   return {failure.code(), text};
@@ -147,10 +155,12 @@ absl::Status NoteFailure(const absl::Status& failure) {
 void NoteNoThread(size_t stack_bytes) {
   constexpr char kWhat[] = "cannot start a thread: ";
   const char* const cause = ThreadShortage(stack_bytes);
-  if (::syscall(SYS_gettid) == ::getpid()) {  // glibc 2.28 has no gettid
+  // The main thread's id is that of the process. glibc 2.28 has no gettid.
+  if (::syscall(SYS_gettid) == ::getpid()) {
     SayLast(kWhat, cause);
     ::_exit(1);
   }
+  // Remember the cause for the abort that may follow, and log it only once.
   if (thread_shortage.exchange(cause) != cause) spdlog::warn(absl::StrCat(kWhat, cause));
 }
 

@@ -1,5 +1,6 @@
-// Resets what the daemon inherits from its parent process and that could break it, such as a low
-// limit of open files or gRPC's tuning variables (inherited.h).
+// Resets what the daemon inherits from its parent process and that could break it. The parent may
+// be a shell, systemd or a Python script. The daemon calls this at its start, while there is only
+// one thread.
 #include "daemon/runtime/surroundings/inherited.h"
 
 #include <malloc.h>
@@ -15,7 +16,8 @@
 namespace weightmesh {
 namespace {
 
-// A hard limit may be a billion, and UCX fails on descriptors from 1,000,000 on.
+// The soft limit is raised no higher. A hard limit may be a billion, and UCX fails on descriptors
+// from 1,000,000 on.
 constexpr rlim_t kOpenFilesEnough = rlim_t{1} << 19;
 // A daemon opens about this many before the first trainer comes.
 constexpr int kStartDescriptors = 32;
@@ -28,8 +30,8 @@ void RaiseOpenFiles() {
   ::setrlimit(RLIMIT_NOFILE, &files);
 }
 
-// glibc reserves 64 MiB of addresses for the heap of each thread, which is most of what the daemon
-// would need.
+// glibc reserves 64 MiB of address space for the heap of each thread, which would be most of what
+// the daemon needs. Under `ulimit -v`, all threads therefore share one heap.
 void SaveAddressSpace() {
   rlimit space{};
   if (::getrlimit(RLIMIT_AS, &space) == 0 && space.rlim_cur != RLIM_INFINITY) {
@@ -37,8 +39,9 @@ void SaveAddressSpace() {
   }
 }
 
-// These are meant for the gRPC of another program, which may be of another release. The daemon's
-// gRPC aborts on a polling engine that it does not know, and daemon/interposed.cc relies on epoll.
+// These variables are meant for the gRPC of another program, which may be of another release. The
+// daemon's gRPC aborts on a polling engine that it does not know, and the daemon itself relies on
+// gRPC using epoll (daemon/interposed.cc).
 void RemoveGrpcTuning() {
   for (const char* const name :
        {"GRPC_POLL_STRATEGY", "GRPC_ENABLE_FORK_SUPPORT", "GRPC_EXPERIMENTS"}) {
@@ -50,7 +53,10 @@ void RemoveGrpcTuning() {
 
 void ResetInherited() {
   RaiseOpenFiles();
-  ::umask(::umask(0) & (S_IRWXG | S_IRWXO));
+  // The daemon must be able to use the files that it creates, so only the bits of group and others
+  // stay. The umask can be read only by setting it.
+  const mode_t inherited_umask = ::umask(0);
+  ::umask(inherited_umask & (S_IRWXG | S_IRWXO));
   SaveAddressSpace();
   RemoveGrpcTuning();
 }

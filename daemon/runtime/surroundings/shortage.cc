@@ -1,6 +1,9 @@
 // Finds out whether this process has run out of memory, descriptors or threads, and which limit is
-// to blame (shortage.h). It tries to map memory and to open descriptors, and reads the thread
-// counts from /proc and /sys.
+// to blame. A bare ENOMEM or EAGAIN does not tell the user what to change, so each text names the
+// limit and how to raise it.
+//
+// It tries to map memory and to open descriptors, and reads the thread counts from /proc and /sys.
+// MemoryShortage and DescriptorShortage run in a signal handler, so they allocate nothing.
 #include "daemon/runtime/surroundings/shortage.h"
 
 #include <fcntl.h>
@@ -38,10 +41,11 @@ bool CanMap(size_t bytes, int protection) {
 // Whether `cgroup` under `mount`, or one of its parents, has as many threads as it may have.
 bool IsFull(const std::string& mount, std::string cgroup) {
   while (true) {
-    uint64_t most = 0;
-    uint64_t now = 0;
-    if (std::ifstream(absl::StrCat(mount, cgroup, "/pids.max")) >> most &&
-        std::ifstream(absl::StrCat(mount, cgroup, "/pids.current")) >> now && now >= most) {
+    uint64_t threads_max = 0;
+    uint64_t threads = 0;
+    if (std::ifstream(absl::StrCat(mount, cgroup, "/pids.max")) >> threads_max &&
+        std::ifstream(absl::StrCat(mount, cgroup, "/pids.current")) >> threads &&
+        threads >= threads_max) {
       return true;
     }
     const size_t slash = cgroup.rfind('/');
@@ -85,6 +89,7 @@ const char* MemoryShortage(size_t bytes) {
                "(sysctl)";
 }
 
+// Holds one more descriptor at each level of the recursion, until it has `count` or fails.
 const char* DescriptorShortage(int count) {
   if (count <= 0) return nullptr;
   const FileDescriptor held(::fcntl(STDERR_FILENO, F_DUPFD_CLOEXEC, 0));
@@ -98,6 +103,8 @@ const char* ThreadShortage(size_t stack_bytes) {
     return "the daemon's cgroup has reached its limit of processes and threads; raise pids.max "
            "(TasksMax=, the container's --pids-limit)";
   }
+  // That limit counts the user's threads, and does not apply to root. The machine's count is an
+  // upper bound for the user's.
   if (::getuid() != 0 && SoftLimitOf(RLIMIT_NPROC) <= ThreadsOfMachine()) {
     return "the daemon's user has reached the limit of processes and threads; raise it (ulimit -u, "
            "LimitNPROC=)";
@@ -127,16 +134,18 @@ std::string DescribeDescriptorError(int error) {
   }
 }
 
+// The limits that are too low for `snapshot_bytes` of shared memory, which counts as a file and as
+// address space. Any limit of processor time is listed, because a daemon reaches it in the end.
 std::vector<std::string> TightLimits(uint64_t snapshot_bytes) {
   std::vector<std::string> tight;
-  const auto look = [&tight](auto resource, const char* name, uint64_t needed) {
+  const auto check_limit = [&tight](auto resource, const char* name, uint64_t needed) {
     rlimit limit{};
     if (getrlimit(resource, &limit) != 0 || limit.rlim_cur >= needed) return;
     tight.push_back(std::string(name) + "=" + std::to_string(limit.rlim_cur));
   };
-  look(RLIMIT_FSIZE, "LimitFSIZE", snapshot_bytes);
-  look(RLIMIT_AS, "LimitAS", snapshot_bytes);
-  look(RLIMIT_CPU, "LimitCPU", RLIM_INFINITY);
+  check_limit(RLIMIT_FSIZE, "LimitFSIZE", snapshot_bytes);
+  check_limit(RLIMIT_AS, "LimitAS", snapshot_bytes);
+  check_limit(RLIMIT_CPU, "LimitCPU", RLIM_INFINITY);
   return tight;
 }
 

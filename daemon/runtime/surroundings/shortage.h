@@ -1,5 +1,6 @@
-// Finds out which limit this process has reached, by trying and by asking the kernel. Each text
-// names the limit and the cure. Any thread.
+// Finds out which resource limit this process has reached, by trying to get the resource and by
+// asking the kernel. A bare ENOMEM or EAGAIN does not tell the user what to change. So each text
+// here names the limit, and how to raise it with ulimit or systemd. Any thread.
 #pragma once
 
 #include <cstddef>
@@ -19,10 +20,12 @@ const char* DescriptorShortage(int count);
 // Why a thread with a stack of `stack_bytes` has just failed to start. Never null.
 const char* ThreadShortage(size_t stack_bytes);
 
-// The text of `error` from a call that makes a descriptor, with the limit behind it and the cure.
+// The text for the errno `error` of a call that makes a descriptor, with the limit behind it and
+// the advice.
 std::string DescribeDescriptorError(int error);
 
-// The limits that the process would reach with `snapshot_bytes` of snapshots, or in a long life:
+// The limits that are too low for `snapshot_bytes` of shared memory for weights, and any limit of
+// processor time, which a daemon reaches in the end. They have systemd's names:
 // "LimitAS=4294967296".
 std::vector<std::string> TightLimits(uint64_t snapshot_bytes);
 
