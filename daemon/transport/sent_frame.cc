@@ -1,5 +1,10 @@
-// Builds the wire frames (proto/wire.h) of a pull's request and answer from the core's types, for
-// all transports. received_frame.cc does the reverse.
+// Builds the *frames* that transports send, the fixed binary messages of proto/wire.h, from the
+// daemon's own structs. Weights move by *pulls*: a reader sends a request for a segment (a slice of
+// the model) of some gossip round, and its source answers with a *verdict*, and perhaps the data.
+// Fields are copied one to one, and received_frame.cc does the reverse.
+//
+// `token` is the secret that the receiver has given this daemon when they connected. A frame may be
+// followed by a *record* of the sender's training step.
 #include "daemon/transport/sent_frame.h"
 
 #include <algorithm>
@@ -25,6 +30,8 @@ wire::WithRecord<wire::PullRequestFrame> MakeRequestFrame(uint64_t token,
   frame.oldest_round = Value(request.oldest_round);
   frame.newest_round = Value(request.newest_round);
   frame.segment = Value(request.segment);
+  // The top bit of the time says that the data may be *pushed*: sent in pieces, without a
+  // rendezvous. Earlier releases read it as a long time.
   frame.remaining_ms =
       std::min(request.remaining_ms, ~wire::kTakesPush) | (takes_push ? wire::kTakesPush : 0);
   return {frame, request.record};

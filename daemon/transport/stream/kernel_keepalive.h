@@ -1,8 +1,15 @@
-// Lets the kernel watch the connections to other daemons. Any thread.
+// Lets the kernel detect broken TCP connections to other daemons, instead of gRPC's own pings. Any
+// thread.
 //
-// A packet every few seconds keeps routers from forgetting a connection, and shows when they have.
-// A ping of gRPC would wake several threads on both sides, for every peer. gRPC has no setting for
-// the kernel's keepalive, but it gives each socket the timeout of its own.
+// A packet every few seconds keeps NAT routers from forgetting a connection, and shows when they
+// have. A gRPC ping would wake several threads on both sides, for every peer, and the kernel's
+// keepalive wakes none. gRPC has no setting for that. But it sets TCP_USER_TIMEOUT on each socket
+// to the channel's ping timeout. So the daemon intercepts connect(), tells the two kinds of channel
+// by that value, and sets the options itself:
+//
+// - A channel for *pipes*, the streams that carry weights, has kPipeTimeoutMs, and gets the
+//   keepalive.
+// - A channel for control calls has kCallPingTimeoutMs, and gets a shorter TCP_USER_TIMEOUT.
 #pragma once
 
 #include <netinet/in.h>
@@ -13,13 +20,14 @@
 
 namespace weightmesh {
 
-// A busy daemon answers a ping as late as a call, and a new handshake would add to its load. Its
-// kernel acknowledges at once, so a network that drops all packets shows sooner.
+// How long gRPC waits for a ping on a channel for calls. It is long, because a busy daemon answers
+// late, and a new handshake would add to its load.
 constexpr int kCallPingTimeoutMs = 20'000;
+// How long its data may stay unacknowledged. Even a busy daemon's kernel acknowledges at once, so a
+// network that drops all packets can be noticed sooner.
 constexpr int kCallAckTimeoutMs = 5'000;
 
-// For the program's connect (ucx/tcp_guard.cc). Changes only sockets that have kPipeTimeoutMs or
-// kCallPingTimeoutMs.
+// Called by the daemon's own connect() (ucx/tcp_guard.cc). It leaves all other sockets alone.
 inline void LetKernelWatch(int socket) {
   constexpr int kYes = 1;
   // A probe after 5 idle seconds, and then every 2, leaves several tries within kPipeTimeoutMs.

@@ -1,6 +1,8 @@
-// Pipe: frames in order, in both directions, between this daemon and one other.
+// Pipe: an ordered stream of *frames* in both directions, between this daemon and one other. The
+// usual one is a bidirectional gRPC call. It carries weights where RDMA and plain TCP cannot be
+// used, or a tunnel to a daemon that cannot be dialed.
 //
-// No method blocks. One thread at a time owns a pipe; the pipe itself works on other threads.
+// No method blocks. One thread at a time owns a pipe, and the pipe itself works on other threads.
 // Destroying it breaks it at once.
 #pragma once
 
@@ -21,7 +23,7 @@ namespace weightmesh {
 // A pipe's connection ends when nothing has been acknowledged for this long.
 constexpr int kPipeTimeoutMs = 15'000;
 
-// The data of a frame that has come, in the buffers in which it came.
+// The data of a received frame. It stays in the buffers in which it has arrived, to avoid a copy.
 class PipeData {
  public:
   PipeData() = default;
@@ -52,13 +54,13 @@ inline std::string JoinParts(absl::Span<const absl::string_view> parts) {
   return bytes;
 }
 
-// As in proto/weightmesh/v1/peer.proto.
+// One unit of a pipe. The head is a small message of proto/wire.h, and is empty in a tunnel.
 struct PipeFrame {
   std::string head;
   PipeData data;
 };
 
-// A pipe with fewer unsent bytes has room for more, so it wakes nobody when they leave.
+// A pipe with fewer unsent bytes counts as having room, so its owner is not woken when they leave.
 constexpr size_t kPipeRoomBytes = size_t{64} << 10;
 
 class Pipe {
@@ -73,11 +75,11 @@ class Pipe {
   // The next frame that has come. If the owner does not read, the other side soon cannot write.
   virtual std::optional<PipeFrame> Read() = 0;
 
-  // Queues a copy of a frame; after Close, drops it. The owner keeps the queue short by
-  // unsent_bytes.
+  // Queues a copy of a frame, whose data is the concatenation of `data`. After Close it drops the
+  // frame. The owner must watch unsent_bytes, to keep the queue short.
   virtual void Write(absl::string_view head, absl::Span<const absl::string_view> data) = 0;
-  // Sends the queued frames. They may wait until then, because one large message costs much less
-  // than many small ones.
+  // Sends the queued frames. They may be held back until then, because one large message costs much
+  // less than many small ones.
   virtual void Flush() = 0;
   virtual size_t unsent_bytes() const = 0;
 
@@ -87,10 +89,10 @@ class Pipe {
   // Why the pipe has ended, for people. Set only when all frames have been read.
   virtual std::optional<std::string> end() const = 0;
 
-  // Whether the certificate that the other side has shown is still good.
+  // Whether the TLS certificate that the other side has shown is still valid.
   virtual bool is_trusted() const = 0;
-  // Whether new work should go over a new pipe, because a certificate has changed or the connection
-  // nears its greatest age.
+  // Whether new work should go over a new pipe, because a certificate has changed, or the server
+  // will soon close this one for its age.
   virtual bool is_outdated() const = 0;
 };
 

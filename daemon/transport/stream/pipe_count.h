@@ -1,8 +1,11 @@
-// PipeCount: how many pipes, and so connections, a reader uses for one source; pure.
+// PipeCount: chooses how many parallel gRPC streams (*pipes*), each with its own connection, this
+// daemon uses to fetch weights from one other daemon. The transport reports each segment (slice of
+// the model) that arrives, and opens wanted() pipes. Pure.
 //
 // One connection may not fill a link: its window is too small for the round trip, or one core
-// cannot encrypt faster. A reader cannot tell that from a full link. So it doubles the number on
-// trial, and goes back unless the rate rises.
+// cannot encrypt faster. The receiver cannot tell that from a full link. So it measures the rate
+// over a *period*, doubles the number for a *trial*, and goes back unless the rate rises. After a
+// failed trial it *rests* for some periods.
 #pragma once
 
 #include <cstddef>
@@ -20,10 +23,11 @@ class PipeCount {
  public:
   size_t wanted() const { return wanted_; }
 
-  // A segment has landed. `has_more`: other pulls from this source are open, so the time until the
-  // next landing is the link's. `round_trip` is that with empty queues; zero if it is not known.
+  // A segment has arrived. `has_more`: more are requested from that daemon, so the time until the
+  // next one measures the link. `round_trip` is that with empty queues, or zero if it is not known.
   void Landed(absl::Time now, uint64_t bytes, bool has_more, absl::Duration round_trip);
-  // The time until the next landing says nothing about the link: the source has nothing to send.
+  // The time until the next segment says nothing about the link, because the other daemon has
+  // nothing to send.
   void Interrupt() { landed_at_.reset(); }
   // More pipes are of no use or do harm. Goes back to one, and rests as after a failed trial.
   void GiveUp();
@@ -33,10 +37,10 @@ class PipeCount {
   void Rest();
 
   size_t wanted_ = 1;
-  std::optional<double> rate_before_trial_;  // in bytes a second
+  std::optional<double> rate_before_trial_;  // in bytes a second; set during a trial
   // New connections take a period to open and to find their rate.
   int periods_to_skip_ = 1;
-  int periods_of_rest_ = 16;
+  int periods_of_rest_ = 16;  // of the next rest
 
   // The period that is being measured.
   std::optional<absl::Time> landed_at_;

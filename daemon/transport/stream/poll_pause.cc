@@ -1,6 +1,10 @@
-// Makes gRPC's polling threads sleep briefly between two calls of epoll_wait, so that they read
-// several packets per wake-up and use less processor time (poll_pause.h). The pause is short enough
-// not to slow the pulls that are open.
+// Saves processor time while weights arrive over a slow link. gRPC wakes two threads for whatever a
+// socket has, which there is a packet or two. So the daemon intercepts epoll_wait, and calls
+// PauseBeforePoll. That makes gRPC's polling threads sleep briefly, so that they read several
+// packets at once, as a network card moderates its interrupts.
+//
+// The transport sets the pause from its *open pulls*, the requests for weights that have not
+// arrived yet. It is short enough not to slow those.
 #include "daemon/transport/stream/poll_pause.h"
 
 #include <pthread.h>
@@ -16,13 +20,14 @@
 namespace weightmesh {
 namespace {
 
-// Calls wait for the pause, too. A shorter one than the least saves nothing.
+// Control calls are delayed by the pause, too, so it is limited. One below the minimum saves
+// nothing.
 constexpr absl::Duration kPollPauseMax = absl::Milliseconds(3);
 constexpr absl::Duration kPollPauseMin = absl::Microseconds(500);
 // This much may gather in the sockets. More could fill their buffers, and stop the senders.
 constexpr double kGatheredBytesMax = 128 << 10;
-// The open pulls last for this many pauses, so the link stays busy while the next ones are asked
-// for.
+// The open pulls must last for at least this many pauses, so that the link stays busy while the
+// next ones are asked for.
 constexpr double kPausesOfOpenPulls = 8;
 
 using PollClock = std::chrono::steady_clock;
@@ -39,7 +44,7 @@ bool IsPollerOfGrpc() {
 }  // namespace
 
 absl::Duration PollPauseFor(uint64_t open_bytes, double rate) {
-  // A small model waits for round trips, and would wait for the pause, too.
+  // With so little data the round trips decide the time, and the pause would add to each of them.
   if (rate <= 0 || static_cast<double>(open_bytes) < kGatheredBytesMax) return absl::ZeroDuration();
   const double bytes =
       std::min(kGatheredBytesMax, static_cast<double>(open_bytes) / kPausesOfOpenPulls);

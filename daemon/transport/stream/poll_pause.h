@@ -1,8 +1,10 @@
-// Lets gRPC read its sockets less often while segments come in small packets. Any thread.
+// Saves processor time while weights arrive over a slow link, by letting gRPC read its sockets less
+// often. Any thread.
 //
 // gRPC wakes two threads for whatever a socket has, which on a slow link is a packet or two, and it
-// has no setting against that. So its threads pause between two calls of epoll_wait, as a network
-// card moderates its interrupts. One epoll serves all of gRPC, so the pause is that of the process.
+// has no setting against that. So the daemon intercepts epoll_wait, and makes gRPC's threads pause
+// between two calls, as a network card moderates its interrupts. One epoll serves all of gRPC, so
+// there is one pause for the whole process.
 #pragma once
 
 #include <cstdint>
@@ -11,14 +13,15 @@
 
 namespace weightmesh {
 
-// The pause that does not slow pulls of `open_bytes` which come at `rate` bytes a second. At most
-// 3 ms; zero if the rate is 0, which means unknown.
+// The longest pause that does not slow the transfers, if `open_bytes` are requested and arrive at
+// `rate` bytes a second. It is at most 3 ms, and zero if the rate is 0, which means unknown.
 absl::Duration PollPauseFor(uint64_t open_bytes, double rate);
 
+// Zero turns the pause off.
 void SetPollPause(absl::Duration pause);
 
-// For the program's epoll_wait (ucx/tcp_guard.cc), before it may block. On a thread of gRPC, sleeps
-// until the pause has passed since the last such call.
+// Called by the daemon's own epoll_wait (ucx/tcp_guard.cc), before it may block. On a polling
+// thread of gRPC, it sleeps until the pause has passed since the last such call.
 void PauseBeforePoll();
 
 }  // namespace weightmesh

@@ -1,6 +1,14 @@
-// The half of StreamLinks (stream_links.h) that manages connections. For each peer it dials, reuses
-// and closes the gRPC streams (*pipes*) over which the stream transport moves weights, within
-// limits on their number. stream_links_frames.cc handles what they carry.
+// The connections of the *stream transport*, which moves weights between daemons over *pipes*
+// (bidirectional gRPC streams). stream_links_frames.cc handles what they carry.
+//
+// A *link* is all that concerns one other daemon, and an *end* is this daemon's side of one pipe.
+// To *pull* (request) weights, a daemon dials its *own* pipes, so that its requests never wait
+// behind data. Answers go back over the pipe of the request. A *transfer* is an open pull or send.
+// A pipe is closed in one of two ways:
+//
+// - *Retired*, it gets no new transfers, and closes after its last one. That happens when it is
+//   surplus, old, or no longer on the route to its peer.
+// - *Dropped*, it is destroyed at once, and its transfers fail.
 #include "daemon/transport/stream/stream_links.h"
 
 #include <algorithm>
@@ -23,9 +31,12 @@ StreamLinks::StreamLinks(const StreamOptions* options, TransportSink* sink, Obse
 
 void StreamLinks::Connect(const PeerLink& peer) {
   if (links_.contains(peer.node)) Disconnect(peer.node, /*force=*/true);
-  ReportPath(links_[peer.node] = Link{.peer = peer}, "not used yet");
+  Link& link = links_[peer.node];
+  link = Link{.peer = peer};
+  ReportPath(link, "not used yet");
 }
 
+// Without `force`, the link *drains*: its open transfers may end first.
 void StreamLinks::Disconnect(NodeId node, bool force) {
   const auto found = links_.find(node);
   if (found == links_.end()) return;
@@ -55,6 +66,7 @@ StreamLinks::Link* StreamLinks::UsableLink(NodeId node) {
   return found == links_.end() || found->second.is_draining ? nullptr : &found->second;
 }
 
+// A *detour* is the way to a daemon that cannot be dialed at its address, such as a tunnel.
 void StreamLinks::SetDetour(NodeId node, const std::string& address, StreamDetour detour) {
   if (detour.target.empty()) {
     detours_.erase({node, address});
@@ -69,6 +81,7 @@ const StreamDetour* StreamLinks::DetourOf(const Link& link) const {
   return found == detours_.end() ? nullptr : &found->second;
 }
 
+// Publishes the link's state for operators. It counts as in use only once it has carried something.
 void StreamLinks::ReportPath(const Link& link, std::string reason) {
   if (link.is_draining) return;
   PathReport path{link.peer.node, "", "", std::move(reason)};
@@ -112,6 +125,8 @@ StreamLinks::End* StreamLinks::AddEnd(NodeId peer, std::shared_ptr<Pipe> pipe) {
   return &end;
 }
 
+// Takes over a pipe that `peer` has dialed. At that peer's limit its oldest pipe is dropped, and at
+// the limit for all peers the new one.
 void StreamLinks::Accept(NodeId peer, std::shared_ptr<Pipe> pipe) {
   std::vector<PipeId> theirs = EndsOf(peer);
   std::erase_if(theirs, [this](PipeId id) { return FindEnd(id)->dialed.has_value(); });
@@ -119,11 +134,13 @@ void StreamLinks::Accept(NodeId peer, std::shared_ptr<Pipe> pipe) {
   if (ends_.size() - dialed_ < options_.accepted_max) AddEnd(peer, std::move(pipe));
 }
 
-// The own pipe with the fewest transfers, or a new one.
+// The pipe for a new pull: the own one with the fewest transfers, or a new one if all are busy and
+// the link should have more. Surplus and outdated pipes are retired on the way.
 StreamLinks::End* StreamLinks::OwnEnd(Link* link) {
   const StreamDetour* detour = DetourOf(*link);
   const std::string& target = detour == nullptr ? link->peer.address : detour->target;
-  // A relay carries few connections, and other sources may need the last pipes.
+  // A detour gets only one pipe, because a relay carries few connections. Further pipes are dialed
+  // only below half of the limit, which leaves the rest for the first pipes to other peers.
   const size_t wanted = detour == nullptr ? link->count.wanted() : 1;
   const bool may_add = 2 * dialed_ < options_.dialed_max;
   for (;;) {
@@ -160,6 +177,8 @@ StreamLinks::End* StreamLinks::Dial(Link* link, const std::string& target) {
   return end;
 }
 
+// The pipe for an answer: that of the request, or else the newest that has brought any request, or
+// else an own one.
 StreamLinks::End* StreamLinks::AnswerEnd(Link* link, RequestId request_id, bool is_last) {
   const auto asked = requests_.find(std::pair(link->peer.node, request_id));
   if (asked != requests_.end()) {
@@ -171,7 +190,8 @@ StreamLinks::End* StreamLinks::AnswerEnd(Link* link, RequestId request_id, bool 
   return end != nullptr && !end->is_closing ? end : OwnEnd(link);
 }
 
-// If all are busy, the limit of pulls bounds their number.
+// At the limit, retires the idle pipe that was used longest ago. If all are busy the limit is
+// exceeded, but that of the open pulls still bounds their number.
 void StreamLinks::MakeRoomToDial() {
   if (dialed_ < options_.dialed_max) return;
   End* oldest = nullptr;
@@ -192,9 +212,10 @@ void StreamLinks::CloseIfDone(End* end) {
   end->pipe->Close(absl::OkStatus());
 }
 
+// Destroys the pipe, and ends its transfers as failed. Returns whether it had pulls.
 bool StreamLinks::Drop(PipeId id) {
   const auto dropped = ends_.extract(id);
-  dialed_ -= dropped.mapped().dialed.has_value() ? 1 : 0;
+  if (dropped.mapped().dialed.has_value()) --dialed_;
   absl::erase_if(requests_, [id](const auto& request) { return request.second.pipe == id; });
   if (dropped.mapped().transfers == 0) return false;
   std::vector<RequestId> pulls;
@@ -212,7 +233,8 @@ bool StreamLinks::Drop(PipeId id) {
   return !pulls.empty();
 }
 
-// An idle pipe ends without notice. The next pull dials another.
+// A pipe has ended. The link counts as broken only if that has cost pulls. Otherwise the next pull
+// just dials another.
 void StreamLinks::OnEnded(PipeId id, const std::string& reason) {
   const NodeId peer = FindEnd(id)->peer;
   const bool had_pulls = Drop(id);
@@ -224,6 +246,7 @@ void StreamLinks::OnEnded(PipeId id, const std::string& reason) {
   sink_.OnLinkDown(peer, reason);
 }
 
+// Takes the frames that have arrived on a pipe. Handle then acts on them.
 StreamLinks::Arrival StreamLinks::Fetch(PipeId id) {
   Arrival arrival{id, {}, std::nullopt};
   const End* end = FindEnd(id);
@@ -231,7 +254,7 @@ StreamLinks::Arrival StreamLinks::Fetch(PipeId id) {
   while (std::optional<PipeFrame> frame = end->pipe->Read()) {
     arrival.frames.push_back(*std::move(frame));
     if (arrival.frames.size() < kFramesPerFetch) continue;
-    observer_.Wake(id);
+    observer_.Wake(id);  // to come back for the rest
     break;
   }
   arrival.end = end->pipe->end();
@@ -255,6 +278,7 @@ void StreamLinks::Flush() {
   }
 }
 
+// Also sends the confirmations of arrived data, which Flush holds back for the next request.
 void StreamLinks::FlushReplies() {
   written_.merge(std::exchange(replying_, {}));
   Flush();
@@ -264,6 +288,8 @@ absl::Duration StreamLinks::poll_pause() const {
   return PollPauseFor(expected_bytes_, expected_.rate());
 }
 
+// Called every few seconds. Drops the pipes that have been closing since the last sweep, and
+// retires the outdated ones.
 void StreamLinks::Sweep() {
   std::vector<PipeId> stuck;
   for (auto& [id, end] : ends_) {

@@ -1,9 +1,16 @@
-// StreamLinks: the pulls and sends of the stream transport, over pipes. Confined to one thread.
+// StreamLinks: the state of the *stream transport*, which moves weights between daemons over
+// *pipes* (bidirectional gRPC streams). It is used where RDMA and plain TCP cannot be. Confined to
+// one thread.
 //
-// The frames are those of proto/wire.h, and segments are always pushed. A reader dials a pipe of
-// its own to each source. Its requests go up that pipe and the segments come down, so a request
-// never waits behind data. A source dials only if it has something to say and no such pipe. If one
-// pipe does not fill the link, the reader spreads its requests over more (pipe_count.h).
+// A *reader* sends a *pull*, a request for a *segment* (a slice of the model). Its *source* answers
+// that it must wait or cannot have it, or *pushes* the data in pieces. The reader confirms a push
+// with a *reply*. All these are *frames* of proto/wire.h. Results go to the *sink*, the rest of the
+// daemon. A *datagram* is an update of a global model, and travels like a segment.
+//
+// A reader dials a pipe of its own to each source. Its requests go up that pipe and the segments
+// come down, so a request never waits behind data. A source dials only if it has something to say
+// and no such pipe. If one pipe does not fill the link, the reader spreads its requests over more
+// (pipe_count.h).
 #pragma once
 
 #include <cstddef>
@@ -38,23 +45,24 @@ struct StreamOptions {
   // Beyond these limits a Pull ends as kNoRoom and a Send as not sent, at once.
   size_t pulls_max = 16384;
   size_t sends_max = 16384;
-  // Pipes that this daemon has dialed. Beyond the limit the idle one that was used longest ago
+  // The most pipes that this daemon dials. Beyond that, the idle one that was used longest ago
   // closes.
   size_t dialed_max = 256;
-  // Pipes of other daemons, of all and of each. A peer's oldest pipe makes room for its newest.
+  // The most pipes that other daemons dial, in all and for each. A peer's oldest pipe makes room
+  // for its newest.
   size_t accepted_max = 8192;
   size_t accepted_per_peer_max = 2 * kPipesOfLinkMax + 2;  // all may be replaced at once
-  // Open requests whose pipe is remembered. At the limit all are forgotten, and their answers take
-  // their reader's newest pipe.
+  // For this many of the peers' open requests, the pipe is remembered. At the limit all are
+  // forgotten, and their answers take their reader's newest pipe.
   size_t requests_max = 65536;
-  // What may wait for a peer that does not read. Beyond it the pipe is broken off.
+  // The most that may be queued for a peer that does not read. Beyond it the pipe is broken off.
   size_t unsent_bytes_max = size_t{8} << 20;
 
   // Called when a copy from or to a GPU fails, once for each new reason. The transfer fails.
   std::function<void(const std::string& reason)> on_copy_failed = {};
 };
 
-// How the pipes to a daemon are dialed if not at PeerLink::address.
+// How to dial a daemon that cannot be reached at its own address, as through a proxy or a tunnel.
 struct StreamDetour {
   std::string target;       // for StreamOptions::dial
   std::string description;  // for PathReport::device
@@ -63,10 +71,11 @@ struct StreamDetour {
 class StreamLinks {
  public:
   enum class PipeId : uint64_t {};
+  // What Fetch has read from a pipe.
   struct Arrival {
     PipeId pipe;
     std::vector<PipeFrame> frames;
-    std::optional<std::string> end;
+    std::optional<std::string> end;  // why the pipe has ended, if it has
   };
   // What other threads may want to know.
   class Observer {
@@ -74,7 +83,9 @@ class StreamLinks {
     virtual ~Observer() = default;
     // Called on any thread, as Pipe::SetWake says. Fetch and Handle should follow.
     virtual void Wake(PipeId pipe) = 0;
+    // The state of a link, for operators; none if it is gone.
     virtual void PathChanged(NodeId peer, std::optional<PathReport> path) = 0;
+    // These two count invalid frames, and answers to no open pull.
     virtual void FrameRefused() = 0;
     virtual void AnswerUnasked() = 0;
   };
@@ -85,7 +96,7 @@ class StreamLinks {
   // The time of the calls that follow, on a clock that does not jump.
   void SetTime(absl::Time now) { now_ = now; }
 
-  // As in Transport. REQUIRES: the memory is registered.
+  // These carry out the commands of the interface Transport. REQUIRES: the memory is registered.
   void Connect(const PeerLink& peer);
   void Disconnect(NodeId node, bool force);
   void Pull(const PullRequest& request, const MemoryRegion& landing);
@@ -99,21 +110,22 @@ class StreamLinks {
   // An empty target ends the detour. Open transfers end over the pipe that they began on.
   void SetDetour(NodeId node, const std::string& address, StreamDetour detour);
 
-  // Reading has two steps. Commands that were given before a frame arrived belong between them: the
-  // frame may have the token of a link that is just being connected.
+  // Reading has two steps: Fetch takes the frames from a pipe, and Handle acts on them. Commands
+  // that were given before a frame arrived must be run between the two, because the frame may
+  // belong to a link that such a command connects.
   Arrival Fetch(PipeId id);
   void Handle(Arrival arrival);
 
   // Sends what the calls above have written, in one message for each pipe. The reply to a segment
-  // that has landed waits for the next frame of its pipe, or for FlushReplies: the sink usually
-  // asks for another segment.
+  // that has arrived is held back for the next frame of its pipe, or for FlushReplies. The sink
+  // usually asks for another segment at once, and both then share a message.
   void Flush();
   void FlushReplies();
   bool holds_replies() const { return !replying_.empty(); }
 
   // Closes the pipes that are no longer needed. Call it every few seconds while there are any.
   void Sweep();
-  // For SetPollPause.
+  // How long gRPC may pause between reads of its sockets, without slowing the open pulls.
   absl::Duration poll_pause() const;
   bool has_pipes() const { return !ends_.empty(); }
 
@@ -124,30 +136,31 @@ class StreamLinks {
     NodeId peer;
     std::shared_ptr<Pipe> pipe;
     std::optional<std::string> dialed;  // the target; none: the peer has dialed
-    size_t transfers = 0;
-    std::deque<uint64_t> pushes;  // ids of the sends with pieces left, the oldest first
-    uint64_t sending_bytes = 0;   // of its open sends
-    uint64_t last_use = 0;
-    bool is_retired = false;  // closes after its last transfer
+    size_t transfers = 0;               // its open pulls and sends
+    std::deque<uint64_t> pushes;        // ids of the sends with pieces left, the oldest first
+    uint64_t sending_bytes = 0;         // of its open sends
+    uint64_t last_use = 0;              // from uses_, for closing the least recently used
+    bool is_retired = false;            // closes after its last transfer
     bool is_closing = false;
-    bool was_swept_closing = false;
-    bool is_overrun = false;
+    bool was_swept_closing = false;  // Sweep drops it if it is still closing next time
+    bool is_overrun = false;         // the peer does not read
   };
+  // The link to one other daemon, which may have several pipes.
   struct Link {
     PeerLink peer;
-    std::vector<PipeId> own = {};  // for new pulls, the oldest first
-    PipeCount count = {};
-    PipeId asked_over{};  // the newest pipe that has brought a request
-    bool is_draining = false;
-    bool has_carried = false;
-    bool has_sent = false;
+    std::vector<PipeId> own = {};  // the pipes that this daemon has dialed, the oldest first
+    PipeCount count = {};          // how many of those there should be
+    PipeId asked_over{};           // the newest pipe that has brought a request
+    bool is_draining = false;      // it is disconnected, and waits for its last transfers
+    bool has_carried = false;      // it is known to work
+    bool has_sent = false;         // this daemon has begun a send on it
   };
   struct OpenPull {
     PullRequest request;
-    MemoryRegion landing;
-    PipeId pipe{};  // of the request; from the first piece on, of the data
-    uint32_t waits = 0;
-    std::optional<uint64_t> push_id = std::nullopt;
+    MemoryRegion landing;  // where the data goes
+    PipeId pipe{};         // of the request; from the first piece on, of the data
+    uint32_t waits = 0;    // answers so far that were not final
+    std::optional<uint64_t> push_id = std::nullopt;  // set when the data has begun
     uint64_t landed_bytes = 0;
     bool is_expected = false;  // it counts in expected_bytes_
   };
@@ -159,6 +172,7 @@ class StreamLinks {
     bool is_datagram = false;
     uint64_t pushed_bytes = 0;
   };
+  // A peer's request that has no final answer yet.
   struct OpenRequest {
     PipeId pipe{};
     bool is_for_datagram = false;
@@ -169,9 +183,10 @@ class StreamLinks {
   End* FindEnd(PipeId id);
   End* AddEnd(NodeId peer, std::shared_ptr<Pipe> pipe);
   const StreamDetour* DetourOf(const Link& link) const;
+  // The pipe for a new pull.
   End* OwnEnd(Link* link);
   End* Dial(Link* link, const std::string& target);
-  // `is_last`: no other answer follows.
+  // The pipe for an answer to that request. `is_last`: no other answer follows.
   End* AnswerEnd(Link* link, RequestId request_id, bool is_last);
   void MakeRoomToDial();
   void Retire(End* end);
@@ -185,9 +200,11 @@ class StreamLinks {
   void MarkCarried(NodeId peer);
 
   // stream_links_frames.cc: pulls and sends.
+  // Both queue a frame, but only Write makes the next Flush send it.
   void Queue(End* end, const void* head, size_t head_bytes, absl::string_view data = {});
   void Write(End* end, const void* head, size_t head_bytes, absl::string_view data = {});
   void ContinuePushes(End* end);
+  // Handles a received frame, with one overload for each kind.
   void Take(End* end, const PipeFrame& frame);
   void Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole);
   void Take(End* end, const wire::PullAnswerFrame& frame, const PipeFrame& whole);
@@ -201,7 +218,7 @@ class StreamLinks {
   std::optional<absl::string_view> OnHost(const MemoryRegion& piece);
   bool Land(const PipeData& data, const MemoryRegion& landing);
   bool Copy(const MemoryRegion& from, const MemoryRegion& to);
-  // Also measures the rates.
+  // Notes whether the pull's data is on its way, and measures the rates from that.
   void SetExpected(OpenPull* pull, bool is_expected);
   void EndPull(RequestId id, PullEnd how);
   void EndSend(uint64_t push_id, bool sent);
@@ -220,7 +237,8 @@ class StreamLinks {
   absl::flat_hash_map<uint64_t, OpenSend> sends_;  // by push_id
   absl::flat_hash_map<std::pair<NodeId, RequestId>, OpenRequest> requests_;
   absl::Time now_;
-  // The open pulls, but for those that wait for a publish.
+  // The bytes of the open pulls, except those whose source does not have the data yet, and their
+  // rate.
   uint64_t expected_bytes_ = 0;
   RateMeter expected_;
   uint64_t last_pipe_ = 0;

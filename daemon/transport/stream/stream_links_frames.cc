@@ -1,6 +1,16 @@
-// The half of StreamLinks (stream_links.h) that moves weights over gRPC streams. It writes and
-// reads the frames of proto/wire.h, cuts a segment into pieces that it sends as the stream has
-// room, and reports the end of each pull and send exactly once.
+// The protocol of the *stream transport*, which moves weights between daemons over *pipes*
+// (bidirectional gRPC streams). An *end* is this daemon's side of a pipe, and stream_links.cc
+// manages those. The messages are the *frames* of proto/wire.h:
+//
+//   reader -> source   PullRequest   asks for a *segment*, a slice of the model
+//   source -> reader   PullAnswer    it must wait, or cannot have it
+//   source -> reader   Push          one piece of the data, with its offset; as many as needed
+//   reader -> source   PushEnd       the *reply*: all has arrived (*landed*), or it is not wanted
+//   reader -> source   PullCancel    withdraws a request
+//
+// A *datagram*, an update of a global model, travels like a segment. Frames carry a *token*, the
+// secret that their receiver has given out. The end of each pull and each send is reported to sink_
+// exactly once.
 #include <algorithm>
 #include <cstring>
 #include <variant>
@@ -19,9 +29,9 @@ constexpr uint64_t kStreamPieceBytes = uint64_t{192} << 10;
 // A link's first segment is announced ahead of its data if it is at least this large; see Send.
 constexpr uint64_t kAnnouncedBytesMin = uint64_t{32} << 10;
 
-// How much of the `sending` bytes may be queued in a pipe, and so leave as one message. Large
-// messages cost less. But answers cannot overtake the queue, and a reader asks for more only when a
-// whole message has come, so another must be on its way meanwhile.
+// How many bytes may be queued in a pipe whose open sends have `sending` bytes. The queue leaves as
+// one gRPC message, and large messages cost less. But answers cannot overtake it. And a reader asks
+// for more only when a whole message has come, so half is left for a second one.
 uint64_t QueuedBytesMax(uint64_t sending) {
   return std::clamp<uint64_t>(sending / 2, kPipeRoomBytes, 2 * kStreamPieceBytes);
 }
@@ -30,6 +40,7 @@ MemoryRegion RegionOf(absl::string_view bytes) {
   return HostRegion({reinterpret_cast<const std::byte*>(bytes.data()), bytes.size()});
 }
 
+// Parses the frame's head. Nullopt if it is malformed.
 std::optional<ReceivedFrame> ReadPipeFrame(const PipeFrame& frame) {
   wire::FrameHeader header{};
   if (frame.head.size() < sizeof header) return std::nullopt;
@@ -38,6 +49,7 @@ std::optional<ReceivedFrame> ReadPipeFrame(const PipeFrame& frame) {
                     frame.data.size(), /*rendezvous=*/false});
 }
 
+// The record of the sender's training step, which may follow the frame in the head.
 template <typename Frame>
 StepRecord RecordIn(const Frame& frame, const PipeFrame& whole) {
   return RecordBehind(frame, whole.head.data(), whole.head.size());
@@ -47,6 +59,8 @@ StepRecord RecordIn(const Frame& frame, const PipeFrame& whole) {
 
 // --- sending ---
 
+// Queues a frame without causing a flush. If the peer has long stopped reading, the frame is
+// dropped, and the pipe is woken in order to be broken off.
 void StreamLinks::Queue(End* end, const void* head, size_t head_bytes, absl::string_view data) {
   if (end->pipe->unsent_bytes() <= options_.unsent_bytes_max) {
     end->pipe->Write({static_cast<const char*>(head), head_bytes}, {&data, 1});
@@ -60,6 +74,7 @@ void StreamLinks::Write(End* end, const void* head, size_t head_bytes, absl::str
   written_.insert(end->id);
 }
 
+// Requests a segment, which is to be written to `landing`.
 void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) {
   Link* link = UsableLink(request.peer);
   if (link == nullptr) return sink_.OnPullEnded(request.request_id, PullEnd::kFailed);
@@ -70,12 +85,14 @@ void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) 
   const auto [pull, is_new] =
       pulls_.emplace(request.request_id, OpenPull{request, landing, end->id});
   WEIGHTMESH_CHECK(is_new, "a request id was used twice");
+  // A request for a datagram may stay open for long, so it says nothing about the link.
   SetExpected(&pull->second, !IsAboutDatagram(request));
   ++end->transfers;
   const auto frame = MakeRequestFrame(link->peer.send_token, request, /*takes_push=*/true);
   Write(end, &frame, frame.bytes());
 }
 
+// The source is told, unless its data has begun. Then EndPull's reply stops it.
 void StreamLinks::Cancel(RequestId request_id) {
   const auto found = pulls_.find(request_id);
   if (found == pulls_.end()) return;
@@ -95,6 +112,7 @@ void StreamLinks::Answer(const PullAnswer& answer) {
   Write(AnswerEnd(link, answer.request_id, IsFinal(answer.verdict)), &frame, frame.bytes());
 }
 
+// Answers a request with data. Its pieces leave as the pipe has room, after those of earlier sends.
 void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendId send_id) {
   Link* link = UsableLink(answer.peer);
   if (link == nullptr || sends_.size() >= options_.sends_max) {
@@ -112,9 +130,9 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
       OpenSend{send_id, end->id, {push, answer.record}, data, is_datagram};
   ++end->transfers;
   end->sending_bytes += data.bytes;
-  // The reader learns at once that the transfer has begun, even if others go first. It measures the
-  // link from then on. A large first segment that began and landed at once would look like a very
-  // fast link.
+  // If the data cannot leave now, an empty piece tells the reader that the transfer has begun, and
+  // it measures the link from then on. A link's first large segment is announced, too. If that
+  // began and arrived in one message, the link would look very fast.
   const bool is_first = !std::exchange(link->has_sent, true) && data.bytes >= kAnnouncedBytesMin;
   if (is_first || !end->pushes.empty() ||
       end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) {
@@ -125,18 +143,20 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
   ContinuePushes(end);
 }
 
+// Writes pieces of the oldest sends, until the pipe's queue is full.
 void StreamLinks::ContinuePushes(End* end) {
   while (!end->pushes.empty()) {
     const uint64_t push_id = end->pushes.front();
     OpenSend& send = sends_.at(push_id);
-    // A datagram has the size that suits the link, so it leaves in one message.
+    // A datagram has a size that suits the link, so its pieces all leave in one message.
     const bool ends_datagram = send.is_datagram && send.pushed_bytes > 0;
     if (!ends_datagram && end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) return;
     const uint64_t bytes = std::min(kStreamPieceBytes, send.data.bytes - send.pushed_bytes);
     const std::optional<absl::string_view> piece =
         OnHost(PartOf(send.data, send.pushed_bytes, bytes));
     if (!piece.has_value()) {
-      // The reader would wait for the rest. An impossible offset makes it end the pull.
+      // The copy from the GPU has failed. The reader would wait for the rest, so an impossible
+      // offset makes it end the pull.
       send.header.frame.offset = send.data.bytes;
       Write(end, &send.header, send.header.bytes());
       EndSend(push_id, false);
@@ -149,6 +169,7 @@ void StreamLinks::ContinuePushes(End* end) {
   }
 }
 
+// The piece's bytes in host memory, valid until the next call. Nullopt if a GPU fails.
 std::optional<absl::string_view> StreamLinks::OnHost(const MemoryRegion& piece) {
   if (piece.kind == MemoryKind::kHost) {
     return absl::string_view(reinterpret_cast<const char*>(HostBytes(piece).data()), piece.bytes);
@@ -158,7 +179,8 @@ std::optional<absl::string_view> StreamLinks::OnHost(const MemoryRegion& piece) 
   return staged_;
 }
 
-// Each copy to a GPU costs a wait, so there the parts are joined first.
+// Copies received data to its destination. Each copy to a GPU costs a wait, so there the parts are
+// joined first.
 bool StreamLinks::Land(const PipeData& data, const MemoryRegion& landing) {
   if (landing.kind != MemoryKind::kHost) return Copy(RegionOf(JoinParts(data.parts())), landing);
   std::byte* next = HostBytes(landing).data();
@@ -178,12 +200,17 @@ bool StreamLinks::Copy(const MemoryRegion& from, const MemoryRegion& to) {
   return copied.ok();
 }
 
-// The reply needs no token: only the pipe's other end knows the push_id.
+// The reply needs no token, because only the pipe's other end knows the push_id. A positive one is
+// held back, so that it can share a message with the next request.
 void StreamLinks::ReplyToPush(End* end, RequestId request_id, uint64_t push_id, bool landed) {
   const wire::PushEndFrame frame{MakeHeader(wire::FrameType::kPushEnd, 0), Value(request_id),
                                  push_id, landed ? 1U : 0U};
   Queue(end, &frame, sizeof frame);
-  (landed ? replying_ : written_).insert(end->id);
+  if (landed) {
+    replying_.insert(end->id);
+  } else {
+    written_.insert(end->id);
+  }
 }
 
 // --- receiving ---
@@ -193,7 +220,8 @@ void StreamLinks::Refuse(NodeId peer, FrameRefusal reason) {
   sink_.OnFrameRefused(peer, reason);
 }
 
-// The token must be the one of the pipe's peer. So with TLS a frame is bound to a certificate.
+// Checks a received frame, and passes it to the overload for its kind. The token must be that of
+// the pipe's peer, so with TLS a frame is bound to a certificate.
 void StreamLinks::Take(End* end, const PipeFrame& frame) {
   const std::optional<ReceivedFrame> read = ReadPipeFrame(frame);
   if (!read.has_value()) return Refuse(end->peer, FrameRefusal::kMalformed);
@@ -203,7 +231,7 @@ void StreamLinks::Take(End* end, const PipeFrame& frame) {
     return std::visit([&](const auto& kind) { Take(end, kind, frame); }, *read);
   }
   const auto* push = std::get_if<wire::PushFrame>(&*read);
-  if (push != nullptr && push->offset > 0) return;  // counted at its first piece
+  if (push != nullptr && push->offset > 0) return;  // it was refused at its first piece
   Refuse(end->peer, FrameRefusal::kUnknownToken);
   if (push != nullptr) ReplyToPush(end, RequestId{push->answer.request_id}, push->push_id, false);
 }
@@ -211,6 +239,7 @@ void StreamLinks::Take(End* end, const PipeFrame& frame) {
 void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole) {
   Link* link = UsableLink(end->peer);
   if (link == nullptr || end->is_retired) return;
+  // Remember the request's pipe for the answer, and the newest such pipe as a fallback.
   if (end->id > link->asked_over || FindEnd(link->asked_over) == nullptr)
     link->asked_over = end->id;
   PullRequest request = ToPullRequest(end->peer, frame);
@@ -230,8 +259,9 @@ void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeF
   }
   MarkCarried(end->peer);
   if (!Fits(answer, found->second.request)) return Refuse(end->peer, FrameRefusal::kUnfitting);
-  if (!IsFinal(answer.verdict) && ++found->second.waits >= kAnswersPerPullMax) {
-    return Refuse(end->peer, FrameRefusal::kTooMany);
+  if (!IsFinal(answer.verdict)) {  // the pull must wait, which a peer may say only so often
+    ++found->second.waits;
+    if (found->second.waits >= kAnswersPerPullMax) return Refuse(end->peer, FrameRefusal::kTooMany);
   }
   SetExpected(&found->second, answer.verdict == wire::Verdict::kQueued);
   sink_.OnPullAnswer(answer);
@@ -248,6 +278,8 @@ void StreamLinks::Take(End* end, const wire::IdleCloseFrame& /*frame*/,
   Refuse(end->peer, FrameRefusal::kMalformed);  // only UCX has such frames
 }
 
+// A piece of data. The first one binds the pull to that push and its pipe. The pieces must come in
+// order, and have the expected size in all.
 void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& whole) {
   PullAnswer answer = ToPullAnswer(end->peer, frame.answer);
   answer.record = RecordIn(frame, whole);
@@ -258,19 +290,22 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
   const bool is_wanted = pull != nullptr && pull->request.peer == end->peer &&
                          (begins || (pull->push_id == frame.push_id && pull->pipe == end->id));
   if (!is_wanted) {
-    if (frame.offset > 0) return;  // the source has its reply
+    if (frame.offset > 0) return;  // it was declined at its first piece
     observer_.AnswerUnasked();
     return ReplyToPush(end, id, frame.push_id, false);
   }
   if (begins) {
-    // Earlier releases send everything over one pipe, and accept only a few.
+    // Data over another pipe than the request's shows an earlier release. That sends everything
+    // over one pipe, and accepts only a few.
     if (Link* link = UsableLink(end->peer); link != nullptr && pull->pipe != end->id) {
       link->count.GiveUp();
     }
+    // The size of a datagram is known only now.
     if (!pull->is_expected)
       pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
     SetExpected(pull, true);
     pull->push_id = frame.push_id;
+    // The transfer moves from the request's pipe to this one.
     ++end->transfers;
     TransferEnded(std::exchange(pull->pipe, end->id));
   }
@@ -283,7 +318,7 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
     MarkCarried(end->peer);
     sink_.OnPullAnswer(answer);
   }
-  if (whole.data.size() == 0) return;
+  if (whole.data.size() == 0) return;  // only an announcement
   if (!Land(whole.data, PartOf(pull->landing, frame.offset, whole.data.size()))) {
     return EndPull(id, PullEnd::kFailed);
   }
@@ -291,6 +326,7 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
   if (pull->landed_bytes == pull->landing.bytes) EndPull(id, PullEnd::kLanded);
 }
 
+// The reader's reply ends a send.
 void StreamLinks::Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& /*whole*/) {
   const auto found = sends_.find(frame.push_id);
   if (found == sends_.end() || found->second.pipe != end->id) return;
@@ -299,8 +335,11 @@ void StreamLinks::Take(End* end, const wire::PushEndFrame& frame, const PipeFram
   EndSend(frame.push_id, sent);
 }
 
-// --- ends ---
+// --- the ends of transfers ---
 
+// A pull is *expected* while its data should be on its way, and not while its source still waits
+// for it. Those times measure the rate, from which follow the number of pipes and gRPC's poll
+// pause.
 void StreamLinks::SetExpected(OpenPull* pull, bool is_expected) {
   if (std::exchange(pull->is_expected, is_expected) == is_expected) return;
   const uint64_t bytes = pull->landing.bytes;
@@ -313,7 +352,7 @@ void StreamLinks::SetExpected(OpenPull* pull, bool is_expected) {
   expected_.End(now_, bytes, has_landed);
   Link* link = UsableLink(pull->request.peer);
   if (link == nullptr) return;
-  // A trial begins when its pipes are dialed, which takes new pulls.
+  // A test of more pipes counts only once they are all dialed, which takes new pulls.
   if (!has_landed || link->own.size() < link->count.wanted()) return link->count.Interrupt();
   size_t transfers = 0;  // with this one
   for (const PipeId id : link->own) {
@@ -344,7 +383,9 @@ void StreamLinks::EndSend(uint64_t push_id, bool sent) {
 
 void StreamLinks::TransferEnded(PipeId id) {
   End* end = FindEnd(id);
-  if (end == nullptr || --end->transfers > 0) return;
+  if (end == nullptr) return;
+  --end->transfers;
+  if (end->transfers > 0) return;
   CloseIfDone(end);
   ForgetIfDrained(end->peer);
 }

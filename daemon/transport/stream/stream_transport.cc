@@ -1,5 +1,13 @@
-// The transport that moves weights over gRPC streams (stream_transport.h). Its one thread owns all
-// state, in a StreamLinks. The Transport methods only queue commands for that thread, and wake it.
+// The thread of the *stream transport*, which moves weights between daemons over *pipes*
+// (bidirectional gRPC streams). StreamLinks has the protocol and all state, and only this thread
+// touches it. The Transport methods just queue *tasks* for it, and results go to the *sink*, the
+// rest of the daemon.
+//
+// Each turn of Run takes the frames of the pipes that have woken, runs the tasks, handles the
+// frames, and flushes the pipes. Wake-ups and gRPC messages cost most. So after it has given the
+// sink events, the thread waits until the sink has made all the calls that follow from them. It
+// also holds back its *replies*, which confirm received data, to send them with the sink's next
+// requests.
 #include "daemon/transport/stream/stream_transport.h"
 
 #include <atomic>
@@ -21,6 +29,7 @@
 namespace weightmesh {
 namespace {
 
+// How often old and stuck pipes are closed.
 constexpr std::chrono::seconds kPipeSweepInterval{10};
 
 class StreamTransportImpl final : public StreamTransport, private StreamLinks::Observer {
@@ -123,7 +132,8 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   void FrameRefused() override { ++frames_refused_; }
   void AnswerUnasked() override { ++answers_unasked_; }
 
-  // A refused task is destroyed without the lock, because it may own a pipe.
+  // Queues a task, and wakes the thread unless AwaitSink will. A refused task is destroyed without
+  // the lock, because it may own a pipe.
   void Post(Task task) {
     {
       const MutexLock lock(&mutex_);
@@ -134,8 +144,8 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
     wake_.notify_one();
   }
 
-  // The sink answers events with commands. The thread sleeps until all of them are there, so they
-  // cost one wake-up, and one message for each pipe.
+  // The sink answers events with commands. This keeps those from waking the thread until all are
+  // there, so that they cost one wake-up, and one message for each pipe.
   void AwaitSink(bool holds_replies) {
     {
       const MutexLock lock(&mutex_);
@@ -160,6 +170,7 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   // Waits for work or until `until`, and returns the pipes that have woken.
   std::set<StreamLinks::PipeId> Await(std::optional<Clock::time_point> until) {
     const MutexLock lock(&mutex_);
+    // The condition variable needs a unique_lock, which only borrows the mutex from `lock`.
     std::unique_lock<std::mutex> held(mutex_.native(), std::adopt_lock);
     if (!HasWork()) {
       if (until.has_value()) {
@@ -172,7 +183,8 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
     return std::exchange(woken_, {});
   }
 
-  // Returns false if these are the last tasks.
+  // Takes the queued tasks, and whether the held replies must leave now. Returns false if the
+  // transport is stopping.
   bool TakeTasks(std::vector<Task>* tasks, bool* replies_are_due) {
     const MutexLock lock(&mutex_);
     tasks->swap(tasks_);
@@ -186,6 +198,8 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
     std::vector<StreamLinks::Arrival> arrivals;
     Clock::time_point next_sweep = Clock::now() + kPipeSweepInterval;
     for (bool goes_on = true; goes_on;) {
+      // Frames are fetched before the tasks are taken, and handled after those. So a command that
+      // was given before a frame arrived, such as Connect, always runs first.
       for (const auto pipe : Await(links.has_pipes() ? std::optional(next_sweep) : std::nullopt)) {
         arrivals.push_back(links.Fetch(pipe));
       }
@@ -209,7 +223,11 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
       if (has_read && goes_on) AwaitSink(links.holds_replies());
       sink_->OnBatchEnded();
       SetPollPause(links.poll_pause());
-      replies_are_due ? links.FlushReplies() : links.Flush();
+      if (replies_are_due) {
+        links.FlushReplies();
+      } else {
+        links.Flush();
+      }
     }
     links.Stop();
     SetPollPause(absl::ZeroDuration());
@@ -217,10 +235,10 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
 
   const StreamOptions options_;
   TransportSink* sink_ = nullptr;
-  MemoryRanges<bool> memory_;
+  MemoryRanges<bool> memory_;  // the registered ranges; the values mean nothing
   std::atomic<uint64_t> frames_refused_{0};
   std::atomic<uint64_t> answers_unasked_{0};
-  std::atomic<uint64_t> turns_{0};
+  std::atomic<uint64_t> turns_{0};  // of the loop in Run, which show that the thread does not hang
 
   mutable Mutex mutex_;
   std::condition_variable wake_;

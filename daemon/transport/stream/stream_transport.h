@@ -1,7 +1,8 @@
-// StreamTransport: moves segments over pipes, which are gRPC streams on the control port.
+// StreamTransport: moves weights between daemons over *pipes*, which are bidirectional gRPC streams
+// on the daemon's ordinary port. It is the fallback where RDMA and plain TCP cannot be used: it
+// needs no port of its own, gets through NAT, and is encrypted whenever the gRPC calls are.
 //
-// It needs no port of its own, passes address translation, and is encrypted whenever calls are. One
-// thread owns its links (stream_links.h); the methods post commands to it.
+// One thread owns all its state (stream_links.h), and the methods post commands to that.
 #pragma once
 
 #include <memory>
@@ -19,7 +20,8 @@ class StreamTransport : public Transport {
   // certificate is that node's. Any thread, also before Start and after Stop.
   virtual void Accept(NodeId peer, std::shared_ptr<Pipe> pipe) = 0;
 
-  // As StreamLinks::SetDetour. Any thread.
+  // From now on, pipes to the daemon `node` at `address` are dialed as `detour` says, such as
+  // through a tunnel. An empty target ends that. Any thread.
   virtual void SetDetour(NodeId node, std::string address, StreamDetour detour) = 0;
 };
 

@@ -1,6 +1,7 @@
-// Checks before UCX starts that this process may lock enough memory for RDMA (locked_memory.h). It
-// reads RLIMIT_MEMLOCK and the capability CAP_IPC_LOCK, which lifts that limit, but only outside a
-// user namespace.
+// Checks whether this process may lock enough memory for RDMA, which pins UCX's own buffers and the
+// *snapshots* (copies of the weights) that it sends. The daemon must know that before it starts
+// UCX. If UCX cannot lock its buffers, it tries again for ever, or starts and then receives
+// nothing.
 #include "daemon/transport/ucx/locked_memory.h"
 
 #include <sys/resource.h>
@@ -16,17 +17,22 @@ namespace {
 
 constexpr uint64_t kMebibyte = uint64_t{1} << 20;
 
-// Whether this process may lock any amount of memory. CAP_IPC_LOCK allows that, but not inside a
-// user namespace, as some containers have one. The first user namespace contains all users.
+// Whether this process may lock any amount of memory. The capability CAP_IPC_LOCK allows that, but
+// not inside a user namespace, which some containers have.
 bool MayLockAll() {
   constexpr uint64_t kIpcLock = uint64_t{1} << 14;  // the bit of CAP_IPC_LOCK
-  uint64_t first = 1, outside = 0, users = 0, capabilities = 0;
-  std::ifstream("/proc/self/uid_map") >> first >> outside >> users;
+  // Only the initial user namespace maps all users, from 0 on.
+  uint64_t first_uid = 1;
+  uint64_t first_uid_outside = 0;
+  uint64_t uid_count = 0;
+  std::ifstream("/proc/self/uid_map") >> first_uid >> first_uid_outside >> uid_count;
+  uint64_t capabilities = 0;
   std::ifstream status("/proc/self/status");
   for (std::string word; status >> word;) {
     if (word == "CapEff:" && status >> word && !absl::SimpleHexAtoi(word, &capabilities)) break;
   }
-  return first == 0 && users == UINT32_MAX && (capabilities & kIpcLock) != 0;
+  const bool is_in_initial_namespace = first_uid == 0 && uid_count == UINT32_MAX;
+  return is_in_initial_namespace && (capabilities & kIpcLock) != 0;
 }
 
 std::string RoundedUp(uint64_t bytes) {
@@ -43,6 +49,7 @@ uint64_t LockedBytesMax() {
 
 absl::Status CheckLockedMemory(const LockedMemoryNeed& need, uint64_t bytes_max) {
   const uint64_t own = need.rdma_ports * kUcxLockedBytesPerPort;
+  // The kernel counts registered memory once for each device.
   const uint64_t snapshots = need.rdma_ports * need.registered_bytes;
   if (own + snapshots <= bytes_max) return absl::OkStatus();
   return absl::ResourceExhaustedError(

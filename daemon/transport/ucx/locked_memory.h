@@ -1,7 +1,8 @@
-// Whether the limit of locked memory allows RDMA. Any thread.
+// Checks whether this process may lock enough memory for RDMA, which pins all memory that it uses.
+// Any thread.
 //
-// This must be known beforehand. If UCX cannot lock its own buffers, it tries again for ever, or
-// starts and then receives nothing.
+// The daemon must know that before it starts UCX. If UCX cannot lock its own buffers, it tries
+// again for ever, or starts and then receives nothing.
 #pragma once
 
 #include <cstddef>
@@ -20,10 +21,12 @@ uint64_t LockedBytesMax();
 
 struct LockedMemoryNeed {
   size_t rdma_ports = 0;
-  uint64_t registered_bytes = 0;  // of host memory; the kernel counts them once for each device
+  uint64_t registered_bytes =
+      0;  // of weights in host memory, which the kernel counts for each device
 };
 
-// ResourceExhausted, with the limit, the need and the cure, if `need` exceeds `bytes_max`.
+// ResourceExhausted if `need` exceeds `bytes_max`. The message names both, and how to raise the
+// limit.
 absl::Status CheckLockedMemory(const LockedMemoryNeed& need, uint64_t bytes_max);
 
 }  // namespace weightmesh

@@ -1,5 +1,7 @@
-// The daemon runs separate UCX workers for RDMA and for TCP. This file filters the user's
-// UCX_NET_DEVICES and UCX_TLS down to the entries that belong to one of the two (network_choice.h).
+// The daemon runs one UCX worker for RDMA and another for TCP, so that it can fall back from one to
+// the other by itself. A UcxNetwork says which of the two a worker is for, and kAny means no
+// restriction. This file narrows the user's UCX_NET_DEVICES and UCX_TLS to the entries that belong
+// to one network. If none is left, the error Unimplemented says why that worker cannot exist.
 #include "daemon/transport/ucx/network_choice.h"
 
 #include <utility>
@@ -16,14 +18,14 @@
 namespace weightmesh {
 namespace {
 
-// The transport in a word of UCX_TLS ("rc_x", "\tcp", "ud:aux").
+// The transport's name in an entry of UCX_TLS, without UCX's prefix "\" and suffix ":aux".
 absl::string_view TransportOf(absl::string_view word) {
   absl::ConsumePrefix(&word, "\\");
   absl::ConsumeSuffix(&word, ":aux");
   return word;
 }
 
-// kAny for shared memory and CUDA.
+// The network of an entry of UCX_TLS. It is kAny for shared memory and CUDA.
 UcxNetwork NetworkOf(absl::string_view word) {
   const absl::string_view transport = TransportOf(word);
   if (transport == "tcp") return UcxNetwork::kTcp;
@@ -43,13 +45,15 @@ absl::StatusOr<WantedDevices> DevicesFor(UcxNetwork network, WantedDevices wante
                                          const std::string& sys_root) {
   if (network == UcxNetwork::kAny) return wanted;
   const bool for_rdma = network == UcxNetwork::kRdma;
-  const std::vector<std::string> of_host = RdmaPorts(sys_root);
-  if (for_rdma && of_host.empty()) return absl::UnimplementedError("no RDMA device on this host");
+  const std::vector<std::string> host_rdma_ports = RdmaPorts(sys_root);
+  if (for_rdma && host_rdma_ports.empty())
+    return absl::UnimplementedError("no RDMA device on this host");
   const std::string all_names = absl::StrJoin(wanted.names, ",");
+  // `names` has the devices, and `list` the value for UCX, which may also be "all" or a pattern.
   const bool is_list = !wanted.list.empty() && wanted.list == all_names;
   std::erase_if(wanted.names,
                 [&](const std::string& name) { return IsRdmaDevice(name, sys_root) != for_rdma; });
-  if (!is_list) return wanted;  // "all" or a pattern: UCX_TLS keeps the other network out
+  if (!is_list) return wanted;  // UCX_TLS then keeps the other network out
   wanted.list = absl::StrJoin(wanted.names, ",");
   if (!wanted.names.empty()) return wanted;
   if (!for_rdma) {
@@ -57,19 +61,21 @@ absl::StatusOr<WantedDevices> DevicesFor(UcxNetwork network, WantedDevices wante
   }
   return absl::UnimplementedError(absl::StrCat("no RDMA device is among ", all_names, " (",
                                                wanted.setting, "); --device may name ",
-                                               absl::StrJoin(of_host, " or "), ", too"));
+                                               absl::StrJoin(host_rdma_ports, " or "), ", too"));
 }
 
+// UCX_TLS lists either the allowed transports, or after "^" the forbidden ones. The result has the
+// same form. It also excludes UCX's shared memory, which the daemon cannot use.
 absl::StatusOr<std::string> TransportsFor(UcxNetwork network, const UcxSettings& user) {
   const bool narrows = network != UcxNetwork::kAny;
   const bool for_rdma = network == UcxNetwork::kRdma;
   const absl::Status excluded = absl::UnimplementedError(
       absl::StrCat(Describe(user, "UCX_TLS"), " excludes ", for_rdma ? "RDMA" : "TCP"));
-  const std::string users = ValueOf(user, "UCX_TLS");
-  absl::string_view list = users == "all" ? absl::string_view() : users;
-  const bool denies = list.empty() || absl::ConsumePrefix(&list, "^");
+  const std::string user_value = ValueOf(user, "UCX_TLS");
+  absl::string_view list = user_value == "all" ? absl::string_view() : user_value;
+  const bool is_deny_list = list.empty() || absl::ConsumePrefix(&list, "^");
   std::vector<std::string> words = absl::StrSplit(list, ',', absl::SkipEmpty());
-  if (denies) {
+  if (is_deny_list) {
     if (narrows && absl::c_linear_search(words, for_rdma ? "ib" : "tcp")) return excluded;
     words.emplace_back("sm");
     if (narrows) words.emplace_back(for_rdma ? "tcp" : "ib");
@@ -80,7 +86,8 @@ absl::StatusOr<std::string> TransportsFor(UcxNetwork network, const UcxSettings&
   });
   const bool remains =
       absl::c_any_of(words, [&](const std::string& word) { return NetworkOf(word) == network; });
-  // A list without any network is a mistake. CheckInUse reports it for TCP.
+  // An allow list that names no network at all is the user's mistake. For TCP it is let through
+  // here, and a later check reports it.
   if (!remains && (for_rdma || removed > 0)) return excluded;
   std::erase_if(words, IsSharedMemory);
   return words.empty() ? "self" : absl::StrJoin(words, ",");

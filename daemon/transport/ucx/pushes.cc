@@ -1,9 +1,11 @@
-// The part of UcxDataThread that sends segments of weights over TCP in pieces ("pushes"), and
-// receives them. proto/wire.h has the frames.
+// The part of UcxDataThread, the thread that drives a UCX worker, that moves weights over TCP. A
+// *reader* has sent a *pull*, a request for a *segment* (a slice of the model). Its *source* then
+// *pushes* the segment in pieces, each an active message with its offset. The reader copies each
+// piece out of UCX's buffer, as UCX itself does in a rendezvous over TCP. It ends the push with a
+// *reply*, which says whether all has arrived.
 //
-// UCX gets one piece of an endpoint at a time. So requests and answers overtake the segments that
-// wait here, and a push that its reader has cancelled stops. The reader copies each piece out of
-// UCX's buffer, as UCX itself does in a rendezvous over TCP.
+// UCX is given only one piece for each endpoint at a time. So other requests and answers overtake
+// the segments that wait here, and a push that its reader has cancelled stops.
 #include <algorithm>
 #include <cstring>
 
@@ -14,28 +16,33 @@
 namespace weightmesh {
 namespace {
 
-// With its headers a piece fits the smallest TCP segment of UCX, 64 KiB, so UCX need not assemble
-// it.
+// With its headers a piece fits UCX's smallest receive buffer for TCP, 64 KiB, so UCX need not
+// reassemble it.
 constexpr uint64_t kPieceBytes = uint64_t{63} << 10;
 // After this many pieces the thread polls for incoming frames.
 constexpr int kPiecesPerTurn = 16;
 
 }  // namespace
 
-// The source.
+// --- the source ---
 
+// Queues a push, whose id is the index of its slot. If other data goes first, an empty piece tells
+// the reader at once that the transfer has begun.
 void UcxDataThread::BeginPush(SendSlot* send, const MemoryRegion& data, ucp_mem_h memory) {
   const auto push_id = static_cast<uint64_t>(send - sends_.slots().data());
   Push& push = send->push.emplace(
       Push{{{send->header.frame, 0, push_id}, send->header.record}, data, memory});
   push.header.frame.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   UcxEndpoint* endpoint = send->endpoint;
-  const bool must_wait = endpoint->pushes++ > 0 || endpoint->has_piece;
+  const bool must_wait = endpoint->pushes > 0 || endpoint->has_piece;
+  ++endpoint->pushes;
   pushes_.push_back(send);
   if (!must_wait) return SendPiece(send);
   SendFrameBytes(endpoint, wire::FrameType::kPush, &push.header, push.header.bytes());
 }
 
+// Called in each turn of the thread. Sends the queued replies, and the next pieces for the
+// endpoints that are free. Returns whether there was any work.
 bool UcxDataThread::ContinuePushes() {
   const bool replies = !push_replies_.empty();
   for (auto& [peer, frame] : push_replies_) {
@@ -58,12 +65,15 @@ bool UcxDataThread::ContinuePushes() {
   return replies || pieces > 0;
 }
 
+// Hands UCX the next piece of a push.
 void UcxDataThread::SendPiece(SendSlot* send) {
   Push& push = *send->push;
   const uint64_t bytes = std::min(kPieceBytes, push.data.bytes - push.pushed_bytes);
   push.header.frame.offset = push.pushed_bytes;
   push.pushed_bytes += bytes;
-  if (push.pushed_bytes == push.data.bytes) send->endpoint->pushes -= std::erase(pushes_, send);
+  if (push.pushed_bytes == push.data.bytes) {  // this is its last piece
+    send->endpoint->pushes -= std::erase(pushes_, send);
+  }
   ucp_request_param_t params{};
   params.op_attr_mask = UCP_OP_ATTR_FIELD_FLAGS | UCP_OP_ATTR_FIELD_CALLBACK |
                         UCP_OP_ATTR_FIELD_USER_DATA | UCP_OP_ATTR_FIELD_MEMORY_TYPE |
@@ -76,6 +86,7 @@ void UcxDataThread::SendPiece(SendSlot* send) {
   ucs_status_ptr_t request = ucp_am_send_nbx(
       send->endpoint->handle, static_cast<unsigned>(wire::FrameType::kPush), &push.header,
       push.header.bytes(), HostBytes(push.data).data() + push.header.frame.offset, bytes, &params);
+  // A pointer means that UCX still reads the piece, and will call OnPieceSent.
   push.has_piece = send->endpoint->has_piece = UCS_PTR_IS_PTR(request);
   if (UCS_PTR_IS_ERR(request)) Fail(send->endpoint, UCS_PTR_STATUS(request));
 }
@@ -84,10 +95,12 @@ void UcxDataThread::OnPieceSent(void* request, ucs_status_t status, void* slot) 
   auto* send = static_cast<SendSlot*>(slot);
   send->push->has_piece = send->endpoint->has_piece = false;
   if (status != UCS_OK) Fail(send->endpoint, status);
+  // The push may have ended meanwhile. Its memory is free only now.
   if (send->push->sent.has_value()) send->owner->EndSend(send, *send->push->sent);
   ucp_request_free(request);
 }
 
+// The reader's reply. It is ignored unless it matches an open push to that peer.
 ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushEndFrame& frame,
                                  const Received& /*received*/) {
   if (frame.push_id >= sends_.slots().size()) return UCS_OK;
@@ -101,20 +114,24 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushEndFrame& frame,
   return UCS_OK;
 }
 
+// Stops a push. Its end is reported at once, or when UCX has let go of its last piece.
 void UcxDataThread::EndPush(SendSlot* send, bool sent) {
   send->endpoint->pushes -= std::erase(pushes_, send);
   send->push->sent = sent;
   if (!send->push->has_piece) EndSend(send, sent);
 }
 
+// Fails all pushes of an endpoint.
 void UcxDataThread::EndPushes(const UcxEndpoint* endpoint) {
   for (SendSlot& send : sends_.slots()) {
     if (send.open && send.endpoint == endpoint && send.push.has_value()) EndPush(&send, false);
   }
 }
 
-// The reader.
+// --- the reader ---
 
+// A piece has arrived. The first one binds the pull to that push. The pieces must come in order,
+// and have the expected size in all.
 ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
                                  const Received& received) {
   PullAnswer answer = ToPullAnswer(peer, frame.answer);
@@ -124,7 +141,7 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
   const bool is_wanted = pull != nullptr && pull->request.peer == peer && !pull->receiving &&
                          pull->push_id.value_or(frame.push_id) == frame.push_id;
   if (!is_wanted) {
-    if (frame.offset > 0) return UCS_OK;  // the source has its reply
+    if (frame.offset > 0) return UCS_OK;  // it was declined at its first piece
     ReplyToPush(peer, answer.request_id, frame.push_id, false);
     return Decline(received);
   }
@@ -149,7 +166,8 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
   return UCS_OK;
 }
 
-// The reply leaves after UCX's callback, because a failed send would close the connection under it.
+// Queues a reply for ContinuePushes, which adds the link's token. It must not be sent from within
+// UCX's callback, because a failed send would close the connection under that.
 void UcxDataThread::ReplyToPush(NodeId peer, RequestId request_id, uint64_t push_id, bool landed) {
   const wire::FrameHeader header = MakeHeader(wire::FrameType::kPushEnd, /*token=*/0);
   push_replies_.emplace_back(

@@ -1,6 +1,11 @@
-// Works around UCX 1.20 and newer, which refuse peers that the kernel can reach (route_guard.h).
+// Works around UCX 1.20 and newer, which use a network interface only for peers to which it has the
+// best route. They read the routing table once, and skip routes with several next hops. So they
+// refuse peers that the kernel can reach, and crash if such a peer connects first.
+//
 // The daemon defines UCX's function ucs_netlink_is_best_route itself, and the dynamic linker
-// prefers that definition to the library's.
+// prefers that definition to the library's. It gives UCX's own answer, unless that would leave a
+// worker without any interface for the peer. It then allows them all, and the kernel chooses the
+// route.
 #include "daemon/transport/ucx/route_guard.h"
 
 #include <dlfcn.h>
@@ -20,7 +25,7 @@ using InterfaceIndices = std::set<int>;
 
 struct GuardedRoutes {
   Mutex mutex;
-  std::set<InterfaceIndices> workers ABSL_GUARDED_BY(mutex);
+  std::set<InterfaceIndices> workers ABSL_GUARDED_BY(mutex);  // the interfaces of each
 };
 
 // Never destroyed, since UCX's own thread may outlive main.
@@ -31,6 +36,7 @@ GuardedRoutes& TheGuardedRoutes() {
 
 }  // namespace
 
+// Registers the interfaces of one UCX worker.
 void GuardRoutes(const std::vector<std::string>& interfaces) {
   InterfaceIndices indices;
   for (const std::string& name : interfaces) {
@@ -45,9 +51,9 @@ void GuardRoutes(const std::vector<std::string>& interfaces) {
 
 // NOLINTNEXTLINE(readability-identifier-naming): UCX's name
 extern "C" int ucs_netlink_is_best_route(int interface, const sockaddr* peer) {
-  static const auto next = reinterpret_cast<decltype(&ucs_netlink_is_best_route)>(
+  static const auto original = reinterpret_cast<decltype(&ucs_netlink_is_best_route)>(
       dlsym(RTLD_NEXT, "ucs_netlink_is_best_route"));
-  const auto is_best = [peer](int index) { return next(index, peer) != 0; };
+  const auto is_best = [peer](int index) { return original(index, peer) != 0; };
   if (is_best(interface)) return 1;
   weightmesh::GuardedRoutes& routes = weightmesh::TheGuardedRoutes();
   const weightmesh::MutexLock lock(&routes.mutex);

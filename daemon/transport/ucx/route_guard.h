@@ -10,8 +10,8 @@
 
 namespace weightmesh {
 
-// From now on, if UCX finds the best route to a peer on none of a worker's `interfaces`, it may use
-// all of them, and the kernel chooses the route. Any thread.
+// From now on, if UCX finds the best route to a peer on none of the `interfaces` of one of its
+// workers, that worker may use all of them, and the kernel chooses the route. Any thread.
 void GuardRoutes(const std::vector<std::string>& interfaces);
 
 }  // namespace weightmesh

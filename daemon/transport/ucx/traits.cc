@@ -1,5 +1,6 @@
-// Formats, parses and compares the properties of a UCX worker that two daemons exchange before they
-// connect (traits.h). If they do not fit, the link uses another transport instead of crashing UCX.
+// Formats, parses and compares the *traits* of a UCX worker, the properties that two daemons send
+// each other before they connect. UCX does not check them itself, and a worker that gets a message
+// it cannot take ends its process. So if they do not fit, the link uses another transport.
 #include "daemon/transport/ucx/traits.h"
 
 #include <optional>
@@ -12,6 +13,7 @@
 namespace weightmesh {
 namespace {
 
+// Reads the text of FormatTraits. Unknown names, from a later release, are ignored.
 std::optional<UcxTraits> ParseTraits(absl::string_view text) {
   UcxTraits traits;
   bool good = true;
@@ -36,11 +38,13 @@ std::string FormatTraits(const UcxTraits& traits) {
                       " loopback=", traits.on_loopback ? 1 : 0);
 }
 
+// Returns the reason for the user, or an empty string if they fit. A peer of an earlier release
+// sends no traits, and is assumed to fit.
 std::string WhyTraitsDoNotFit(const UcxTraits& ours, absl::string_view their_text) {
   if (their_text.empty()) return "";
   const std::optional<UcxTraits> theirs = ParseTraits(their_text);
   if (!theirs.has_value()) return "the peer's description of its UCX cannot be read";
-  // One release then holds the other for unreachable, and aborts when that one connects.
+  // Over loopback, one release of UCX takes another for unreachable, and aborts when that connects.
   if ((ours.on_loopback || theirs->on_loopback) &&
       std::pair(ours.major, ours.minor) != std::pair(theirs->major, theirs->minor)) {
     return absl::StrCat("UCX ", ours.major, ".", ours.minor, " here and ", theirs->major, ".",

@@ -1,4 +1,6 @@
-// UcxTraits: what decides whether two UCX workers can work together. Pure, any thread.
+// UcxTraits: the properties that decide whether two UCX workers can work together. Daemons send
+// each other theirs as text before they connect, and use another transport if they do not fit.
+// Pure, any thread.
 //
 // UCX does not check this itself. A worker that gets a message it cannot take ends its process.
 #pragma once
@@ -16,13 +18,14 @@ struct UcxTraits {
   // The largest messages over TCP that it takes and sends; 0 for a worker without TCP.
   size_t tcp_receive_bytes = 0;
   size_t tcp_send_bytes = 0;
-  bool on_loopback = false;  // it has no other device
+  bool on_loopback = false;  // the loopback interface is its only device
 };
 
 // "major=1 minor=13 ...". A later release may add words; an earlier one ignores them.
 std::string FormatTraits(const UcxTraits& traits);
 
-// As UcxTransport::WhyUnfit.
+// Why the two workers cannot work together, and what the user can do. Empty if they can, or if the
+// peer has sent no traits.
 std::string WhyTraitsDoNotFit(const UcxTraits& ours, absl::string_view their_text);
 
 }  // namespace weightmesh

@@ -1,5 +1,6 @@
-// The UCX settings that the daemon uses unless the user has set them, each with its reason
-// (ucx_defaults.h). They depend on UCX's version, and on whether the worker is for TCP or for RDMA.
+// The daemon's own settings for UCX, each with its reason. They apply unless the user has set the
+// same variables. They depend on UCX's version, and on whether the worker is for TCP or for RDMA.
+// Most avoid a hang or a crash, or let daemons with different versions of UCX work together.
 #include "daemon/transport/ucx/ucx_defaults.h"
 
 #include <algorithm>
@@ -12,23 +13,23 @@ namespace {
 
 constexpr UcxVersion kFirstWithLargeSegments(1, 20);
 
-// A message over TCP must fit the receive segment of its receiver, or that process ends. The
-// smallest one in use is 64 KiB, so no daemon sends more.
+// A *segment* here is UCX's buffer for one TCP message. A message must fit the receive segment of
+// its receiver, or that process ends. The smallest one in use is 64 KiB, so no daemon sends more.
 void AddForTcp(UcxVersion version, const std::string& devices, std::vector<UcxDefault>& defaults) {
   // By default connect() blocks. If a peer does not answer, that takes minutes, and holds up the
   // pulls from all other peers.
   defaults.push_back({"TCP_CONN_NB", "y"});
   if (version >= kFirstWithLargeSegments) {
-    // With these releases of UCX, release 0.1 of weightmesh sends messages of 512 KiB.
+    // Daemons of weightmesh 0.1 send messages of 512 KiB with this UCX, and must still be received.
     defaults.push_back({"TCP_RX_SEG_SIZE", "512k"});
     defaults.push_back({"TCP_TX_SEG_SIZE", "64k"});
-    // This protocol sends messages as large as our own receive segment.
+    // Exclude the protocol that would send messages as large as our own receive segment.
     defaults.push_back({"PROTOS", "^rndv/am/zcopy"});
   } else {
-    // UCX's own values. tcp_guard.h and traits.h must know them.
+    // These are UCX's own values. They are set because other code here must know them.
     defaults.push_back({"TCP_RX_SEG_SIZE", "64k"});
     defaults.push_back({"TCP_TX_SEG_SIZE", "8k"});
-    // The rendezvous by PUT of 1.18 brings no data to 1.22.
+    // A rendezvous by PUT from UCX 1.18 delivers no data to UCX 1.22.
     if (version > UcxVersion(1, 13)) defaults.push_back({"TCP_PUT_ENABLE", "n"});
   }
   // Newer releases do not use a bridge by default, even if it is the only interface with an
@@ -39,15 +40,17 @@ void AddForTcp(UcxVersion version, const std::string& devices, std::vector<UcxDe
 }
 
 void AddForRdma(UcxVersion version, std::vector<UcxDefault>& defaults) {
-  // UCX's caches keep memory locked after it is unregistered. We register each arena only once.
+  // UCX's caches keep memory locked after it is unregistered. We register each area only once, so
+  // they gain nothing.
   defaults.push_back({"RCACHE_ENABLE", "n"});
   if (version < UcxVersion(1, 16)) defaults.push_back({"IB_RCACHE_MAX_UNRELEASED", "0"});
-  // A READ from a dead process gets no answer, and ends only after these tries. Soft-RoCE takes
-  // UCX's count of 7 to mean for ever.
+  // An RDMA READ from a dead process gets no answer, and fails only after these retries. Soft-RoCE
+  // takes UCX's default of 7 to mean for ever.
   defaults.push_back({"RC_RETRY_COUNT", "6"});
   defaults.push_back({"RC_TIMEOUT", "500ms"});
-  // Older releases drop each datagram of RoCE over IPv4, unless the driver delivers its header as
-  // mlx5 does. The check only separates addresses of one port, and queue pairs do that, too.
+  // Older releases drop every datagram of RoCE over IPv4 in this check, unless the driver delivers
+  // its header as mlx5 does. The check only tells the addresses of one port apart, which queue
+  // pairs do, too.
   if (version < UcxVersion(1, 19)) defaults.push_back({"UD_VERBS_ETH_DGID_CHECK", "n"});
 }
 
@@ -77,6 +80,8 @@ std::string KeyOfSetting(const std::string& name, UcxVersion version) {
   return std::string(key);
 }
 
+// Older releases may send as much as their own receive segment holds. Newer ones, with the settings
+// above, send at most a send segment, or one piece of weights.
 size_t TcpSendBytesMax(UcxVersion version, size_t send_segment, size_t receive_segment) {
   constexpr size_t kPushedPieceMax = size_t{64} << 10;
   if (version < kFirstWithLargeSegments) return receive_segment;

@@ -1,4 +1,5 @@
-// Our settings of UCX, which apply unless the user has set them. Pure, any thread.
+// The daemon's own settings for UCX, which apply unless the user has set the same variables. They
+// avoid hangs and crashes, and let different versions of UCX work together. Pure, any thread.
 #pragma once
 
 #include <cstddef>
@@ -17,14 +18,16 @@ struct UcxDefault {
   std::string value;
 };
 
-// `network_devices` as in UCX_NET_DEVICES; empty: UCX chooses.
+// The settings for a worker that uses `network`: TCP, RDMA or both. `network_devices` is as in
+// UCX_NET_DEVICES; empty: UCX chooses.
 std::vector<UcxDefault> UcxDefaults(UcxVersion version, UcxNetwork network,
                                     const std::string& network_devices);
 
-// The name of a setting for ucp_config_modify.
+// The name under which ucp_config_modify of that version knows the setting `name`.
 std::string KeyOfSetting(const std::string& name, UcxVersion version);
 
-// The largest message that UCX sends over TCP with our defaults and these sizes of its segments.
+// The largest message that UCX sends over TCP with these defaults, given its TCP_TX_SEG_SIZE and
+// TCP_RX_SEG_SIZE in bytes. A peer must be able to receive that.
 size_t TcpSendBytesMax(UcxVersion version, size_t send_segment, size_t receive_segment);
 
 }  // namespace weightmesh

@@ -1,6 +1,10 @@
 // Works around an assertion in UCX 1.13 that ends the process if an endpoint fails before it is
-// connected (wireup_guard.h). The daemon defines UCX's function ucp_ep_err_pending_purge itself,
-// and the dynamic linker prefers that definition to the library's.
+// connected. A failed endpoint discards the messages that wait to be sent, and UCX asserts that its
+// own handshake (*wireup*) message is not among them. But it is, if the network delivers nothing.
+//
+// The daemon defines UCX's function for discarding, ucp_ep_err_pending_purge, itself. The dynamic
+// linker prefers that definition to the library's. It disposes of a wireup message in another way,
+// and passes all others to the original.
 #include "daemon/transport/ucx/wireup_guard.h"
 
 #include <dlfcn.h>
@@ -23,7 +27,8 @@ namespace {
 
 using SendFunction = decltype(WaitingMessage::send);
 
-// The function of UCX that sends a waiting wireup message; null without the guard.
+// UCX's function that sends a waiting wireup message, by which such a message is recognized. It is
+// null until GuardWireup is called, so nothing matches.
 std::atomic<SendFunction> send_wireup{nullptr};
 
 }  // namespace
@@ -36,11 +41,12 @@ void GuardWireup() {
 
 // NOLINTNEXTLINE(readability-identifier-naming): UCX's name
 extern "C" void ucp_ep_err_pending_purge(weightmesh::WaitingMessage* message, void* status) {
-  static const auto next = reinterpret_cast<decltype(&ucp_ep_err_pending_purge)>(
+  static const auto original = reinterpret_cast<decltype(&ucp_ep_err_pending_purge)>(
       dlsym(RTLD_NEXT, "ucp_ep_err_pending_purge"));
-  if (message->send != weightmesh::send_wireup.load()) return next(message, status);
-  // The lanes of a failed endpoint refuse everything. So sending fails, and frees the message.
-  // Only when the whole worker is destroyed may it wait on. UCX has no function to free it then.
+  if (message->send != weightmesh::send_wireup.load()) return original(message, status);
+  // Try to send it. A failed endpoint refuses everything, so that fails, and frees the message.
+  // Only when the whole worker is being destroyed may it be left waiting. UCX has no function to
+  // free it then, so it leaks.
   [[maybe_unused]] const bool stays = message->send(message) == UCS_ERR_NO_RESOURCE;
 #ifdef __SANITIZE_ADDRESS__
   if (stays) __lsan_ignore_object(message);
