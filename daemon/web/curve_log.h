@@ -1,5 +1,6 @@
-// CurveLog: what the trainers of this daemon have reported since their start, in bounded memory.
-// Pure, and used by one thread at a time.
+// CurveLog: the history of the numbers that this daemon's trainers report, such as the loss, for
+// the charts of its web page. It keeps one *curve* for each number of each local replica, over the
+// gossip rounds, in bounded memory. Pure, and used by one thread at a time.
 #pragma once
 
 #include <cstddef>
@@ -45,14 +46,16 @@ class CurveLog {
 
   struct Replica {
     uint64_t round = 0;  // of the last sample
-    // By the name that the trainer reports. The consensus distance has the empty name.
+    // By the name that the trainer reports. The empty name is the *consensus distance*, the
+    // replicas' mean squared distance from their average, which the daemon measures itself.
     std::map<std::string, Curve> curves;
   };
   using Replicas = std::map<std::pair<std::string, ReplicaId>, Replica>;  // by run_id and id
 
-  // `stats` has all replicas of the daemon. The log forgets those that are missing in it. A trainer
-  // that joins again under the same name continues its curves. If a replica waits for a start, or
-  // its round falls, it is in a new run of the same name, and its curves begin again.
+  // Adds a point to each curve. `stats` has all replicas of the daemon, and the log forgets any
+  // others. A trainer that joins again under the same name continues its curves. But if a replica
+  // waits for a run's start, or its round falls, it is in a new run of the same name, and its
+  // curves begin again.
   void Add(const StatsReport& stats);
 
   // Forgets the replicas that are missing in `all`.

@@ -1,6 +1,9 @@
-// Samples the trainers' statistics for the curves of the live page, and serves them as JSON
-// (curve_recorder.h). Samples are added within the source's callbacks, so they keep the order in
-// which they were taken.
+// Records the *curves* of the daemon's web page, such as each local trainer's loss over the gossip
+// rounds, and serves them as JSON. A sample of the statistics is taken when a trainer publishes its
+// weights for a round, and for each request of the page.
+//
+// source_ answers asynchronously, from the daemon's event loop (the *core*). Samples are added
+// within its callbacks, so they keep the order in which they were taken.
 #include "daemon/web/curve_recorder.h"
 
 #include <utility>
@@ -15,6 +18,7 @@
 namespace weightmesh {
 namespace {
 
+// A JSON string with its quotes.
 std::string JsonText(const std::string& text) {
   std::string json = "\"";
   for (const char c : text) {
@@ -58,11 +62,15 @@ void CurveRecorder::OnPublished(absl::Time now) {
   });
 }
 
+// Forgets the replicas that are gone, so that a new trainer cannot inherit the curves of an earlier
+// run of the same name.
 void CurveRecorder::BeforeAttach(const std::vector<ReplicaStatsSnapshot>& all) {
   const MutexLock lock(&mutex_);
   log_.KeepOnly(all);
 }
 
+// Takes a fresh sample, and copies the log. A Question makes that asynchronous query, and lets this
+// thread wait for it. The JSON is built here, and not on the event loop.
 absl::StatusOr<std::string> CurveRecorder::Json() {
   Question<CurveLog> question([this](MeshSource::Done<CurveLog> done) {
     source_->Stats("", /*with_segments=*/false,

@@ -1,4 +1,6 @@
-// CurveRecorder: samples the statistics while trainers publish, and answers /api/curves.
+// CurveRecorder: records the *curves* of the daemon's web page, such as each local trainer's loss
+// over the gossip rounds, and serves them as /api/curves. It takes a sample of the statistics when
+// a trainer publishes its weights for a round.
 //
 // It has no timer and no thread, so it costs an idle daemon nothing.
 #pragma once
@@ -17,10 +19,12 @@ namespace weightmesh {
 
 class CurveRecorder {
  public:
-  // Each sample is a query to the core's thread, which fast rounds must not make in every step.
+  // The least time between two samples. Each is a query to the daemon's main event loop, which fast
+  // rounds must not make in every step.
   static constexpr absl::Duration kSamplePauseMin = absl::Milliseconds(200);
 
-  // `source` must outlive the recorder, and must not answer after the recorder's end.
+  // `source` supplies the statistics. It must outlive the recorder, and must not answer after the
+  // recorder's end.
   explicit CurveRecorder(MeshSource* source) : source_(source) {}
 
   // A trainer has published a round. Asks for a sample if one is due, and does not wait for it.
@@ -33,8 +37,8 @@ class CurveRecorder {
 
   // Takes a sample, and returns all curves:
   //   {"curves": [{"run_id": …, "replica_id": …, "name": …, "points": [[round, value], …]}, …]}
-  // The empty name is the consensus distance. Waits for the core; errors as for Question. Any
-  // thread.
+  // The empty name is the *consensus distance*, the replicas' mean squared distance from their
+  // average. It blocks until the event loop has answered, and fails if that does not. Any thread.
   absl::StatusOr<std::string> Json();
 
  private:

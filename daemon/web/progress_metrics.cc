@@ -1,5 +1,8 @@
-// Writes the Prometheus gauges for each run's progress, and for this machine's part in it
-// (progress_metrics.h).
+// Writes the Prometheus gauges for the progress of each training run: its phase, step, loss,
+// remaining time and bottleneck. The daemon's HTTP server calls it for /metrics.
+//
+// Of the gauges for a machine it adds only those of this daemon, `self`, because Prometheus scrapes
+// every daemon. Begin writes a metric's header, and Add one sample with its labels.
 #include "daemon/web/progress_metrics.h"
 
 #include <algorithm>
@@ -8,6 +11,7 @@
 namespace weightmesh {
 namespace {
 
+// Indexed by RunPhase, which begins at 1, and by Bottleneck::Kind.
 constexpr std::array kPhaseLabels = {"", "waiting", "training", "finished", "stopped", "crashed"};
 constexpr std::array<const char*, Bottleneck::kKinds> kBottleneckLabels = {
     "unknown", "none", "link", "owner", "encoding", "slow_trainer", "collectives", "bandwidth_cap"};
@@ -33,29 +37,30 @@ void AddProgress(const std::vector<RunProgress>& runs, NodeId self, MetricsText*
     if (run.loss.has_value()) text->Add({{"run", run.run_id}}, *run.loss);
   }
 
-  const auto of_run = [&](absl::string_view name, absl::string_view help, auto field) {
+  const auto add_run_gauge = [&](absl::string_view name, absl::string_view help, auto field) {
     text->Begin(name, "gauge", help);
     for (const RunProgress& run : runs)
       text->Add({{"run", run.run_id}}, static_cast<double>(run.*field));
   };
-  of_run("weightmesh_run_step", "The run's step.", &RunProgress::step);
-  of_run("weightmesh_run_last_step", "The step at which it ends; 0 if unknown.",
-         &RunProgress::run_steps);
-  of_run("weightmesh_run_remaining_seconds", "Time until then; 0 if unknown.",
-         &RunProgress::seconds_left);
+  add_run_gauge("weightmesh_run_step", "The run's step.", &RunProgress::step);
+  add_run_gauge("weightmesh_run_last_step", "The step at which it ends; 0 if unknown.",
+                &RunProgress::run_steps);
+  add_run_gauge("weightmesh_run_remaining_seconds", "Time until then; 0 if unknown.",
+                &RunProgress::seconds_left);
 
-  const auto of_machine = [&](absl::string_view name, absl::string_view help, auto field) {
+  const auto add_machine_gauge = [&](absl::string_view name, absl::string_view help, auto field) {
     text->Begin(name, "gauge", help);
     for (const RunProgress& run : runs) {
       const auto own = std::ranges::find(run.machines, self, &MachineProgress::node);
       if (own != run.machines.end()) text->Add({{"run", run.run_id}}, (*own).*field);
     }
   };
-  of_machine("weightmesh_training_share_ratio",
-             "This machine's part of the steps that all have taken.",
-             &MachineProgress::training_share);
-  of_machine("weightmesh_wait_ratio", "Share of the time in which its trainers wait for others.",
-             &MachineProgress::wait_share);
+  add_machine_gauge("weightmesh_training_share_ratio",
+                    "This machine's part of the steps that all have taken.",
+                    &MachineProgress::training_share);
+  add_machine_gauge("weightmesh_wait_ratio",
+                    "Share of the time in which its trainers wait for others.",
+                    &MachineProgress::wait_share);
 }
 
 }  // namespace weightmesh

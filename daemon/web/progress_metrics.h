@@ -1,4 +1,5 @@
-// The metrics of each run's progress; pure, any thread.
+// Writes the Prometheus gauges for the progress of each training run: its phase, step, loss,
+// remaining time and bottleneck. The daemon's HTTP server calls it for /metrics. Pure, any thread.
 #pragma once
 
 #include <vector>
@@ -9,7 +10,8 @@
 
 namespace weightmesh {
 
-// Of the machines it adds only `self`, because each daemon is scraped.
+// Appends them to `text`. Of the gauges for a machine it adds only those of this daemon, `self`,
+// because Prometheus scrapes every daemon.
 void AddProgress(const std::vector<RunProgress>& runs, NodeId self, MetricsText* text);
 
 }  // namespace weightmesh

@@ -1,15 +1,23 @@
-// The table of the run's machines, and each one's part in the training.
+// The table of machines on the daemon's live page. It has one row for each machine of the selected
+// run: its condition, its share of the training steps, its speed, its waits, the share of the
+// global model that it computes the outer steps for, and its sending rate.
+//
+// A *view* is the page's latest data about the run. A *condition* is a word to show, with a *tone*
+// that gives its colour.
 import {element, find, setClass, setText} from './elements.js';
 import {showRows} from './rows.js';
 import {formatMbit, formatNumber, formatShare} from './units.js';
 
+// The CSS classes of the cells after the name.
 const CELLS = ['', 'number', 'number wide', 'number', 'number wide', 'number wide'];
+// From the most urgent to the least.
 const TONES = ['bad', 'warn', 'good', 'idle'];
 
 const makeRow = () => element(
     'tr', {}, element('th', {scope: 'row'}), ...CELLS.map((kind) => element('td', {class: kind})));
 
-// That of its replica which needs attention most.
+// A machine has the condition of its most urgent replica. If all is well with that, it may still be
+// the run's bottleneck, or too slow to be waited for.
 function conditionOf(machine, {replicas, progress}) {
   const own = replicas.filter((replica) => replica.node?.id === machine.node_id);
   const [worst] = own.map((replica) => replica.condition)
@@ -22,6 +30,7 @@ function conditionOf(machine, {replicas, progress}) {
 
 function update(row, machine, view) {
   const {word, tone} = conditionOf(machine, view);
+  // A machine that makes no steps has no meaningful rates.
   const ifSteps = (text) => (machine.steps_per_second > 0 ? text : '–');
   const texts = [
     machine.name,
@@ -36,6 +45,7 @@ function update(row, machine, view) {
   setClass(row.children[1], `state ${tone}`);
 }
 
+// Called after each refresh of the page's data. Rows that stay keep their elements.
 export function showMachineTable(view) {
   showRows(find('machine-rows'), view.progress?.machines ?? [], {
     keyOf: (machine) => machine.node_id,
