@@ -1,4 +1,9 @@
-"""What pip's --config-settings ask of a build. Names with a dot are those of scikit-build-core."""
+"""Reads the settings of a wheel's build: pip's --config-settings, and environment variables.
+
+weightmesh has a build backend of its own (recipe.py). The settings with a dot in their names are
+those of scikit-build-core, so that tools which know that backend work here, too. As there, the
+variable SKBUILD_NAME overrides the setting NAME. client/docs/install.md lists them all.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +17,10 @@ from typing import List, Mapping, Optional, Union
 
 Given = Optional[Mapping[str, Union[str, List[str]]]]  # pip makes a list of a repeated setting
 
-ELF_MACHINES = {"x86_64": 62, "aarch64": 183}
+ELF_MACHINES = {"x86_64": 62, "aarch64": 183}  # the supported processors, with their e_machine
 _DEFINE = "cmake.define."
-# These choose how a tool works, and would change nothing in the result.
+# These settings are accepted and ignored. They choose how a tool works, and would change nothing in
+# the result.
 _WITHOUT_EFFECT = (
     *("cmake.version", "editable.mode", "editable.verbose", "editable_mode", "logging.level"),
     *("minimum-version", "ninja.make-fallback", "ninja.version"),
@@ -23,18 +29,18 @@ _WITHOUT_EFFECT = (
 
 @dataclasses.dataclass(frozen=True)
 class Settings:
-    """See client/docs/install.md. Relative paths begin in the folder of the pyproject.toml."""
+    """What a build is asked to do. Relative paths begin in the folder of the pyproject.toml."""
 
-    finished_build: Path | None
-    is_portable: bool
-    processor: str
+    finished_build: Path | None  # a CMake folder to pack, instead of compiling
+    is_portable: bool  # the wheel must run on other machines, too
+    processor: str  # on which the result runs
     configure_options: list[str]  # for cmake
     build_options: list[str]  # for cmake --build, after its targets
     build_folder: str  # may hold {wheel_tag} and the like; empty: the recipe chooses
-    build_type: str
-    build_tag: str
-    strips: bool
-    rebuilds_on_import: bool
+    build_type: str  # CMAKE_BUILD_TYPE
+    build_tag: str  # for the wheel's name
+    strips: bool  # remove the symbols from the binaries
+    rebuilds_on_import: bool  # for `pip install -e`
 
     @property
     def is_cross(self) -> bool:
@@ -42,7 +48,7 @@ class Settings:
 
 
 class _Reader:
-    """Notes which settings were asked for, so that the rest can be refused."""
+    """Hands out the settings by name. Those left in `unread` are unknown, and can be refused."""
 
     def __init__(self, given: Given) -> None:
         self.unread = {
@@ -51,6 +57,7 @@ class _Reader:
         self.known = [f"{_DEFINE}NAME"]
 
     def _values(self, name: str) -> list[str]:
+        """All values that were given for `name`, or [""] if there are none."""
         self.known.append(name)
         variable = "SKBUILD_" + name.upper().replace(".", "_").replace("-", "_")
         value = self.unread.pop(name, "")
@@ -58,9 +65,11 @@ class _Reader:
         return value if isinstance(value, list) else [value]
 
     def text(self, name: str) -> str:
+        """The last value."""
         return self._values(name)[-1]
 
     def items(self, name: str) -> list[str]:
+        """The items of all values, each of which may be a list with semicolons."""
         return [item for value in self._values(name) for item in value.split(";") if item]
 
     def flag(self, name: str, default: bool = False) -> bool:
@@ -72,6 +81,7 @@ class _Reader:
         return default and not text
 
     def definitions(self) -> list[str]:
+        """NAME=VALUE for each setting cmake.define.NAME."""
         names = [name for name in self.unread if name.startswith(_DEFINE)]
         return [f"{name[len(_DEFINE) :]}={self.text(name)}" for name in names]
 
@@ -89,6 +99,7 @@ def read(given: Given) -> Settings:
     if reader.flag("cmake.fresh"):
         options.append("--fresh")
     build_options = reader.items("build.targets")
+    # Not `or`: both must be read, or the second would count as unknown.
     if reader.flag("build.verbose") | reader.flag("cmake.verbose"):
         build_options.append("--verbose")
     settings = Settings(
@@ -120,6 +131,6 @@ def read(given: Given) -> Settings:
 
 
 def _pythons_processor() -> str:
-    """Tools for cross-builds name the platform in this variable."""
+    """The processor that Python builds for. Tools for cross-builds name it in this variable."""
     named = os.environ.get("_PYTHON_HOST_PLATFORM", "")
     return next((each for each in ELF_MACHINES if named.endswith(each)), platform.machine())

@@ -1,6 +1,9 @@
-"""Copies the libraries of the daemon's programs beside them, with their licences.
+"""Makes the daemon's wheel self-contained, by copying the libraries that its programs need into it.
 
-auditwheel cannot do that: it renames libraries, and misses those that UCX opens at run time.
+The programs were built against gRPC, UCX and other packages from conda-forge, which are installed
+in a folder called the *prefix*. Their libraries are copied with their licences, and patched to
+work from wherever pip installs the wheel. auditwheel cannot do that: it renames libraries, and
+misses those that UCX opens at run time.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ from pathlib import Path
 from symbol_versions import without_new_cxx_versions
 from toolchains import BuildError, Toolchain
 
-# What every manylinux system has, and what must fit the GPU's driver.
+# These libraries are not copied. Every manylinux system has them, or they must fit the GPU's
+# driver.
 _OF_THE_SYSTEM = re.compile(
     r"(ld-linux.*|lib(c|m|dl|rt|pthread|resolv|gcc_s|cuda|nvidia-ml))\.so(\.\d+)*"
 )
-_HEADERS_ONLY = "cli11", "cpp-httplib", "xxhash"  # their code is inside the programs
+# These have no library, but their code is inside the programs, so their licences are needed.
+_HEADERS_ONLY = "cli11", "cpp-httplib", "xxhash"
 
 
 class Bundle:
@@ -30,9 +35,10 @@ class Bundle:
         self._copied: set[str] = set()  # paths in the prefix
 
     def fill(self, licences: Path) -> None:
+        """Copies and patches all libraries, and writes their licences into `licences`."""
         programs = sorted((self._package / "bin").iterdir())
         binaries = programs + self._add_ucx_modules()
-        for binary in binaries:  # the list grows
+        for binary in binaries:  # the list grows, so the libraries' own needs are copied, too
             for name in self._toolchain.output("patchelf", "--print-needed", binary).split():
                 if not _OF_THE_SYSTEM.fullmatch(name) and all(name != b.name for b in binaries):
                     binaries.append(self._copy(self._prefix / "lib" / name, f"lib/{name}"))
@@ -44,11 +50,15 @@ class Bundle:
         self._add_licences(licences)
 
     def _seek_libraries_in(self, binary: Path, folder: str) -> None:
-        """DT_RPATH wins over a cluster's LD_LIBRARY_PATH."""
+        """Sets DT_RPATH, which unlike DT_RUNPATH wins over a cluster's LD_LIBRARY_PATH."""
         self._toolchain.run("patchelf", "--force-rpath", "--set-rpath", folder, binary)
 
     def _relocated(self, binary: bytes) -> bytes:
-        """Libraries seek settings and modules under their prefix, so only root may write there."""
+        """Replaces the prefix in the binary's strings with /usr, and pads them to the same length.
+
+        Libraries look for settings and modules under their prefix. On another machine, any user
+        might be able to create that path and plant code there. Only root can write to /usr.
+        """
         prefix = bytes(self._prefix)
         return re.sub(
             re.escape(prefix) + b"[^\0]*",
@@ -57,7 +67,7 @@ class Bundle:
         )
 
     def _copy(self, source: Path, target: str) -> Path:
-        """A wheel holds no links, so a library gets the name by which it is loaded."""
+        """A wheel holds no symbolic links, so the copy gets the name by which it is loaded."""
         if not source.exists():
             raise BuildError(f"the daemon needs {source}, which no package has brought")
         copy = self._package / target
@@ -67,10 +77,12 @@ class Bundle:
         return copy
 
     def _add_ucx_modules(self) -> list[Path]:
+        """Copies what UCX loads at run time: its transports and the RDMA drivers. Returns those."""
         self._copy(self._prefix / "etc/ucx/ucx.conf", "etc/ucx/ucx.conf")
         modules = sorted(self._prefix.glob("lib/ucx/libuct_*.so.0"))
         added = [self._copy(module, f"lib/ucx/{module.name}") for module in modules]
-        # libibverbs seeks its drivers in a fixed folder, but takes those that are loaded already.
+        # libibverbs looks for its drivers in a fixed folder, but also takes those that are loaded
+        # already. So they become dependencies of UCX's module for RDMA.
         drivers = []
         for driver in sorted(self._prefix.glob("lib/libibverbs/*.so")):
             soname = self._toolchain.output("patchelf", "--print-soname", driver).strip()
@@ -83,6 +95,7 @@ class Bundle:
         return added
 
     def _add_licences(self, licences: Path) -> None:
+        """Copies the licence of each package that has contributed, and lists them in SOURCES."""
         sources = "The libraries in this wheel come from these packages of conda-forge:\n"
         for file in sorted(self._prefix.glob("conda-meta/*.json")):
             record = json.loads(file.read_bytes())

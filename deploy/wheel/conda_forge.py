@@ -8,6 +8,10 @@ The files in locks/ fix each download by its SHA-256. As a program, which needs 
                                             HOST, or for its cross-compiler
 """
 
+# recipe.py builds the wheels with these packages if the machine's own compiler or libraries do not
+# do, or if the wheel must be portable. They are installed into a folder called the *prefix*. A
+# *lock* lists the exact files, and the *fetcher* is py-rattler, a client library for conda.
+
 from __future__ import annotations
 
 import asyncio
@@ -25,7 +29,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-GLIBC = "2.28"
+GLIBC = "2.28"  # the oldest that the wheels must run on
 FETCHER = "py-rattler==0.25.0"  # the last release for Python 3.8
 _CHANNEL_VARIABLE = "WEIGHTMESH_CONDA_CHANNEL"
 _HERE = Path(__file__).resolve().parent
@@ -51,6 +55,7 @@ def _lines_of(file: Path) -> list[str]:
 
 
 def packages_for(host: str, cross_processor: str | None = None) -> list[str]:
+    """The packages for a build on the processor `host`, or only a cross-compiler."""
     if cross_processor:
         return [each.format(platform=_PLATFORMS[cross_processor]) for each in _CROSS_PACKAGES]
     lists = _HERE / "conda_packages.txt", _HERE.parent / "docker/gpu_packages.txt"
@@ -58,6 +63,7 @@ def packages_for(host: str, cross_processor: str | None = None) -> list[str]:
 
 
 def lock_of(host: str, cross_processor: str | None = None) -> Path:
+    """The file that locks those packages."""
     name = f"{host}-for-{cross_processor}" if cross_processor else host
     return _HERE / f"locks/{name}.lock"
 
@@ -77,9 +83,11 @@ def fetch(cross_processor: str | None = None) -> Path:
     else:
         print(f"There is no {locked}, so the build takes the newest packages", flush=True)
         wanted = content = packages_for(platform.machine(), cross_processor)
+    # The folder is named after its contents, so another list of packages gets another one.
     prefix = cache / hashlib.sha256(" ".join(content).encode()).hexdigest()[:12]
     try:
         cache.mkdir(parents=True, exist_ok=True)
+        # Two builds may run at once. This file lock has nothing to do with the locks/ above.
         with open(cache / "lock", "w") as lock:
             with contextlib.suppress(OSError):  # some file systems of clusters have no locks
                 fcntl.flock(lock, fcntl.LOCK_EX)
@@ -91,7 +99,7 @@ def fetch(cross_processor: str | None = None) -> Path:
 
 
 def _install_in_child(prefix: Path, wanted: list[str]) -> None:
-    """In a child, so that the fetcher's threads are gone before the build starts programs."""
+    """Runs this file as a program, so that the fetcher's threads are gone before the build."""
     print(f"Fetching compilers and libraries from conda-forge into {prefix}", flush=True)
     shutil.rmtree(prefix, ignore_errors=True)
     command = [sys.executable, __file__, str(prefix), *wanted]
@@ -105,7 +113,7 @@ def _install_in_child(prefix: Path, wanted: list[str]) -> None:
 
 
 async def _solve(packages: list[str], host: str, cache: Path) -> list[Any]:
-    """Returns the newest records that suit the processor `host`."""
+    """Resolves `packages` and their dependencies to the newest records for the processor `host`."""
     rattler = importlib.import_module("rattler")
     # The packages must suit the oldest system that the wheels promise, whatever this one is.
     oldest = {"__glibc": GLIBC, "__linux": "4.18", "__unix": "0"}
@@ -123,7 +131,10 @@ async def _solve(packages: list[str], host: str, cache: Path) -> list[Any]:
 
 
 def _locked_records(lock: Path) -> list[Any]:
-    """The fetcher refuses a download whose SHA-256 differs from its record's."""
+    """The records of a lock. The fetcher refuses a download whose SHA-256 differs from its record.
+
+    Each line of a lock is "SUBDIR/FILE SHA256 LICENCE".
+    """
     rattler = importlib.import_module("rattler")
     channel, records = rattler.Channel(_channel()).base_url.rstrip("/"), []
     for line in _lines_of(lock):
@@ -137,6 +148,7 @@ def _locked_records(lock: Path) -> list[Any]:
 
 
 async def _install(prefix: Path, wanted: list[str]) -> None:
+    """Installs one lock or some packages. The file "complete" marks a finished prefix."""
     if wanted[0].endswith(".lock"):
         records = _locked_records(Path(wanted[0]))
     else:

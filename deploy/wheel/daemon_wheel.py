@@ -1,8 +1,12 @@
-"""The build backend (PEP 517) of the wheel weightmesh-daemon."""
+"""The build backend (PEP 517) of the wheel weightmesh-daemon, which has the daemon's programs.
+
+pyproject.toml names this module, and pip calls the hooks below. recipe.py does the work.
+"""
 
 import sys
 from pathlib import Path
 
+# Check this first, because importing recipe reads files from the repository's root.
 if not (Path(__file__).resolve().parent / "../../daemon").is_dir():
     sys.exit(
         "The build needs the whole repository, and has only its folder deploy/wheel. pip before "

@@ -1,4 +1,9 @@
-"""Part of an installation with editable.rebuild: compiles the library before each import."""
+"""Recompiles weightmesh's C++ library whenever the package is imported, for its developers.
+
+`pip install -e` with the setting editable.rebuild copies this module into site-packages, together
+with a .pth file that installs a Rebuilder at each start of Python. An edit of the C++ sources then
+takes effect without another installation.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,10 @@ import sys
 
 
 class Rebuilder:
-    """A finder that finds nothing. `path` is the PATH with which `build` was made."""
+    """An import hook that finds no module, and only runs CMake before weightmesh is imported.
+
+    `build` is CMake's folder, and `path` is the PATH with which that was made.
+    """
 
     def __init__(self, build: str, path: str) -> None:
         self._build, self._path = build, path
@@ -25,6 +33,7 @@ class Rebuilder:
         command = ["cmake", "--build", self._build, "--target", "weightmesh"]
         environment = {**os.environ, "PATH": self._path}
         try:
+            # Several trainers may import at once, and only one may build at a time.
             with open(os.path.join(self._build, "import.lock"), "w") as lock:
                 with contextlib.suppress(OSError):  # some file systems of clusters have no locks
                     fcntl.flock(lock, fcntl.LOCK_EX)

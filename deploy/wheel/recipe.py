@@ -1,4 +1,15 @@
-"""The recipe of both wheels: compile with the first toolchain that works, try the result, pack."""
+"""The build backend (PEP 517) of weightmesh's two wheels, which pip calls.
+
+PackageWheel has the Python package and its C++ library, and DaemonWheel has the daemon's programs.
+Both are built in the same way:
+
+1. Compile with CMake, using the first toolchain that works (toolchains.py). That is the machine's
+   own, or one that is fetched from conda-forge into a folder called its *prefix*.
+2. Fill a folder with the wheel's files, and check that the result runs.
+3. Pack that folder, with its metadata.
+
+If a step fails with one toolchain, the next one is tried.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +51,18 @@ class Build(NamedTuple):
     settings: Settings
 
     def copy(self, name: str, target: Path) -> None:
-        """Of a program or library. Raises BuildError if the wheel's tag would be wrong for it."""
+        """Copies a program or library out of the build, and strips it if the settings say so.
+
+        Raises BuildError if it does not fit the processor or the glibc that the wheel promises.
+        """
         source, toolchain = self.folder / name, self.toolchain
         if not source.is_file():
             sys.exit(f"{self.folder} has no {name}: build first, and give an absolute path")
         image = source.read_bytes()
-        machine = int.from_bytes(image[18:20], "little")
+        machine = int.from_bytes(image[18:20], "little")  # e_machine in the ELF header
         if self.settings.is_cross and machine != build_settings.ELF_MACHINES[toolchain.processor]:
             raise BuildError(f"{source} is not for {toolchain.processor}: name a cross-compiler")
+        # The newest glibc whose symbols it needs is 2.minor.
         minor = max(map(int, re.findall(rb"\0GLIBC_2\.(\d+)", image)), default=0)
         if toolchain.prefix and minor > int(conda_forge.GLIBC.split(".")[1]):
             raise BuildError(f"{source} needs glibc 2.{minor}: give CMake no compiler of your own")
@@ -60,9 +75,9 @@ class Build(NamedTuple):
 class Wheel(abc.ABC):
     """The public methods are the hooks of PEP 517, which pip calls."""
 
-    package: str
+    package: str  # the name under which it is imported
     metadata: str  # the lines of METADATA that differ between the wheels
-    scripts: Mapping[str, str]
+    scripts: Mapping[str, str]  # its commands, with their entry points
     targets: tuple[str, ...]  # of CMake
     definitions: Mapping[str, str]  # for CMake
 
@@ -71,6 +86,7 @@ class Wheel(abc.ABC):
         """Makes the folder `package` from a build. Raises BuildError if the result does not run."""
 
     def _read(self, given: Given) -> Settings:
+        """Parses the settings. Subclasses refuse those that they cannot follow."""
         return build_settings.read(given)
 
     def get_requires_for_build_wheel(self, config_settings: Given = None) -> list[str]:
@@ -121,6 +137,7 @@ class Wheel(abc.ABC):
         sys.exit("weightmesh has no source distribution: install it from the git repository")
 
     def _build_with(self, toolchain: Toolchain, settings: Settings, work: Path, out: Path) -> str:
+        """Compiles, fills and packs with one toolchain. Returns the name of the wheel in `out`."""
         builds = ROOT / "build" if os.access(ROOT, os.W_OK) else work
         folder = settings.finished_build or self._compile(toolchain, settings, builds)
         tree = work / "tree"
@@ -137,11 +154,14 @@ class Wheel(abc.ABC):
         return name
 
     def _compile(self, toolchain: Toolchain, settings: Settings, builds: Path) -> Path:
-        """Returns a folder, by default in `builds`. A build with the same options goes on there."""
+        """Runs CMake, and returns its folder, which is in `builds` unless the settings name one.
+
+        The folder's name has a hash of the options. So a later build with the same ones reuses it.
+        """
         options = [f"-DWEIGHTMESH_{off}=OFF" for off in ("BUILD_EXAMPLES", "BUILD_TESTS", "WERROR")]
         options += [f"-D{k}={v}" for k, v in {**self.definitions, **toolchain.definitions}.items()]
         options += settings.configure_options
-        # CMake remembers these from its first run.
+        # CMake remembers these from its first run, so other values need another folder.
         remembered = [toolchain.environment.get(k) for k in ("CC", "CXX", "CXXFLAGS", "LDFLAGS")]
         digest = hashlib.sha256(repr((ROOT, options, remembered)).encode()).hexdigest()
         build = builds / f"wheel-{self.package}-{digest[:8]}"
@@ -153,13 +173,15 @@ class Wheel(abc.ABC):
             toolchain.run("cmake", "-S", ROOT, "-B", build, "--preset=release", *options)
         except BuildError:
             if not settings.build_folder:
-                shutil.rmtree(build, ignore_errors=True)  # it remembers libraries that were too old
+                # CMake's cache would remember libraries that were too old, even after an upgrade.
+                shutil.rmtree(build, ignore_errors=True)
             raise
         options = ["--parallel", toolchains.compilers_at_once(), "--target", *self.targets]
         toolchain.run("cmake", "--build", build, *options, *settings.build_options)
         return build
 
     def _named_folder(self, toolchain: Toolchain, settings: Settings) -> Path:
+        """The folder of the setting build-dir, with the placeholders of scikit-build-core."""
         fields = {
             "build_type": settings.build_type,
             "cache_tag": sys.implementation.cache_tag,
@@ -173,7 +195,7 @@ class Wheel(abc.ABC):
 
 
 class PackageWheel(Wheel):
-    """The Python package, and the library with its kernels."""
+    """The Python package, and its C++ library with the CUDA kernels."""
 
     package = "weightmesh"
     metadata = (
@@ -197,14 +219,18 @@ class PackageWheel(Wheel):
         if build.toolchain.prefix:
             build.toolchain.run("patchelf", "--remove-rpath", package / LIBRARY)
         if not build.settings.is_cross:
-            # A Python from a cluster's module starts only in the user's own environment.
+            # Check that the library loads. That uses the user's own environment and not the
+            # toolchain's, because a Python from a cluster's module may start only there.
             python = Toolchain("Python", {}, {**os.environ, "WEIGHTMESH_LIBRARY": ""})
             load = "import sys; sys.path[:0] = sys.argv[1:]; __import__('weightmesh').version()"
             python.run(sys.executable, "-BSc", load, package.parent)
 
 
 class EditableWheel(PackageWheel):
-    """Of `pip install -e` (PEP 660). It points to the sources, and puts the library among them."""
+    """For `pip install -e` (PEP 660).
+
+    The wheel has only a .pth file that points to the sources, and the library is put among those.
+    """
 
     def _read(self, given: Given) -> Settings:
         settings = super()._read(given)
@@ -240,13 +266,15 @@ class DaemonWheel(Wheel):
     )
     targets = "weightmeshd", "weightmeshctl"
     scripts = {program: f"weightmesh_daemon:{program}" for program in targets}
-    definitions = {"WEIGHTMESH_CUDA_ARCHITECTURES": "75"}  # the linker drops the kernels
+    # The daemon uses no CUDA kernels, and the linker drops them. So one architecture is enough.
+    definitions = {"WEIGHTMESH_CUDA_ARCHITECTURES": "75"}
 
     def _read(self, given: Given) -> Settings:
         settings = super()._read(given)
         if settings.is_cross:
             sys.exit(f"Build the daemon for {settings.processor} on a machine with that processor")
-        return dataclasses.replace(settings, build_folder="")  # that folder is the library's
+        # The setting build-dir is meant for the library's build, which has other options.
+        return dataclasses.replace(settings, build_folder="")
 
     def _fill(self, package: Path, licences: Path, build: Build) -> None:
         toolchain = build.toolchain
@@ -261,7 +289,10 @@ class DaemonWheel(Wheel):
 
 
 def _pack(tree: Path, info: Path, wheel: Path) -> None:
-    """Equal files give an equal wheel: all have the same time."""
+    """Zips `tree` as `wheel`, and adds the file RECORD to its folder `info`.
+
+    All entries get the same time, so that equal files give an equal wheel.
+    """
     record_name = f"{info.name}/RECORD"
     record = ""
     with zipfile.ZipFile(wheel, "w") as archive:

@@ -1,8 +1,13 @@
 """Removes a binary's demands for new symbol versions of libstdc++, which the wheel brings itself.
 
-auditwheel takes each such demand for a demand on the system, even if the library is in the wheel.
-A symbol without a version binds to the wheel's library, too. Demands on glibc stay as they are.
-The layouts are those of <elf.h> for 64 bits, little endian.
+auditwheel takes each such demand for a demand on the system, even if the library is in the wheel,
+and would refuse the manylinux tag. A symbol without a version binds to the wheel's library just as
+well. Demands on glibc stay as they are.
+
+An ELF file has one Elf64_Verneed for each library that it needs, with a linked list of
+Elf64_Vernaux, one for each version. A second section gives each symbol the index of its version.
+The new versions are unlinked from those lists, and their symbols lose their version. The struct
+formats below are the layouts of <elf.h> for 64 bits, little endian, in which "x" skips a byte.
 """
 
 from __future__ import annotations
@@ -11,9 +16,9 @@ import struct
 from typing import Iterator, NamedTuple
 
 _NEWEST_OF_MANYLINUX = {"GLIBCXX": (3, 4, 24), "CXXABI": (1, 3, 11)}  # of manylinux_2_28
-_SHT_GNU_VERNEED = 0x6FFFFFFE
-_SHT_GNU_VERSYM = 0x6FFFFFFF
-_VER_NDX_GLOBAL = 1
+_SHT_GNU_VERNEED = 0x6FFFFFFE  # the type of the section with the needed versions
+_SHT_GNU_VERSYM = 0x6FFFFFFF  # that of the section with each symbol's version
+_VER_NDX_GLOBAL = 1  # the index of "no version"
 _NEXT_FIELD = 12  # the offset of vn_next and of vna_next
 
 
@@ -21,11 +26,11 @@ class _Section(NamedTuple):
     type: int
     offset: int
     size: int
-    link: int
+    link: int  # the index of the section with its strings
 
 
 def _sections(elf: bytearray) -> list[_Section]:
-    first, size, count = struct.unpack_from("<40xQ10xHH", elf)
+    first, size, count = struct.unpack_from("<40xQ10xHH", elf)  # e_shoff, e_shentsize, e_shnum
     return [
         _Section(*struct.unpack_from("<4xI16xQQI", elf, first + k * size)) for k in range(count)
     ]
@@ -40,6 +45,7 @@ def _chain(elf: bytearray, offset: int) -> Iterator[int]:
 
 
 def _is_new(version: str) -> bool:
+    """Whether a version such as "GLIBCXX_3.4.30" is newer than manylinux allows."""
     family, _, number = version.rpartition("_")
     newest = _NEWEST_OF_MANYLINUX.get(family)
     if newest is None or not number[0].isdigit():
@@ -48,18 +54,24 @@ def _is_new(version: str) -> bool:
 
 
 def _unlink_new(elf: bytearray, library: int, strings: int) -> set[int]:
-    """Shortens the list of the Elf64_Verneed at `library`. Returns the indexes that are gone."""
+    """Unlinks the new versions from the Elf64_Verneed at the offset `library`.
+
+    `strings` is the offset of the string table. Returns the indexes of the versions that are gone.
+    """
     kept, gone = [], set()
-    for entry in _chain(elf, library + struct.unpack_from("<8xI", elf, library)[0]):
-        index, name = struct.unpack_from("<6xHI", elf, entry)
-        if _is_new(elf[strings + name : elf.index(0, strings + name)].decode()):
+    first_entry = library + struct.unpack_from("<8xI", elf, library)[0]  # vn_aux
+    for entry in _chain(elf, first_entry):
+        index, name = struct.unpack_from("<6xHI", elf, entry)  # vna_other, vna_name
+        version = elf[strings + name : elf.index(0, strings + name)].decode()
+        if _is_new(version):
             gone.add(index)
         else:
             kept.append(entry)
-    if not kept:  # a list cannot be empty
+    if not kept:  # a list cannot be empty, so this one stays as it is
         return set()
     struct.pack_into("<H", elf, library + 2, len(kept))  # vn_cnt
     struct.pack_into("<I", elf, library + 8, kept[0] - library)  # vn_aux
+    # Link the kept entries. The last one gets the distance 0, which ends the list.
     for entry, following in zip(kept, [*kept[1:], kept[-1]]):
         struct.pack_into("<I", elf, entry + _NEXT_FIELD, following - entry)
     return gone

@@ -1,4 +1,15 @@
-"""The toolchains that may build a wheel on this machine, and the order in which they are tried."""
+"""The toolchains that may build weightmesh's wheels on this machine, and the order of trying them.
+
+The build must work without root, a compiler or the CUDA Toolkit. What is missing is fetched from
+conda-forge into a folder called the *prefix*. By default `candidates` offers, in this order:
+
+1. the system's compiler and nvcc, if that is of the right CUDA release;
+2. the system's compiler with conda-forge's nvcc;
+3. everything from conda-forge, which gives a *portable* (manylinux) wheel;
+4. the system's compiler, with CUDA only if CMake finds it.
+
+The variable WEIGHTMESH_TOOLCHAIN and the build's settings can restrict that.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +29,13 @@ import conda_forge
 from build_settings import Settings
 
 _CMAKE_MIN = 3, 25
-_CUDA_MAJOR = 12  # conda_packages.txt has the reason
-_BYTES_PER_COMPILER = 2 << 30
+_CUDA_MAJOR = 12  # the CUDA release that the wheels are built with; conda_packages.txt says why
+_BYTES_PER_COMPILER = 2 << 30  # the memory that one compiler process may need
 _COMPILERS_MAX = 8  # a container or a login node shows more cores than one user may take
 _MEMORY_LIMITS = "/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"
 _ERROR_LINES_MAX = 20
-# Other variables, as from a cluster's modules, would lead to this machine's headers and libraries.
+# A portable build sees only these variables. Others, as from a cluster's modules, would lead it to
+# this machine's headers and libraries.
 _PORTABLE_VARIABLES = re.compile(r"HOME|TMPDIR|XDG_CACHE_HOME|CCACHE_\w+")
 
 
@@ -33,7 +45,10 @@ class BuildError(Exception):
 
 @dataclasses.dataclass(frozen=True)
 class Toolchain:
-    """`definitions` are CMake's. `prefix` is conda-forge's folder, if all comes from there."""
+    """Compilers and libraries: the definitions for CMake, and the environment of its programs.
+
+    `prefix` is conda-forge's folder if everything comes from there, and otherwise None.
+    """
 
     name: str
     definitions: Mapping[str, object]
@@ -47,7 +62,7 @@ class Toolchain:
         return f"{system}_{self.processor}"
 
     def run(self, *command: str | Path) -> None:
-        """Passes the output on while the program runs. Raises BuildError."""
+        """Runs a program, and passes its output on meanwhile. Raises BuildError if it fails."""
         last: collections.deque[str] = collections.deque(maxlen=_ERROR_LINES_MAX)
         try:
             child = subprocess.Popen(
@@ -69,6 +84,7 @@ class Toolchain:
 
 
 def compilers_at_once() -> str:
+    """How many compilers may run in parallel, within the cores and the memory of this process."""
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     for limit in _MEMORY_LIMITS:
         with contextlib.suppress(OSError, ValueError):
@@ -78,6 +94,7 @@ def compilers_at_once() -> str:
 
 
 def _choice(settings: Settings) -> str:
+    """Which toolchains may be used: "auto", "system" or "conda-forge"."""
     choice = os.environ.get("WEIGHTMESH_TOOLCHAIN") or "auto"
     if choice not in ("auto", "system", "conda-forge"):
         sys.exit(f"WEIGHTMESH_TOOLCHAIN is {choice!r}; give auto, system or conda-forge")
@@ -85,14 +102,14 @@ def _choice(settings: Settings) -> str:
         sys.exit("portable=yes needs conda-forge's toolchain: unset WEIGHTMESH_TOOLCHAIN")
     if settings.is_portable:
         return "conda-forge"
-    if settings.is_cross and choice == "auto":
+    if settings.is_cross and choice == "auto":  # the system's compiler needs a toolchain file
         has_own = any("CMAKE_TOOLCHAIN_FILE" in each for each in settings.configure_options)
         return "system" if has_own else "conda-forge"
     return choice
 
 
 def _release(program: str) -> tuple[int, int]:
-    """Major and minor number, or zeros if the program does not run."""
+    """The program's major and minor version, or zeros if it does not run."""
     try:
         text = subprocess.check_output([program, "--version"], stderr=subprocess.DEVNULL)
     except (OSError, subprocess.CalledProcessError):
@@ -125,7 +142,10 @@ def _compiler(prefix: Path, name: str, processor: str = platform.machine()) -> P
 
 
 def _fetched_nvcc(prefix: Path) -> dict[str, object]:
-    """With conda-forge's g++ and headers, because the system's may be too new for this nvcc."""
+    """CMake's definitions for conda-forge's nvcc.
+
+    It gets conda-forge's g++ and headers, because the system's may be too new for it.
+    """
     return {
         "WEIGHTMESH_CUDA": "ON",
         "WEIGHTMESH_CUDA_INCLUDE": next(prefix.glob("targets/*/include")),
@@ -135,7 +155,11 @@ def _fetched_nvcc(prefix: Path) -> dict[str, object]:
 
 
 def _portable(prefix: Path, compilers: Path, processor: str) -> Toolchain:
-    """`compilers` differs from `prefix` in a cross-build. The kernels suit every processor."""
+    """The toolchain that takes nothing from this machine, so that the wheel runs on others.
+
+    In a cross-build, `compilers` is another prefix with the cross-compiler. nvcc still comes from
+    `prefix`, because the GPU kernels are the same for every processor.
+    """
     target = compilers / f"{processor}-conda-linux-gnu"
     definitions = {
         **_fetched_nvcc(prefix),
@@ -162,7 +186,11 @@ def _portable(prefix: Path, compilers: Path, processor: str) -> Toolchain:
 
 
 def candidates(settings: Settings, failures: list[str]) -> Iterator[Toolchain]:
-    """Fetches only when the caller asks for a toolchain that needs it. Appends to `failures`."""
+    """Yields the toolchains in the order in which they should be tried.
+
+    It is lazy, so it fetches from conda-forge only if the earlier ones have failed. If that is not
+    possible, the reason is appended to `failures`.
+    """
     choice, processor = _choice(settings), settings.processor
     if settings.finished_build:
         yield Toolchain("a finished build", {}, os.environ, processor=processor)

@@ -1,4 +1,16 @@
-"""Chaos: kills, stops and drains daemons and trainers as a ChaosPlan says, and brings them back."""
+"""The demo's option --chaos: injects faults into the running daemons and trainers.
+
+A *node* is one daemon with its trainer. About once a second there is a *strike*, which a
+ChaosPlan chooses: a process is killed, paused with SIGSTOP, or *drained* (asked to leave the run
+and end), or a node that is away is started again. This module carries the strikes out, and follows
+each node's Presence:
+
+    HERE -> AWAY               its trainer or its daemon is killed
+    HERE -> LEAVING -> AWAY    it drains
+    AWAY -> COMING -> HERE     it is started again, and trains once it has joined
+
+In the last rounds there are no strikes, and all nodes are brought back.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +25,14 @@ from .options import Options
 from .screen import Screen
 from .track import MeshTrack
 
-_ROUNDS_BEFORE = 5
+_ROUNDS_BEFORE = 5  # the run trains undisturbed until this round
 _STRIKE_SECONDS = 1
 _PATIENCE_SECONDS = 90  # a replica that needs longer to leave or to come back hangs
 
 
 class Chaos:
+    """`counts` has the number of each kind of event so far, for the report."""
+
     def __init__(self, options: Options, cluster: Cluster, mesh: MeshTrack, screen: Screen) -> None:
         assert options.chaos is not None
         names = *(fault.value for fault in Fault), "daemons_aborted", "joins", "rejoins"
@@ -30,14 +44,18 @@ class Chaos:
         self._screen = screen
         self._plan = ChaosPlan(options.chaos, options.nodes)
         self._quiet_from = options.rounds - options.quiet_rounds()
-        self._since = [0.0] * options.nodes  # when its presence has changed
-        self._has_new_trainer = [False] * options.nodes  # else the old one rejoins by itself
-        self._numbers: dict[str, int] = {}  # of the daemons, by node_id
+        # The next two are by node.
+        self._since = [0.0] * options.nodes  # when its presence last changed
+        self._has_new_trainer = [False] * options.nodes  # otherwise the old one rejoins by itself
+        self._numbers: dict[str, int] = {}  # the daemons' numbers, by their node_id
         self._has_begun = False
         self._now = self._begun_at = self._strike_due = 0.0
 
     def look(self, now: float, answers: Mapping[int, Any]) -> None:
-        """Continues what is under way, and strikes when it is due. Call it after each update."""
+        """Follows the faults under way, and strikes when that is due. Call it after each update.
+
+        `answers` has the statistics of each daemon that has answered, by its number.
+        """
         self._now = now
         self._show_events(answers)
         nodes = self._cluster.nodes
@@ -46,7 +64,7 @@ class Chaos:
         if not self._has_begun:
             self._has_begun = self._mesh.round >= _ROUNDS_BEFORE
             self._begun_at = self._strike_due = now
-        elif self._mesh.newest_round >= self._quiet_from:
+        elif self._mesh.newest_round >= self._quiet_from:  # the last rounds
             for node in nodes:
                 is_over = node.has_finished() or self._cluster.came_too_late(node)
                 if self.presence[node.k] is Presence.AWAY and not is_over:
@@ -60,8 +78,11 @@ class Chaos:
                 self._bring_back(nodes[strike.node])
 
     def _show_events(self, answers: Mapping[int, Any]) -> None:
+        """Prints what daemon 0 has noticed, such as the death of another one."""
         self._numbers.update({answer["node_id"]: k for k, answer in answers.items()})
-        for text in watch.new_events(self._cluster.nodes[0]) if 0 in answers else []:
+        if 0 not in answers:
+            return
+        for text in watch.new_events(self._cluster.nodes[0]):
             if self._has_begun:
                 self._screen.say(f"          daemon 0: {watch.name_nodes(text, self._numbers)}")
 
@@ -78,7 +99,7 @@ class Chaos:
         elif fault is Fault.DRAIN:
             node.drain()
             self._move(k, Presence.LEAVING, "draining", f"daemon {k} drains")
-        else:
+        else:  # one of the two pauses
             child = node.daemon if fault is Fault.PAUSE_DAEMON else node.trainer
             child.send(signal.SIGSTOP)
             self.paused[k] = child, self._now + pause_seconds
@@ -87,8 +108,10 @@ class Chaos:
                 self._mesh.replicas[k].mark(f"{child.name.split()[0]} stopped")
 
     def _bring_back(self, node: Node) -> None:
+        """Starts whichever of the node's two processes has ended."""
         needs_daemon = not node.daemon.is_running
-        needs_trainer = self._has_new_trainer[node.k] = not node.trainer.is_running
+        needs_trainer = not node.trainer.is_running
+        self._has_new_trainer[node.k] = needs_trainer
         who = node.daemon.name if needs_daemon else node.trainer.name
         who += " and its trainer" if needs_daemon and needs_trainer else ""
         self._move(node.k, Presence.COMING, "joining", f"{who} started again")
@@ -98,12 +121,15 @@ class Chaos:
             node.start_trainer(joins=True)
 
     def _advance(self, node: Node) -> None:
+        """Ends the node's pause when it is over, and notices when it has left or returned."""
         k, presence = node.k, self.presence[node.k]
         if presence is not Presence.AWAY and node.is_aborted_by_ucx() and not node.has_finished():
             self._lose_daemon(node)
         elif k in self.paused:
-            if self._now >= self.paused[k][1]:
-                self.paused.pop(k)[0].send(signal.SIGCONT)
+            child, resume_at = self.paused[k]
+            if self._now >= resume_at:
+                del self.paused[k]
+                child.send(signal.SIGCONT)
                 if presence is Presence.HERE:
                     self._mesh.replicas[k].mark("")
         elif presence is Presence.LEAVING:
@@ -116,6 +142,7 @@ class Chaos:
             self._await_return(node)
 
     def _lose_daemon(self, node: Node) -> None:
+        """A bug of older UCX releases has aborted the daemon. That counts as one more fault."""
         self.counts["daemons_aborted"] += 1
         if self.paused.pop(node.k, None):
             node.trainer.send(signal.SIGCONT)
@@ -125,22 +152,25 @@ class Chaos:
         self._move(node.k, Presence.AWAY, "daemon aborted", text)
 
     def _await_return(self, node: Node) -> None:
+        """Decides whether a node that was started again trains, has come too late, or hangs."""
         k = node.k
         is_active, is_new = self._mesh.replicas[k].is_active, self._has_new_trainer[k]
         if not is_active and node.trainer.is_running:
             self._wait_for(node, "was started again, and did not train")
         elif self._cluster.came_too_late(node) or not (is_active or is_new):
             self._move(k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over")
-        else:  # a new trainer that has ended already has trained, too
+        else:  # it trains, or its new trainer has already trained to the end
             self.counts["joins" if is_new else "rejoins"] += 1
             text = f"replica {k} takes part again, after {self._now - self._since[k]:.1f} s"
             self._move(k, Presence.HERE, "", text)
 
     def _wait_for(self, node: Node, complaint: str) -> None:
+        """Raises Failure if the node has been in its present state for too long."""
         if self._now >= self._since[node.k] + _PATIENCE_SECONDS:
             raise node.failure(f"{complaint} within {_PATIENCE_SECONDS} s")
 
     def _move(self, k: int, presence: Presence, mark: str, text: str) -> None:
+        """Changes a node's presence, shows `mark` as its state in the table, and prints `text`."""
         self.presence[k] = presence
         self._since[k] = self._now
         self._mesh.replicas[k].mark(mark)

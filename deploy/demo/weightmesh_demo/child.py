@@ -1,4 +1,7 @@
-"""Child: a process with a name and a log. It does not outlive the demo."""
+"""Child: one of the demo's processes, a daemon or a trainer, with a name and a log file.
+
+A child never outlives the demo. If it fails, the error shows the end of its log.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ class Failure(Exception):
 
 
 class Child:
-    """It can start again after its end, and then continues its log."""
+    """A child can be started again after its end, and then continues the same log."""
 
     def __init__(self, name: str, log: Path) -> None:
         self.name = name
@@ -26,12 +29,13 @@ class Child:
         log.unlink(missing_ok=True)
 
     def spawn(self, command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
-        """As Popen, but in a session of its own, which Ctrl-C does not reach."""
+        """Like Popen, but in a session of its own, so that Ctrl-C reaches only the demo."""
         demo = os.getpid()
 
         def end_with_demo() -> None:
+            """Runs in the child: asks the kernel to kill it when the demo ends."""
             ends_with_parent(signal.SIGKILL)()
-            if os.getppid() != demo:  # it has ended before that call
+            if os.getppid() != demo:  # the demo has ended before that call
                 os._exit(1)
 
         options.update(executable=os.path.abspath(command[0]), preexec_fn=end_with_demo)
@@ -46,7 +50,7 @@ class Child:
 
     @property
     def code(self) -> int | None:
-        """As Popen.returncode."""
+        """The exit code, as in Popen.returncode. None while it runs, and after kill()."""
         return self.process.poll() if self.process else None
 
     @property
@@ -58,7 +62,7 @@ class Child:
             self.process.send_signal(number)
 
     def kill(self) -> None:
-        """kill -9. This end is no failure."""
+        """Sends SIGKILL and waits. The end is intended, so check() does not report it."""
         if self.process:
             self.process.kill()
             self.process.wait()
@@ -76,6 +80,7 @@ class Child:
             raise self.failure(describe_end(code))
 
     def failure(self, what: str) -> Failure:
+        """An error that says that this child `what`, and quotes its log."""
         return Failure(f"{self.name} {what}; the end of its log, {self.log}:\n{self.log_end()}")
 
     def log_end(self, lines: int = 12) -> str:
@@ -85,4 +90,5 @@ class Child:
 
 
 def log_ends(children: Sequence[Child], lines: int = 12) -> str:
+    """The last lines of each child's log, for an error message."""
     return "".join(f"  {child.log}\n{child.log_end(lines)}" for child in children)

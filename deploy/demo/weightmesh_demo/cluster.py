@@ -1,4 +1,9 @@
-"""Cluster: the nodes of the demo. A node is one daemon and its trainer."""
+"""Starts, checks and ends the demo's processes.
+
+A *node* is one daemon and its trainer, and stands for one machine. All run on this machine, over
+loopback. Each new daemon is given the address of a running one as its *seed*, and finds the others
+through that.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +21,17 @@ from .options import Options
 from .trainer import Trainer, flags
 
 RUN_ID = "letter"
-_SYNC_INTERVAL_MS = 200  # the trainers of a new run find each other when their daemons sync
+_SYNC_INTERVAL_MS = 200  # short, because a run starts only after the daemons have exchanged status
 _JOIN_TIMEOUT_MS = 30_000
 _CHAOS_ROUND_DEADLINE_MS = 2000  # so that the others wait less for a replica that was killed
-_EXIT_NOTHING_TO_JOIN = 3
-_SOCKET_PATH_BYTES_MAX = 107
+_EXIT_NOTHING_TO_JOIN = 3  # the exit code of a joining trainer that has found no run
+_SOCKET_PATH_BYTES_MAX = 107  # the limit of sockaddr_un
+# The log of a daemon that a bug of UCX has aborted contains this.
 _UCX_ASSERTION = "req->send.wireup.type == UCP_WIREUP_MSG_EP_REMOVED"
 
 
 class Node:
-    """Its logs, its state and its results are in `folder`."""
+    """Node number `k`. Its logs, its daemon's state and its results are in `folder`."""
 
     def __init__(self, options: Options, folder: Path, k: int) -> None:
         self.k = k
@@ -35,24 +41,26 @@ class Node:
         self.weights = result.with_suffix(".weights")
         self.address = ""  # of the daemon's control port; it changes at each start
         self.page = ""  # the address of its HTTP server
-        self.events_read = 0
-        self.drains = False
+        self.events_read = 0  # the number of the last event that was fetched from the daemon
+        self.drains = False  # the daemon was asked to leave
         self._options = options
         self._home = folder / f"daemon-{k}"
         self._socket = f"{self._home}/attach.sock"
 
     def start_daemon(self, seed: Node | None) -> None:
-        """Returns when it serves. After an end it keeps its state and its socket."""
+        """Returns when the daemon serves. One that is started again keeps its id and its socket."""
         if len(os.fsencode(self._socket)) > _SOCKET_PATH_BYTES_MAX:
             raise Failure(f"{self._socket} is too long for a socket; name a shorter --work-dir")
         self._home.mkdir(exist_ok=True)
         if self.drains and not self.trainer.is_running:
-            self.trainer.process = None  # it has left in the drain, so it has not finished
+            # The trainer's exit code 0 is from the drain, and must not count as having finished.
+            self.trainer.process = None
         self.drains = False
         self.events_read = 0
         words = flags(sync_interval_ms=_SYNC_INTERVAL_MS)
         words += flags(seed=seed.address) if seed else []
-        # The first daemon gets the usual port, unless another process takes it at this moment.
+        # The first daemon's web page gets the usual port. If another process takes that at this
+        # very moment, the second try lets the kernel choose.
         for port in (try_port(LOOPBACK, PAGE_PORT), 0):
             daemon = Daemon(
                 self._options.weightmeshd,
@@ -75,6 +83,7 @@ class Node:
         self.page = pages[-1]
 
     def start_trainer(self, joins: bool = False) -> None:
+        """With `joins`, the trainer joins the running run instead of starting it."""
         options = self._options
         words = flags(method="mesh", run_id=RUN_ID, replica=self.k, replicas=options.nodes)
         words += flags(rounds=options.rounds_of(self.k), segments=options.segments)
@@ -91,7 +100,7 @@ class Node:
         self.trainer.start(*words)
 
     def drain(self) -> None:
-        """The replica leaves the run, then its trainer and its daemon end."""
+        """Asks the daemon to leave: the replica leaves the run, and then both processes end."""
         self.drains = True
         self.daemon.send(signal.SIGTERM)
 
@@ -112,9 +121,11 @@ class Cluster:
     def __init__(self, options: Options, folder: Path) -> None:
         self.nodes = [Node(options, folder, k) for k in range(options.nodes)]
         self._has_chaos = options.chaos is not None
-        self._inherited = children.list_children()  # of a shell that has replaced itself by us
+        # A shell that has exec'd the demo may have left it children, which are not ours to end.
+        self._inherited = children.list_children()
 
     def start_daemon(self, node: Node) -> None:
+        """Starts the node's daemon, with any running one as its seed."""
         node.start_daemon(next((each for each in self.nodes if each.daemon.is_running), None))
 
     def came_too_late(self, node: Node) -> bool:
@@ -136,6 +147,7 @@ class Cluster:
 
     def end(self) -> None:
         """Ends all children of the demo. The daemons come last, or they would wait for trainers."""
+        # A process that --chaos has paused could not react to a signal.
         for child in children.list_children() - self._inherited:
             os.kill(child, signal.SIGCONT)
         daemons = {node.daemon.process.pid for node in self.nodes if node.daemon.process}

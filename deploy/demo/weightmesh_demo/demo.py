@@ -1,4 +1,9 @@
-"""Demo: starts the cluster, shows it while it trains, prints the report, and ends everything."""
+"""Demo: the steps of the demo in their order.
+
+It starts several *nodes* on this machine, each a daemon with a trainer. While they train by gossip,
+it polls the daemons' statistics, shows them, and injects the faults that the options ask for. It
+then prints a report on the accuracy and the traffic, and ends all processes.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +25,17 @@ from .screen import Screen
 from .track import MeshTrack
 
 _POLL_SECONDS = 0.2
-_STALL_SECONDS_MAX = 60
+_STALL_SECONDS_MAX = 60  # without any progress for so long, the demo fails
+# What the report takes from a trainer's result file, and from its daemon's counters.
 _RESULT_KEYS = "accuracy", "final_loss", "seconds", "first_round", "rejoins", "alone"
 _TOTAL_KEYS = "rounds_published", "redirects", "bytes_received"
 
 
 class Demo:
-    """`folder` must exist. With --output json, `output` gets only the report."""
+    """`folder` takes the logs and results, and must exist.
+
+    With --output json, `output` gets only the report, and the progress goes to `errors`.
+    """
 
     def __init__(self, options: Options, folder: Path, output: BinaryIO, errors: BinaryIO) -> None:
         self._options = options
@@ -58,11 +67,14 @@ class Demo:
                 self._report(replicas)
         finally:
             self._cluster.end()
+        # A trainer that loses its daemon trains on alone. Unless that was intended, it is a
+        # failure.
         for replica in survivors(replicas):
             if replica["alone"]:
                 raise nodes[replica["replica"]].failure("lost its daemon, or never had it")
 
     def _announcement(self) -> str:
+        """The first line of the output, with the settings."""
         options = self._options
         parts = [options.schedule, options.mode, f"wire {options.wire}"]
         parts.append(f"{options.segments} segments")
@@ -80,6 +92,7 @@ class Demo:
         return f"Starting {what}; logs in {self._folder}"
 
     def _train(self) -> None:
+        """Polls and shows the daemons until all trainers have ended."""
         nodes = self._cluster.nodes
         steps_seen, progress_at = 0, time.monotonic()
         is_over = False
@@ -95,7 +108,7 @@ class Demo:
             self._kill_when_due()
             if self._chaos:
                 self._chaos.look(now, answers)
-            is_over = is_over and not self._is_pausing()
+            is_over = is_over and not self._is_pausing()  # that strike may have paused a daemon
             self._screen.show(self._mesh, now, is_over)
             steps = sum(replica.steps for replica in self._mesh.replicas)
             # A trainer whose daemon was killed may make progress, but no statistics show it.
@@ -107,9 +120,11 @@ class Demo:
                 raise Failure(f"{stall}; the ends of the logs:\n{logs}")
 
     def _is_pausing(self) -> bool:
+        """Whether --chaos has paused a process, which must be resumed before the end."""
         return bool(self._chaos and self._chaos.paused)
 
     def _kill_when_due(self) -> None:
+        """Carries out --kill."""
         kill = self._options.kill
         if kill is None or self._killed:
             return
@@ -124,7 +139,10 @@ class Demo:
             )
 
     def _describe(self, node: Node) -> Document:
-        """Its part of the report. A replica that is away may have no result, or an older one."""
+        """The node's part of the report.
+
+        A replica that --chaos has left away at the end may have no result, or an older one.
+        """
         is_away = self._chaos is not None and self._chaos.presence[node.k] is not Presence.HERE
         result = {"alone": False}
         with contextlib.suppress(Failure) if is_away else contextlib.nullcontext():
@@ -142,6 +160,7 @@ class Demo:
         }
 
     def _report(self, replicas: list[Document]) -> None:
+        """Scores the final models, trains the baselines, and prints the report."""
         options = self._options
         if options.baselines:
             self._screen.say(

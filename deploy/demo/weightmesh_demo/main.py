@@ -1,4 +1,9 @@
-"""The entry of weightmesh_demo: its folder, its signals and its exit code."""
+"""The entry point of weightmesh_demo, in which daemons and trainers on this machine train a model.
+
+It parses the options, makes the folder for the logs, and runs the Demo. Each signal that asks the
+process to end becomes a KeyboardInterrupt, so that the demo ends its children first. The exit code
+is 0 after a success, 1 after a failure and 2 for a wrong command line.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ def _interrupt(_number: int, _frame: object) -> None:
 
 
 def _make_folder(wanted: str) -> Path:
+    """Creates the folder that --work-dir names, or a temporary one."""
     try:
         folder = Path(wanted or tempfile.mkdtemp(prefix="weightmesh-demo-"))
         folder.mkdir(parents=True, exist_ok=True)
@@ -34,7 +40,10 @@ def _make_folder(wanted: str) -> Path:
 
 
 def main(words: Sequence[str], programs: Path) -> int:
-    """Returns the exit code. `programs` is the default folder of the daemon and the trainer."""
+    """Runs the demo with the arguments `words`, and returns the exit code.
+
+    `programs` is the default folder of the daemon's and the trainer's executables.
+    """
     with contextlib.suppress(OSError):
         Path("/proc/self/comm").write_text(PROGRAM)  # ps and pkill would see only "python3"
     for number in ENDING:

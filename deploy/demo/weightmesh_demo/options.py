@@ -1,4 +1,9 @@
-"""Options: the command line of weightmesh_demo."""
+"""The command line of weightmesh_demo, in which daemons and trainers on this machine train a model.
+
+The trainers sync by gossip: in each *round*, each *pulls* the *segments* (slices) of the model
+from other replicas, and averages them with its own. `parse` reads the options, and refuses those
+that contradict each other. The texts for --help in `_make_parser` say what each one means.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +15,15 @@ from pathlib import Path
 from typing import Any, Callable, NamedTuple, NoReturn, Sequence
 
 PROGRAM = "weightmesh_demo"
-# A step of this small model is shorter than a pull, so a trainer would outrun its transfers.
+# The default least time of a round when transfers overlap with training. A step of this small
+# model is shorter than a pull, so a trainer would otherwise outrun its transfers.
 _OVERLAP_PACE_MS = 20
-_CHAOS_PACE_MS = 200  # so that strikes hit rounds
+# The same with --chaos, so that its faults (*strikes*) come in the middle of rounds.
+_CHAOS_PACE_MS = 200
+# The end of a run with --chaos has no strikes, so that all replicas can come back.
 _CHAOS_QUIET_MS = 10_000
 _SEED_MAX = 2**63 - 1
-_SWITCHES = "--keep-running", "--no-baselines"
+_SWITCHES = "--keep-running", "--no-baselines"  # the options without a value
 
 _DESCRIPTION = """\
 weightmesh_demo: starts daemons and trainers on this machine. They form a mesh and train a
@@ -37,17 +45,21 @@ class UsageError(Exception):
 
 
 class Kill(NamedTuple):
+    """The value of --kill."""
+
     node: int
     round: int
 
 
 class Slow(NamedTuple):
+    """The value of --slow."""
+
     trainer: int
     factor: float
 
 
 class Options(argparse.Namespace):
-    """The texts of --help say what they mean."""
+    """The parsed options. The texts for --help in _make_parser say what they mean."""
 
     nodes: int
     rounds: int
@@ -72,13 +84,17 @@ class Options(argparse.Namespace):
     weightmeshctl: str
 
     def slowness(self, trainer: int) -> float:
+        """How many times as long as the others' the rounds of that trainer take."""
         return self.slow.factor if self.slow and self.slow.trainer == trainer else 1
 
     def pace_ms_of(self, trainer: int) -> int:
         return int(self.pace_ms * self.slowness(trainer) + 0.5)
 
     def rounds_of(self, trainer: int) -> int:
-        """A slow trainer has fewer, so that all end together. In lockstep the others wait."""
+        """How many rounds it trains. A slow trainer has fewer, so that all end together.
+
+        In lockstep the others wait for it instead.
+        """
         if self.mode == "lockstep":
             return self.rounds
         return max(1, int(self.rounds / self.slowness(trainer) + 0.5))
@@ -89,8 +105,12 @@ class Options(argparse.Namespace):
 
 
 def parse(words: Sequence[str], programs: Path) -> Options:
-    """Raises UsageError. After --help it raises SystemExit."""
+    """Parses the arguments `words`. `programs` is the default folder of the executables.
+
+    Raises UsageError, or SystemExit after --help.
+    """
     options = _make_parser(programs).parse_args(_normalize(words), Options())
+    # The default of --pace-ms depends on other options.
     if "pace_ms" not in options:
         usual_ms = 0 if options.mode == "lockstep" else _OVERLAP_PACE_MS
         options.pace_ms = usual_ms if options.chaos is None else _CHAOS_PACE_MS
@@ -100,6 +120,8 @@ def parse(words: Sequence[str], programs: Path) -> Options:
 
 
 class _Parser(argparse.ArgumentParser):
+    """Raises UsageError instead of ending the process."""
+
     def error(self, message: str) -> NoReturn:
         raise UsageError(message.replace("argument --", "--"))
 
@@ -107,10 +129,18 @@ class _Parser(argparse.ArgumentParser):
 def _make_parser(programs: Path) -> _Parser:
     layout = argparse.RawDescriptionHelpFormatter
     usage = "%(prog)s [OPTIONS]"
-    parser = _Parser(PROGRAM, usage, _DESCRIPTION, _EPILOG, [], layout, allow_abbrev=False)
+    parser = _Parser(
+        prog=PROGRAM,
+        usage=usage,
+        description=_DESCRIPTION,
+        epilog=_EPILOG,
+        formatter_class=layout,
+        allow_abbrev=False,
+    )
     group = parser.add_argument_group("Training")
 
     def add(name: str, default: object, text: str, **more: Any) -> None:
+        """Adds an option to the present `group`, and shows its default in the help."""
         shown = " [%(default)s]" if default and default is not argparse.SUPPRESS else ""
         group.add_argument(name, default=default, help=text + shown, **more)
 
@@ -119,6 +149,7 @@ def _make_parser(programs: Path) -> _Parser:
         add(name, default, text, type=_whole_number(least, most), metavar=word)
 
     def choice(name: str, choices: str, text: str) -> None:
+        """`choices` are separated by spaces, and the first is the default."""
         add(name, choices.split()[0], text, choices=choices.split())
 
     # fmt: off
@@ -174,7 +205,10 @@ def _make_parser(programs: Path) -> _Parser:
 
 
 def _normalize(words: Sequence[str]) -> list[str]:
-    """Adds the rules of the C++ programs: --SWITCH=true or false, and no option twice."""
+    """Applies two rules of weightmesh's C++ programs, which argparse lacks.
+
+    A switch may be written as --SWITCH=true or --SWITCH=false, and no other option may come twice.
+    """
     plain: list[str] = []
     named = set()
     for word in words:
@@ -191,6 +225,8 @@ def _normalize(words: Sequence[str]) -> list[str]:
 
 
 def _whole_number(least: int, most: int) -> Callable[[str], int]:
+    """An argparse type for integers in that range."""
+
     def convert(text: str) -> int:
         with contextlib.suppress(ValueError):
             number = int(text, 8 if re.fullmatch(r"0[0-7]+", text) else 0)  # as in C
@@ -229,6 +265,7 @@ def _all_nodes(options: Options) -> str:
 
 
 def _kill_conflict(options: Options) -> str:
+    """This and the next two return why the options do not fit together, or an empty string."""
     kill = options.kill
     if kill and kill.node >= options.nodes:
         return f"--kill names daemon {kill.node}; {_all_nodes(options)}"

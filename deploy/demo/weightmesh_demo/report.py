@@ -1,4 +1,9 @@
-"""The report of a demo: the document of --output json, and the same as tables for people."""
+"""The demo's final report: the document of --output json, and the same as tables for people.
+
+It has each replica's test accuracy beside two baselines, and a matrix of who has *pulled* (fetched)
+how many *segments* (slices of the model) from whom. It also counts the pulls by their outcome. A
+*redirect* is a pull that went to another replica, because the first one could not serve it.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,9 @@ from .options import Options
 Document = Dict[str, Any]
 
 _SETTINGS = "nodes", "rounds", "segments", "workers", "peers", "schedule", "wire", "mode", "pace_ms"
+# The subcommands of weightmeshctl that the report suggests.
 _COMMANDS = "topology", "stats", "links", "runs", "schedule --round 1 --segment 0"
+# The remark beside a replica's accuracy, by the first of these keys that is true for it.
 _FATES = {
     "daemon_killed": "   its daemon was killed",
     "away": "   it was away at the end",
@@ -32,7 +39,10 @@ def survivors(replicas: Sequence[Document]) -> list[Document]:
 def summarize(
     options: Options, replicas: Sequence[Document], chaos: dict[str, int] | None
 ) -> Document:
-    """The document without scores and folder. Seeds are strings: a JSON number has only 53 bits."""
+    """Builds the document, without the scores and the folder. `chaos` has the counts of its faults.
+
+    Seeds are strings, because a JSON number has only 53 bits.
+    """
     settings = {**{name: getattr(options, name) for name in _SETTINGS}, "seed": str(options.seed)}
     if options.slow:
         settings["slow"] = options.slow._asdict()
@@ -46,7 +56,8 @@ def summarize(
         "training_seconds": max(each.get("seconds", 0) for each in replicas),
     }
     if chaos is not None:
-        away, redirects = (sum(each[key] for each in replicas) for key in ("away", "redirects"))
+        away = sum(each["away"] for each in replicas)
+        redirects = sum(each["redirects"] for each in replicas)
         seed = str(options.chaos)
         report["chaos"] = {"seed": seed, **chaos, "away_at_end": away, "redirects": redirects}
     return report
@@ -64,13 +75,14 @@ def as_text(report: Document, options: Options) -> str:
         lines.append("The daemons still run. Look at them with")
     else:
         lines.append("With --keep-running the daemons stay up, and you can look at them with")
-    for replica in survivors(report["replicas"])[:1]:
-        ctl = f"{shlex.quote(options.weightmeshctl)} --daemon {replica['daemon_address']}"
+    if remaining := survivors(report["replicas"]):
+        ctl = f"{shlex.quote(options.weightmeshctl)} --daemon {remaining[0]['daemon_address']}"
         lines += [f"  {ctl} {command}" for command in _COMMANDS]
     return "\n".join(lines)
 
 
 def _row(name: str, share: float | None, remark: str = "") -> str:
+    """One line of the table of accuracies. `share` is from 0 to 1, or None if it is unknown."""
     return f"  {name:20} {'     -  ' if share is None else f'{100 * share:6.2f} %'}{remark}"
 
 
@@ -102,6 +114,7 @@ def _matrix(replicas: Sequence[Document]) -> Iterator[str]:
 
 
 def _outcomes(replicas: Iterable[Document]) -> str:
+    """The pulls of these replicas by outcome, as in "ARRIVED 99 (99.00 %) LATE 1 (1.00 %)"."""
     counts: Counter[str] = sum((Counter(each["pulls"]) for each in replicas), Counter())
     total = sum(counts.values())
     shares = (f"{name} {n} ({100 * n / total:.2f} %)" for name, n in sorted(counts.items()))

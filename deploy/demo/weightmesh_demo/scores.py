@@ -1,4 +1,13 @@
-"""Scores the mean of the final models, and trains the same model without the mesh to compare."""
+"""Computes the accuracies with which the demo's report compares the gossiping replicas.
+
+It runs the example trainer up to three more times, in parallel and without any daemon:
+
+- to evaluate the mean of the replicas' final weights;
+- to train with exact averaging of the gradients, as all-reduce does;
+- to train the replicas without any communication.
+
+The last two are the *baselines*, which --no-baselines leaves out.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +19,10 @@ from .trainer import Trainer, flags
 
 
 def score(options: Options, folder: Path, weights: Sequence[Path]) -> dict[str, Any]:
-    """Returns these parts of the report. Raises Failure."""
-    names = "evaluation", *(("allreduce", "none") if options.baselines else ())
+    """Returns these parts of the report. `weights` are the replicas' files. Raises Failure."""
+    names = ["evaluation"]
+    if options.baselines:
+        names += ["allreduce", "none"]  # also the values of the trainer's --method
     trainers = [Trainer(options, n, folder / f"{n}.log", folder / f"{n}.json") for n in names]
     evaluation, *baselines = trainers
     evaluation.start("--evaluate", *map(str, weights), prints_result=True)

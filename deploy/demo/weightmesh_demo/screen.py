@@ -1,4 +1,12 @@
-"""Screen: a terminal gets a table that is redrawn in place, and a log gets a line now and then."""
+"""Shows the demo's progress while it trains.
+
+A terminal gets a table with one row for each replica, which is redrawn in place. Any other output,
+such as a log, gets one summary line every few seconds.
+
+Besides the round and the loss, both show the *pulls*, by which replicas fetch segments (slices) of
+each other's weights. A pull has ARRIVED, was LATE, or has another outcome. The *consensus distance*
+is the replicas' mean squared distance from their average.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +23,7 @@ _CLEAR_BELOW = "\r\x1b[J"
 _TITLES = """
            newest              segments pulled                        consensus    median
 replica   round     loss   ARRIVED   LATE  other redirects     MB/s   distance  round ms  state"""
+# The same seven figures, as cells of the table and as a line.
 _CELLS = "{:>8} {:9} {:6} {:6} {:9} {:8.2f} {:10.2e}"
 _LINE = (
     "loss {}  ARRIVED {}  LATE {}  other {}  redirects {}  {:.2f} MB/s  consensus distance {:.2e}"
@@ -27,6 +36,7 @@ def in_words(seconds: float) -> str:
 
 
 def _left(mesh: MeshTrack, now: float) -> str:
+    """The time that the run still needs, in words."""
     if mesh.round >= mesh.rounds_total:
         return "done"
     if (seconds := mesh.seconds_left(now)) is not None:
@@ -35,7 +45,11 @@ def _left(mesh: MeshTrack, now: float) -> str:
 
 
 def _figures(layout: str, replicas: Sequence[ReplicaTrack], distances: Sequence[float]) -> str:
-    """The mean loss, the sums of pulls, redirects and rates, and the mean of `distances`."""
+    """Fills `layout` with the figures of `replicas`.
+
+    They are the mean loss, the sums of the pulls by outcome, of the redirects and of the rates, and
+    the mean of `distances`.
+    """
     losses = [each.loss for each in replicas if each.loss is not None]
     arrived = sum(each.pulls.get("ARRIVED", 0) for each in replicas)
     late = sum(each.pulls.get("LATE", 0) for each in replicas)
@@ -51,6 +65,7 @@ def _figures(layout: str, replicas: Sequence[ReplicaTrack], distances: Sequence[
 
 
 def _figures_of_all(layout: str, mesh: MeshTrack) -> str:
+    """The figures of the whole run. A replica that does not train has no meaningful distance."""
     distances = [each.consensus_distance for each in mesh.replicas if each.counts]
     return _figures(layout, mesh.replicas, distances)
 
@@ -72,6 +87,8 @@ def draw_line(mesh: MeshTrack, now: float) -> str:
 
 
 class Screen:
+    """Writes the progress and other lines to one stream."""
+
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
         self._is_terminal = stream.isatty()
@@ -79,6 +96,7 @@ class Screen:
         self._line_due = 0.0
 
     def show(self, mesh: MeshTrack, now: float, is_last: bool = False) -> None:
+        """Redraws the table, or writes a line if one is due. The last line is always written."""
         if self._is_terminal:
             columns = os.get_terminal_size(self._stream.fileno()).columns
             width = columns - 1 if columns else _COLUMNS_DEFAULT

@@ -1,4 +1,9 @@
-"""Follows the replicas and the run through the daemons' statistics. Time is passed in."""
+"""Turns the statistics that the demo polls from its daemons into the figures that it shows.
+
+A ReplicaTrack follows one replica, and a MeshTrack the whole run. The statistics are the message
+Stats of mesh.proto as JSON. In each gossip *round* a replica *publishes* its weights, and *pulls*
+those of others. This module does no I/O, and the time is passed in.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +11,16 @@ from collections import Counter, deque
 from typing import Any, Mapping, Sequence
 
 _RATE_WINDOW_SECONDS = 1
-_SECONDS_FOR_ESTIMATE = 0.5
+_SECONDS_FOR_ESTIMATE = 0.5  # the time left is estimated only after watching for so long
 _COUNTED = "rounds_published", "publishes_skipped", "redirects", "bytes_received"
-_OUTCOME = "OUTCOME_"
+_OUTCOME = "OUTCOME_"  # the prefix of a pull's outcome in the JSON
 
 
 def median(histogram: Mapping[str, Any]) -> float:
-    """Bucket k has the values from 2^k to 2^(k+1), which are taken to be evenly spread."""
+    """The median of a daemon's histogram.
+
+    Bucket k has the values from 2^k to 2^(k+1), which are taken to be evenly spread.
+    """
     rest = int(histogram.get("count", 0)) / 2
     for k, count in enumerate(map(int, histogram.get("buckets", []))):
         if count > 0 and count >= rest:
@@ -23,20 +31,21 @@ def median(histogram: Mapping[str, Any]) -> float:
 
 
 class ReplicaTrack:
-    """One replica through all of its lives. After a restart its daemon counts from zero again."""
+    """One replica. Each restart begins a new *life*, in which its daemon counts from zero again."""
 
     def __init__(self) -> None:
-        # Sums over all lives, by the names in _COUNTED, by outcome, and by the name of a source.
+        # The sums over all lives. The keys are those of _COUNTED, the outcomes of pulls, and the
+        # names of the replicas from which pulls have arrived.
         self.total: Counter[str] = Counter()
         self.round = 0
         self.loss: float | None = None
         self.consensus_distance = 0.0
         self.round_ms = 0.0
         self.megabytes_per_second = 0.0
-        self.is_active = False  # as its daemon has reported since the last mark
-        self._reported = "starting"
-        self._mark = ""
-        self._this_life: Counter[str] = Counter()
+        self.is_active = False  # its daemon has reported since the last mark() that it trains
+        self._reported = "starting"  # its state, according to its daemon
+        self._mark = ""  # what the demo has done to it, which is shown instead
+        self._this_life: Counter[str] = Counter()  # the part of `total` from the present life
         self._received: deque[tuple[float, int]] = deque()  # (when, bytes), the oldest first
 
     @property
@@ -54,11 +63,12 @@ class ReplicaTrack:
 
     @property
     def steps(self) -> int:
+        """The rounds that it has trained, whether or not it could publish them."""
         return self.total["rounds_published"] + self.total["publishes_skipped"]
 
     @property
     def pulls(self) -> dict[str, int]:
-        """By outcome, such as "ARRIVED"."""
+        """The number of its pulls by outcome, such as "ARRIVED"."""
         outcomes = sorted(key for key in self.total if key.startswith(_OUTCOME))
         return {key[len(_OUTCOME) :]: self.total[key] for key in outcomes}
 
@@ -77,7 +87,7 @@ class ReplicaTrack:
             self.megabytes_per_second = 0
             return
         stats = answer["replicas"][0]
-        state = stats["state"].rpartition("_")[2].lower()
+        state = stats["state"].rpartition("_")[2].lower()  # the last word of the enum's name
         self.is_active = state == "active"
         self._reported = "training" if self.is_active else state
         self.round = int(stats["round"])
@@ -90,16 +100,19 @@ class ReplicaTrack:
         self._measure_rate(now)
 
     def _add_up(self, stats: Mapping[str, Any]) -> None:
+        """Updates `total` from the counters of the present life."""
         life = Counter({key: int(stats[key]) for key in _COUNTED})
         life.update({each["outcome"]: int(each["count"]) for each in stats["pulls"]})
         for source in stats["sources"]:
             life[source["name"]] += int(source["arrived"])
+        # If the counters have not fallen, there was no restart, and they replace the last ones.
         if all(life[key] >= self._this_life[key] for key in ("rounds_published", "bytes_received")):
-            self.total.subtract(self._this_life)  # there was no restart
+            self.total.subtract(self._this_life)
         self.total.update(life)
         self._this_life = life
 
     def _measure_rate(self, now: float) -> None:
+        """Computes the rate of received bytes over about the last second."""
         received = self._received
         received.append((now, self.total["bytes_received"]))
         while len(received) > 2 and received[1][0] <= now - _RATE_WINDOW_SECONDS:
@@ -110,7 +123,10 @@ class ReplicaTrack:
 
 
 class MeshTrack:
-    """Replica k trains `rounds[k]` rounds. If `replicas_join`, some of them miss rounds."""
+    """The whole run, in which replica k trains `rounds[k]` rounds.
+
+    `replicas_join` says that replicas may leave and join again, and so miss rounds.
+    """
 
     def __init__(self, rounds: Sequence[int], replicas_join: bool = False) -> None:
         self.replicas = [ReplicaTrack() for _ in rounds]
@@ -129,7 +145,11 @@ class MeshTrack:
 
     @property
     def round(self) -> int:
-        """The progress of the run: that of the slowest replica, as a share of its own rounds."""
+        """The progress of the run, from 0 to `rounds_total`.
+
+        It is that of the slowest replica, scaled by its own number of rounds. If replicas miss
+        rounds, their counts say nothing, and it is the newest round.
+        """
         reached = [
             replica.steps * self.rounds_total // rounds
             for replica, rounds in zip(self.replicas, self._rounds)
@@ -139,6 +159,7 @@ class MeshTrack:
         return min(progress, self.rounds_total)
 
     def seconds_left(self, now: float) -> float | None:
+        """Extrapolates the speed since the first round that was seen. None if it is too early."""
         then, first = self._first_seen or (now, 0)
         if now - then < _SECONDS_FOR_ESTIMATE or self.round <= first:
             return None

@@ -1,4 +1,8 @@
-"""Asks the daemons for their statistics and events, over HTTP."""
+"""Asks the demo's daemons for their statistics and their log events, over their HTTP API.
+
+The demo kills and pauses daemons on purpose. So one that does not answer in time is no error, and
+is simply missing from the result.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,15 @@ from typing import Any, Mapping, Sequence
 
 from .cluster import RUN_ID, Node
 
-ANSWER_SECONDS = 0.5  # a stopped daemon must not hold up the table
+ANSWER_SECONDS = 0.5  # a paused daemon must not hold up the demo's table for longer
 
 
 def _ask(nodes: Sequence[Node], path: str, seconds: float) -> dict[int, Any]:
-    """Asks all at once. Returns the JSON of those that have answered in time, by their numbers."""
+    """Returns the JSON of the daemons that answer within `seconds`, by their nodes' numbers."""
     end = time.monotonic() + seconds
     asked, answers = {}, {}
     with contextlib.ExitStack() as stack:
+        # Send all requests first, so that the daemons work on them at the same time.
         for node in (each for each in nodes if each.daemon.is_running):
             connection = HTTPConnection(node.page, timeout=seconds)
             stack.callback(connection.close)
@@ -26,6 +31,7 @@ def _ask(nodes: Sequence[Node], path: str, seconds: float) -> dict[int, Any]:
                 connection.request("GET", path)
                 asked[node.k] = connection
         for k, connection in asked.items():
+            # A timeout of 0 would make the socket non-blocking.
             connection.sock.settimeout(max(end - time.monotonic(), 0.001))
             with contextlib.suppress(OSError, HTTPException, ValueError):
                 answer = stack.enter_context(connection.getresponse())

@@ -1,8 +1,11 @@
-"""A small network learns to tell two spirals apart. Every pod of job.yaml runs this script.
+"""An example for Kubernetes: a small network learns to tell two spirals apart.
 
-A pod that replaces a lost one runs it, too. It takes the model, the optimizer's state and the step
-from the other replicas, and ends together with them. If all pods were lost, they go on from the
-checkpoint, provided that its volume outlasts them.
+Every pod of job.yaml runs this script, and is one data-parallel replica. weightmesh.Mesh takes the
+place of DDP: `mesh.step` syncs the weights with the other replicas in the background.
+
+A pod that replaces a lost one runs the script, too. It takes the model, the optimizer's state and
+the step from the other replicas, and ends together with them. If all pods were lost, they go on
+from the checkpoint, provided that its volume outlasts them.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 
 def draw(size: int, numbers: torch.Generator) -> tuple[torch.Tensor, torch.Tensor]:
-    """Points (size, 2), and the spiral on which each lies."""
+    """A random batch: points of shape (size, 2), and the spiral (0 or 1) on which each lies."""
     spiral = torch.randint(2, (size,), generator=numbers)
     radius = 0.2 + 2 * torch.rand(size, generator=numbers)
     angle = 4 * radius + math.pi * spiral
@@ -38,13 +41,14 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     with weightmesh.Mesh(
         model,
-        replicas_min=int(os.environ["REPLICAS"]),
-        local_steps="auto",
-        state={"optimizer": optimizer},
+        replicas_min=int(os.environ["REPLICAS"]),  # training begins when so many pods are there
+        local_steps="auto",  # sync as often as the bandwidth allows
+        state={"optimizer": optimizer},  # what a new pod gets besides the model
         checkpoint=os.environ.get("CHECKPOINT", "/tmp/spirals.pt"),
     ) as mesh:
         print(f"begins at step {mesh.steps}", flush=True)
         numbers = torch.Generator().manual_seed(mesh.seed)  # each replica has its own data
+        # The mesh counts the epochs and steps, so that a new pod continues where the others are.
         for epoch, steps in mesh.epochs(EPOCHS, math.ceil(STEPS / EPOCHS)):
             for _ in steps:
                 points, spiral = draw(64, numbers)
