@@ -12,8 +12,8 @@ namespace weightmesh::steering {
 
 struct Effort {
   uint64_t steps = 0;  // that this trainer has taken
-  uint64_t run_step =
-      0;  // the step of the run, which is higher if it has joined late or skipped steps
+  // The step of the run, which is higher if the trainer has joined late or skipped steps.
+  uint64_t run_step = 0;
   uint64_t has_failed = 0;
   // The time from its first step to its last, and parts of that time.
   double seconds = 0;

@@ -8,7 +8,13 @@
 //   along a *tree*) while living replicas train far beyond it.
 // - missed_step_ is set if replicas that are now gone had trained or averaged without it.
 //
-// In both cases the replica is *apart*: its model does not count as the run's.
+// In both cases the replica is *apart*: its model does not count as the run's. It is also apart if
+// it trains on while the run waits in a consensus (it is *ahead*, which head_start_ decides), or
+// after the run has ended (overrun_ decides that), or if its daemon reaches only a minority.
+//
+// Steps are compared within one *lineage*, the replicas that descend from the same model. A
+// *census* counts how many of the run's replicas share a model. TellHosts sends a change to the
+// other daemons.
 #include "daemon/core/consensus/staleness_tracker.h"
 
 #include <algorithm>

@@ -23,8 +23,8 @@ class RelayPace {
 
  private:
   const double bytes_per_second_;
-  absl::Time free_at_ =
-      absl::InfinitePast();  // when all bytes so far would have passed at that rate
+  // When all bytes so far would have passed at that rate.
+  absl::Time free_at_ = absl::InfinitePast();
 };
 
 }  // namespace weightmesh

@@ -35,8 +35,8 @@ class IncidentLog {
   };
 
   std::vector<Entry> incidents_;  // the longest first
-  std::array<double, Bottleneck::kKinds> main_seconds_ =
-      {};               // by kind: how long it was the main one
+  // For each kind of bottleneck, how long it was the main one.
+  std::array<double, Bottleneck::kKinds> main_seconds_ = {};
   double seconds_ = 0;  // of all findings so far
 };
 

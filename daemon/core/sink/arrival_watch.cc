@@ -55,8 +55,8 @@ void ArrivalWatch::RoundBegins(absl::Time now, double rate) {
     const auto cause = std::max_element(pulls_.begin() + 1, pulls_.end()) - pulls_.begin();
     shortfall_ = {};
     if (percent < (was_short ? kPercentGood : kPercentLow)) {
-      const auto kilobytes_per_second =
-          static_cast<uint32_t>(std::min(rate / 1e3, 4e9));  // must fit
+      // The cap keeps the number within 32 bits.
+      const auto kilobytes_per_second = static_cast<uint32_t>(std::min(rate / 1e3, 4e9));
       shortfall_ = {static_cast<ShortfallCause>(cause), static_cast<uint8_t>(percent),
                     kilobytes_per_second};
     }

@@ -100,8 +100,8 @@ class Steering {
   std::set<OrderId> failed_stops_;  // of orders_: a replica could not save, and trains on
   uint64_t orders_given_ = 0;
   bool is_evicted_ = false;
-  bool drains_for_eviction_ =
-      false;  // the drain ends with the eviction, since nobody else asked for it
+  // The drain ends with the eviction, since nobody else asked for it.
+  bool drains_for_eviction_ = false;
 };
 
 }  // namespace weightmesh

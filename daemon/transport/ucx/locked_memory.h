@@ -21,8 +21,8 @@ uint64_t LockedBytesMax();
 
 struct LockedMemoryNeed {
   size_t rdma_ports = 0;
-  uint64_t registered_bytes =
-      0;  // of weights in host memory, which the kernel counts for each device
+  // The size of the weights in host memory, which the kernel counts once for each device.
+  uint64_t registered_bytes = 0;
 };
 
 // ResourceExhausted if `need` exceeds `bytes_max`. The message names both, and how to raise the
