@@ -443,7 +443,11 @@ class Training:
                 "transfer_seconds": result.transfer_seconds,
                 "train_seconds": train_seconds,
             }
-            self.course.describe(**self._replica.on_all(lambda: measured)[0])
+            measured = self._replica.on_all(lambda: measured)[0]
+            self.course.describe(**measured)
+            if self._weights.output_moments is not None:
+                is_pretraining = measured["regime"] == _regime.NUMBERS["pretraining"]
+                self._weights.output_moments.set_replicas(measured["replicas"] if is_pretraining else 1)
             if totals.regime and totals.updates and totals.regime != self._logged_regime and self._weights.ranks.rank == 0:
                 self._logged_regime = totals.regime
                 _log.info("%s", _regime.describe(totals.regime))

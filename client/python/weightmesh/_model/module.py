@@ -18,10 +18,11 @@ from .load_tracker import LoadTracker
 from .mapped import move_mapped
 from .moments import Moments
 from .optimizers import Optimizers
+from .output_moments import OutputMoments
 from .unsynced_changes import UnsyncedChanges
 from .samples import Samples
 from .shadows import Shadows
-from .tables import find_tables
+from .tables import find_output_layers, find_tables
 from .trees import CONTAINERS, children
 from .undoing import Undoing
 from .unmixed import list_names, matches, read_values, warn_of_bytes, write_values
@@ -65,6 +66,7 @@ class ModuleWeights(Weights):
         self._includes_frozen = frozen
         self._first_names = {name for name, _ in module.named_parameters()}
         self._shares_moments = share_moments
+        self.output_moments = OutputMoments()
         self._read()
         super().__init__(self._describe())
         tables = find_tables(module)
@@ -133,6 +135,7 @@ class ModuleWeights(Weights):
         self._members = list(zip(*members))
         self._places = None
         self._raise_versions = _version_raiser(self._values)
+        self.output_moments.set_layers(find_output_layers(self._module))
 
     def _parameters(self):
         """By name. load_state_dict(assign=True) turns a tied parameter into two parameters with the
@@ -346,6 +349,7 @@ class ModuleWeights(Weights):
     def release(self):
         self._loads.release()
         self.optimizers.release()
+        self.output_moments.release()
 
     # --- after a call of the library ---
 

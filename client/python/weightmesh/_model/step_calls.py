@@ -25,17 +25,17 @@ listeners: weakref.WeakValueDictionary[int, Listener] = weakref.WeakValueDiction
 _thread = threading.local()  # `ended` is the id of the optimizer that finished last
 # Whether torch.compile is tracing. The function's home differs between releases of PyTorch.
 _public_is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None)
-_is_compiling = _public_is_compiling or getattr(torch._utils, "is_compiling", lambda: False)
+is_compiling = _public_is_compiling or getattr(torch._utils, "is_compiling", lambda: False)
 
 
 def _before(*unused: object) -> None:
-    if not _is_compiling():  # a side effect would cause a recompilation or a graph break
+    if not is_compiling():  # a side effect would cause a recompilation or a graph break
         _thread.ended = None
 
 
 def _after(optimizer: torch.optim.Optimizer, *unused: object) -> None:
     """PyTorch's hook after each optimizer step. It tells the listeners, once for each call."""
-    if _is_compiling():
+    if is_compiling():
         return
     # `_before` has cleared `ended`, so any value comes from a step nested within this one.
     inner = getattr(_thread, "ended", None)

@@ -35,6 +35,12 @@ def find_tables(module: nn.Module) -> set[int]:
     return set(map(id, tables))
 
 
+def find_output_layers(module: nn.Module) -> list[nn.Parameter]:
+    """The weights of the tables that compute logits, which may be tied to an embedding."""
+    tables = find_tables(module)
+    return [each for each in _matrices(module, nn.Linear) if id(each) in tables]
+
+
 def _matrices(module: nn.Module, *kinds: type[nn.Module]) -> list[nn.Parameter]:
     layers = [each for each in module.modules() if isinstance(each, kinds)]
     return [x for each in layers for x in each.parameters(recurse=False) if x.dim() == 2]
