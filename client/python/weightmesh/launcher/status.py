@@ -122,7 +122,7 @@ def _describe_checkpoints(trainers: list[Json]) -> Iterator[str]:
         step, path = last["checkpoint_step"], last["checkpoint_path"]
         yield f"  last checkpoint: step {step}, {age} ago, in {path}"
     elif any(each["is_steerable"] for each in trainers):  # it could save on request
-        yield "  no checkpoint yet"
+        yield "  weightmesh has written no checkpoint yet"
     errors = [each["checkpoint_error"] for each in trainers if each["checkpoint_error"]]
     if errors:
         yield f"  {count(len(errors), 'replica')} cannot save: {errors[0]}"

@@ -30,8 +30,8 @@ _WARNED_SECONDS = 300
 TOO_LATE = "the job has ended: its other trainers have finished, so nothing is left to join"
 STOPPED = "an operator has stopped the job. The same commands resume it from its checkpoint"
 _DDP_STOPPED = (
-    "an operator has stopped the job. The same commands resume transformers and Lightning at this "
-    "step, and any other script by its own means"
+    "an operator has stopped the job. The same commands start it again: transformers and Lightning "
+    "resume at this step, and any other script from the last checkpoint that it saved itself"
 )
 _NOT_BACK = "the job has ended before this machine could return after its crash"
 _EVICTED = (
