@@ -1,17 +1,25 @@
-// Encodes, decodes and validates the quantized values of a segment (code.h). The arithmetic is in
-// the CPU kernels of weights/code_kernels.h; this file only walks through the pieces.
+// Quantizes the values of one segment of the model for the network, and decodes them again.
+//
+// Replicas that train with local_steps="auto" sync the model in slices called *segments*. A segment
+// consists of *pieces*, each of which is a part of one tensor. Its serialized form, a Code, is the
+// pieces one after another. Each has a header (bits per value, flags, and one number called the
+// *note*), followed by its quantized values. This file only walks through the pieces. The
+// arithmetic is in the CPU kernels of weights/code_kernels.h.
 #include "client/src/global/code.h"
 
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::global {
 
+// Finds the start of each piece. The code may come from the network, so a wrong number of bits or a
+// wrong total size gives an empty result.
 std::vector<PieceCode> PiecesOf(const Segment& segment, const Code& code) {
   std::vector<PieceCode> pieces;
   size_t offset = 0;
   for (const Piece& piece : segment.pieces) {
     if (offset >= code.size()) return {};
-    const uint32_t bits = pieces.emplace_back(PieceCode{&code[offset]}).bits();
+    pieces.push_back(PieceCode{&code[offset]});
+    const uint32_t bits = pieces.back().bits();
     if (bits != 0 && bits != 2 && bits != 4 && bits != 8 && bits != 32) return {};
     offset += update_code::PieceBytes(bits, piece.size());
   }
@@ -19,6 +27,7 @@ std::vector<PieceCode> PiecesOf(const Segment& segment, const Code& code) {
   return pieces;
 }
 
+// Appends a piece's header and room for its values, and returns the header's offset.
 size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float note, Code* code) {
   // The note is stored as a bfloat16, rounded to the nearest.
   const update_code::Header header = {static_cast<uint8_t>(piece.BitsFor(bits)), flags,

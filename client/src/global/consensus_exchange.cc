@@ -1,6 +1,11 @@
-// Collects the result of each segment during a consensus, and compares digests with the other
-// members to find out whether all have the same weights. consensus_exchange.h describes the
-// procedure. Votes can be lost, so Tick asks again for those that are missing.
+// Runs this replica's part of a *consensus*, which is an exact average of all replicas' weights,
+// and checks that all members have got the same weights. A nonzero *key* identifies each consensus.
+//
+// The model is averaged in slices called *segments*, each by the replica that owns it. This file
+// waits until every segment has its averaged values, its *result*. It then sends the other members
+// a *vote* with a digest of all results. Equal digests from all members mean success. A vote with
+// the digest 0 says that its sender takes part but still lacks results. Votes can be lost, so Tick
+// asks again for those that are missing.
 #include "client/src/global/consensus_exchange.h"
 
 #include "proto/invariant.h"
@@ -21,7 +26,9 @@ constexpr double kVotePauseMax = 10;
 
 void ConsensusExchange::Begin(uint64_t key, uint32_t members) {
   WEIGHTMESH_INVARIANT(key != 0);
-  earlier_ = {std::exchange(key_, key), digest_};
+  // A slower member may still ask for this replica's vote in the previous consensus.
+  earlier_ = {key_, digest_};
+  key_ = key;
   members_ = members;
   state_ = State::kOpen;
   for (uint32_t k = 0; k < context_.model.layout().count(); ++k) missing_.insert(missing_.end(), k);
@@ -29,6 +36,7 @@ void ConsensusExchange::Begin(uint64_t key, uint32_t members) {
   votes_.clear();
   progress_.clear();
   moved_.clear();
+  // Faster members have voted before this replica began.
   for (const auto& [id, vote] : std::exchange(early_, {})) {
     if (vote.key == key) votes_[id] = vote.digest;
   }
@@ -36,6 +44,7 @@ void ConsensusExchange::Begin(uint64_t key, uint32_t members) {
   Announce(0);
 }
 
+// A member that leaves without all results tells the others, so that they stop waiting for it.
 void ConsensusExchange::End() {
   if (state_ != State::kNone && digest_ == 0) Announce(kGivenUp);
   state_ = State::kNone;
@@ -49,10 +58,13 @@ void ConsensusExchange::Announce(uint64_t digest) {
 }
 
 void ConsensusExchange::SendVote(PeerId to, bool needs_reply) {
+  // This number rises while outer steps arrive, which shows the others that waiting is worthwhile.
   const uint64_t progress = moved_.size() + context_.model.layout().count() - missing_.size();
   context_.outbox.Post(to, VoteMessage{needs_reply, key_, progress, digest_});
 }
 
+// Takes the segment's values as its result if this consensus has produced them. An 8-bit copy of
+// the segment does not count, because it differs from the other members' values.
 void ConsensusExchange::OnVersionChanged(uint32_t segment) {
   GlobalModel& model = context_.model;
   if (state_ != State::kOpen || HasResult(segment) || model.is_quantized(segment)) return;
@@ -60,11 +72,14 @@ void ConsensusExchange::OnVersionChanged(uint32_t segment) {
   if (model.RecordOf(segment).consensus != key_) return;
   missing_.erase(segment);
   results_[segment] = EncodeSegment(model.layout().segments[segment], model.ValuesOf(segment), 32);
+  // The result will overwrite the trainer's weights, so the changes queued for them are obsolete.
   model.changes().erase(segment);
   sum_ += model.VersionOf(segment).id;
-  if (missing_.empty()) Announce(sum_ | 1);
+  if (missing_.empty()) Announce(sum_ | 1);  // real digests are odd
 }
 
+// Records a peer's vote, and replies if it asks. A vote with another key is kept, because that
+// consensus may be about to begin here.
 void ConsensusExchange::OnVote(PeerId from, const VoteMessage& vote) {
   if (vote.needs_reply && vote.consensus == earlier_.key)
     context_.outbox.Post(from, VoteMessage{.consensus = earlier_.key, .digest = earlier_.digest});
@@ -82,6 +97,7 @@ void ConsensusExchange::OnVote(PeerId from, const VoteMessage& vote) {
   Count();
 }
 
+// A member that leaves before it has sent its digest counts as having given up.
 void ConsensusExchange::Forget(PeerId peer) {
   early_.erase(peer);
   if (const auto found = votes_.find(peer); found != votes_.end() && found->second == 0)
@@ -93,19 +109,23 @@ void ConsensusExchange::Forget(PeerId peer) {
 // members have sent this replica's digest.
 void ConsensusExchange::Count() {
   if (state_ != State::kOpen) return;
-  uint32_t equal = digest_ % 2;
-  size_t possible = context_.membership.peers().size();
+  const bool has_own_digest = digest_ % 2 == 1;
+  uint32_t agreeing = has_own_digest ? 1 : 0;
+  // The replicas that can count: all present ones, and those that have voted and then left.
+  size_t possible_voters = context_.membership.peers().size();
   for (const auto& [id, digest] : votes_) {
-    possible += context_.membership.peers().contains(id) ? 0 : 1;
-    if (digest == kGivenUp || (digest != 0 && digest_ != 0 && digest != digest_))
-      state_ = State::kFailed;
-    equal += digest != 0 && digest == digest_ ? 1 : 0;
+    if (!context_.membership.peers().contains(id)) ++possible_voters;
+    const bool differs = digest != 0 && digest_ != 0 && digest != digest_;
+    if (digest == kGivenUp || differs) state_ = State::kFailed;
+    if (digest != 0 && digest == digest_) ++agreeing;
   }
   const bool is_overdue = context_.now > began_at_ + kFirstVoteTimeouts * context_.ReplyTimeout();
-  if (possible < members_ || (is_overdue && votes_.size() + 1 < members_)) state_ = State::kFailed;
-  if (equal >= members_) state_ = State::kAgreed;
+  const bool lacks_voters = votes_.size() + 1 < members_;
+  if (possible_voters < members_ || (is_overdue && lacks_voters)) state_ = State::kFailed;
+  if (agreeing >= members_) state_ = State::kAgreed;
 }
 
+// Periodically asks each peer whose digest is missing to vote again.
 void ConsensusExchange::Tick() {
   const double pause =
       std::min(context_.ReplyTimeout() / 2, kVotePauseMax + context_.OverloadAllowance() / 4);
@@ -114,9 +134,13 @@ void ConsensusExchange::Tick() {
   for (auto& [id, peer] : context_.membership.peers()) {
     const auto vote = votes_.find(id);
     if (id == context_.membership.self()) continue;
-    if (vote == votes_.end() ? votes_.size() + 1 >= members_ : vote->second != 0) continue;
+    // A peer that has not voted may be no member. It is asked only while members are missing.
+    const bool has_voted = vote != votes_.end();
+    const bool is_awaited = has_voted ? vote->second == 0 : votes_.size() + 1 < members_;
+    if (!is_awaited) continue;
     if (peer.is_silent) Forget(id);
-    if (vote != votes_.end()) peer.requested_at = std::min(peer.requested_at, context_.now);
+    // This starts the timeout after which a member that does not reply counts as silent.
+    if (has_voted) peer.requested_at = std::min(peer.requested_at, context_.now);
     SendVote(id, /*needs_reply=*/true);
   }
   Count();

@@ -1,10 +1,18 @@
-// ConsensusExchange: this replica's part in a consensus, after which all members have bitwise equal
-// weights. It has no clock or I/O.
+// ConsensusExchange: this replica's part in a *consensus*, which is an exact average of all
+// replicas' weights. Afterwards all members have bitwise equal weights. A script asks for one
+// before it saves or evaluates. This class has no clock or I/O.
 //
-// The daemons have chosen the members, and tell the library their number. Each member sends one
-// update of every segment, and the owner waits for all of them. The resulting values replace the
-// trainer's weights x. The members then exchange *votes* with a digest of their results. The
-// consensus succeeds only if all digests are equal, whatever has happened to the owners meanwhile.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// The daemons choose the members of a consensus, and tell the library their number. Then:
+// 1. Each member sends one update of every segment, and the owner waits for all of them.
+// 2. The segment's values after that outer step are its *result*, and replace the trainer's
+//    weights.
+// 3. A member with all results sends the others a *vote*, which is a digest of those results.
+// 4. The consensus succeeds only if all digests are equal. So it stays correct if owners change.
 #pragma once
 
 #include <cstdint>
@@ -18,6 +26,7 @@ namespace weightmesh::client::global {
 
 class ConsensusExchange {
  public:
+  // kNone: there is no consensus. kOpen: it is under way. The last two are its outcomes.
   enum class State : uint8_t { kNone, kOpen, kAgreed, kFailed };
 
   // `context` must outlive this.
@@ -31,7 +40,9 @@ class ConsensusExchange {
   // Call it when the segment has a new version, which may be its result.
   void OnVersionChanged(uint32_t segment);
   void OnVote(PeerId from, const VoteMessage& vote);
+  // Call it when a peer has left. If it had voted without a digest, the consensus fails.
   void Forget(PeerId peer);
+  // Call it periodically. It asks again for the votes that are missing.
   void Tick();
 
   State state() const { return state_; }
@@ -42,7 +53,7 @@ class ConsensusExchange {
   }
   // The segments that have no result yet.
   const std::set<uint32_t>& missing() const { return missing_; }
-  // The results by segment, in fp32. The caller erases each one that it writes into x.
+  // The results by segment, in fp32. The caller erases each one that it writes into the weights.
   std::map<uint32_t, SharedCode>& results() { return results_; }
 
  private:
@@ -52,7 +63,9 @@ class ConsensusExchange {
   };
 
   void SendVote(PeerId to, bool needs_reply);
+  // Sets this replica's digest, and sends it to all peers.
   void Announce(uint64_t digest);
+  // Decides the outcome, if the votes allow that.
   void Count();
 
   Context& context_;

@@ -1,5 +1,17 @@
-// Context: the state that all components of the global model's Protocol (protocol.h) share, and the
-// timeouts that derive from it. It has no clock or I/O. Times are in seconds.
+// Context: the state that all components of the sync protocol (protocol.h) share, and the timeouts
+// that derive from it. It has no clock or I/O. Times are in seconds.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Terms:
+// - An *exchange* is one cycle of a segment: the updates go in, and one outer step comes out.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - A *copy* is a message with all values of a segment, either exact or *quantized* to 8 bits.
+// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
+//   adds the losing branch's training to the winning branch.
 #pragma once
 
 #include <algorithm>
@@ -14,32 +26,35 @@ namespace weightmesh::client::global {
 
 // The trainer's progress and settings, which the Schedule renews after each step.
 struct TrainerState {
-  uint64_t step = 0;  // of the run
-  double step_seconds = 0;
+  uint64_t step = 0;           // the step number that all replicas of the run share
+  double step_seconds = 0;     // the duration of one such step
   double local_steps = 2;      // the measured number of steps between two updates of a segment
   double momentum_steps = 60;  // how many steps the outer momentum remembers
   std::optional<GivenStep> given = {};  // the user's outer optimizer, if any
   bool is_from_scratch = false;         // the checkpoint says that the run began with fresh weights
 };
 
-// Totals since the session began. Invariant: late_updates <= updates <= settled_updates.
+// Totals since the replica connected to its daemon. Invariant: late_updates <= updates <=
+// settled_updates.
 struct Counters {
   uint64_t settled_updates = 0;  // own updates that a step has included or dropped
   uint64_t updates = 0;          // those that a step has included
   uint64_t late_updates = 0;     // included ones that missed their first exchange
   uint64_t dropped_updates = 0;  // own updates that the model lacks; falls when a merge adds them
-  uint64_t repairs = 0;          // segments that were copied, other than for a join
-  uint64_t adoptions = 0;  // quantized segments that were kept because the exact ones are lost
+  uint64_t repairs = 0;          // segments that were fetched as a copy, other than for a join
+  uint64_t adoptions = 0;  // segments whose 8-bit copy became final, as the exact one was lost
   double adopted_at = 0;   // the time of the last adoption
-  uint64_t awaited_messages = 0;  // copies, and messages that show the progress of a consensus
+  // Counts copies, and the messages of a consensus. While it rises, a long wait is making progress.
+  uint64_t awaited_messages = 0;
 };
 
 struct Context {
   Context(GlobalModel* global, PeerId self) : model(*global), membership(&model.layout(), self) {}
 
   // The time that is added to timeouts while the daemon reports overload. A false timeout would
-  // move segments, which adds to the load. Each replica may queue requests from all others, so the
-  // allowance grows with their number: from 40 backlogs up to 160, lest a dead peer go unnoticed.
+  // give segments new owners, which adds to the load. Each replica may queue requests from all
+  // others, so the allowance grows with their number, from 40 to 160 times Backlog(). The upper
+  // limit ensures that a dead peer is still noticed.
   double OverloadAllowance() const {
     return 2.5 * Backlog() *
            static_cast<double>(std::clamp<size_t>(membership.peers().size(), 16, 64));
@@ -73,9 +88,11 @@ struct Context {
   bool is_left_out() const {
     return membership.own() != nullptr && membership.IsLeftOut(*membership.own());
   }
-  // Whether another replica has called a consensus at a step that this one has not passed yet.
+  // Whether another replica waits for this one in a consensus, which it has called at a step that
+  // this one has not passed yet.
   bool is_awaited() const { return trainer.step <= consensus_step; }
-  // False while this replica joins, or has trained ahead of a run that waits.
+  // Whether this replica may send updates. It may not while it joins, or while it has trained ahead
+  // of the other replicas, which are waiting.
   bool may_update() const { return membership.own() != nullptr && membership.own()->trains(); }
 
   GlobalModel& model;

@@ -1,9 +1,11 @@
-// Detects whether a model's weights are freshly initialized or pretrained, because the outer
-// optimizer treats the two differently.
+// Detects whether a model's weights are freshly initialized or pretrained. A replica calls this
+// when it starts a run, because the optimizer that combines the replicas' updates treats training
+// from scratch and fine-tuning differently.
 //
 // Training correlates the rows of a matrix, whereas an initializer does not. So this file scores
-// the correlation in a sample of matrix tiles. The weights are fresh if nearly all scores look
-// random.
+// the correlation in a sample of *tiles*, which are the rectangular blocks into which the Layout
+// cuts matrices. (A Piece is such a block, or a range of another tensor.) The weights are fresh if
+// nearly all scores look random.
 #include "client/src/global/fresh_weights.h"
 
 #include <algorithm>
@@ -16,23 +18,26 @@
 namespace weightmesh::client::global {
 namespace {
 
-// Each takes some milliseconds. The mean score of so many random tiles is within 0.5 of zero.
+// Scoring one tile takes some milliseconds. The mean score of this many random tiles is within 0.5
+// of zero.
 constexpr uint64_t kSampledTiles = 48;
 // Random tiles stay below this score. The median of a pretrained model is between 30 and 120.
 constexpr double kTrainedScore = 6;
-// With more trained tiles the model has a pretrained part that is worth protecting.
+// If a larger share of the tiles looks trained, the model has a pretrained part, and is not fresh.
 constexpr double kTrainedShareMax = 0.1;
-// The tiles of a very wide model show little of its correlation, so that only their mean tells.
+// In a very wide model, each tile shows too little correlation to exceed kTrainedScore. So the mean
+// score must also be within this many standard errors of zero.
 constexpr double kMeanDeviationsMax = 4;
 
-// The excess correlation of the rows, or of the columns if there are fewer of those, in about its
-// standard deviations. Nothing for a constant matrix.
+// Returns how much more the rows are correlated than random ones would be, roughly in standard
+// deviations. If there are fewer columns than rows, it compares the columns. Returns nothing for a
+// constant matrix.
 std::optional<double> ScoreCorrelation(std::span<const float> matrix, size_t columns) {
   const size_t rows = matrix.size() / columns;
   const size_t length = std::max(rows, columns);
   const double mean =
       std::reduce(matrix.begin(), matrix.end(), 0.0) / static_cast<double>(matrix.size());
-  std::vector<std::vector<double>> units;
+  std::vector<std::vector<double>> units;  // the rows so far, centered and normalized
   double squared_cosines = 0;
   for (size_t k = 0; k < std::min(rows, columns); ++k) {
     std::vector<double> unit(length);
@@ -50,26 +55,29 @@ std::optional<double> ScoreCorrelation(std::span<const float> matrix, size_t col
   }
   const auto count = static_cast<double>(units.size());
   if (count < 2 || !std::isfinite(squared_cosines)) return std::nullopt;
+  // Two random vectors have a mean squared cosine of 1 / length, and there are count·(count - 1) /
+  // 2 pairs. So a random matrix scores about 0.
   return squared_cosines * static_cast<double>(length) / (count - 1) - count / 2;
 }
 
-// Evenly spaced among the weights, so a tile of a small model may count several times.
+// Scores kSampledTiles tiles that are evenly spaced among the weights. A small model has fewer
+// tiles, so one may count several times.
 std::vector<std::optional<double>> ScoreSample(const Layout& layout,
                                                std::span<const float> values) {
   const std::span<const Layout::PieceRef> places = layout.PiecesIn(0, layout.parameters);
   uint64_t total = 0;
   for (const Layout::PieceRef place : places) total += layout.PieceAt(place).Grid().size();
   std::vector<std::optional<double>> scores;
-  uint64_t passed = 0;
+  uint64_t weights_passed = 0;
   for (const Layout::PieceRef place : places) {
     const Piece& piece = layout.PieceAt(place);
     const Piece::Rows grid = piece.Grid();
     if (grid.size() == 0) continue;
-    passed += grid.size();
-    const size_t due = (kSampledTiles * passed + total / 2) / total;
-    if (due == scores.size()) continue;
+    weights_passed += grid.size();
+    const size_t scores_due = (kSampledTiles * weights_passed + total / 2) / total;
+    if (scores_due == scores.size()) continue;
     const uint64_t first = layout.segments[place.segment].first + piece.first + grid.first;
-    scores.resize(due, ScoreCorrelation(values.subspan(first, grid.size()), grid.columns));
+    scores.resize(scores_due, ScoreCorrelation(values.subspan(first, grid.size()), grid.columns));
   }
   return scores;
 }
@@ -89,10 +97,13 @@ bool AreWeightsFresh(const Layout& layout, std::span<const float> values) {
       distinct.insert(*score);
     }
   }
-  // Zeros count against it, because half of an adapter begins as zeros.
-  return 2 * fresh > kSampledTiles && trained <= kTrainedShareMax * kSampledTiles &&
-         std::reduce(distinct.begin(), distinct.end()) <=
-             kMeanDeviationsMax * std::sqrt(distinct.size());
+  // Constant tiles have no score, and so do not count as fresh. That is intended, because half of a
+  // fine-tuning adapter begins as zeros.
+  const bool are_most_fresh = 2 * fresh > kSampledTiles;
+  const bool are_few_trained = trained <= kTrainedShareMax * kSampledTiles;
+  const bool is_mean_random = std::reduce(distinct.begin(), distinct.end()) <=
+                              kMeanDeviationsMax * std::sqrt(distinct.size());
+  return are_most_fresh && are_few_trained && is_mean_random;
 }
 
 }  // namespace weightmesh::client::global

@@ -1,8 +1,9 @@
-// Tells freshly initialized weights from pretrained ones, by which a run chooses its Regime
-// (regime.h).
+// Tells freshly initialized weights from pretrained ones. A replica calls this when it starts a
+// run, because the optimizer that combines the replicas' updates must treat training from scratch
+// and fine-tuning differently (regime.h).
 //
-// An initializer draws the rows of a matrix independently, or makes them orthogonal. Training
-// correlates them.
+// An initializer draws the rows of a matrix independently, or makes them orthogonal, whereas
+// training correlates them. So the test measures the correlation between rows.
 #pragma once
 
 #include <span>
@@ -11,7 +12,8 @@
 
 namespace weightmesh::client::global {
 
-// `values` are in the order of the segments. It reads a fixed number of tiles of any model.
+// `values` is the whole model, in the order of layout.segments. Only a fixed number of matrix tiles
+// is read, so the cost does not grow with the model.
 bool AreWeightsFresh(const Layout& layout, std::span<const float> values);
 
 }  // namespace weightmesh::client::global

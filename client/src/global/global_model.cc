@@ -1,6 +1,22 @@
-// Applies outer steps and copies to this replica's copy of the global model (global_model.h). It
-// keeps a short history of each segment's steps for peers that have missed them, and queues each
-// change for the trainer's own weights.
+// Maintains this replica's copy of the global model. It applies outer steps and copies, keeps a
+// short history of each segment's steps for peers that have missed them, and queues each change for
+// the trainer's own weights.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies. A "step" in this file is an outer step.
+//
+// Terms:
+// - x is the trainer's own weights, and g is this replica's copy of the global model.
+// - A *piece* is the part of one tensor that lies in one segment.
+// - A *code* is a segment's values in the quantized form in which they are sent.
+// - A *copy* is a message with all values of a segment, either exact or *quantized* to 8 bits.
+// - A segment's *record* holds its version, and says which updates it has settled.
+// - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
+//   the segment, and is 0 while the segment has no values.
+// - A piece's *peak* is the largest change that one outer step has made to it, relative to its
+//   norm. It tells training from scratch (large) from fine-tuning (small).
 #include "client/src/global/global_model.h"
 
 #include <cmath>
@@ -21,6 +37,7 @@ constexpr double kOwnersHistoryBytes = 0.8;    // three steps of 2 bits
 constexpr double kOthersHistoryBytes = 0.52;   // one step of 2 or 4 bits
 constexpr double kFreeHistoryBytes = 8 << 20;  // a small model may use this much in total
 
+// Adds one step, given as the codes of its pieces, to a segment's values.
 void AddCodes(const Segment& segment, const std::vector<PieceCode>& codes,
               std::span<float> values) {
   for (size_t k = 0; k < codes.size(); ++k) {
@@ -43,20 +60,26 @@ GlobalModel::GlobalModel(const Layout* layout)
   }
 }
 
+// Adds the segment to two totals (`sign` = 1), or removes it from them (-1): the segments without
+// values, and the balance of matrix weights that look like training from scratch.
 void GlobalModel::Count(uint32_t segment, int sign) {
   if (VersionOf(segment).training == 0) missing_ += sign;
-  const Record::Piece* recorded = RecordOf(segment).pieces.data();
-  for (const Piece& piece : layout_.segments[segment].pieces) {
-    const int vote = recorded++->peak >= kTrainingPeak ? sign : -sign;
+  const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
+  for (size_t k = 0; k < pieces.size(); ++k) {
+    const Piece& piece = pieces[k];
+    const int vote = RecordOf(segment).pieces[k].peak >= kTrainingPeak ? sign : -sign;
     if (piece.is_matrix) scratch_surplus_ += vote * int64_t{piece.size()};
   }
 }
 
+// Every change of a record goes through here, so that the totals and the list of changed segments
+// stay correct.
 template <typename Edit>
 void GlobalModel::EditRecord(uint32_t segment, const Edit& edit) {
   Count(segment, -1);
   edit(segments_[segment].record);
   Count(segment, 1);
+  // Special values of a peak say that the run is known to be pretraining or fine-tuning.
   ProposeRegime(RegimeOf(RecordOf(segment).pieces.front().peak));
   if (!has_moved_[segment]) moved_.push_back(segment);
   has_moved_[segment] = true;
@@ -77,6 +100,8 @@ std::span<float> GlobalModel::ValuesOf(uint32_t segment) {
   return values().subspan(layout_.segments[segment].first, layout_.segments[segment].size);
 }
 
+// Copies one piece into `to`, which holds the flattened model from index `first` on. A piece may be
+// a tile of a matrix, so each of its rows is copied separately.
 void GlobalModel::Read(Layout::PieceRef place, uint64_t first, std::span<float> to) const {
   const Piece& piece = layout_.PieceAt(place);
   const float* const values = &values_[layout_.segments[place.segment].first + piece.first];
@@ -89,6 +114,7 @@ void GlobalModel::Read(Layout::PieceRef place, uint64_t first, std::span<float> 
   }
 }
 
+// Starts a new run: the current values become the first version of every segment.
 void GlobalModel::Found(uint64_t step) {
   Forget();
   for (uint32_t k = 0; k < layout_.count(); ++k) {
@@ -100,6 +126,8 @@ void GlobalModel::Found(uint64_t step) {
   changes_.clear();
 }
 
+// Sets every Version::training to 0, so that any peer's version wins. The id of an exact segment
+// stays, so a segment that is still current need not be fetched again.
 void GlobalModel::BeginJoin() {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     Confirm(k, {.id = is_quantized(k) ? 0 : VersionOf(k).id});
@@ -115,7 +143,8 @@ void GlobalModel::BeginFollowing() {
   is_followed_ = true;
 }
 
-// The peaks stay, so that a run that is founded again is not mistaken for fine-tuning.
+// Discards all versions, because the values are about to be overwritten. The peaks stay, so that a
+// run that starts again from trained weights is not mistaken for fine-tuning.
 void GlobalModel::Forget() {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     EditRecord(k, [](Record& record) {
@@ -155,14 +184,20 @@ void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
     }
   });
   state.steps.push_back(step);
+  // Keeps the newest steps that fit into the history's memory budget.
   const double least = is_owner ? kOwnersHistoryBytes : kOthersHistoryBytes;
   double room = kMessageHeaderBytesMax +
                 segment.size * std::clamp(kFreeHistoryBytes / static_cast<double>(values_.size()),
                                           least, kHistoryBytesMax);
   auto kept = state.steps.end();
-  while (kept != state.steps.begin() && (room -= static_cast<double>(kept[-1].code->size())) >= 0)
+  while (kept != state.steps.begin()) {
+    room -= static_cast<double>(kept[-1].code->size());
+    if (room < 0) break;
     --kept;
+  }
   state.steps.erase(state.steps.begin(), kept);
+  // Queues the step for x. Pieces with an abnormally large update are noted, so that a trainer that
+  // has rolled back can skip them.
   if (!is_followed_) return;
   QueueChange(step.segment, step.code);
   for (size_t k = 0; k < codes.size(); ++k) {
@@ -171,11 +206,13 @@ void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
   }
 }
 
+// Overwrites a segment of g. With `moves_weights`, the difference is queued for x. Otherwise x
+// stays as it is, so its next update merges the old values into the new ones.
 void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool moves_weights) {
   const std::span<float> own = ValuesOf(segment);
   for (size_t i = 0; i < own.size(); ++i) {
     const float before = std::exchange(own[i], values[i]);
-    values[i] -= before;
+    values[i] -= before;  // `values` becomes the difference
   }
   if (!is_followed_) return;
   if (moves_weights) QueueChange(segment, EncodeSegment(layout_.segments[segment], values, 32));
@@ -190,12 +227,13 @@ void GlobalModel::TakeCopy(const CopyMessage& copy, bool merges) {
   if (copy.is_quantized) quantized_.insert(copy.segment);
 }
 
-// Steps are small and may overtake a copy, so those that followed the copy are added to it.
+// Replaces an 8-bit segment with an exact copy, and returns whether that was possible. Steps are
+// small and may overtake a copy, so those that followed the copy are added to it.
 bool GlobalModel::Refine(const CopyMessage& copy) {
   const std::vector<StepMessage>& steps = StepsOf(copy.segment);
   const size_t later = StepsSince(copy.segment, copy.version().id).value_or(SIZE_MAX);
-  if (copy.is_quantized || later > steps.size() || quantized_.erase(copy.segment) == 0)
-    return false;
+  if (copy.is_quantized || later > steps.size() || !is_quantized(copy.segment)) return false;
+  quantized_.erase(copy.segment);
   const Segment& segment = layout_.segments[copy.segment];
   std::vector<float> values = DecodeSegment(segment, *copy.code);
   for (const StepMessage& step : std::span(steps).last(later))
@@ -208,6 +246,8 @@ void GlobalModel::Confirm(uint32_t segment, const Version& version) {
   EditRecord(segment, [&](Record& record) { record.version = version; });
 }
 
+// Declares 8-bit values final, because no replica has the exact ones. They get a new version id,
+// since they differ from the values that the old id stood for.
 void GlobalModel::AdoptQuantized(uint32_t segment) {
   EditRecord(segment, [&](Record& record) {
     record.version.id = HashOf(ValuesOf(segment));
@@ -216,7 +256,8 @@ void GlobalModel::AdoptQuantized(uint32_t segment) {
   ForgetSteps(segment);
 }
 
-// A paused trainer takes no changes. They are summed before they take more memory than the segment.
+// Queues a step for x. A paused trainer applies no steps, so they pile up. They are replaced by
+// their sum before they take more memory than the segment itself.
 void GlobalModel::QueueChange(uint32_t segment, SharedCode step) {
   Change& change = changes_[segment];
   change.steps.push_back(std::move(step));

@@ -1,7 +1,22 @@
-// GlobalModel: this replica's copy g of the run's model. For each segment it keeps the values, the
-// Record, and the last steps for peers that have missed them. It also queues the changes that the
-// trainer's weights x have not received yet. It has no clock or I/O, and survives a reconnection to
-// the daemon.
+// GlobalModel: this replica's copy of the weights that all replicas share. For each segment it
+// keeps the values, their version, and the last outer steps for peers that have missed them. It
+// also queues the changes that the trainer's own weights have not received yet. It has no clock or
+// I/O, and survives a reconnection to the daemon.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies. A "step" in this file is an outer step.
+//
+// Terms:
+// - x is the trainer's own weights, and g is this replica's copy of the global model.
+// - A *piece* is the part of one tensor that lies in one segment.
+// - A *copy* is a message with all values of a segment, either exact or *quantized* to 8 bits.
+// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
+//   adds the losing branch's training to the winning branch.
+// - A segment's *record* holds its version, and says which updates it has settled.
+// - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
+//   the segment, and is 0 while the segment has no values.
 //
 // Invariant: if two replicas have the same Version::id of a segment, they have the same bits,
 // unless one of them is_quantized.
@@ -22,10 +37,13 @@ namespace weightmesh::client::global {
 // What must still be applied to one segment of x: x += steps - own.
 struct Change {
   std::vector<SharedCode> steps;  // at most update_code::kStepsAtOnce
-  SharedCode own;                 // this replica's settled update, or null
-  bool is_exact = true;  // g has changed by exactly these steps, so a GPU's copy of g can add them
-  bool has_merge = false;  // x - g now holds what another branch has trained
-  // By Piece::number: `spike_began_at` of the first of these steps that has kSpike in that piece.
+  // This replica's update that a step has included or dropped, or null.
+  SharedCode own;
+  // Whether g has changed by exactly these steps, so that a GPU's copy of g can add them, too.
+  bool is_exact = true;
+  bool has_merge = false;  // x - g now holds the training of a losing branch
+  // The pieces in which a step contains an abnormally large update (kSpike), by Piece::number. The
+  // value is StepMessage::spike_began_at of the first such step.
   std::map<uint32_t, uint64_t> spikes = {};
 };
 
@@ -39,13 +57,13 @@ class GlobalModel {
   explicit GlobalModel(const Layout* layout);
 
   const Layout& layout() const { return layout_; }
-  // In the order of the segments. After a write, call Found or Forget.
+  // All of g, in the order of the segments. After a write, call Found or Forget.
   std::span<float> values() { return values_; }
   std::span<float> ValuesOf(uint32_t segment);
   // Copies one piece's values into `to`, which covers the flattened model from index `first` on.
   void Read(Layout::PieceRef place, uint64_t first, std::span<float> to) const;
 
-  // Begins a new history with the current values.
+  // Founds a new global model: the current values become the first version of every segment.
   void Found(uint64_t step);
   // Lets any peer's version win over this replica's. The values stay, so that segments which are
   // still current need not be copied.
@@ -61,8 +79,9 @@ class GlobalModel {
   uint32_t missing() const { return missing_; }
   // Whether most matrix weights have changed more in one exchange than they would in fine-tuning.
   bool is_from_scratch() const { return scratch_surplus_ > 0; }
+  // Whether the run trains from scratch or fine-tunes.
   Regime regime() const { return regime_; }
-  // The regime with the highest value wins.
+  // Replicas may disagree about the regime, so each keeps the highest enumerator that it has seen.
   void ProposeRegime(Regime regime) { regime_ = std::max(regime_, regime); }
   // The segments that have got another version since the last call.
   std::vector<uint32_t> TakeChangedSegments();
@@ -73,11 +92,11 @@ class GlobalModel {
   // How many steps have followed the version `id`. Returns nothing if that version is too old, or
   // of another branch.
   std::optional<size_t> StepsSince(uint32_t segment, uint64_t id) const;
-  // Whether more than kStepsRemembered steps have followed that Version::training.
+  // Whether more than kStepsRemembered steps have followed the version with that Version::training.
   bool IsLongPast(uint32_t segment, uint64_t training) const;
 
-  // REQUIRES: step.parent is the current version. An owner keeps more steps, to serve late
-  // replicas.
+  // Adds the step to g, and queues it for x. An owner keeps more past steps, to serve late
+  // replicas. REQUIRES: step.parent is the current version.
   void AddStep(const StepMessage& step, bool is_owner);
   // Replaces the segment. With `merges`, x stays as it is, so that its next update carries the
   // difference between the two branches.
@@ -108,7 +127,9 @@ class GlobalModel {
   void EditRecord(uint32_t segment, const Edit& edit);
   // Adds the segment to missing_ and scratch_surplus_ with a `sign` of 1, or removes it with -1.
   void Count(uint32_t segment, int sign);
+  // Discards the segment's history, and its mark as quantized.
   void ForgetSteps(uint32_t segment);
+  // Overwrites the segment of g. With `moves_weights`, x later moves by the same difference.
   void SetValues(uint32_t segment, std::vector<float> values, bool moves_weights);
   void QueueChange(uint32_t segment, SharedCode step);
 
@@ -116,13 +137,14 @@ class GlobalModel {
   std::vector<float> values_;
   std::vector<State> segments_;
   std::map<uint32_t, Change> changes_;
-  bool is_followed_ = false;
+  bool is_followed_ = false;  // whether changes of g are queued for x
   std::set<uint32_t> quantized_;
   uint32_t missing_ = 0;
-  int64_t scratch_surplus_ = 0;  // matrix weights above kTrainingPeak, minus those below
+  // The matrix weights that have changed by kTrainingPeak or more in one step, minus all others.
+  int64_t scratch_surplus_ = 0;
   Regime regime_ = Regime::kAdaptive;
-  std::vector<uint32_t> moved_;
-  std::vector<bool> has_moved_;  // by segment
+  std::vector<uint32_t> moved_;  // what TakeChangedSegments returns next
+  std::vector<bool> has_moved_;  // by segment: whether it is in moved_
 };
 
 }  // namespace weightmesh::client::global

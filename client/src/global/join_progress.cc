@@ -1,6 +1,10 @@
-// Decides whether a replica that joins a global model waits for the exact state, or starts from an
-// 8-bit copy (a "brief" join; see join_progress.h). It extrapolates the time for the exact state
-// from the rate at which the 8-bit copy has arrived.
+// Decides when a replica that joins a run may begin to train. It fetches the model from its peers
+// in slices (*segments*), one copy each, and goes through these stages:
+//
+//   kQuantized  It fetches the whole model at 8 bits, which also measures its link.
+//   kExact      At that rate the exact weights and optimizer state arrive soon, so it waits.
+//   kBrief      They would take too long, so it trains from the 8-bit model while they arrive.
+//   kDone       All segments are exact.
 #include "client/src/global/join_progress.h"
 
 namespace weightmesh::client::global {
@@ -21,12 +25,15 @@ void JoinProgress::Note(const CopyMessage& copy) {
   step_seconds_ = std::max(step_seconds_, static_cast<double>(copy.step_ms) / 1e3);
 }
 
-// A returning replica may already have most segments. Its few copies then measure nothing.
+// Extrapolates the time for the exact state from the rate at which the 8-bit copies have arrived.
 bool JoinProgress::IsExactStateQuick() const {
   const auto parameters = static_cast<double>(context_.model.layout().parameters);
-  return 2 * bytes_ > parameters &&
-         (context_.now - first_copy_at_) * kExactStateBytes * parameters / bytes_ <=
-             std::max(kExactJoinSteps * step_seconds_, kExactJoinSeconds);
+  // A returning replica may already have most segments. Its few copies then measure nothing.
+  const bool has_fetched_most = 2 * bytes_ > parameters;
+  if (!has_fetched_most) return false;
+  const double exact_seconds =
+      (context_.now - first_copy_at_) * kExactStateBytes * parameters / bytes_;
+  return exact_seconds <= std::max(kExactJoinSteps * step_seconds_, kExactJoinSeconds);
 }
 
 void JoinProgress::Advance() {
@@ -38,6 +45,7 @@ void JoinProgress::Advance() {
   if (context_.model.quantized().empty()) stage_ = Stage::kDone;
 }
 
+// Whether the replica trains from 8-bit values, and a peer can still supply the exact ones.
 bool JoinProgress::AwaitsExact() const {
   const auto is_exact = [](const auto& each) {
     return each.second.trains() && !each.second.is_quantized;
@@ -45,6 +53,7 @@ bool JoinProgress::AwaitsExact() const {
   return stage_ == Stage::kBrief && std::ranges::any_of(context_.membership.peers(), is_exact);
 }
 
+// How many segments the replica still needs before it can train.
 uint32_t JoinProgress::Awaited() const {
   const GlobalModel& model = context_.model;
   return model.missing() + (stage_ == Stage::kExact ? model.quantized().size() : 0);

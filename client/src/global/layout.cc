@@ -1,5 +1,14 @@
-// Cuts a model's tensors into the segments of the global model, and assigns the segments to owners
-// (layout.h). Both results are deterministic, because every replica computes them by itself.
+// Cuts a model's tensors into *segments*, the slices in which replicas sync it, and assigns each
+// segment to an *owner*. The owner is the replica that averages all updates to that segment. Every
+// replica computes both results by itself, so they must be deterministic.
+//
+// Each tensor is first cut into *pieces*: a matrix into roughly square tiles, and any other tensor
+// into ranges. Tiles are square because owners orthogonalize their updates, as the Muon optimizer
+// does. A large piece is a segment by itself, and small pieces share one. Segments are then spread
+// over the owners by their size on the wire at 2 bits per value, which is the usual format.
+//
+// A *table* is an embedding table or an output layer. A *statistic* is a buffer such as a running
+// mean, which no optimizer trains.
 #include "client/src/global/layout.h"
 
 #include <algorithm>
@@ -15,9 +24,9 @@ namespace {
 
 // Each owner gets about this many segments, so that its link carries one while it reduces another.
 // With more, the segments get too small for their headers and for the orthogonalization.
-constexpr uint64_t kSegmentsOfOwner = 4;
-// In parameters. Segments are smaller than the first size only to give each owner one, and never
-// smaller than the second, below which the headers would outweigh the values.
+constexpr uint64_t kSegmentsPerOwner = 4;
+// Segment sizes in parameters. A segment is smaller than kSegmentSizeWanted only if some owner
+// would otherwise get none. Below kSegmentSizeMin the headers would outweigh the values.
 constexpr uint64_t kSegmentSizeWanted = 4096;
 constexpr uint64_t kSegmentSizeMin = 1024;
 // A run that starts with fewer replicas is laid out for this many, because more may join.
@@ -27,34 +36,55 @@ constexpr uint64_t kOwnersMin = 4;
 constexpr uint64_t kMatrixAspectMax = 16;
 constexpr uint64_t kMatrixExtentMin = 8;
 
-uint64_t PartsOf(uint64_t whole, uint64_t most) { return (whole + most - 1) / most; }
+uint64_t DivideRoundingUp(uint64_t total, uint64_t part) { return (total + part - 1) / part; }
 
-// Cuts one tensor into pieces of at most `most` parameters.
-std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
+// How many tiles a matrix has in each direction.
+struct TileCounts {
+  uint64_t across = 1;
+  uint64_t down = 1;
+};
+
+// Chooses the grid with the fewest tiles of at most `size_max` values. Tiles that are far from
+// square cost extra. A width of whole quantization blocks gets a discount of 10 %.
+TileCounts ChooseTiles(uint64_t rows, uint64_t columns, uint64_t size_max) {
+  const uint64_t across_min = DivideRoundingUp(columns, size_max);
+  const uint64_t across_max = DivideRoundingUp(columns, kMatrixExtentMin);
+  TileCounts best = {.across = across_min};
+  double best_cost = INFINITY;
+  for (uint64_t across = across_min; across <= across_max; ++across) {
+    const uint64_t width = DivideRoundingUp(columns, across);
+    const uint64_t down = DivideRoundingUp(rows, size_max / width);
+    // The logarithm of a tile's width over its height, which is 0 for a square.
+    const double aspect = std::log2(static_cast<double>(width * down) / static_cast<double>(rows));
+    const double discount = width % update_code::kBlock == 0 ? 0.9 : 1;
+    const double cost = static_cast<double>(across * down) * (1 + aspect * aspect / 20) * discount;
+    if (cost < best_cost) {
+      best_cost = cost;
+      best = {across, down};
+    }
+  }
+  return best;
+}
+
+// Cuts one tensor into pieces of at most `size_max` parameters.
+std::vector<Piece> CutIntoPieces(const TensorShape& tensor, uint64_t size_max) {
   uint64_t rows = tensor.rows;
   uint64_t columns = tensor.parameters / rows;
+  // A shard of a tensor is judged by the shape of the whole tensor.
   const auto [shorter, longer] =
       std::minmax({std::max(rows, tensor.whole[0]), std::max(columns, tensor.whole[1])});
   const bool is_matrix =
       !tensor.is_statistic && shorter >= kMatrixExtentMin && longer <= kMatrixAspectMax * shorter;
-  if (!is_matrix) columns *= std::exchange(rows, 1);
-  // Chooses the grid with the fewest tiles. Tiles that are far from square cost extra, and a width
-  // of whole quantization blocks gets a discount of 10 %.
-  uint64_t across = PartsOf(columns, most);
-  uint64_t down = 1;
-  double least = INFINITY;
-  for (uint64_t parts = across; is_matrix && parts <= PartsOf(columns, kMatrixExtentMin); ++parts) {
-    const uint64_t width = PartsOf(columns, parts);
-    const uint64_t bands = PartsOf(rows, most / width);
-    const double aspect = std::log2(static_cast<double>(width * bands) / static_cast<double>(rows));
-    const double cost = static_cast<double>(parts * bands) * (1 + aspect * aspect / 20) *
-                        (width % update_code::kBlock == 0 ? 0.9 : 1);
-    if (cost < least) least = cost, across = parts, down = bands;
+  if (!is_matrix) {  // it is cut like one long row
+    columns *= rows;
+    rows = 1;
   }
+  const auto [across, down] = is_matrix ? ChooseTiles(rows, columns, size_max)
+                                        : TileCounts{.across = DivideRoundingUp(columns, size_max)};
+  uint64_t width = DivideRoundingUp(columns, across);
+  // A range is rounded up to whole quantization blocks.
+  if (!is_matrix) width = DivideRoundingUp(width, update_code::kBlock) * update_code::kBlock;
   std::vector<Piece> pieces;
-  const uint64_t width =
-      is_matrix ? PartsOf(columns, across)
-                : PartsOf(PartsOf(columns, across), update_code::kBlock) * update_code::kBlock;
   for (uint64_t band = 0; band < down; ++band) {
     const uint64_t top = rows * band / down;
     for (uint64_t left = 0; left < columns; left += width) {
@@ -64,6 +94,7 @@ std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
                         .columns = static_cast<uint32_t>(std::min(width, columns - left)),
                         .is_matrix = is_matrix && !tensor.is_table,
                         .is_statistic = tensor.is_statistic});
+      // The owner treats a table row by row, so it needs the length of the rows in this piece.
       if (tensor.is_table && shorter >= kMatrixExtentMin)
         pieces.back().table_columns =
             is_matrix ? pieces.back().columns : tensor.parameters / tensor.rows;
@@ -72,6 +103,7 @@ std::vector<Piece> Cut(const TensorShape& tensor, uint64_t most) {
   return pieces;
 }
 
+// The serialized size of all segments of the owner that would get the most.
 uint64_t BusiestOwnersBytes(const Layout& layout, uint64_t replicas) {
   std::vector<uint64_t> ids(replicas);
   std::iota(ids.begin(), ids.end(), 0);
@@ -83,14 +115,18 @@ uint64_t BusiestOwnersBytes(const Layout& layout, uint64_t replicas) {
 
 }  // namespace
 
+// Returns the whole rows within the piece. A range of a table may begin and end in the middle of a
+// row, and those partial rows are left out.
 Piece::Rows Piece::Grid() const {
   if (is_matrix || table_columns == columns) return {0, rows, columns};
   if (table_columns == 0) return {};
-  const uint64_t skipped = PartsOf(offset, table_columns) * table_columns - offset;
+  const uint64_t skipped = DivideRoundingUp(offset, table_columns) * table_columns - offset;
   const auto begin = static_cast<uint32_t>(std::min<uint64_t>(skipped, columns));
   return {begin, (columns - begin) / table_columns, table_columns};
 }
 
+// Statistics are never quantized. Neither is a piece whose floats take no more room than one
+// quantized block.
 uint32_t Piece::BitsFor(uint32_t bits) const {
   const bool is_tiny = size() * sizeof(float) <= update_code::BlockBytes(4);
   return bits != 0 && (is_statistic || is_tiny) ? 32 : bits;
@@ -103,37 +139,48 @@ uint32_t Segment::CodeBytes(uint32_t bits) const {
   return bytes;
 }
 
+// Chooses a segment size that gives each replica several segments, and cuts the model to that size.
 Layout::Layout(std::span<const TensorShape> tensors, uint32_t replicas) {
   for (const TensorShape& tensor : tensors) parameters += tensor.parameters;
-  const uint64_t share = parameters / std::max<uint64_t>(replicas, kOwnersMin);
-  const uint64_t most = std::clamp<uint64_t>(share / kSegmentsOfOwner,
-                                             std::clamp(share, kSegmentSizeMin, kSegmentSizeWanted),
-                                             update_code::kPieceMax);
-  // If each owner has only one or two segments, one more doubles its traffic. So a small model
-  // tries several sizes, and takes the one that loads the busiest owner least.
-  uint64_t best = most;
-  uint64_t least = UINT64_MAX;
-  for (uint64_t size = most; most < kSegmentSizeWanted && size <= 3 * most / 2; size += most / 8) {
-    Fill(tensors, size);
-    const uint64_t bytes = BusiestOwnersBytes(*this, std::max<uint64_t>(replicas, kOwnersMin));
-    if (bytes < least) least = bytes, best = size;
+  const uint64_t owners = std::max<uint64_t>(replicas, kOwnersMin);
+  const uint64_t owner_share = parameters / owners;
+  const uint64_t size_min = std::clamp(owner_share, kSegmentSizeMin, kSegmentSizeWanted);
+  const uint64_t usual_size =
+      std::clamp<uint64_t>(owner_share / kSegmentsPerOwner, size_min, update_code::kPieceMax);
+  uint64_t best_size = usual_size;
+  // In a small model each owner has only one or two segments, and one more doubles its traffic. So
+  // this tries sizes of up to 50 % more, and takes the one that loads the busiest owner least.
+  if (usual_size < kSegmentSizeWanted) {
+    uint64_t best_bytes = UINT64_MAX;
+    for (uint64_t size = usual_size; size <= 3 * usual_size / 2; size += usual_size / 8) {
+      Fill(tensors, size);
+      const uint64_t bytes = BusiestOwnersBytes(*this, owners);
+      if (bytes < best_bytes) {
+        best_bytes = bytes;
+        best_size = size;
+      }
+    }
   }
-  Fill(tensors, best);
+  Fill(tensors, best_size);
 }
 
-void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
+// Replaces the segments with ones of at most `size_max` parameters. Pieces of up to a quarter of
+// that size are packed together, and each larger one gets its own segment.
+void Layout::Fill(std::span<const TensorShape> tensors, uint64_t size_max) {
   segments.clear();
   piece_refs_.clear();
   pieces = 0;
-  const uint32_t bytes_max = update_code::PieceBytes(2, most);
+  const uint32_t bytes_max = update_code::PieceBytes(2, size_max);
   std::optional<size_t> shared;  // the segment that collects small tensors
-  uint64_t flat_first = 0;
-  for (uint32_t k = 0; k < tensors.size(); flat_first += tensors[k++].parameters) {
+  uint64_t flat_first = 0;       // the index of tensor k's first value in the flattened model
+  for (uint32_t k = 0; k < tensors.size(); ++k) {
     if (tensors[k].parameters == 0) continue;
-    for (Piece piece : Cut(tensors[k], most)) {
+    for (Piece piece : CutIntoPieces(tensors[k], size_max)) {
       const uint32_t bytes = update_code::PieceBytes(piece.BitsFor(2), piece.size());
       const bool is_small = 4 * bytes <= bytes_max;
-      if (!is_small || !shared.has_value() || segments[*shared].CodeBytes(2) + bytes > bytes_max) {
+      const bool fits_shared =
+          shared.has_value() && segments[*shared].CodeBytes(2) + bytes <= bytes_max;
+      if (!is_small || !fits_shared) {
         if (is_small) shared = segments.size();
         segments.emplace_back();
       }
@@ -141,29 +188,33 @@ void Layout::Fill(std::span<const TensorShape> tensors, uint64_t most) {
       piece.number = pieces++;
       piece.tensor = k;
       piece.flat_first = flat_first + piece.offset;
-      piece.first = std::exchange(segment.size, segment.size + piece.size());
+      piece.first = segment.size;
+      segment.size += piece.size();
       piece_refs_.push_back({static_cast<uint32_t>(&segment - segments.data()),
                              static_cast<uint32_t>(segment.pieces.size())});
       segment.pieces.push_back(piece);
     }
+    flat_first += tensors[k].parameters;
   }
   for (size_t k = 1; k < segments.size(); ++k)
     segments[k].first = segments[k - 1].first + segments[k - 1].size;
 }
 
-// Binary search works, because both the first and the last values of the pieces ascend.
+// Returns the pieces that may overlap a range of the flattened model. Binary search works, because
+// both the first and the last values of the pieces ascend.
 std::span<const Layout::PieceRef> Layout::PiecesIn(uint64_t first, uint64_t count) const {
   const auto ends_before = [&](PieceRef place) {
     return PieceAt(place).flat_first + PieceAt(place).span() <= first;
   };
-  const auto begins_in_time = [&](PieceRef place) {
+  const auto begins_before_end = [&](PieceRef place) {
     return PieceAt(place).flat_first < first + count;
   };
   return {std::ranges::partition_point(piece_refs_, ends_before),
-          std::ranges::partition_point(piece_refs_, begins_in_time)};
+          std::ranges::partition_point(piece_refs_, begins_before_end)};
 }
 
-// The finalizer of SplitMix64.
+// The hash of a replica and a segment for rendezvous hashing, in which the lowest value is
+// preferred. It is the finalizer of SplitMix64.
 uint64_t Affinity(uint64_t replica, uint64_t segment) {
   uint64_t word = replica + (segment + 1) * 0x9e3779b97f4a7c15;
   word = (word ^ word >> 30) * 0xbf58476d1ce4e5b9;
@@ -171,6 +222,8 @@ uint64_t Affinity(uint64_t replica, uint64_t segment) {
   return word ^ word >> 31;
 }
 
+// Assigns the segments, largest first, by rendezvous hashing with bounded loads. So the owners get
+// about equal bytes, and most segments keep their owner when a replica comes or goes.
 std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_t> replicas) {
   std::vector<uint64_t> bytes;
   for (const Segment& segment : layout.segments) bytes.push_back(segment.CodeBytes(2));
@@ -181,7 +234,8 @@ std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_
   std::vector<uint64_t> loads(replicas.size());
   std::vector<uint64_t> owners(bytes.size());
   for (const uint32_t segment : order) {
-    // Among the replicas that stay within 1/32 of an equal share, only the hash decides.
+    // The lowest rank wins. All loads up to 1/32 above an equal share count as equal, so the hash
+    // decides among those replicas. If all would exceed that, the least loaded one wins.
     const auto rank = [&](size_t k) {
       return std::pair(std::max(loads[k] + bytes[segment], share + share / 32),
                        Affinity(replicas[k], segment));

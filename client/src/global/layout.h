@@ -1,9 +1,11 @@
-// Layout: how the global model is cut into segments, which are the unit of ownership and of
-// exchange. All replicas of a run compute the same layout from the tensors' shapes.
+// Layout: how a model is cut into *segments*, the slices in which replicas sync it. With
+// local_steps="auto", each segment has one replica as its *owner*, which averages all replicas'
+// updates to it and sends back an *outer step*. All replicas compute the same layout from the
+// tensors' shapes, so it is never sent.
 //
-// A segment is a tile of a matrix, a range of another tensor, or several small tensors. The part of
-// one tensor in a segment is a *piece*. Tiles are about square, because the outer step's
-// orthogonalization gains little from a few long rows.
+// A segment is a rectangular tile of a matrix, a range of another tensor, or several small tensors.
+// The part of one tensor in a segment is a *piece*. Tiles are about square, because the owner
+// orthogonalizes their updates as the Muon optimizer does, which gains little from a few long rows.
 #pragma once
 
 #include <array>
@@ -17,21 +19,22 @@ struct TensorShape {
   uint64_t parameters = 0;    // 0 if the tensor is tied to an earlier one
   uint64_t rows = 1;          // the size of its first dimension
   bool is_statistic = false;  // a buffer such as a running mean, which no optimizer trains
-  // the rows and columns of the whole tensor, if this is a shard
+  // The rows and columns of the whole tensor, if this is only a shard of it.
   std::array<uint64_t, 2> whole = {};
-  bool is_table = false;  // an embedding table or an output layer; the tiles do not depend on this
+  // An embedding table or an output layer (a "table"). This does not affect how it is cut.
+  bool is_table = false;
 };
 
 // The part of a tensor in a segment.
 struct Piece {
-  uint32_t number = 0;  // its index among all pieces of the model
-  uint32_t tensor = 0;
-  uint64_t offset = 0;      // of its first value, in the tensor
-  uint64_t flat_first = 0;  // and in the flattened model
-  uint64_t stride = 0;      // from one of its rows to the next
+  uint32_t number = 0;      // its index among all pieces of the model
+  uint32_t tensor = 0;      // the index of its tensor
+  uint64_t offset = 0;      // the index of its first value in the tensor
+  uint64_t flat_first = 0;  // the index of that value if all tensors are concatenated
+  uint64_t stride = 0;      // the distance between two of its rows in the tensor
   uint32_t rows = 1;
   uint32_t columns = 0;
-  uint32_t first = 0;      // among the values of its segment
+  uint32_t first = 0;      // the index of its first value in its segment
   bool is_matrix = false;  // its owner may orthogonalize it
   bool is_statistic = false;
   uint32_t table_columns = 0;  // the length of a table's rows within the piece; 0: it is no table
@@ -56,10 +59,11 @@ struct Piece {
 };
 
 struct Segment {
-  uint64_t first = 0;  // among the values of all segments
+  uint64_t first = 0;  // the index of its first value if all segments are concatenated
   uint32_t size = 0;
   std::vector<Piece> pieces;
 
+  // Its serialized size if it is quantized to `bits` per value.
   uint32_t CodeBytes(uint32_t bits) const;
 };
 
@@ -71,7 +75,7 @@ struct Layout {
 
   struct PieceRef {
     uint32_t segment = 0;
-    uint32_t piece = 0;  // in it
+    uint32_t piece = 0;  // the index in Segment::pieces
   };
   const Piece& PieceAt(PieceRef place) const { return segments[place.segment].pieces[place.piece]; }
   // The pieces that may have values in that range of the flattened model.
@@ -79,7 +83,7 @@ struct Layout {
 
   std::vector<Segment> segments;
   uint64_t parameters = 0;
-  uint32_t pieces = 0;
+  uint32_t pieces = 0;  // their number in all segments
 
  private:
   // Cuts the tensors into segments of at most `most` parameters.

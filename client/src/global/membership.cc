@@ -1,6 +1,18 @@
-// Assigns the roles of the global model (membership.h): the owner of each segment, a replacement
-// for an owner that has stopped replying, and each site's delegates. Every replica computes these
-// by itself from its list of members, with a hash that gives the same result everywhere.
+// Assigns the replicas' roles in syncing the model: the owner of each segment, a replacement for an
+// owner that has stopped replying, and each site's delegates. Every replica computes these by
+// itself from its list of members, with a hash (Affinity) that gives the same result everywhere.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Terms:
+// - A *site* is a group of machines behind one slow uplink. For each segment, one replica there is
+//   the *delegate*, which sends the mean of the site's updates to the owner as one *sum*.
+// - A replica on a much slower link than most is *left out*: it owns no segments, and nobody waits
+//   for its updates.
+// - A peer is *silent* if it has not replied in time.
 #include "client/src/global/membership.h"
 
 #include <utility>
@@ -9,12 +21,17 @@
 
 namespace weightmesh::client::global {
 
+// Replaces the list of peers, and keeps what is known about those that stay. Returns the ones that
+// have left. A replica that joins again has lost its state, so it is returned, too.
 std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint64_t step) {
   std::map<PeerId, Peer> before = std::exchange(peers_, {});
   for (const mail::Member& member : members) {
-    Peer& peer = peers_[member.id] = {member, step};
+    Peer& peer = peers_[member.id];
+    peer = {member, step};
     const auto known = before.find(member.id);
-    if (known == before.end() || member.is_joining > known->second.member.is_joining) continue;
+    if (known == before.end()) continue;
+    const bool joins_again = member.is_joining > known->second.member.is_joining;
+    if (joins_again) continue;
     peer = known->second;
     // A replica that has just joined needs some rounds until its first update. Nobody waits for it.
     peer.is_absent |= peer.member.is_joining != 0;
@@ -28,31 +45,34 @@ std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint6
   return gone;
 }
 
-// Joiners with a quantized model own segments only if nobody else can.
+// The replicas that may own segments, sorted by id. Those that have only an 8-bit copy of the model
+// so far are eligible only if nobody else is.
 std::vector<PeerId> Membership::EligibleOwners() const {
   std::vector<PeerId> exact;
   std::vector<PeerId> quantized;
   for (const auto& [id, peer] : peers_) {
-    if (peer.member.is_joining == 0 && !IsLeftOut(peer))
-      (peer.is_quantized ? quantized : exact).push_back(id);
+    if (peer.member.is_joining != 0 || IsLeftOut(peer)) continue;
+    std::vector<PeerId>& group = peer.is_quantized ? quantized : exact;
+    group.push_back(id);
   }
   return exact.empty() ? quantized : exact;
 }
 
-// This replica may be the only one that finds an owner silent. So only that owner's segments move,
-// and all others keep the owner that the other replicas compute.
+// Recomputes all roles. Returns false early if nothing that they depend on has changed.
 bool Membership::Reassign() {
-  int fast_lead = 0;
-  for (const auto& [id, peer] : peers_)
-    fast_lead += peer.member.is_joining != 0 ? 0 : peer.is_slow ? -1 : 1;
-  slow_are_minority_ = fast_lead > 0;
+  int fast_minus_slow = 0;
+  for (const auto& [id, peer] : peers_) {
+    if (peer.member.is_joining == 0) fast_minus_slow += peer.is_slow ? -1 : 1;
+  }
+  slow_are_minority_ = fast_minus_slow > 0;
   std::vector<PeerId> eligible = EligibleOwners();
   std::vector<Candidate> candidates;
   candidates.reserve(peers_.size());
   for (const auto& [id, peer] : peers_)
     candidates.push_back(
         {id, peer.member.site, std::ranges::binary_search(eligible, id), peer.is_silent});
-  if (std::exchange(candidates_, candidates) == candidates) return false;
+  if (candidates == candidates_) return false;
+  candidates_ = std::move(candidates);
   ++generation_;
   owned_parameters_ = 0;
   delegates_.clear();
@@ -60,7 +80,12 @@ bool Membership::Reassign() {
     owners_ = targets_ = std::vector<PeerId>(layout_.count());
     return true;
   }
-  if (std::exchange(eligible_, eligible) != eligible) assigned_ = AssignOwners(layout_, eligible);
+  if (eligible != eligible_) {
+    eligible_ = eligible;
+    assigned_ = AssignOwners(layout_, eligible);
+  }
+  // This replica may be the only one that finds an owner silent. So only that owner's segments
+  // move, and all others keep the owner that the other replicas compute.
   std::erase_if(eligible, [this](PeerId id) { return peers_.at(id).is_silent; });
   std::vector<PeerId> owners = assigned_;
   for (uint32_t k = 0; k < owners.size(); ++k) {
@@ -79,6 +104,8 @@ bool Membership::Reassign() {
   return true;
 }
 
+// Gives each site of two or more replicas a delegate for every segment. In the owner's own site,
+// the owner is the delegate. The site 0 means "none".
 void Membership::ChooseDelegates(const std::vector<PeerId>& eligible) {
   std::map<uint64_t, size_t> sizes;
   for (const auto& [id, peer] : peers_) ++sizes[peer.member.site];
@@ -86,7 +113,8 @@ void Membership::ChooseDelegates(const std::vector<PeerId>& eligible) {
   for (const PeerId id : eligible) sites[peers_.at(id).member.site].push_back(id);
   for (const auto& [site, members] : sites) {
     if (site == 0 || sizes[site] < 2) continue;
-    std::vector<PeerId>& delegates = delegates_[site] = owners_;
+    std::vector<PeerId>& delegates = delegates_[site];
+    delegates = owners_;
     for (uint32_t k = 0; k < delegates.size(); ++k) {
       if (peers_.at(owners_[k]).member.site != site)
         delegates[k] = std::ranges::min(members, {}, [k](PeerId id) { return Affinity(id, k); });
@@ -94,11 +122,13 @@ void Membership::ChooseDelegates(const std::vector<PeerId>& eligible) {
   }
 }
 
+// Where `peer` sends its updates of the segment: to its site's delegate, or else to the owner.
 PeerId Membership::TargetOf(const Peer& peer, uint32_t segment) const {
   const auto found = delegates_.find(peer.member.site);
   return (found != delegates_.end() ? found->second : owners_)[segment];
 }
 
+// From whom `peer` gets the segment's outer steps. A delegate gets them from the owner.
 PeerId Membership::SourceOf(const Peer& peer, uint32_t segment) const {
   const PeerId target = TargetOf(peer, segment);
   return target != peer.member.id ? target : owners_[segment];
@@ -109,6 +139,8 @@ Peer* Membership::Find(PeerId id) {
   return found == peers_.end() ? nullptr : &found->second;
 }
 
+// All other replicas, beginning with this one's successor. So the replicas do not all send to the
+// same peer first.
 std::vector<PeerId> Membership::Others() const {
   std::vector<PeerId> others;
   for (const auto& [id, peer] : peers_) {

@@ -1,9 +1,18 @@
-// Membership: the replicas of a global model as this replica knows them, and the roles that follow:
-// who owns each segment, and who sums a site's updates as its *delegate*. A site is a group of
-// machines that share an uplink. It has no clock or I/O.
+// Membership: the replicas of a run as this replica knows them, and the role of each in syncing the
+// model. It has no clock or I/O.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Terms:
+// - A *site* is a group of machines behind one slow uplink. For each segment, one replica there is
+//   the *delegate*, which sends the mean of the site's updates to the owner as one *sum*.
+// - An *exchange* is one cycle of a segment: the updates go in, and one outer step comes out.
 //
 // Replicas need not agree on the membership. While they differ, a segment either waits or has two
-// owners. Its history then forks, and the greater Version wins (record.h).
+// owners. Its history then forks, and the branch with more training wins (record.h).
 //
 // Invariant: each owner and target is a known peer, or all are 0 because nobody can own.
 #pragma once
@@ -20,16 +29,18 @@
 namespace weightmesh::client::global {
 
 struct Peer {
-  mail::Member member;
+  mail::Member member;        // what the daemon says about it
   uint64_t step = 0;          // the step of the run by which its next update should have arrived
-  bool is_slow = false;       // as its last Datagram has said
-  bool is_quantized = false;  // likewise
+  bool is_slow = false;       // its link is slow, as its last Datagram has said
+  bool is_quantized = false;  // it has only an 8-bit model so far, as that Datagram has said
   bool is_silent = false;     // it has not replied in time
-  uint32_t sender = 0;        // Tag::sender of its updates
+  uint32_t sender = 0;        // the random id in its updates (Tag::sender)
   bool is_absent = false;     // it has missed an exchange here, and has sent no update since
   double requested_at = INFINITY;  // when the oldest unanswered request was sent to it
   double contacted_at = 0;         // when the last datagram was sent to it
 
+  // Whether it takes part in the training. It does not while it joins, has run ahead of replicas
+  // that wait, or fails to reply.
   bool trains() const { return member.is_joining == 0 && member.is_ahead == 0 && !is_silent; }
 };
 
@@ -38,8 +49,8 @@ class Membership {
   // `layout` must outlive this.
   Membership(const Layout* layout, PeerId self) : layout_(*layout), self_(self) {}
 
-  // Takes the daemon's list. Returns the replicas that have left or join again. New ones count as
-  // training at `step`.
+  // Takes the daemon's list of replicas. Returns those that have left or are joining again, whose
+  // state the caller must drop. New ones count as training at `step`.
   std::vector<PeerId> Set(std::span<const mail::Member> members, uint64_t step);
   // Recomputes the roles after a change of the members or their flags. Returns false, cheaply, if
   // no role can have changed.
@@ -81,7 +92,7 @@ class Membership {
   bool IsLeftOut(const Peer& peer) const { return peer.is_slow && slow_are_minority_; }
 
  private:
-  // What the roles depend on.
+  // Everything about a peer that the roles depend on. Reassign compares these to detect a change.
   struct Candidate {
     PeerId id;
     uint64_t site;
@@ -105,7 +116,8 @@ class Membership {
   std::vector<PeerId> eligible_;  // the replicas that may own segments
   std::vector<PeerId> assigned_;  // by segment: the owner, before silent ones are replaced
   std::vector<PeerId> owners_ = std::vector<PeerId>(layout_.count());
-  // By site and segment. In the owner's site it is the owner. A site of one replica has none.
+  // The delegate by site and segment. In the owner's site it is the owner. A site of one replica
+  // has no entry.
   std::map<uint64_t, std::vector<PeerId>> delegates_;
   std::vector<PeerId> targets_ = owners_;
 };

@@ -1,6 +1,14 @@
-// Serializes and validates the datagrams of the global model (message.h).
+// Serializes and validates the datagrams with which replicas sync their model.
 //
-// A datagram is an 8-byte checksum, a byte of flags, and its messages. Most numbers are varints.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies. A replica that has missed steps gets a
+// *copy* of the segment, along with its Record, which lists the updates in it. Machines behind one
+// uplink send the mean of their updates as one *sum*.
+//
+// A datagram is an 8-byte checksum, a byte of flags, and its messages. Each message is a header, a
+// Record if it is a copy, and its *code* (the quantized values, if any). Most numbers are varints.
 // The Pass* templates list the fields once, and run with either a writer or a reader, so the two
 // cannot disagree.
 #include "client/src/global/message.h"
@@ -25,6 +33,8 @@ constexpr size_t kRecordHeaderBytesMax = 56;
 constexpr size_t kRecordPieceBytesMax = 14;
 constexpr size_t kRecordSenderBytesMax = 24;
 
+// Appends fields to a buffer that is known to be large enough. Number writes a varint, List an
+// array of plain values, and Rows an array of structs, whose fields `pass` lists.
 struct DatagramWriter {
   void Bytes(const void* from, size_t count) {
     if (count != 0) std::memcpy(next, from, count);
@@ -40,13 +50,14 @@ struct DatagramWriter {
     Number(values.size());
     Bytes(values.data(), values.size() * sizeof(Value));
   }
-  template <typename Row, typename Pass>
-  void Rows(const std::vector<Row>& rows, size_t /*count_max*/, const Pass& pass) {
+  template <typename Row, typename PassRow>
+  void Rows(const std::vector<Row>& rows, size_t /*count_max*/, const PassRow& pass) {
     Number(rows.size());
     for (const Row& row : rows) pass(row);
   }
-  // The lowest bit says whether a count follows, so the usual count of 1 takes no byte.
-  void Numbers(const Tag& tag) {
+  // A Tag identifies an update by a sequence number, and has a count that is nearly always 1. So
+  // the lowest bit of the number says whether a count follows.
+  void NumberAndCount(const Tag& tag) {
     Number(uint64_t{tag.number} << 1 | (tag.count != 1 ? 1 : 0));
     if (tag.count != 1) Number(tag.count);
   }
@@ -54,6 +65,8 @@ struct DatagramWriter {
   uint8_t* next;
 };
 
+// The counterpart of DatagramWriter, for untrusted bytes. After a read beyond the end or an
+// implausible length, `is_ok` is false and nothing more is read.
 struct DatagramReader {
   void Bytes(void* to, size_t count) {
     is_ok &= count <= left.size();
@@ -80,15 +93,15 @@ struct DatagramReader {
     values.resize(is_ok ? count : 0);
     Bytes(values.data(), values.size() * sizeof(Value));
   }
-  template <typename Row, typename Pass>
-  void Rows(std::vector<Row>& rows, size_t count_max, const Pass& pass) {
+  template <typename Row, typename PassRow>
+  void Rows(std::vector<Row>& rows, size_t count_max, const PassRow& pass) {
     size_t count = 0;
     Number(count);
     is_ok &= count <= std::min(count_max, left.size());
     rows.resize(is_ok ? count : 0);
     for (Row& row : rows) pass(row);
   }
-  void Numbers(Tag& tag) {
+  void NumberAndCount(Tag& tag) {
     uint64_t both = 0;
     Number(both);
     tag.number = static_cast<uint32_t>(both >> 1);
@@ -99,6 +112,7 @@ struct DatagramReader {
   bool is_ok = true;
 };
 
+// Writes or reads the fields of a WireMessage, the generic form of all types of message.
 template <typename Stream, typename AnyMessage>
 void PassHeader(Stream& stream, AnyMessage& message) {
   stream.Bytes(&message.kind, 1);
@@ -111,7 +125,7 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   }
   stream.Rows(message.tags, kTagsMax, [&](auto& tag) {
     stream.Bytes(&tag.sender, sizeof tag.sender);
-    stream.Numbers(tag);
+    stream.NumberAndCount(tag);
   });
   if (message.kind != WireMessage::Kind::kUpdate) return;
   stream.Bytes(&message.reach, sizeof message.reach);
@@ -121,7 +135,8 @@ void PassHeader(Stream& stream, AnyMessage& message) {
   stream.List(message.spreads);
 }
 
-// The record's version is not repeated, because the message's header has it.
+// Writes or reads a Record. The record's version is not repeated, because the message's header has
+// it.
 template <typename Stream, typename AnyRecord>
 void PassRecord(Stream& stream, AnyRecord& record) {
   stream.Bytes(&record.origin, sizeof record.origin);
@@ -167,24 +182,25 @@ size_t ListBytesMax(const CopyMessage& copy) {
 bool FitsLayout(const WireMessage& message, const Layout& layout) {
   using Kind = WireMessage::Kind;
   if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
+  const Segment& segment = layout.segments[message.segment];
   // A reply repeats the tags of its request, and must still fit into one datagram.
-  if (message.kind != Kind::kUpdate && message.kind != Kind::kStep && message.tags.size() > 1)
-    return false;
-  if (message.record != nullptr &&
-      (!message.record->IsValid() ||
-       message.record->pieces.size() != layout.segments[message.segment].pieces.size()))
-    return false;
-  if (message.kind == Kind::kUpdate &&
-      message.tags.size() != std::max<size_t>(message.senders.size(), 1))
-    return false;
-  if (message.is_sum() &&
-      (message.spreads.size() != layout.segments[message.segment].pieces.size() ||
-       message.weight > message.tags.size()))
-    return false;
+  const bool may_have_many_tags = message.kind == Kind::kUpdate || message.kind == Kind::kStep;
+  if (!may_have_many_tags && message.tags.size() > 1) return false;
+  if (message.record != nullptr) {
+    if (!message.record->IsValid()) return false;
+    if (message.record->pieces.size() != segment.pieces.size()) return false;
+  }
+  // A plain update has one tag, and a sum has one for each sender.
+  const size_t update_tags = std::max<size_t>(message.senders.size(), 1);
+  if (message.kind == Kind::kUpdate && message.tags.size() != update_tags) return false;
+  if (message.is_sum()) {
+    if (message.spreads.size() != segment.pieces.size()) return false;
+    if (message.weight > message.tags.size()) return false;
+  }
   const bool has_values =
       message.kind == Kind::kUpdate || message.kind == Kind::kStep || message.kind == Kind::kCopy;
   if (message.code == nullptr) return !has_values;
-  return has_values && !PiecesOf(layout.segments[message.segment], *message.code).empty();
+  return has_values && !PiecesOf(segment, *message.code).empty();
 }
 
 }  // namespace
@@ -213,6 +229,8 @@ bool ContainsUpdate(std::span<const Tag> tags, const Tag& update) {
   });
 }
 
+// The version that an outer step leads to. Its id hashes the parent's id and the step, so equal ids
+// mean equal histories. Its `training` always rises, so that it compares greater than the parent.
 Version After(const StepMessage& step) {
   uint64_t id =
       XXH3_64bits_withSeed(step.code->data(), step.code->size(), step.parent.id + step.consensus);
@@ -231,8 +249,9 @@ size_t BytesMax(const Message& message) {
          (code != nullptr ? code->size() : 0);
 }
 
-// A tiny piece can be larger with 8 bits than with 32, because it is padded to a block. A step's
-// tags never take more room than the fullest record does.
+// An upper bound for a datagram with one message, which is largest for an exact copy. Each piece
+// (part of a tensor) gets one block of slack, because padding can make a tiny piece larger with 8
+// bits than with 32. A step's tags never take more room than the fullest record does.
 size_t DatagramBytesMax(const Layout& layout) {
   size_t largest = 0;
   for (const Segment& segment : layout.segments) {
@@ -243,6 +262,8 @@ size_t DatagramBytesMax(const Layout& layout) {
   return kDatagramHeaderBytes + kMessageHeaderBytesMax + kTagBytesMax + largest;
 }
 
+// `lineage` identifies the run's weights. It seeds the checksum, so that a replica rejects
+// datagrams that belong to other weights.
 size_t WriteDatagram(const Datagram& datagram, uint64_t lineage, std::span<uint8_t> to) {
   uint8_t* const body = to.data() + sizeof(uint64_t);
   DatagramWriter out{body};
@@ -251,7 +272,11 @@ size_t WriteDatagram(const Datagram& datagram, uint64_t lineage, std::span<uint8
     const WireMessage message = ToWire(typed);
     PassHeader(out, message);
     if (message.kind == WireMessage::Kind::kCopy) PassRecord(out, *message.record);
-    message.code != nullptr ? out.List(*message.code) : out.Number(0);
+    if (message.code != nullptr) {
+      out.List(*message.code);
+    } else {
+      out.Number(0);  // the length of an empty list
+    }
   }
   const uint64_t checksum = XXH3_64bits_withSeed(body, out.next - body, lineage);
   std::memcpy(to.data(), &checksum, sizeof checksum);

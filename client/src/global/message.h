@@ -1,8 +1,25 @@
-// The messages that the replicas of a global model send each other, and their serialization.
-// protocol.h gives the overview. Nothing here has a clock or does I/O.
+// The messages with which replicas sync their model, and their serialization. Several messages for
+// one replica travel together in a datagram, which may be lost, duplicated or reordered. Nothing
+// here has a clock or does I/O.
 //
-// Several messages for one replica travel together in a datagram, which may be lost, duplicated or
-// reordered. Version and Tag are explained in record.h, and the encoded values in code.h.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Terms:
+// - A *piece* is the part of one tensor that lies in one segment.
+// - A *code* is a segment's values in the quantized form in which they are sent.
+// - A *tag* identifies one update by its sender and a sequence number.
+// - A *site* is a group of machines behind one slow uplink. For each segment, one replica there is
+//   the *delegate*, which sends the mean of the site's updates to the owner as one *sum*.
+// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
+//   adds the losing branch's training to the winning branch.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce. A nonzero
+//   *key* identifies it, and the key 0 means ordinary training.
+// - A *spike* is an update far larger than usual, as after a loss spike.
+// - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
+//   the segment, and is 0 while the segment has no values.
 #pragma once
 
 #include <algorithm>
@@ -62,7 +79,7 @@ struct UpdateMessage {
   bool sets_weights = false;
   // The values are the difference from `version` to a branch that has lost after a partition.
   bool is_merge = false;
-  uint64_t run_step = 0;     // at which the sender made the update
+  uint64_t run_step = 0;     // the run's training step at which the sender made the update
   uint64_t local_steps = 0;  // the optimizer steps in it, summed over `tags`
   uint64_t began_at = 0;     // the Version::training from which those steps started
   // The key of the consensus that it belongs to, and that one's size. Both are 0 during training.
@@ -75,9 +92,11 @@ struct UpdateMessage {
   SharedCode code = {};
 
   // The remaining fields belong to a sum.
-  uint32_t weight = 1;                 // how many of its updates have contributed values
+  uint32_t weight = 1;                 // how many of its updates were not dropped
   std::vector<uint32_t> senders = {};  // by tag: the low half of the PeerId
-  std::vector<float> spreads = {};     // by piece: the updates' mean norm over their mean's norm
+  // By piece: the mean norm of the updates divided by the norm of their mean. It measures how much
+  // they disagree, by which the owner sets its momentum.
+  std::vector<float> spreads = {};
 };
 
 // The outer step of one segment, which its owner broadcasts. Every replica adds the same values.
@@ -101,7 +120,8 @@ struct RepairRequest {
   bool accepts_quantized = false;  // an 8-bit copy will do
   bool needs_copy = false;         // the sender's values are quantized, so steps would not help
   bool has_room = false;           // the sender's link can carry several replies at a time
-  // The sender's update that still waits for its step. The reply says if it has been lost.
+  // The sender's update that no outer step has included or dropped yet. The reply says whether it
+  // has been lost.
   std::optional<UpdateId> open_update = {};
 };
 
@@ -109,7 +129,7 @@ struct RepairRequest {
 struct RepairStatus {
   std::optional<Tag> open_update = {};  // repeated from the request
   bool is_update_lost = false;          // the receiver should send that update again
-  uint64_t latency_ms = 0;              // the sender's Context::latency
+  uint64_t latency_ms = 0;              // how long the sender's updates take to come back as steps
 };
 
 // Announces the sender's version of a segment, so that a replica that is behind asks for it.
@@ -132,7 +152,8 @@ struct CopyMessage {
   SharedCode code = {};
 };
 
-// A member's view of a consensus: see consensus_exchange.h.
+// Tells the other members of a consensus which weights the sender has got, so that all can check
+// that they have the same.
 struct VoteMessage {
   bool needs_reply = false;
   uint64_t consensus = 0;  // its key
@@ -152,6 +173,7 @@ const Code* CodeOf(const Message& message);
 bool ContainsUpdate(std::span<const Tag> tags, const Tag& update);
 // The version that a step leads to.
 Version After(const StepMessage& step);
+// The Version::id of values that no step has led to, such as the initial ones.
 uint64_t HashOf(std::span<const float> values);
 
 struct Datagram {

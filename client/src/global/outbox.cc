@@ -1,11 +1,18 @@
-// Queues the global model's messages for each peer, and packs them into datagrams, oldest first
-// (outbox.h). Only messages that carry a segment's values are counted as unsent.
+// Queues a replica's outgoing sync messages for each peer, and packs them into datagrams, oldest
+// first. The protocol calls Post. The network thread calls Take with a *ticket* that identifies the
+// datagram, and Sent with the same ticket when the datagram has arrived or is lost.
+//
+// The model is synced in slices called *segments*. Messages that carry a segment's values (those
+// with a CodeOf) are large, so each counts as *unsent* from Post until Sent. Callers check that
+// count to avoid sending the same values twice.
 #include "client/src/global/outbox.h"
 
 #include "proto/invariant.h"
 
 namespace weightmesh::client::global {
 
+// A full queue drops the message, which the protocol then repairs like a loss in the network. The
+// running total posted_bytes_ also serves as the message's sequence number.
 void Outbox::Post(PeerId to, Message message) {
   Queue& queue = queues_[to];
   if (queue.messages.size() >= queued_max_) return;
@@ -15,6 +22,7 @@ void Outbox::Post(PeerId to, Message message) {
   queue.messages.emplace_back(posted_bytes_, std::move(message));
 }
 
+// The sequence number 0 makes the message older than all others, so it leaves first.
 void Outbox::PostFirst(PeerId to, const HelloMessage& message) {
   Queue& queue = queues_[to];
   if (queue.messages.size() >= queued_max_) return;
@@ -30,13 +38,17 @@ void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_o
     const Message& message = each.second;
     if (!is_obsolete(message)) return false;
     queue.bytes -= BytesMax(message);
-    if (CodeOf(message) != nullptr && --queue.unsent[SegmentOf(message)] == 0)
-      queue.unsent.erase(SegmentOf(message));
+    if (CodeOf(message) != nullptr) {
+      const uint32_t segment = SegmentOf(message);
+      if (--queue.unsent[segment] == 0) queue.unsent.erase(segment);
+    }
     return true;
   });
   if (queue.datagrams.empty() && queue.messages.empty()) queues_.erase(found);
 }
 
+// Among the peers that may get a datagram now, picks the one whose first message is oldest. The
+// datagram takes as many of its messages as fit, but at least one.
 std::optional<std::pair<PeerId, Datagram>> Outbox::Take(uint32_t ticket, const Limits& limits) {
   Queue* oldest = nullptr;
   PeerId to = 0;
@@ -52,14 +64,15 @@ std::optional<std::pair<PeerId, Datagram>> Outbox::Take(uint32_t ticket, const L
   tickets_[ticket] = to;
   std::vector<uint32_t>& segments = oldest->datagrams[ticket];
   Datagram datagram;
-  for (size_t bytes = kDatagramHeaderBytes; !oldest->messages.empty();
-       oldest->messages.pop_front()) {
+  size_t bytes = kDatagramHeaderBytes;
+  while (!oldest->messages.empty()) {
     Message& message = oldest->messages.front().second;
     bytes += BytesMax(message);
     if (bytes > limits.bytes(to) && !datagram.messages.empty()) break;
     oldest->bytes -= BytesMax(message);
     if (CodeOf(message) != nullptr) segments.push_back(SegmentOf(message));
     datagram.messages.push_back(std::move(message));
+    oldest->messages.pop_front();
   }
   WEIGHTMESH_INVARIANT(oldest->messages.empty() == (oldest->bytes == 0));
   return std::pair(to, std::move(datagram));
@@ -68,7 +81,7 @@ std::optional<std::pair<PeerId, Datagram>> Outbox::Take(uint32_t ticket, const L
 void Outbox::Sent(uint32_t ticket) {
   const auto to = tickets_.extract(ticket);
   const auto found = to.empty() ? queues_.end() : queues_.find(to.mapped());
-  if (found == queues_.end()) return;
+  if (found == queues_.end()) return;  // the peer has left meanwhile
   Queue& queue = found->second;
   for (const uint32_t segment : queue.datagrams[ticket]) {
     if (--queue.unsent[segment] == 0) queue.unsent.erase(segment);

@@ -1,6 +1,25 @@
-// The owner's side of a global model's exchange (owner.h): it collects the replicas' updates of a
-// segment, prepares the outer step when enough have arrived, and sends that step to everyone. A
-// site's delegate does the same for its site, but sends the mean to the owner.
+// The work of a segment's owner: it collects the replicas' updates, prepares the outer step when
+// enough have arrived, and sends that step to everyone.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// One cycle of a segment, an *exchange*, is: Hold for each update, Close when enough are there,
+// Reduction::Compute on another thread, Finish, and SendStep.
+//
+// Terms:
+// - A *site* is a group of machines behind one slow uplink. For each segment, one replica there is
+//   the *delegate*, which sends the mean of the site's updates to the owner as one *sum*.
+// - An update is *open* until an outer step includes or drops it, and then it is *settled*.
+// - A *tag* identifies one update by its sender and a sequence number.
+// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
+//   adds the losing branch's training to the winning branch.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce. A nonzero
+//   *key* identifies it, and the key 0 means ordinary training.
+// - A peer *follows* a segment while it has been sent every outer step, and only then gets the next
+//   one. StopServing ends that for all segments at once, by starting a new *epoch*.
 #include "client/src/global/owner.h"
 
 #include <utility>
@@ -17,7 +36,8 @@ constexpr double kSumPauseMax = 30;
 // memory and delay it further, so it is left to ask for a copy.
 constexpr uint32_t kUnsentStepsMax = 3;
 
-// Whether the delegate has dropped that replica's update from its sum.
+// Whether the delegate has dropped that replica's update from its sum. Its tag then has a count of
+// 0.
 bool IsDroppedIn(const UpdateMessage& update, PeerId id) {
   const auto found = std::ranges::find(update.senders, static_cast<uint32_t>(id));
   return found != update.senders.end() && update.tags[found - update.senders.begin()].count == 0;
@@ -37,33 +57,41 @@ std::vector<PeerId> Owner::SendersOf(const Peer& from, const UpdateMessage& upda
   return senders;
 }
 
-// Whether an update must be dropped. Training that began very many steps ago no longer lowers the
-// loss, even if only its replica has such data. The few steps before a pause are harmless, though.
-// A merge is valid only on the branch that it was computed for, or it might add a branch to itself.
+// Whether an update must be dropped:
+// - Training that began very many outer steps ago no longer lowers the loss. The few optimizer
+//   steps before a pause are harmless, though, and loaded weights never become stale.
+// - A merge is valid only on the branch that it was computed for. On another one it might add a
+//   branch to itself.
 bool Owner::IsTooStale(const UpdateMessage& update) const {
   const GlobalModel& model = context_.model;
   if (update.is_merge) return !model.StepsSince(update.segment, update.version.id).has_value();
-  return model.IsLongPast(update.segment, update.began_at) && !update.sets_weights &&
-         update.local_steps / update.tags.size() > context_.IdleStepsMax();
+  const bool began_long_ago = model.IsLongPast(update.segment, update.began_at);
+  if (!began_long_ago || update.sets_weights) return false;
+  const uint64_t steps_per_replica = update.local_steps / update.tags.size();
+  return steps_per_replica > context_.IdleStepsMax();
 }
 
+// Keeps an update or a sum for the segment's next exchange. Returns false if it is already settled,
+// or comes from an unknown peer.
 bool Owner::Hold(PeerId from, const UpdateMessage& update) {
-  if (context_.membership.Find(from) == nullptr) return false;
-  if (!update.is_sum()) context_.membership.Find(from)->sender = update.tags.front().sender;
-  std::vector<PeerId> senders = SendersOf(*context_.membership.Find(from), update);
+  Peer* const source = context_.membership.Find(from);
+  if (source == nullptr) return false;
+  if (!update.is_sum()) source->sender = update.tags.front().sender;
+  std::vector<PeerId> senders = SendersOf(*source, update);
   for (const PeerId id : senders) {
     Peer& peer = *context_.membership.Find(id);
-    peer.step = IsTooStale(update) || IsDroppedIn(update, id)
-                    ? 0
-                    : update.run_step + 2 * update.local_steps / update.tags.size();
+    // The peer's next update is expected within two of its sync intervals. Close counts it in the
+    // mean until then, unless its updates are being dropped.
+    const bool is_dropped = IsTooStale(update) || IsDroppedIn(update, id);
+    peer.step = is_dropped ? 0 : update.run_step + 2 * update.local_steps / update.tags.size();
     peer.is_absent = false;
   }
   if (update.IsSettledBy(context_.model.RecordOf(update.segment))) return false;
   Exchange& exchange = ExchangeOf(update.segment);
   exchange.pending.Add(from, {update, std::move(senders), context_.now});
-  if (update.version.id == context_.model.VersionOf(update.segment).id &&
-      !context_.membership.Find(from)->is_slow)
-    exchange.follows[from] = epoch_;
+  // A sender with the current version has missed no step.
+  const bool is_current = update.version.id == context_.model.VersionOf(update.segment).id;
+  if (is_current && !source->is_slow) exchange.follows[from] = epoch_;
   waiting_.insert(update.segment);
   candidates_.insert(update.segment);
   return true;
@@ -74,6 +102,7 @@ bool Owner::Holds(uint32_t segment, const UpdateId& id) const {
   return found != exchanges_.end() && found->second.pending.Has(id);
 }
 
+// Drops the updates and sums that the segment's new version has settled.
 void Owner::OnVersionChanged(uint32_t segment) {
   const auto found = exchanges_.find(segment);
   if (found == exchanges_.end()) return;
@@ -86,9 +115,9 @@ void Owner::OnVersionChanged(uint32_t segment) {
   if (exchange.pending.empty() && exchange.sums.empty()) waiting_.erase(segment);
 }
 
-// A new owner waits for one latency, because the previous owner's last step may still be on its
-// way. A second step from the same version would fork the segment, and the replicas would need
-// copies.
+// The segment has another owner or delegate, so its state here starts afresh. A new owner waits for
+// one latency, because the previous owner's last step may still be on its way. A second step from
+// the same version would fork the segment, and the replicas would need copies.
 void Owner::Reassigned(uint32_t segment, PeerId before) {
   if (!context_.membership.Gathers(segment) && !exchanges_.contains(segment)) return;
   Exchange& exchange = ExchangeOf(segment);
@@ -109,14 +138,18 @@ void Owner::Forget(PeerId peer) {
   }
 }
 
+// The peer has been sent all steps that it had missed, so it follows the segment again.
 void Owner::Served(PeerId peer, uint32_t segment) {
   if (context_.membership.Gathers(segment)) ExchangeOf(segment).follows[peer] = epoch_;
 }
 
+// Stops sending steps to a peer whose link is clogged, and takes back the steps and copies (whole
+// segments) that are still queued for it.
 void Owner::StopServing(PeerId peer) {
   stopped_in_[peer] = epoch_++;
   const uint32_t sender = context_.membership.Find(peer)->sender;
-  // A withdrawn message that the replica waits for becomes a notice, so that it asks at once.
+  // The peer waits for a copy, and for a step with its own update. In place of those it gets a
+  // small notice of the new version, so that it asks again without waiting for a timeout.
   std::vector<VersionMessage> notices;
   context_.outbox.Withdraw(peer, [&](const Message& message) {
     if (const auto* step = std::get_if<StepMessage>(&message)) {
@@ -132,11 +165,13 @@ void Owner::StopServing(PeerId peer) {
   for (const VersionMessage& notice : notices) context_.outbox.Post(peer, notice);
 }
 
+// Has waiting segments checked again, since their deadlines may have passed. It also resends each
+// sum that is overdue, unless the previous transmission is still queued.
 void Owner::Tick() {
   for (const uint32_t segment : round_robin_.Next(waiting_)) {
     Exchange& exchange = ExchangeOf(segment);
     if (!exchange.pending.empty()) candidates_.insert(segment);
-    for (auto& [is_for_consensus, sum] : exchange.sums) {
+    for (auto& [kind, sum] : exchange.sums) {
       const PeerId owner = context_.membership.owners()[segment];
       if (context_.now >= sum.repeat_at && context_.outbox.Unsent(owner, segment) == 0)
         SendSum(&sum);
@@ -144,6 +179,7 @@ void Owner::Tick() {
   }
 }
 
+// Sends a delegate's sum to the owner, and schedules a repetition in case it is lost.
 void Owner::SendSum(Sum* sum) {
   const uint32_t segment = sum->message.segment;
   waiting_.insert(segment);
@@ -158,23 +194,25 @@ std::optional<uint32_t> Owner::TakeCandidate() {
   return candidates_.extract(candidates_.begin()).value();
 }
 
-// The updates to reduce now. Those of a consensus go first. A delegate sends no new sum of training
-// while its last one is unsettled.
+// Returns the updates to combine now, or none. Those of a consensus go first, unless a sum that
+// this delegate has sent already contains them all. A delegate sends no new sum of training while
+// its last one is unsettled.
 PendingUpdates::Choice Owner::Choose(uint32_t segment) {
   Exchange& exchange = ExchangeOf(segment);
-  std::optional<uint64_t> site;
+  std::optional<uint64_t> site;  // set for a delegate, which waits only for its own site
   if (!context_.membership.Owns(segment)) site = context_.membership.own()->member.site;
   PendingUpdates::Choice chosen = exchange.pending.ChooseConsensus(site);
-  const auto sent = exchange.sums.find(true);
+  const auto sent = exchange.sums.find(SumKind::kConsensus);
   const auto is_new = [&](const PendingUpdates::Held* held) {
     return sent == exchange.sums.end() ||
            !ContainsUpdate(sent->second.message.tags, held->update.tags.front());
   };
   if (std::ranges::any_of(chosen, is_new)) return chosen;
-  return exchange.sums.contains(false) ? PendingUpdates::Choice()
-                                       : exchange.pending.ChooseTraining(site);
+  return exchange.sums.contains(SumKind::kTraining) ? PendingUpdates::Choice()
+                                                    : exchange.pending.ChooseTraining(site);
 }
 
+// Builds the header of the owner's step, or of a delegate's sum, from the headers of its updates.
 UpdateMessage Owner::ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const {
   const bool is_step = context_.membership.Owns(segment);
   UpdateMessage result = {.segment = segment, .version = context_.model.VersionOf(segment)};
@@ -183,18 +221,21 @@ UpdateMessage Owner::ResultOf(uint32_t segment, const PendingUpdates::Choice& ch
     result.run_step = std::max(result.run_step, update.run_step);
     result.local_steps += update.local_steps;
     result.consensus = update.consensus;
-    if (is_step) continue;
+    if (is_step) continue;  // only a sum has the remaining fields
     result.sets_weights |= update.sets_weights;
     result.is_merge |= update.is_merge;
     result.consensus_members = update.consensus_members;
     result.began_at = result.version.training;
     result.senders.push_back(static_cast<uint32_t>(held->senders.front()));
   }
+  // Each outer step of training gets a later training step than the one before.
   if (is_step && result.consensus == 0)
     result.run_step = std::max(result.run_step, result.version.step + 1);
   return result;
 }
 
+// If the segment's exchange is complete, returns a copy of everything that the outer optimizer
+// needs. Another thread can then compute the result without the lock.
 std::optional<Reduction> Owner::Close(uint32_t segment) {
   Exchange& exchange = ExchangeOf(segment);
   GlobalModel& model = context_.model;
@@ -211,7 +252,8 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   for (const PendingUpdates::Held* held : chosen) {
     UpdateMessage& update = reduction.updates.emplace_back(held->update);
     WEIGHTMESH_INVARIANT(!update.IsSettledBy(model.RecordOf(segment)));
-    if (IsTooStale(update)) update.weight = 0;
+    if (IsTooStale(update)) update.weight = 0;  // the step will drop it
+    // If the update is a rollback, the outer optimizer must undo the steps that have overtaken it.
     if (!update.is_training() && reduction.last_steps.empty())
       reduction.last_steps = model.StepsOf(segment);
     for (const PeerId id : held->senders) {
@@ -229,17 +271,23 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   const Record& record = model.RecordOf(segment);
   reduction.pieces = record.pieces;
+  // The outer optimizer tells pretraining from fine-tuning by how far each tensor has moved (its
+  // `peak`). If the run is known to be one or the other, that overrides the measurement.
   for (Record::Piece& piece : reduction.pieces) {
     if (context_.trainer.is_from_scratch) piece.peak = 1;
     if (model.regime() != Regime::kAdaptive) piece.peak = PeakOf(model.regime());
   }
-  // If another owner has reset the weights meanwhile, the momentum kept here is stale.
+  // If a step of another owner has rolled the weights back meanwhile, the momentum kept here is
+  // stale, and the outer optimizer starts without it.
   if (exchange.reset_at == record.LastReset()) reduction.state = std::move(exchange.state);
   exchange.state = {};
   exchange.is_reducing = true;
   return reduction;
 }
 
+// Takes back a computed Reduction. Returns true if it is an outer step that the caller must apply.
+// A sum is sent to the owner instead. The result is discarded if this replica's role or the
+// segment's version has changed during the computation.
 bool Owner::Finish(Reduction* reduction) {
   const UpdateMessage& result = reduction->result;
   const uint32_t segment = result.segment;
@@ -247,19 +295,25 @@ bool Owner::Finish(Reduction* reduction) {
   WEIGHTMESH_INVARIANT(exchange.is_reducing);
   exchange.is_reducing = false;
   candidates_.insert(segment);
+  const bool is_owner = context_.membership.Owns(segment);
+  const bool is_delegate = context_.membership.Gathers(segment) && !is_owner;
   const bool has_role =
-      context_.membership.Gathers(segment) && context_.membership.Owns(segment) != result.is_sum();
+      result.is_sum() ? is_delegate : is_owner && context_.membership.Gathers(segment);
   if (!has_role || result.version != context_.model.VersionOf(segment)) return false;
   // The sum of a consensus may be replaced by a larger one. Its quantization error is then never
   // applied, so it must not be fed back.
   if (!result.is_sum() || result.consensus == 0) exchange.state = std::move(reduction->state);
   exchange.reset_at = context_.model.RecordOf(segment).LastReset();
-  if (result.is_sum()) SendSum(&(exchange.sums[result.consensus != 0] = {result}));
-  return !result.is_sum();
+  if (!result.is_sum()) return true;
+  Sum& sum = exchange.sums[result.consensus != 0 ? SumKind::kConsensus : SumKind::kTraining];
+  sum = {result};
+  SendSum(&sum);
+  return false;
 }
 
-// A peer whose link cannot carry all steps gets only the new version's number, and asks when it
-// can.
+// Sends an outer step to the peers that get it from this replica, and to those whose update waits
+// here. A peer that has missed a step, or whose link cannot carry them all, gets at most a notice
+// of the new version. It then asks for what it lacks when it has room.
 void Owner::SendStep(const StepMessage& step) {
   Membership& membership = context_.membership;
   if (!membership.Gathers(step.segment)) return;
@@ -268,20 +322,23 @@ void Owner::SendStep(const StepMessage& step) {
     exchange.reset_at = context_.model.RecordOf(step.segment).LastReset();
   for (const PeerId id : membership.Others()) {
     const Peer& peer = *membership.Find(id);
-    const bool has_sent = exchange.pending.HasFrom(id);
-    if (!has_sent && membership.SourceOf(peer, step.segment) != membership.self()) continue;
+    const bool has_update_here = exchange.pending.HasFrom(id);
+    if (!has_update_here && membership.SourceOf(peer, step.segment) != membership.self()) continue;
     const bool keeps_up =
         peer.member.is_joining == 0 && !peer.is_silent && !membership.IsLeftOut(peer);
-    uint64_t& epoch =
-        exchange.follows.try_emplace(id, keeps_up ? exchange.began_in : 0).first->second;
-    const bool follows = epoch > stopped_in_[id];
+    // A peer that keeps up follows the segment from the start, without having asked.
+    exchange.follows.try_emplace(id, keeps_up ? exchange.began_in : 0);
+    uint64_t& follows_since = exchange.follows[id];
+    const bool follows = follows_since > stopped_in_[id];
     if (follows && context_.outbox.Unsent(id, step.segment) < kUnsentStepsMax) {
       context_.outbox.Post(id, step);
       continue;
     }
+    // A peer that is known for its slow link stops following all segments, and any other only this
+    // one.
     if (follows && membership.IsLeftOut(peer)) StopServing(id);
-    epoch = 0;
-    if ((follows && !peer.is_slow) || has_sent) {
+    follows_since = 0;
+    if ((follows && !peer.is_slow) || has_update_here) {
       context_.outbox.Post(id, VersionMessage{.segment = step.segment,
                                               .version = context_.model.VersionOf(step.segment)});
     }

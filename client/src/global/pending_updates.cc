@@ -1,9 +1,22 @@
 // Decides how long the owner of a segment waits for updates, and which of them enter the next outer
-// step (pending_updates.h).
+// step.
 //
-// Normally it waits for all replicas, or for a majority and a grace period. Two cases differ.
-// Weights that a script has loaded (a *reset*) wait until the other replicas have loaded theirs. A
-// consensus waits for all its members.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// The rules are:
+// - Ordinary training waits for all replicas, or for a majority and a grace period.
+// - A *reset* (weights that a script has loaded, as in a rollback) waits until most replicas have
+//   sent one, too. Other weights that a script has set wait until all updates are from that step
+//   on.
+// - A *consensus* (an exact average of all replicas, identified by a nonzero key) waits for all its
+//   members.
+//
+// Machines behind one slow uplink form a *site*. Its *delegate* runs the same rules for that site
+// alone, and sends the owner the mean as one *sum*. Functions get a `site` only on a delegate. Each
+// update, also within a sum, has a *tag* that names its sender.
 #include "client/src/global/pending_updates.h"
 
 #include <algorithm>
@@ -20,13 +33,15 @@ constexpr double kGraceLatencies = 0.6;  // below 1, because the wait itself add
 // Updates from other sites always arrive after the local ones. If at least one in this many
 // replicas is behind an uplink, they are no stragglers, and the uplink sets the pace.
 constexpr size_t kReplicasPerRemoteStraggler = 5;
-// Weights that a script has set wait at most this many exchanges for the other replicas to reach
-// that step. The limit keeps a script that sets weights on one replica only from blocking it.
+// Weights that a script has set wait at most this many outer steps for the other replicas. Without
+// a limit, a script that sets weights on one replica only would block that replica's segment
+// forever.
 constexpr size_t kSetDelayMax = 16;
-// A reset waits for the others for the time of this many exchanges. Their resets may be queued
-// behind a loss spike, which travels in 32 bits.
+// A reset waits for the other replicas' resets as long as this many outer steps may take. Theirs
+// may be queued behind the updates of a loss spike, which are large because they travel in 32 bits.
 constexpr double kResetWaits = 8;
 
+// Whether any piece (part of a tensor) of the update has one of these flags.
 bool HasPieceWith(uint8_t flags, const UpdateMessage& update, const Layout& layout) {
   return std::ranges::any_of(
       PiecesOf(layout.segments[update.segment], *update.code),
@@ -35,6 +50,7 @@ bool HasPieceWith(uint8_t flags, const UpdateMessage& update, const Layout& layo
 
 }  // namespace
 
+// A peer has one slot for each kind of message, in which a newer one replaces the older.
 void PendingUpdates::Add(PeerId from, Held held) {
   const UpdateMessage& update = held.update;
   const Slot slot = !update.is_sum()        ? Slot::kOwn
@@ -47,6 +63,7 @@ void PendingUpdates::Forget(PeerId from) {
   std::erase_if(held_, [from](const auto& each) { return each.first.first == from; });
 }
 
+// Removes the updates that an outer step has already included or dropped.
 void PendingUpdates::Prune() {
   std::erase_if(held_, [this](const auto& each) {
     const UpdateMessage& update = each.second.update;
@@ -66,6 +83,8 @@ bool PendingUpdates::Has(const UpdateId& id) const {
   });
 }
 
+// Returns the updates of that consensus, or with 0 those of ordinary training, so that no replica
+// counts twice. Overlaps arise when a site's delegate changes and its updates are sent again.
 PendingUpdates::Choice PendingUpdates::Usable(uint64_t consensus, bool takes_sums) const {
   Choice usable;
   for (const auto& [key, held] : held_) {
@@ -89,7 +108,8 @@ PendingUpdates::Choice PendingUpdates::Usable(uint64_t consensus, bool takes_sum
   return chosen;
 }
 
-// A delegate has already waited for its whole site, so its sum stands for all replicas there.
+// Returns when each replica's update arrived. A delegate has already waited for its whole site, so
+// its sum stands for all replicas there.
 std::map<PeerId, double> PendingUpdates::Arrivals() const {
   std::map<PeerId, double> arrivals;
   const std::map<PeerId, Peer>& peers = context_.membership.peers();
@@ -104,49 +124,65 @@ std::map<PeerId, double> PendingUpdates::Arrivals() const {
   return arrivals;
 }
 
-// An overloaded daemon serves its peers one after another, and the last of them are not slow.
+// How long stragglers are awaited after the majority has arrived.
 double PendingUpdates::Grace() const {
-  const double turns =
+  // An overloaded daemon serves its peers one after another, and the last of them are not slow.
+  const double serving_seconds =
       context_.Backlog() * static_cast<double>(context_.membership.peers().size() - 1);
   return std::max({kGraceSeconds, kGraceSteps * context_.trainer.step_seconds,
-                   kGraceLatencies * context_.latency, turns});
+                   kGraceLatencies * context_.latency, serving_seconds});
 }
 
+// Whether all awaited replicas have sent their update, or the deadline for the rest has passed. In
+// the second case the rest are marked as absent, so that later outer steps do not wait for them.
 bool PendingUpdates::HasWaitedEnough(std::optional<uint64_t> site) {
   const std::map<PeerId, double> arrivals = Arrivals();
-  std::vector<double> times;
+  std::vector<double> arrival_times;
   std::vector<Peer*> missing;
-  size_t remote = 0;
-  double last = 0;
+  size_t missing_remote = 0;
+  double last_arrival = 0;
   for (auto& [id, peer] : context_.membership.peers()) {
     const auto arrival = arrivals.find(id);
-    if (arrival != arrivals.end()) last = std::max(last, arrival->second);
-    if (!context_.membership.IsAwaited(peer) || peer.member.site != site.value_or(peer.member.site))
-      continue;
-    arrival != arrivals.end() ? times.push_back(arrival->second) : missing.push_back(&peer);
-    remote += arrival == arrivals.end() && context_.membership.IsInOtherSite(peer) ? 1 : 0;
+    const bool has_arrived = arrival != arrivals.end();
+    if (has_arrived) last_arrival = std::max(last_arrival, arrival->second);
+    const bool is_in_scope = !site.has_value() || peer.member.site == *site;
+    if (!context_.membership.IsAwaited(peer) || !is_in_scope) continue;
+    if (has_arrived) {
+      arrival_times.push_back(arrival->second);
+    } else {
+      missing.push_back(&peer);
+      if (context_.membership.IsInOtherSite(peer)) ++missing_remote;
+    }
   }
   if (missing.empty()) return true;
   const TrainerState& trainer = context_.trainer;
-  const size_t awaited = times.size() + missing.size();
-  double end = last + context_.ReplyTimeout() + 2 * trainer.local_steps * trainer.step_seconds;
-  if (times.size() > missing.size() && kReplicasPerRemoteStraggler * remote < awaited) {
-    std::ranges::sort(times);
-    end = times[awaited / 2] + Grace();
+  const size_t awaited = arrival_times.size() + missing.size();
+  // Without a majority the wait is long: a reply timeout and two sync intervals.
+  double deadline =
+      last_arrival + context_.ReplyTimeout() + 2 * trainer.local_steps * trainer.step_seconds;
+  const bool has_majority = arrival_times.size() > missing.size();
+  const bool are_few_remote = kReplicasPerRemoteStraggler * missing_remote < awaited;
+  if (has_majority && are_few_remote) {
+    std::ranges::sort(arrival_times);
+    deadline = arrival_times[awaited / 2] + Grace();
   }
-  if (context_.now < end) return false;
-  // The missing replicas stay in the mean's divisor for a while, because their updates may still
-  // come.
-  for (Peer* peer : missing)
-    peer->is_absent = true, peer->step = std::max(peer->step, trainer.step);
+  if (context_.now < deadline) return false;
+  for (Peer* peer : missing) {
+    peer->is_absent = true;
+    // The replica stays in the mean's divisor for a while, because its update may still come.
+    peer->step = std::max(peer->step, trainer.step);
+  }
   return true;
 }
 
-// A reset counts only if most replicas support it in one exchange. A replica that has not sent an
-// update since the reset's step may still do so.
+// Removes the resets from `chosen` while their outcome is open, and returns whether there were any.
+// A reset takes effect only if most replicas support it in one outer step. Each update is one of:
+// - supporting: its script has loaded weights, too;
+// - older: it was made before the reset's training step, so its replica may still load;
+// - opposing: it was made at that step or later, without a load.
 bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) const {
   const GlobalModel& model = context_.model;
-  const Held* first = nullptr;
+  const Held* first = nullptr;  // the earliest reset
   for (const Held* held : *chosen) {
     const UpdateMessage& update = held->update;
     if (!update.sets_weights || !HasPieceWith(kReset, update, model.layout())) continue;
@@ -161,14 +197,21 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
   size_t older = 0;
   for (const Held* held : *chosen) {
     const bool is_older = held->update.run_step < first->update.run_step;
-    (supports(held) ? supporting : is_older ? older : opposing) += held->update.tags.size();
+    const size_t count = held->update.tags.size();
+    if (supports(held)) {
+      supporting += count;
+    } else if (is_older) {
+      older += count;
+    } else {
+      opposing += count;
+    }
   }
   const size_t replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
     return peer.trains() && peer.member.site == site.value_or(peer.member.site);
   });
-  // An owner drops updates from before a reset. A delegate cannot know yet whether the reset will
-  // win.
+  // An owner simply drops the older updates. A delegate must first send them as a sum of their own,
+  // because it cannot know whether the reset will win in the whole run.
   const bool has_won = 2 * supporting > replicas && (!site.has_value() || older == 0);
   const bool has_lost = 2 * opposing >= replicas;
   const TrainerState& trainer = context_.trainer;
@@ -183,56 +226,64 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
   return true;
 }
 
-// If a script sets weights on all replicas, those updates must enter one exchange together.
+// Returns the updates for the next outer step of ordinary training, or none if it is too early. If
+// a script sets weights on all replicas, those updates must enter one outer step together.
 // Otherwise each would look like an outlier, and the first would move replicas that already have
 // the new weights.
 PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> site) {
   Choice chosen = Usable(0, /*takes_sums=*/!site.has_value());
   if (chosen.empty() || !HasWaitedEnough(site)) return {};
   if (DelayResets(site, &chosen)) return chosen;
-  uint64_t unset_step = UINT64_MAX;
-  uint64_t set_step = UINT64_MAX;
+  // The earliest training steps among the updates that set weights, and among the others.
+  uint64_t first_set_step = UINT64_MAX;
+  uint64_t first_ordinary_step = UINT64_MAX;
   for (const Held* held : chosen) {
     const UpdateMessage& update = held->update;
-    const bool is_set = update.sets_weights;
-    const bool is_old =
-        is_set && context_.model.StepsSince(update.segment, update.version.id) >= kSetDelayMax;
-    uint64_t& step = is_set ? set_step : unset_step;
-    step = std::min(step, is_old ? 0 : update.run_step);
+    if (!update.sets_weights) {
+      first_ordinary_step = std::min(first_ordinary_step, update.run_step);
+      continue;
+    }
+    const bool is_overdue =
+        context_.model.StepsSince(update.segment, update.version.id) >= kSetDelayMax;
+    first_set_step = std::min(first_set_step, is_overdue ? 0 : update.run_step);
   }
-  if (unset_step < set_step)
+  // A replica with an earlier update may be about to set its weights, too.
+  if (first_ordinary_step < first_set_step)
     std::erase_if(chosen, [](const Held* held) { return held->update.sets_weights; });
   return chosen;
 }
 
-// A delegate does not know which replicas of its site are members. If more arrive, it sends a
-// larger sum.
+// Returns the updates of a consensus once all its members have sent theirs, or else none. A
+// delegate does not know which replicas of its site are members. So it waits for the whole site or
+// for a grace period, and sends a larger sum if more arrive later.
 PendingUpdates::Choice PendingUpdates::ChooseConsensus(std::optional<uint64_t> site) const {
   std::set<uint64_t, std::greater<>> consensuses;
-  size_t tags = 0;
+  size_t held_updates = 0;
   uint64_t members_min = UINT64_MAX;
   for (const auto& [key, held] : held_) {
     if (held.update.consensus == 0) continue;
     consensuses.insert(held.update.consensus);
-    tags += held.update.tags.size();
+    held_updates += held.update.tags.size();
     members_min = std::min(members_min, held.update.consensus_members);
   }
-  if (!site.has_value() && tags < members_min) return {};
+  if (!site.has_value() && held_updates < members_min) return {};  // cannot be complete yet
   for (const uint64_t consensus : consensuses) {
     Choice chosen = Usable(consensus, /*takes_sums=*/!site.has_value());
     if (chosen.empty()) continue;
     size_t members = 0;
-    double last = 0;
-    for (const Held* held : chosen)
-      members += held->update.tags.size(), last = std::max(last, held->since);
+    double last_arrival = 0;
+    for (const Held* held : chosen) {
+      members += held->update.tags.size();
+      last_arrival = std::max(last_arrival, held->since);
+    }
     if (members >= chosen.front()->update.consensus_members) return chosen;
     if (!site.has_value()) continue;
-    const auto is_there = [&](const auto& each) {
+    const auto trains_in_site = [&](const auto& each) {
       return each.second.member.site == site && each.second.trains();
     };
     const bool has_all =
-        std::ssize(chosen) >= std::ranges::count_if(context_.membership.peers(), is_there);
-    return has_all || context_.now >= last + Grace() ? chosen : Choice();
+        std::ssize(chosen) >= std::ranges::count_if(context_.membership.peers(), trains_in_site);
+    return has_all || context_.now >= last_arrival + Grace() ? chosen : Choice();
   }
   return {};
 }

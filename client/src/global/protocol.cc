@@ -1,8 +1,22 @@
-// Implements Protocol (protocol.h), which keeps the replicas' copies of the global model equal.
+// The core of the sync protocol on one replica. It passes each incoming message to the component
+// that handles it, runs the timers, and keeps the segments' owners up to date.
 //
-// This file passes each incoming message to the component that handles it, and runs the timers. It
-// also detects peers that no longer reply ("silent"), and whether this replica's own link is too
-// slow to own segments. Either finding reassigns the segments' owners.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// The components are `updates_` (this replica's own updates), `owner_` (its work as an owner),
+// `repair_` (fetching what it has missed), and `consensus_` (exact averages on request).
+//
+// Three conditions take a replica's segments away, and this file detects them:
+// - A peer is *silent* if it has not replied in time. Any datagram from it ends that.
+// - This replica is *slow* while most of its updates miss their outer step.
+// - This replica is *quantized* while it joins and has only an 8-bit copy of the model.
+// Each datagram tells its receiver the last two. A *hello* is a message that only serves to do
+// that, or to ask for a sign of life.
+//
+// The trainer *pins* a segment while it reads it without the lock. Changes to it wait until Unpin.
 #include "client/src/global/protocol.h"
 
 #include "proto/invariant.h"
@@ -35,7 +49,10 @@ constexpr size_t kHeldMessagesMax = 32;
 }  // namespace
 
 void Protocol::SetTime(double now) {
-  context_.now += std::clamp(now - std::exchange(clock_, now), 0.0, kGapSecondsMax);
+  const double elapsed = now - clock_;
+  clock_ = now;
+  context_.now += std::clamp(elapsed, 0.0, kGapSecondsMax);
+  // Half a tick suffices, so that a caller that wakes slightly early does not skip a tick.
   if (context_.now >= ticked_at_ + context_.TimerSlowdown() * kTickSeconds / 2) Tick();
 }
 
@@ -44,6 +61,7 @@ void Protocol::Tick() {
   CheckPeers();
   CheckOwnSpeed();
   FollowJoin();
+  // Asks the owners about own updates whose outer step is overdue.
   for (const uint32_t segment : updates_.TakeOverdue()) repair_.Probe(segment);
   owner_.Tick();
   consensus_.Tick();
@@ -51,61 +69,70 @@ void Protocol::Tick() {
   repair_.Advance();
 }
 
-// Marks peers as silent whose reply is overdue, and sends hellos to those that are suspected or
-// idle.
+// Marks a peer as silent if its reply is overdue. Before that it is *suspected*, and is asked for a
+// reply after every pause. An idle peer gets a hello from time to time.
 void Protocol::CheckPeers() {
   const double pause = 1 + context_.OverloadAllowance() / 3;
   bool has_news = false;
   for (auto& [id, peer] : context_.membership.peers()) {
     if (id == context_.membership.self()) continue;
     const double timeout = context_.ReplyTimeout(context_.membership.IsLeftOut(peer));
-    if (context_.IsOverdue(peer.requested_at, std::max(timeout, kSilenceSecondsMin)) &&
-        !std::exchange(peer.is_silent, true)) {
+    const bool is_overdue =
+        context_.IsOverdue(peer.requested_at, std::max(timeout, kSilenceSecondsMin));
+    if (is_overdue && !peer.is_silent) {
+      peer.is_silent = true;
       has_news = true;
       owner_.StopServing(id);
     }
     const bool is_suspected = context_.now > peer.requested_at + pause;
-    if (context_.now < peer.contacted_at + (is_suspected ? pause : kHelloIntervalSeconds) ||
-        !context_.outbox.IsEmpty(id))
-      continue;
+    const double hello_at = peer.contacted_at + (is_suspected ? pause : kHelloIntervalSeconds);
+    if (context_.now < hello_at || !context_.outbox.IsEmpty(id)) continue;
     context_.outbox.Post(id, HelloMessage{.needs_reply = is_suspected});
   }
   if (has_news) Reassign();
 }
 
+// Decides whether this replica is slow, from the share of its updates that are late.
 void Protocol::CheckOwnSpeed() {
   Peer* const own = context_.membership.Find(context_.membership.self());
   if (own == nullptr) return;
   if (own->is_slow || own->member.is_joining != 0 || !repair_.IsBehindInMost())
     kept_up_at_ = context_.now;
   if (context_.now > kept_up_at_ + kBehindSecondsMax) updates_.CountAllAsLate();
-  is_late_ = updates_.lateness() > (own->is_slow ? kFastLateness : kSlowLateness) ||
-             context_.now < slow_until_;
+  const double lateness_max = own->is_slow ? kFastLateness : kSlowLateness;
+  is_late_ = updates_.lateness() > lateness_max || context_.now < slow_until_;
   if (is_late_ != own->is_slow) SetOwnSpeed(own, is_late_);
 }
 
+// Advances this replica's join, and tells the others when it becomes or ceases to be quantized.
 void Protocol::FollowJoin() {
   join_progress_.Advance();
   ChoosePrecision();
   Peer* const own = context_.membership.Find(context_.membership.self());
   const bool is_quantized = join_progress_.stage() != JoinProgress::Stage::kDone;
-  if (own == nullptr || std::exchange(own->is_quantized, is_quantized) == is_quantized) return;
+  if (own == nullptr || own->is_quantized == is_quantized) return;
+  own->is_quantized = is_quantized;
   SendHelloToAll();
   Reassign();
 }
 
-// Decides whether quantized copies will do. A brief joiner postpones the exact ones until it has
-// entered the run, because it needs its link for the optimizer's state first.
+// Decides at which precision this replica fetches the segments that it lacks:
+// - Exact during a consensus, and in normal training.
+// - At 8 bits until a joiner has entered the run, and while a slow replica is still late. A joiner
+//   needs its link for the optimizer's state first.
+// - Otherwise a replica with 8-bit values trains on, and *refines* a few segments at a time. That
+//   is a joiner that has not waited for the exact model (Stage::kBrief), or a slow one that
+//   recovers.
 void Protocol::ChoosePrecision() {
   using Precision = Repair::Precision;
   const Peer* const own = context_.membership.own();
   const bool is_brief = join_progress_.stage() == JoinProgress::Stage::kBrief;
-  const bool enters = join_progress_.stage() == JoinProgress::Stage::kQuantized ||
-                      (is_brief && (own == nullptr || own->member.is_joining != 0));
+  const bool is_entering = join_progress_.stage() == JoinProgress::Stage::kQuantized ||
+                           (is_brief && (own == nullptr || own->member.is_joining != 0));
   const bool is_slow = context_.is_left_out() && context_.membership.owned_parameters() == 0;
   if (consensus_.state() != ConsensusExchange::State::kNone)
     return repair_.SetPrecision(Precision::kExact);
-  if (enters || (is_slow && is_late_)) return repair_.SetPrecision(Precision::kQuantized);
+  if (is_entering || (is_slow && is_late_)) return repair_.SetPrecision(Precision::kQuantized);
   repair_.SetPrecision(is_brief || is_slow ? Precision::kRefining : Precision::kExact);
 }
 
@@ -113,20 +140,23 @@ void Protocol::SendHelloToAll() {
   for (const PeerId id : context_.membership.Others()) context_.outbox.Post(id, HelloMessage{});
 }
 
-// A replica that is fast again must first have exact and current values, since owners serve them.
+// Marks this replica as slow or as fast. It becomes fast again only when all its values are exact
+// and current, because it will then own segments and serve them to others.
 void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
   if (!is_late && consensus_.state() != ConsensusExchange::State::kNone)
-    return;  // new owners would fail it
+    return;  // a change of owners would make the consensus fail
   if (!is_late && (!context_.model.quantized().empty() || repair_.IsBehindInAny())) return;
   own->is_slow = is_late;
   if (is_late) {
-    slow_until_ = context_.now + (slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax));
+    slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax);
+    slow_until_ = context_.now + slow_seconds_;
     repair_.WithdrawRequests();
   }
   SendHelloToAll();
   Reassign();
 }
 
+// Takes the daemon's new list of replicas, and drops all state of those that have left.
 void Protocol::SetMembership(std::span<const mail::Member> members) {
   for (const PeerId gone : context_.membership.Set(members, context_.trainer.step)) {
     context_.outbox.Forget(gone);
@@ -140,33 +170,35 @@ void Protocol::SetMembership(std::span<const mail::Member> members) {
   Tick();
 }
 
-// Recomputes the owners, and resends each open update whose destination has changed.
+// Recomputes the owners, and resends each unanswered update whose *target* has changed. The target
+// is the owner, or a replica behind the same uplink that collects updates for the owner.
 void Protocol::Reassign() {
   Membership& membership = context_.membership;
-  const std::vector<PeerId> before = membership.owners();
-  const std::vector<PeerId> targets = membership.targets();
+  const std::vector<PeerId> old_owners = membership.owners();
+  const std::vector<PeerId> old_targets = membership.targets();
   if (!membership.Reassign()) return;
   const auto has_moved = [&](uint32_t k) {
-    return before[k] != membership.owners()[k] || targets[k] != membership.targets()[k];
+    return old_owners[k] != membership.owners()[k] || old_targets[k] != membership.targets()[k];
   };
   for (const PeerId id : membership.Others()) {
     context_.outbox.Withdraw(id, [&](const Message& message) {
       const auto* update = std::get_if<UpdateMessage>(&message);
-      return update != nullptr && targets[update->segment] == id && has_moved(update->segment);
+      return update != nullptr && old_targets[update->segment] == id && has_moved(update->segment);
     });
   }
-  for (uint32_t segment = 0; segment < before.size(); ++segment) {
+  for (uint32_t segment = 0; segment < old_owners.size(); ++segment) {
     if (!has_moved(segment)) continue;
-    owner_.Reassigned(segment, before[segment]);
+    owner_.Reassigned(segment, old_owners[segment]);
     updates_.Send(segment);
   }
   repair_.Review();
 }
 
+// Handles one datagram: first the flags that describe its sender, and then each message.
 void Protocol::Receive(PeerId from, const Datagram& datagram, const std::function<void()>& pause) {
   Peer* const peer = context_.membership.Find(from);
   if (peer == nullptr || from == context_.membership.self()) return;
-  peer->requested_at = INFINITY;
+  peer->requested_at = INFINITY;  // any datagram counts as a reply
   const bool was_silent = std::exchange(peer->is_silent, false);
   if (datagram.is_slow && !peer->is_slow) owner_.StopServing(from);
   const bool has_news =
@@ -187,6 +219,7 @@ void Protocol::Pin(uint32_t segment) {
   pinned_.push_back(segment);
 }
 
+// Unpins all segments, and catches up on what was held back. Returns whether there was any.
 bool Protocol::Unpin() {
   for (const uint32_t segment : std::exchange(pinned_, {})) is_pinned_[segment] = false;
   if (held_reductions_.empty() && held_messages_.empty()) return false;
@@ -198,7 +231,7 @@ bool Protocol::Unpin() {
 
 void Protocol::Dispatch(PeerId from, const Message& message) {
   // A pinned segment must not change, so its steps and copies wait. So does a VersionMessage,
-  // because it must not overtake the steps of the reply that it ends.
+  // because it may mark the end of a series of steps, and must not overtake them.
   const bool must_wait = std::holds_alternative<StepMessage>(message) ||
                          std::holds_alternative<CopyMessage>(message) ||
                          std::holds_alternative<VersionMessage>(message);
@@ -210,6 +243,7 @@ void Protocol::Dispatch(PeerId from, const Message& message) {
   std::visit([&](const auto& typed) { Handle(from, typed); }, message);
 }
 
+// A large message has arrived. Replies may be queued behind it, so this extends their timeouts.
 void Protocol::NoteBulkMessage() {
   ++context_.counts.awaited_messages;
   context_.bulk_received_at = context_.now;
@@ -231,6 +265,8 @@ void Protocol::Handle(PeerId from, const UpdateMessage& update) {
   if (!owner_.Hold(from, update)) repair_.SendVersion(from, update.segment);
 }
 
+// A step applies only to the version that it was made from. Any other step shows that one of the
+// two replicas has missed something.
 void Protocol::Handle(PeerId from, const StepMessage& step) {
   if (step.consensus != 0) NoteBulkMessage();
   if (step.parent.id == context_.model.VersionOf(step.segment).id) return AddStep(step);
@@ -253,6 +289,8 @@ void Protocol::Handle(PeerId from, const CopyMessage& copy) {
 
 void Protocol::Handle(PeerId from, const VoteMessage& vote) { consensus_.OnVote(from, vote); }
 
+// Applies an outer step to the global model, and passes it on to the peers that this replica
+// serves.
 void Protocol::AddStep(const StepMessage& step) {
   WEIGHTMESH_INVARIANT(!is_pinned_[step.segment]);
   context_.model.AddStep(step, context_.membership.Gathers(step.segment));
@@ -267,6 +305,7 @@ void Protocol::OnVersionChanged(uint32_t segment) {
   consensus_.OnVersionChanged(segment);
 }
 
+// Returns the next datagram to send, with this replica's current flags.
 std::optional<std::pair<PeerId, Datagram>> Protocol::TakeDatagram(uint32_t ticket,
                                                                   const Outbox::Limits& limits) {
   auto taken = context_.outbox.Take(ticket, limits);
@@ -292,6 +331,8 @@ bool Protocol::HasSentAll() const {
   });
 }
 
+// Returns the inputs of an outer step that is ready to be computed. An owner makes no step while
+// its own values of the segment are outdated or quantized.
 std::optional<Reduction> Protocol::TakeReduction() {
   while (const std::optional<uint32_t> segment = owner_.TakeCandidate()) {
     if (repair_.IsBehind(*segment) || context_.model.is_quantized(*segment)) continue;
@@ -306,6 +347,9 @@ void Protocol::Finish(Reduction* reduction) {
   if (owner_.Finish(reduction)) AddStep(reduction->ToStep());
 }
 
+// Called when this replica stops training to wait for a consensus. The first hello overtakes the
+// queue, and tells the others that it waits at this step. The second tells the owners, including
+// this one, not to wait for its updates.
 void Protocol::PauseUpdates() {
   const HelloMessage hello = {.pauses_updates = true};
   for (const PeerId id : context_.membership.Others()) {
@@ -315,6 +359,7 @@ void Protocol::PauseUpdates() {
   if (context_.membership.own() != nullptr) Handle(context_.membership.self(), hello);
 }
 
+// Whether this replica has an exact model, and at least one other replica trains with it.
 bool Protocol::HasCompany() const {
   if (!context_.model.quantized().empty()) return false;
   const auto trains = [](const auto& each) { return each.second.trains(); };

@@ -1,18 +1,21 @@
-// Protocol: how the replicas of a run keep one global model (local_steps="auto"), from the view of
-// one replica. Messages and the time go in, and messages come out. It has no clock, I/O or threads,
-// so the simulator runs the same code as the library.
+// Protocol: how the replicas of a run keep one shared *global model* (local_steps="auto"), from the
+// view of one replica. Messages and the time go in, and messages come out. It has no clock, I/O or
+// threads, so the simulator runs the same code as the library. The library calls it under one lock.
 //
 // In this folder, x is a replica's own weights, and g is its copy of the global model. The model is
-// cut into segments (layout.h), and each segment has one owner. An *exchange* of a segment has two
-// phases:
+// cut into *segments* (layout.h), and each segment has one replica as its *owner*. An *exchange* of
+// a segment has two phases:
 //
 //   reduce     Each replica sends its quantized update u = Q(x - g) to the owner.
-//   broadcast  The owner sends one outer step s to all. Then g += s, and x += s - u.
+//   broadcast  The owner averages them into an outer step s, which it sends to all. Each replica
+//              then sets g += s, and x += s - u.
+//
+// A *consensus* is an exchange of all segments that waits for all replicas, and then sets x = g.
 //
 // Invariants, which `sim_global_books_test` checks with lost, repeated and late messages:
 // - Only an owner makes a step, and all replicas add the same decoded bits to g.
 // - Each update is in g at most once. One that is missing is counted as dropped.
-// - A replica has at most one open update of each segment.
+// - A replica has at most one update of each segment that still waits for its step.
 #pragma once
 
 #include <cstdint>
@@ -54,7 +57,8 @@ class Protocol {
   // Whether every responsive replica has received all that this one has sent.
   bool HasSentAll() const;
 
-  // For the reducer threads: take a Reduction, compute it without the lock, and pass it to Finish.
+  // These are called by the threads that compute outer steps. A Reduction holds the inputs of one
+  // step. Take one, compute it without the lock, and pass it to Finish.
   bool MayReduce() const { return owner_.has_candidates(); }
   std::optional<Reduction> TakeReduction();
   void Finish(Reduction* reduction);
@@ -67,8 +71,8 @@ class Protocol {
   // Makes a joiner fetch an 8-bit model first. Call it before the first SetMembership.
   void BeginQuantizedJoin() { join_progress_.Begin(); }
   const JoinProgress& join_progress() const { return join_progress_; }
-  // Freezes the segment's values and its pending Change until Unpin, by holding back the messages
-  // that would alter them. The trainer can then read them without the lock.
+  // Freezes the segment of g, and the changes that are queued for x, until Unpin. Messages that
+  // would alter them are held back. The trainer can then read them without the lock.
   void Pin(uint32_t segment);
   // Unpins all segments. Returns whether any held message or reduction was processed.
   bool Unpin();
@@ -76,9 +80,10 @@ class Protocol {
   void PauseUpdates();
   // Whether g is exact, and at least one other replica trains it together with this one.
   bool HasCompany() const;
+  // `key` is not 0, and identifies the consensus among its `members`.
   void BeginConsensus(uint64_t key, uint32_t members);
   void EndConsensus();
-  // Whether the segment can send an update, once its pending Change has been applied to x.
+  // Whether the segment can send an update, once its queued changes have been applied to x.
   bool IsReady(uint32_t segment) const {
     return updates_.Find(segment) == nullptr && !repair_.IsBehind(segment);
   }
@@ -92,7 +97,8 @@ class Protocol {
   void Handle(PeerId from, const VersionMessage& announced);
   void Handle(PeerId from, const CopyMessage& copy);
   void Handle(PeerId from, const VoteMessage& vote);
-  // Counts a copy, or values of a consensus, as progress for those who wait for them.
+  // Counts a large message (a whole segment, or values of a consensus) as progress, so that
+  // timeouts do not expire while such messages fill the link.
   void NoteBulkMessage();
   void AddStep(const StepMessage& step);
   void OnVersionChanged(uint32_t segment);
@@ -122,8 +128,8 @@ class Protocol {
   double clock_ = 0;  // the last argument of SetTime
   double ticked_at_ = 0;
   double kept_up_at_ = 0;  // when this replica last had the newest version of most segments
-  bool is_late_ = false;
-  double slow_until_ = 0;  // the replica counts as slow at least until then
+  bool is_late_ = false;   // too many of its updates have recently missed their exchange
+  double slow_until_ = 0;  // the replica counts as slow, and owns nothing, at least until then
   // The least time for which the replica stays slow. It doubles at each relapse, so that an
   // unstable link cannot keep moving segments between owners.
   double slow_seconds_ = 5;

@@ -1,5 +1,6 @@
-// RateCap: a token bucket that limits one direction of a replica's traffic to the bandwidth that
-// the user allows. Times are in seconds.
+// RateCap: a token bucket that limits one direction of a replica's sync traffic to the bandwidth
+// that the user allows. The network thread calls SetTime, checks is_open before each datagram, and
+// calls Spend with its size. Times are in seconds.
 #pragma once
 
 #include <algorithm>
@@ -12,10 +13,10 @@ class RateCap {
  public:
   // Refills the bucket. `rate` is in bytes per second, and 0 means no limit.
   void SetTime(double now, double rate) {
-    const double seconds = now - std::exchange(now_, now);
-    credit_ = rate > 0
-                  ? std::min(credit_ + rate * seconds, std::max(rate * kBurstSeconds, kBurstBytes))
-                  : INFINITY;
+    const double seconds = now - now_;
+    now_ = now;
+    const double credit_max = std::max(rate * kBurstSeconds, kBurstBytes);
+    credit_ = rate > 0 ? std::min(credit_ + rate * seconds, credit_max) : INFINITY;
   }
   // Whether a datagram of any size may pass. The credit may then go negative, which delays the
   // next.
@@ -29,7 +30,7 @@ class RateCap {
   static constexpr double kBurstBytes = 32 << 10;
 
   double now_ = 0;
-  double credit_ = INFINITY;
+  double credit_ = INFINITY;  // in bytes
 };
 
 }  // namespace weightmesh::client::global

@@ -1,6 +1,15 @@
-// Record: the metadata of one segment of the global model. It says which version the values are,
-// and which updates they contain. That is how an update is applied at most once, even if it is
-// resent to a new owner. Each step changes the record, and each copy of the segment carries it.
+// Record: the metadata of one segment of the model. It says which version the segment's values are,
+// and which replicas' updates they contain.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// An owner can die, and replicas then resend their updates to the next one. The record ensures that
+// each update is still applied at most once. An update is *settled* when an outer step has included
+// it or has dropped it, and a settled update is never taken again. Every replica enters each outer
+// step in its own record, and a replica that fetches a whole segment gets the record with it.
 //
 // Invariants:
 // - Replicas with the same Version::id have the same record.
@@ -14,39 +23,44 @@
 
 namespace weightmesh::client::global {
 
-// A point in a segment's history. If the history forks, as in a partition, the greater version
-// wins.
+// A point in a segment's history. If a network partition gives the segment two owners, the history
+// forks into two *branches*. The greater version, which has more training in it, then wins.
 struct Version {
-  uint64_t training = 0;  // 1 + the local steps of all updates in it; 0: there are no values yet
-  uint64_t id = 0;        // a hash of its first values and of all steps since
-  uint64_t step = 0;      // the step of the run at its last exchange
+  // A logical clock: 1 + the optimizer steps of all updates so far. 0 means that there are no
+  // values.
+  uint64_t training = 0;
+  uint64_t id = 0;    // a hash of the initial values and of all outer steps since
+  uint64_t step = 0;  // the run's training step at the last outer step
 
   friend auto operator<=>(const Version&, const Version&) = default;
 };
 
 // Identifies one update.
 struct Tag {
-  uint32_t sender = 0;  // random, for each session of a replica
-  uint32_t number = 0;  // among the sender's updates of the segment, from 1
-  // How the update counts. 1 is normal, and 0 means that the owner has dropped it. A merge brings
-  // back earlier updates from a losing branch, and gives the sender's new total of included ones.
+  uint32_t sender = 0;  // a random id that a replica draws when it connects
+  uint32_t number = 0;  // counts that sender's updates of the segment, from 1
+  // 1 for a normal update, and 0 if the owner has dropped it. After a fork, one update can bring
+  // back several from the losing branch. It then has the sender's new total of included updates
+  // here.
   uint32_t count = 1;
 
   friend bool operator==(const Tag&, const Tag&) = default;
 };
 
-// The most updates in one step, and so the most replicas that one exchange can serve. It bounds the
-// size of a message.
+// The most updates in one outer step, and so the most replicas that one step can average. It bounds
+// the size of a message.
 constexpr uint32_t kTagsMax = 4096;
 
-// Thresholds for a matrix's *peak*, its largest change in one exchange relative to its norm.
-// Fine-tuning stays below the first, and training from scratch exceeds the second.
+// A matrix's *peak* is the largest change that one outer step has made to it, relative to its norm.
+// The owner uses it to tell fine-tuning, which stays below the first value, from training from
+// scratch, which exceeds the second.
 constexpr double kTuningPeak = 0.01;
 constexpr double kTrainingPeak = 0.04;
 
 struct Record {
-  // A record keeps twice the senders of its largest step, plus this many. More would enlarge every
-  // copy. With fewer, a replica that pauses would be forgotten sooner, and lose its open update.
+  // A record remembers twice as many senders as its fullest outer step had updates, plus this many.
+  // More would enlarge every transfer of a segment. With fewer, a replica that pauses would be
+  // forgotten sooner, and its unsettled update would be dropped.
   static constexpr uint32_t kSpareSenders = 64;
   static constexpr uint32_t kSendersMax = kTagsMax + kSpareSenders;
 
@@ -56,39 +70,45 @@ struct Record {
     uint32_t id = 0;
     uint32_t last = 0;      // the number of its last settled update
     uint32_t included = 0;  // how many of its updates are in the values; the rest were dropped
-    uint64_t seen_at = 0;
+    uint64_t seen_at = 0;   // when that update was settled
 
     friend bool operator==(const Sender&, const Sender&) = default;
   };
+  // The state of one *piece*, which is the part of one tensor that lies in the segment.
   struct Piece {
-    float peak = 0;         // see kTuningPeak and regime.h
-    uint64_t reset_at = 0;  // when weights were last loaded; older updates are dropped
+    // See kTuningPeak. Values outside of 0 to 1 say that the kind of training is known (regime.h).
+    float peak = 0;
+    // When the scripts last loaded other weights, as in a rollback. Older updates are dropped.
+    uint64_t reset_at = 0;
 
     friend bool operator==(const Piece&, const Piece&) = default;
   };
 
   // Returns null if the record has no update of that sender.
   const Sender* Find(uint32_t sender) const;
-  // Whether a step has already included or dropped the update, so that no other step may. `since`
-  // is its UpdateMessage::began_at. An update that is old enough for its sender to have been
-  // forgotten counts as settled.
+  // Whether an outer step has already included or dropped the update. `since` is the time at which
+  // its training began. If the sender is unknown, and the update is old enough for its sender to
+  // have been forgotten, it counts as settled. Losing it is safer than applying it twice.
   bool HasSettled(const Tag& tag, uint64_t since) const;
-  // Enters the updates of the step that has led to `version`.
+  // Enters the updates of the outer step that has led to `version`.
   void Add(std::span<const Tag> tags);
-  // The largest number of updates of any one sender that this record includes, and `other` does
-  // not.
+  // Measures how much training would be lost by switching to the branch `other`: the largest number
+  // of updates of any one sender that this record includes and `other` does not.
   uint32_t MostMissingFrom(const Record& other) const;
+  // The latest Piece::reset_at.
   uint64_t LastReset() const;
   // Whether a record from a peer is safe to use.
   bool IsValid() const;
   friend bool operator==(const Record&, const Record&) = default;
 
   Version version;
-  uint64_t origin = 0;     // the first Version::id; founders may begin with different weights
-  uint64_t consensus = 0;  // the key of the consensus that has made this version, or 0
+  uint64_t origin = 0;  // the first Version::id; it differs if replicas began with other weights
+  // If an exact average of all replicas (a *consensus*) has made this version, this is its id.
+  // Otherwise it is 0.
+  uint64_t consensus = 0;
   std::vector<Piece> pieces = {};
   std::vector<Sender> senders = {};  // sorted by id
-  uint32_t fullest_step = 0;         // the most updates that one step has had
+  uint32_t fullest_step = 0;         // the most updates that one outer step has had
   uint64_t forgotten_at = 0;         // senders that were last seen up to then may be missing
 };
 

@@ -1,14 +1,32 @@
-// Requests the steps or copies that this replica of a global model has missed, and answers the
-// requests of others (repair.h). The window of open requests grows while replies are fast, and
+// Requests what this replica has missed of the model, and answers the requests of others.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// A replica that misses a step, or joins, has a *gap* in that segment. It asks one peer, the gap's
+// *source*, which replies with the missing steps or with a *copy* of the whole segment. A copy is
+// exact, or *quantized* to 8 bits. The *window* of open requests grows while replies are fast, and
 // shrinks when they are slow, so that repairs do not overrun a slow link.
+//
+// Terms:
+// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
+//   adds the losing branch's training to the winning branch.
+// - A replica on a much slower link than most is *left out*: it owns no segments, and nobody waits
+//   for its updates.
+// - A peer is *silent* if it has not replied in time.
+// - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
+//   the segment, and is 0 while the segment has no values.
 #include "client/src/global/repair.h"
 
 namespace weightmesh::client::global {
 namespace {
 
-// A losing branch is merged into the winner if it holds at least this many updates of one replica.
-// A shorter one is dropped. It arises when owners change, and the winner may then hold the same
-// training, which a merge would add twice. A higher limit would lose more after a partition.
+// A losing branch is merged if it holds at least this many updates of one replica that the winning
+// branch lacks. A shorter one is dropped. It arises when owners change, and the winning branch may
+// then hold the same training, which a merge would add twice. A higher limit would lose more after
+// a partition.
 constexpr uint32_t kMergedUpdatesMin = 4;
 // A quarter of an exact copy. Fewer bits would distort the weights too much to train from them.
 constexpr uint32_t kQuantizedCopyBits = 8;
@@ -24,16 +42,19 @@ constexpr double kQuickFirstCopySeconds = 2;
 // upper one bounds the memory of the copies that are under way.
 constexpr size_t kRequestsMin = 3;
 constexpr size_t kRequestsMax = 128;
-// Copies queue behind the run's exchanges, whose window grows with the model. One more request for
-// this many segments gives the copies about half of the link.
-constexpr size_t kSegmentsOfExactRequest = 128;
-constexpr size_t kSegmentsOfQuantizedRequest = 16;
+// Copies queue behind the run's updates and steps, whose number in flight grows with the model. So
+// the window has one more request for this many segments, which gives copies about half of the
+// link.
+constexpr size_t kSegmentsPerExactRequest = 128;
+constexpr size_t kSegmentsPerQuantizedRequest = 16;
 // How many seconds an owner with quantized values waits for a silent replica, which may return with
 // the exact ones. The segment makes no steps meanwhile.
 constexpr double kAdoptionDelay = 60;
 
 }  // namespace
 
+// Whether the segment has no values, or has quantized ones that must now become exact. A replica
+// that refines its model gradually needs that only for segments that it owns or has a gap in.
 bool Repair::NeedsCopy(uint32_t segment) const {
   const GlobalModel& model = context_.model;
   if (model.VersionOf(segment).training == 0) return true;
@@ -42,6 +63,10 @@ bool Repair::NeedsCopy(uint32_t segment) const {
          context_.membership.Owns(segment);
 }
 
+// Reacts to a peer's version of a segment:
+// - Same id: the values are equal, so a joiner takes the version without any copy.
+// - Newer: this replica has a gap, and that peer becomes its source.
+// - Older, and not in this replica's history: the peer may be on a losing branch, and is told so.
 void Repair::CompareVersion(PeerId from, uint32_t segment, const Version& version) {
   const Version& own = context_.model.VersionOf(segment);
   if (version.training == 0) return;
@@ -67,14 +92,20 @@ void Repair::SendVersion(PeerId to, uint32_t segment) {
       to, VersionMessage{.segment = segment, .version = context_.model.VersionOf(segment)});
 }
 
+// Opens a gap if the segment needs a copy, and closes its gap if the new version fills it.
 void Repair::OnVersionChanged(uint32_t segment) {
-  if (NeedsCopy(segment)) return (void)gaps_.try_emplace(segment);
+  if (NeedsCopy(segment)) {
+    gaps_.try_emplace(segment);
+    return;
+  }
   const auto found = gaps_.find(segment);
   if (found == gaps_.end() || found->second.version > context_.model.VersionOf(segment)) return;
   CloseRequest(segment);
   gaps_.erase(found);
 }
 
+// Ends the segment's request. A fast reply enlarges the window by one. A slow one shrinks it, and
+// marks the downlink as full for a while.
 void Repair::CloseRequest(uint32_t segment, bool is_copy) {
   const auto requested = requested_at_.extract(segment);
   if (requested.empty()) return;
@@ -82,11 +113,12 @@ void Repair::CloseRequest(uint32_t segment, bool is_copy) {
                        : is_joiner() ? kQuickCopySeconds
                                      : context_.FastReplySeconds();
   const double seconds = context_.now - requested.mapped();
-  full_until_ = seconds < quick ? 0 : context_.now + std::min(2 * seconds, context_.ReplyTimeout());
+  const bool is_quick = seconds < quick;
+  full_until_ = is_quick ? 0 : context_.now + std::min(2 * seconds, context_.ReplyTimeout());
   // Steps are small, so a few fast replies with steps do not show that more copies would fit.
   if (!is_copy && (is_joiner() || gaps_.size() < Window())) return;
-  requests_max_ = std::clamp(seconds < quick ? requests_max_ + 1 : requests_max_ - 1, kRequestsMin,
-                             kRequestsMax);
+  requests_max_ =
+      std::clamp(is_quick ? requests_max_ + 1 : requests_max_ - 1, kRequestsMin, kRequestsMax);
 }
 
 void Repair::SendRequest(PeerId to, uint32_t segment) {
@@ -98,10 +130,14 @@ void Repair::SendRequest(PeerId to, uint32_t segment) {
                            .has_room = precision_ == Precision::kRefining || full_until_ == 0};
   if (const UpdateMessage* update = updates_.Find(segment)) request.open_update = update->id();
   Peer& peer = *context_.membership.Find(to);
+  // Starts the timeout after which the peer counts as silent.
   peer.requested_at = std::min(peer.requested_at, context_.now);
   context_.outbox.Post(to, request);
 }
 
+// This replica's update has had no outer step for too long. Asks the replica that should have it
+// whether it was lost. That is the owner, or a *delegate*, which collects updates behind one
+// uplink.
 void Repair::Probe(uint32_t segment) {
   const PeerId to = context_.membership.targets()[segment];
   // Each replica must detect a silent owner by itself, even if it only talks to a delegate.
@@ -112,13 +148,20 @@ void Repair::Probe(uint32_t segment) {
   if (to == context_.membership.self()) {
     const UpdateMessage& update = *updates_.Find(segment);
     if (!owner_.Holds(segment, update.id())) updates_.Send(segment);
-  } else if (to != 0 && !gaps_.contains(segment) &&
-             (!context_.is_left_out() || context_.outbox.Unsent(to, segment) == 0)) {
-    // On a slow link the probe waits for room in the window, like any other request.
-    context_.is_left_out() ? (void)(gaps_[segment] = {to}) : SendRequest(to, segment);
+    return;
+  }
+  if (to == 0 || gaps_.contains(segment)) return;
+  if (!context_.is_left_out()) {
+    SendRequest(to, segment);
+  } else if (context_.outbox.Unsent(to, segment) == 0) {
+    // On a slow link the question waits for room in the window, like any other request.
+    gaps_[segment] = {.source = to};
   }
 }
 
+// Answers a request in one of three ways: with only this replica's version if it cannot help now,
+// with the missing steps and then its version, or with a copy. Each answer also says whether the
+// peer's update has been lost.
 void Repair::OnRequest(PeerId from, const RepairRequest& request) {
   GlobalModel& model = context_.model;
   const uint32_t segment = request.segment;
@@ -141,6 +184,7 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
                                                     : context_.outbox.Unsent(from, segment) > 0;
   if (!has_values || request.version > answer.version || is_busy)
     return context_.outbox.Post(from, answer);
+  // `count` is how many steps the peer lacks. It is empty if its version is not in the history.
   const std::vector<StepMessage>& steps = model.StepsOf(segment);
   const std::optional<size_t> count = model.StepsSince(segment, request.version.id);
   const bool has_steps = count.value_or(SIZE_MAX) <= steps.size() && !request.needs_copy;
@@ -151,9 +195,15 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
   for (const StepMessage& step : missing) bytes += step.code->size();
   const bool can_follow = !request.accepts_quantized || !context_.membership.Find(from)->is_slow ||
                           count.value_or(SIZE_MAX) <= kFollowingStepsMax;
-  can_follow ? owner_.Served(from, segment) : owner_.StopServing(from);
-  // Steps are preferred up to twice the size of a copy, because they keep the peer's history.
-  if (has_steps && bytes <= (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)}) {
+  // A peer that can follow gets the segment's future steps without asking.
+  if (can_follow) {
+    owner_.Served(from, segment);
+  } else {
+    owner_.StopServing(from);
+  }
+  // Steps keep the peer's history, so a fast link gets them up to twice the size of a copy.
+  const uint64_t step_bytes_max = (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)};
+  if (has_steps && bytes <= step_bytes_max) {
     for (const StepMessage& step : missing) context_.outbox.Post(from, step);
     return context_.outbox.Post(from, answer);
   }
@@ -168,13 +218,17 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
                 .code = EncodeSegment(shape, model.ValuesOf(segment), bits)});
 }
 
+// Handles a peer's announcement of its version, which may be the end of a reply.
 void Repair::OnVersion(PeerId from, const VersionMessage& announced) {
   const uint32_t segment = announced.segment;
   const auto gap = gaps_.find(segment);
   if (announced.is_reply)
     context_.others_latency = 1e-3 * static_cast<double>(announced.status.latency_ms);
   if (announced.is_reply && gap != gaps_.end() && gap->second.source == from) {
-    gap->second = {.tries = gap->second.tries + (announced.version.training == 0 ? 1 : 0)};
+    // The gap closes, and reopens below if the segment still lacks something. A source that has no
+    // values counts as a failed try.
+    const bool has_failed = announced.version.training == 0;
+    gap->second = {.tries = gap->second.tries + (has_failed ? 1 : 0)};
     requested_at_.erase(segment);
     OnVersionChanged(segment);
   }
@@ -182,15 +236,19 @@ void Repair::OnVersion(PeerId from, const VersionMessage& announced) {
   SendAgainIfWanted(from, segment, announced.status);
 }
 
+// Resends this replica's update if the peer that should have it reports it as lost.
 void Repair::SendAgainIfWanted(PeerId from, uint32_t segment, const RepairStatus& status) {
   const UpdateMessage* const update = updates_.Find(segment);
-  if (update != nullptr && status.is_update_lost && status.open_update == update->tags.front() &&
-      context_.membership.targets()[segment] == from &&
-      context_.outbox.Unsent(from, segment) == 0) {
-    updates_.Send(segment);
-  }
+  if (update == nullptr) return;
+  const bool is_lost = status.is_update_lost && status.open_update == update->tags.front();
+  const bool is_from_target = context_.membership.targets()[segment] == from;
+  const bool is_on_its_way = context_.outbox.Unsent(from, segment) != 0;
+  if (is_lost && is_from_target && !is_on_its_way) updates_.Send(segment);
 }
 
+// Takes a copy if it makes quantized values exact, or is of a newer version, and returns whether it
+// did. If the copy replaces a branch with enough training of its own, that training is merged: the
+// trainer keeps its weights, so its next update carries the difference.
 bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   const uint32_t segment = copy.segment;
   const Version own = context_.model.VersionOf(segment);
@@ -209,17 +267,18 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   const Record& record = context_.model.RecordOf(segment);
   // Merging quantized values would add their quantization error to the model.
   const bool are_exact = !context_.model.is_quantized(segment) && !copy.is_quantized;
-  const bool merges = has_kept_up && are_exact &&
-                      (record.origin != copy.record->origin ||
-                       record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin);
+  const bool has_own_training = record.origin != copy.record->origin ||
+                                record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin;
+  const bool merges = has_kept_up && are_exact && has_own_training;
   context_.model.TakeCopy(copy, merges);
-  context_.counts.repairs += own.training != 0 ? 1 : 0;
+  if (own.training != 0) ++context_.counts.repairs;
   updates_.FollowCopy(segment, merges);
   SendAgainIfWanted(from, segment, copy.status);
   return true;
 }
 
-// Even tries go to the owner or its delegate, and odd ones to the other replicas in turn.
+// Returns the peer to ask after `tries` failures, or 0. Even tries go to the replica that normally
+// sends the segment's steps, and odd ones to the other replicas one after another.
 PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
   if (tries % 2 == 0 && !context_.membership.Owns(segment) && context_.membership.own() != nullptr)
     return context_.membership.SourceOf(*context_.membership.own(), segment);
@@ -227,6 +286,8 @@ PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
   return others.empty() ? 0 : others[(segment + tries / 2) % others.size()];
 }
 
+// This replica has turned out to be slow, and the replies would clog its link. So it cancels all
+// requests, and begins again with the smallest window.
 void Repair::WithdrawRequests() {
   for (const PeerId id : context_.membership.Others())
     context_.outbox.Withdraw(
@@ -236,6 +297,8 @@ void Repair::WithdrawRequests() {
   requests_max_ = kRequestsMin;
 }
 
+// Whether this owner may *adopt* its quantized values, which declares them exact. That is the last
+// resort when no peer has the exact ones.
 bool Repair::MayAdopt(uint32_t segment) const {
   const auto may_return = [this](const auto& each) {
     return each.second.is_silent && context_.now < each.second.requested_at + kAdoptionDelay;
@@ -244,11 +307,13 @@ bool Repair::MayAdopt(uint32_t segment) const {
          std::ranges::none_of(context_.membership.peers(), may_return);
 }
 
+// Gives the gap a source that replies, unless it has one. Opens the gap if there is none.
 void Repair::FindSource(uint32_t segment) {
   Gap& gap = gaps_[segment];
   const Peer* const source = context_.membership.Find(gap.source);
   if (source != nullptr && !source->is_silent) return;
-  const PeerId chosen = ChooseSource(segment, gap.tries += gap.source != 0 ? 1 : 0);
+  if (gap.source != 0) ++gap.tries;
+  const PeerId chosen = ChooseSource(segment, gap.tries);
   const bool has_tried_all = chosen == 0 || gap.tries > 2 * context_.membership.peers().size();
   if (has_tried_all && MayAdopt(segment)) {
     context_.model.AdoptQuantized(segment);
@@ -262,12 +327,13 @@ void Repair::FindSource(uint32_t segment) {
 
 void Repair::SetPrecision(Precision precision) {
   if (precision == precision_) return;
-  // Exact copies are four times as large.
+  // Exact copies are four times as large, so a slow link starts again with the smallest window.
   if (accepts_quantized() && context_.is_left_out()) requests_max_ = kRequestsMin;
   precision_ = precision;
   Review();
 }
 
+// Finds a source for every segment that is behind, after the members or owners have changed.
 void Repair::Review() {
   if (gaps_.empty() && context_.model.missing() == 0 && context_.model.quantized().empty()) return;
   for (uint32_t segment = 0; segment < context_.model.layout().count(); ++segment) {
@@ -275,6 +341,8 @@ void Repair::Review() {
   }
 }
 
+// Expires overdue requests, so that Advance repeats them, and replaces silent sources. A quantized
+// copy is smaller, so it gets less time.
 void Repair::Tick() {
   const bool requests_quantized = accepts_quantized() && context_.is_left_out();
   const double timeout =
@@ -285,35 +353,45 @@ void Repair::Tick() {
   for (const uint32_t segment : round_robin_.Next(gaps_)) FindSource(segment);
 }
 
-// A slow link starts with one copy at a time, because several would take so long that the daemon
-// would consider them hung. So does a joiner that trains, whose steps queue behind the copies.
+// How many requests may be open. A slow link starts with one copy at a time, because several would
+// take so long that the daemon would consider them hung. So does a joiner that trains, whose steps
+// queue behind the copies.
 size_t Repair::Window() const {
-  const size_t sparing = requests_max_ + 1 - kRequestsMin;
-  if (context_.is_left_out()) return sparing;
-  return (precision_ == Precision::kRefining ? sparing : requests_max_) +
-         context_.model.layout().count() /
-             (accepts_quantized() ? kSegmentsOfQuantizedRequest : kSegmentsOfExactRequest);
+  const size_t small_window = requests_max_ + 1 - kRequestsMin;
+  if (context_.is_left_out()) return small_window;
+  const size_t adaptive = precision_ == Precision::kRefining ? small_window : requests_max_;
+  const size_t segments_per_request =
+      accepts_quantized() ? kSegmentsPerQuantizedRequest : kSegmentsPerExactRequest;
+  return adaptive + context_.model.layout().count() / segments_per_request;
 }
 
-// A slow link never catches up with all segments, so the gaps are served in round-robin order.
+// Sends the requests for which the window has room. A slow link never catches up with all segments,
+// so the gaps are served in round-robin order.
 void Repair::Advance() {
   const size_t open_max = Window();
   const std::set<uint32_t>& quantized = context_.model.quantized();
+  // A replica that refines its model opens gaps for only as many quantized segments as it can
+  // request.
   while (precision_ == Precision::kRefining &&
          gaps_.size() < std::min(open_max, quantized.size())) {
     const auto found = quantized.upper_bound(last_refined_);
-    FindSource(last_refined_ = found != quantized.end() ? *found : *quantized.begin());
+    last_refined_ = found != quantized.end() ? *found : *quantized.begin();
+    FindSource(last_refined_);
   }
   if (requested_at_.size() == gaps_.size()) return;
   auto next = gaps_.upper_bound(last_requested_);
   for (size_t k = 0; k < gaps_.size() && requested_at_.size() < open_max; ++k, ++next) {
     if (next == gaps_.end()) next = gaps_.begin();
     const auto& [segment, gap] = *next;
-    if (k == 2 * kRequestsMax)
-      return (void)(last_requested_ = segment - 1);  // the next call goes on
-    if (context_.membership.Find(gap.source) != nullptr &&
-        requested_at_.emplace(segment, context_.now).second)
-      SendRequest(gap.source, last_requested_ = segment);
+    if (k == 2 * kRequestsMax) {  // this bounds the work of one call, and the next one resumes here
+      last_requested_ = segment - 1;
+      return;
+    }
+    const bool has_source = context_.membership.Find(gap.source) != nullptr;
+    if (!has_source || requested_at_.contains(segment)) continue;
+    requested_at_[segment] = context_.now;
+    last_requested_ = segment;
+    SendRequest(gap.source, segment);
   }
 }
 

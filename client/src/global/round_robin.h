@@ -1,8 +1,13 @@
-// RoundRobin: picks a bounded batch from a set of segments on each call, and continues after it on
-// the next call. Timers use it, so that one tick costs the same for any size of model. Each segment
-// of a larger model is checked less often, but its exchanges take longer, too.
+// RoundRobin: picks a bounded batch from a set of segment numbers on each call, and continues after
+// that batch on the next call.
+//
+// A model is synced in slices called *segments*, and a large one has many thousands. The sync
+// protocol checks their timeouts on every tick of its timer, while it holds a lock. Checking one
+// batch per tick keeps that cost the same for any size of model. Each segment of a larger model is
+// checked less often, but it takes longer to sync, too.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <utility>
 #include <vector>
@@ -14,14 +19,16 @@ class RoundRobin {
   // A larger batch holds the protocol's lock for longer, and a smaller one notices timeouts later.
   static constexpr size_t kBatchMax = 128;
 
-  // `segments` is a std::set, or a std::map by segment.
+  // Returns up to kBatchMax segments, and wraps around at the end. `segments` is a std::set of
+  // them, or a std::map with them as keys.
   template <typename Sorted>
   std::vector<uint32_t> Next(const Sorted& segments) {
     std::vector<uint32_t> next;
     auto each = segments.size() > kBatchMax ? segments.upper_bound(last_) : segments.begin();
     for (; next.size() < kBatchMax && next.size() < segments.size(); ++each) {
       if (each == segments.end()) each = segments.begin();
-      next.push_back(last_ = SegmentOf(*each));
+      last_ = SegmentOf(*each);
+      next.push_back(last_);
     }
     return next;
   }

@@ -1,6 +1,10 @@
-// SameBatchDetector: notices that the replicas of a global model train on the same batches, which
-// usually means that the script forgot to seed its data by replica. It compares the updates that
-// meet at an owner, with the statistical tests of guards/same_data_watch.h.
+// SameBatchDetector: notices that the replicas train on the same batches, so that the user gets a
+// warning. That usually means that the script forgot to seed its data loader differently on each
+// replica, which wastes all machines but one.
+//
+// With local_steps="auto", each slice of the model (a *segment*) has one replica that averages all
+// replicas' weight updates to it. The inputs of one such average are a Reduction. This class
+// compares the updates in it, with the statistical tests of guards/same_data_watch.h.
 #pragma once
 
 #include <cstdint>
@@ -21,7 +25,7 @@ class SameBatchDetector {
  private:
   SameDataWatch monitor_{{}};
   const Segment* watched_ = nullptr;  // the one segment that is sampled
-  uint64_t watched_at_ = 0;           // the step of its last exchange
+  uint64_t watched_at_ = 0;           // the training step of its last Reduction
   bool has_found_ = false;
   bool is_taken_ = false;
 };

@@ -1,5 +1,19 @@
-// Maps each typed message of the global model (message.h) to the generic fields in which it is
-// serialized (wire_message.h), and back. `client_global_wire_test` pins the resulting bytes.
+// Converts the typed messages of the sync protocol to and from WireMessage, the one generic struct
+// in which they are all serialized. Released libraries read that layout, so the mapping cannot
+// change. `client_global_wire_test` pins the resulting bytes.
+//
+// Replicas sync the model in slices called *segments*, with these messages:
+//
+//   hello    a heartbeat
+//   update   one replica's change to a segment
+//   step     the averaged result, which every replica applies
+//   request  asks for the steps that the sender has missed
+//   version  announces the sender's version of a segment, or ends the reply to a request
+//   copy     all values of a segment
+//   vote     a digest of the sender's weights after an exact average (a *consensus*)
+//
+// Each Fill below writes one type's fields, and FromWire reads them back. The generic fields
+// `amount` and `detail` have another meaning in each type.
 #include "client/src/global/wire_message.h"
 
 #include <utility>
@@ -22,6 +36,7 @@ constexpr uint8_t kIsReply = 8;        // hello, version, vote
 void SetFlag(uint8_t flag, bool is_set, WireMessage* wire) { wire->flags |= is_set ? flag : 0; }
 bool HasFlag(uint8_t flag, const WireMessage& wire) { return (wire.flags & flag) != 0; }
 
+// The fields that both kinds of reply, version and copy, share.
 void Fill(const RepairStatus& status, WireMessage* wire) {
   if (status.open_update.has_value()) wire->tags = {*status.open_update};
   SetFlag(kUpdateIsLost, status.is_update_lost, wire);
@@ -34,7 +49,8 @@ void Fill(const HelloMessage& hello, WireMessage* wire) {
   wire->step = hello.consensus_step;
 }
 
-// A consensus reports no spikes, so the two meanings of `detail` never meet.
+// `detail` holds the number of members in a consensus, and otherwise when an abnormally large
+// update (a spike) began. A consensus reports no spikes, so it never needs both.
 void Fill(const UpdateMessage& update, WireMessage* wire) {
   SetFlag(kSetsWeights, update.sets_weights, wire);
   SetFlag(kIsMerge, update.is_merge, wire);
@@ -142,7 +158,7 @@ WireMessage ToWire(const Message& message) {
 Message FromWire(WireMessage wire) {
   switch (wire.kind) {
     case Kind::kHello:
-      break;
+      break;  // handled below, so that every path returns a value
     case Kind::kUpdate:
       return ReadUpdate(std::move(wire));
     case Kind::kStep:
