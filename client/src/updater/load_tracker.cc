@@ -1,6 +1,16 @@
-// Decides whether weights that the script has loaded are a rollback or a harmless load
-// (load_tracker.h). It samples the trainer's weights x, subtracts the global model g and the
-// changes in flight, and compares the rest with the size of a typical update.
+// Decides whether weights that the script has loaded, as with load_state_dict, are a rollback (a
+// *reset*) or a harmless load, such as a moving average. Outer steps are kept away from a reset
+// until it has been sent, because they hold the training that the script wants to discard.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Judge samples the trainer's weights x, and subtracts the global model g and the changes in
+// flight. If the rest is much larger than a typical update, the load is a reset. A smaller load
+// still *supports* other replicas' resets for a while, unless loading is the script's *habit*. A
+// *piece* is the part of one tensor in a segment.
 #include "client/src/updater/load_tracker.h"
 
 #include <cmath>
@@ -15,14 +25,16 @@ namespace {
 // A load is a reset if it moves a tensor this many times as far as a typical update. A lower factor
 // would mistake ordinary training for a reset, and a higher one would miss short rollbacks.
 constexpr double kResetFactor = 2;
-// A load stays recent for this many updates. Another replica's reset may come some exchanges later,
-// behind its open update. With a longer time, a load would support unrelated resets.
+// A load counts as recent for this many updates, and a second load within them is a habit. Another
+// replica's reset may come some updates later, because it waits for the previous one's outer step.
+// With a longer time, a load would support unrelated resets.
 constexpr uint8_t kRecentUpdates = 4;
 
-// Without a load, x is g before its pending steps, plus the last update if x has not given that up,
-// plus the training since. Each of these summands has a sign, and the codes of its pieces.
+// The known parts of x - g in one segment. Each has a sign, and the quantized values of its pieces.
 using Summands = std::vector<std::pair<float, std::vector<PieceCode>>>;
 
+// Without a load, x - g is the training since the last update plus these parts: the last update,
+// until x has received its outer step, minus the outer steps that g has and x has not.
 Summands KnownSummands(Protocol& protocol, uint32_t segment) {
   GlobalModel& model = protocol.context().model;
   const Segment& shape = model.layout().segments[segment];
@@ -38,8 +50,8 @@ Summands KnownSummands(Protocol& protocol, uint32_t segment) {
 }
 
 // The sum of squares of what `sample` has beyond g and the summands, in piece `k` of the segment.
-double Unexplained(std::vector<float> sample, const float* global, const Summands& summands,
-                   size_t k) {
+double UnexplainedSquares(std::vector<float> sample, const float* global, const Summands& summands,
+                          size_t k) {
   std::vector<float> values(sample.size());
   for (size_t i = 0; i < sample.size(); ++i) sample[i] -= global[i];
   for (const auto& [sign, codes] : summands) {
@@ -61,11 +73,13 @@ void LoadTracker::Note(const uint8_t* tensors) {
   }
 }
 
+// Classifies the loads since the last call. A tensor is judged as a whole, from a sample of each of
+// its pieces.
 Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typical& typical,
                           Passes* passes) {
   const std::set<uint32_t> segments = std::exchange(unjudged_, {});
-  // After a reset, the next load is not measured but judged by its update. Otherwise a script that
-  // loads in every step might never receive a step again.
+  // After a reset, the next load is not measured here, but judged by the size of its update.
+  // Otherwise a script that loads in every step might never receive an outer step again.
   const auto is_measured = [&](const Piece& piece) {
     const State& state = pieces_[piece.number];
     return state.is_new && !state.was_reset && IsTrained(piece, weights);
@@ -79,7 +93,8 @@ Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typi
   std::vector<std::vector<float>> samples;
   if (Status status = passes->Sample(measured, &samples); !status.ok()) return status;
 
-  std::map<uint32_t, double> excess;  // by tensor, as a sum of squares
+  // By tensor: how far the samples' sum of squares exceeds the limit. Only resets stay in this map.
+  std::map<uint32_t, double> excess;
   auto sample = samples.begin();
   for (const uint32_t segment : segments) {
     const Summands summands = KnownSummands(protocol, segment);
@@ -89,44 +104,53 @@ Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typi
       const double limit = std::pow(kResetFactor * typical(segment, pieces[k]), 2) *
                            static_cast<double>(sample->size());
       const float* const global = &protocol.context().model.ValuesOf(segment)[pieces[k].first];
-      excess[pieces[k].tensor] += Unexplained(std::move(*sample++), global, summands, k) - limit;
+      excess[pieces[k].tensor] +=
+          UnexplainedSquares(std::move(*sample), global, summands, k) - limit;
+      ++sample;
     }
   }
   std::erase_if(excess, [](const auto& each) { return each.second <= 0; });
 
+  // A consensus is an exact average that the script has asked for. It must get the loaded weights
+  // unchanged, so even a small load then holds off outer steps (kFinal).
   const bool in_consensus = protocol.consensus().state() != ConsensusExchange::State::kNone;
+  const Kind kind_of_small_load = in_consensus ? Kind::kFinal : Kind::kSmall;
   for (const uint32_t segment : segments) {
-    const Record::Piece* recorded = protocol.context().model.RecordOf(segment).pieces.data();
-    for (const Piece& piece : layout_.segments[segment].pieces) {
-      const uint64_t reset_at = recorded++->reset_at;
+    const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
+    for (size_t k = 0; k < pieces.size(); ++k) {
+      const Piece& piece = pieces[k];
       State& state = pieces_[piece.number];
-      if (!std::exchange(state.is_new, false)) continue;
+      if (!state.is_new) continue;
+      state.is_new = false;
       if (state.kind == Kind::kNone) state.is_habit = state.recent_for != 0;
       state.recent_for = kRecentUpdates;
-      state.reset_at = reset_at;
+      state.reset_at = protocol.context().model.RecordOf(segment).pieces[k].reset_at;
       state.loaded_at = protocol.context().model.VersionOf(segment).training;
-      // Statistics and untrained tensors have no typical move, and go with the trained ones.
+      // Buffers and frozen tensors have no typical update, so they count as reset if any trained
+      // tensor does.
       const bool is_reset =
           IsTrained(piece, weights) ? excess.contains(piece.tensor) : !excess.empty();
-      state.kind = std::max(state.kind, is_reset       ? Kind::kReset
-                                        : in_consensus ? Kind::kFinal
-                                                       : Kind::kSmall);
+      state.kind = std::max(state.kind, is_reset ? Kind::kReset : kind_of_small_load);
     }
   }
   return {};
 }
 
+// A *spike* is an abnormally large update. If one from before the load arrives only now, the load
+// was a rollback of that spike, although it looked small. So it becomes a reset.
 void LoadTracker::KeepOutSpikes(uint32_t segment, const Change& change, const Record& record) {
-  const Record::Piece* recorded = record.pieces.data();
-  for (const Piece& piece : layout_.segments[segment].pieces) {
-    State& state = pieces_[piece.number];
-    const bool is_open = state.reset_at == recorded++->reset_at && !state.is_habit;
-    const auto spike = change.spikes.find(piece.number);
-    if (is_open && spike != change.spikes.end() && spike->second <= state.loaded_at)
-      state.kind = Kind::kReset;
+  const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
+  for (size_t k = 0; k < pieces.size(); ++k) {
+    State& state = pieces_[pieces[k].number];
+    const bool has_run_reset_since = state.reset_at != record.pieces[k].reset_at;
+    if (has_run_reset_since || state.is_habit) continue;
+    const auto spike = change.spikes.find(pieces[k].number);
+    if (spike != change.spikes.end() && spike->second <= state.loaded_at) state.kind = Kind::kReset;
   }
 }
 
+// The segment's update has carried its loads, so they are no longer pending, and are one update
+// older.
 void LoadTracker::Sent(uint32_t segment) {
   for (const Piece& piece : layout_.segments[segment].pieces) {
     State& state = pieces_[piece.number];

@@ -1,6 +1,17 @@
-// Translates work on segments of the global model into the per-piece descriptors that a Coder runs
-// on the trainer's weights (passes.h). Before a run it tells the trainer which ranges will be read
-// or written, so that Python can refresh its float32 copies of just those.
+// Turns the sync protocol's work on the trainer's weights into descriptors (*passes*) that a Coder
+// runs in one batch, on the CPU or the GPU. Apply, Replace and Encode only queue passes, and Run
+// executes them. Before that, it tells the trainer which ranges will be read or written (`touch`),
+// so that Python can refresh its float32 copies of just those.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Terms:
+// - x is the trainer's own weights, and g is this replica's copy of the global model.
+// - A *piece* is the part of one tensor that lies in one segment.
+// - A *code* is a segment's values in the quantized form in which they are sent.
 #include "client/src/updater/passes.h"
 
 #include <cstring>
@@ -14,28 +25,40 @@ namespace {
 // The whole model is copied in batches of this many segments. Larger batches take more memory for
 // their codes, and smaller ones more calls of the coder.
 constexpr uint32_t kBatchSegments = 16;
-// One call of `touch` costs the trainer more than reading one part in this many of the model. So
-// reads with a smaller gap, such as the biases between two matrices, are joined.
+// One call of `touch` costs the trainer more than reading 1/1024 of the model. So reads with a
+// smaller gap, such as the biases between two matrices, are joined.
 constexpr uint64_t kTouchGapShare = 1024;
 
 }  // namespace
 
+// Describes where a piece lies in the trainer's memory, and adds its range to `touched`. A piece
+// without gaps between its rows is described as one long row.
 update_code::Tile Passes::TileOf(const Piece& piece, Ranges* touched) const {
   touched->emplace_back(piece.flat_first, piece.flat_first + piece.span());
   const bool has_gaps = piece.columns != piece.stride;
-  return {weights_.data[piece.tensor] + piece.offset, piece.stride,
-          has_gaps ? piece.columns : piece.size(), piece.size(), piece.is_statistic ? 1U : 0U};
+  return {.weights = weights_.data[piece.tensor] + piece.offset,
+          .stride = piece.stride,
+          .columns = has_gaps ? piece.columns : piece.size(),
+          .count = piece.size(),
+          .is_statistic = piece.is_statistic ? 1U : 0U};
 }
 
+// Queues x += outer steps - own update for each piece. A GPU keeps its own copy of g, to which the
+// same pass adds the steps. A held piece gets no pass, so that copy must be marked as stale.
 void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
                    const std::function<bool(const Piece&)>& is_held) {
   const Segment& shape = model_.layout().segments[segment];
   WEIGHTMESH_INVARIANT(change.steps.size() <= update_code::kStepsAtOnce);
   std::vector<std::vector<PieceCode>> steps;
-  for (const SharedCode& step : change.steps)
-    steps.push_back(PiecesOf(shape, *kept_.emplace_back(step)));
+  for (const SharedCode& step : change.steps) {
+    kept_.push_back(step);
+    steps.push_back(PiecesOf(shape, *step));
+  }
   std::vector<PieceCode> own;
-  if (change.own != nullptr) own = PiecesOf(shape, *kept_.emplace_back(change.own));
+  if (change.own != nullptr) {
+    kept_.push_back(change.own);
+    own = PiecesOf(shape, *change.own);
+  }
   for (size_t k = 0; k < shape.pieces.size(); ++k) {
     const Piece& piece = shape.pieces[k];
     const std::span<float> global = model_.ValuesOf(segment).subspan(piece.first, piece.size());
@@ -44,39 +67,51 @@ void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& 
       continue;
     }
     const auto [low, high] = watch.BoundsOf(piece.number);
-    applies_.push_back({TileOf(piece, &written_),
-                        global.data(),
-                        change.is_exact ? 1U : 0U,
-                        0,
-                        {},
-                        own.empty() ? nullptr : own[k].data,
-                        low,
-                        high});
+    applies_.push_back({.tile = TileOf(piece, &written_),
+                        .global = global.data(),
+                        .moves_global = change.is_exact ? 1U : 0U,
+                        .step_count = 0,
+                        .steps = {},
+                        .own = own.empty() ? nullptr : own[k].data,
+                        .low = low,
+                        .high = high});
     update_code::ApplyPass& pass = applies_.back();
     for (const std::vector<PieceCode>& step : steps) pass.steps[pass.step_count++] = step[k].data;
   }
 }
 
+// Queues x = `values`. A pass without `global` overwrites x with its one step.
 void Passes::Replace(uint32_t segment, SharedCode values) {
   const Segment& shape = model_.layout().segments[segment];
-  const std::vector<PieceCode> codes = PiecesOf(shape, *kept_.emplace_back(std::move(values)));
+  const std::vector<PieceCode> codes = PiecesOf(shape, *values);
+  kept_.push_back(std::move(values));
   for (size_t k = 0; k < codes.size(); ++k) {
-    applies_.push_back(
-        {TileOf(shape.pieces[k], &written_), nullptr, 0, 1, {codes[k].data}, nullptr, 0, 0});
+    applies_.push_back({.tile = TileOf(shape.pieces[k], &written_),
+                        .global = nullptr,
+                        .moves_global = 0,
+                        .step_count = 1,
+                        .steps = {codes[k].data},
+                        .own = nullptr,
+                        .low = 0,
+                        .high = 0});
   }
   access_.coder->Invalidate(model_.ValuesOf(segment));
 }
 
+// Queues the encoding of x - g into `code`, which already has its pieces' headers. Without
+// `is_update`, and for buffers such as running means, x itself is encoded.
 void Passes::Encode(uint32_t segment, Code* code, bool is_update) {
   uint8_t* next = code->data();
   for (const Piece& piece : model_.layout().segments[segment].pieces) {
     const float* const global =
         is_update && !piece.is_statistic ? &model_.ValuesOf(segment)[piece.first] : nullptr;
-    encodes_.push_back({TileOf(piece, &read_), global, next, next[0]});
-    next += update_code::PieceBytes(next[0], piece.size());
+    const uint32_t bits = next[0];  // the first byte of the piece's header
+    encodes_.push_back({TileOf(piece, &read_), global, next, bits});
+    next += update_code::PieceBytes(bits, piece.size());
   }
 }
 
+// Reports the ranges to the trainer, and joins those that overlap or lie close together.
 void Passes::Touch(Ranges ranges, bool writes) const {
   if (access_.touch == nullptr) return;
   std::ranges::sort(ranges);
@@ -93,7 +128,7 @@ Status Passes::Run() {
   if (applies_.empty() && encodes_.empty()) return {};
   Status status;
   RunUnlocked([&] {
-    read_.insert(read_.end(), written_.begin(), written_.end());
+    read_.insert(read_.end(), written_.begin(), written_.end());  // a write also reads
     Touch(std::exchange(read_, {}), /*writes=*/false);
     Touch(std::exchange(written_, {}), /*writes=*/true);
     measures_.resize(encodes_.size());
@@ -104,6 +139,7 @@ Status Passes::Run() {
   return status;
 }
 
+// Reads the first values of x in each piece: at most one quantization block, from its first row.
 Status Passes::Sample(std::span<const Piece* const> pieces,
                       std::vector<std::vector<float>>* samples) {
   samples->clear();
@@ -112,8 +148,9 @@ Status Passes::Sample(std::span<const Piece* const> pieces,
   std::vector<Code> codes(pieces.size());
   for (const Piece* piece : pieces) {
     Piece head = *piece;
-    head.stride = head.columns = std::min(
-        piece->columns != piece->stride ? piece->columns : piece->size(), update_code::kBlock);
+    const uint32_t contiguous = piece->columns != piece->stride ? piece->columns : piece->size();
+    head.columns = std::min(contiguous, update_code::kBlock);
+    head.stride = head.columns;
     head.rows = 1;
     Code& code = codes[samples->size()];
     samples->emplace_back(head.size());
@@ -126,6 +163,7 @@ Status Passes::Sample(std::span<const Piece* const> pieces,
   return status;
 }
 
+// Copies all of x into `values`. It encodes with 32 bits, which is exact and works for any device.
 Status Passes::ReadAll(std::span<float> values) {
   const Layout& layout = model_.layout();
   for (uint32_t first = 0; first < layout.count(); first += kBatchSegments) {
@@ -144,6 +182,7 @@ Status Passes::ReadAll(std::span<float> values) {
   return {};
 }
 
+// Overwrites x with `values`, in the segments for which `is_due` is true.
 Status Passes::ReplaceAll(std::span<const float> values,
                           const std::function<bool(uint32_t)>& is_due) {
   const Layout& layout = model_.layout();

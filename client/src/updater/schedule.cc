@@ -1,6 +1,22 @@
-// Chooses the sync interval, the window of open updates and the bits per value for the global model
-// (schedule.h). Three limits set the interval: the time that encoding costs the trainer, the
-// bandwidth, and the length of the run, which must get enough exchanges.
+// Decides when each segment sends an update, and with how many bits per value.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies. One such cycle is an *exchange*.
+//
+// After each training step, BeginStep chooses:
+// - the *interval*, the least steps between two updates of a segment. It is long enough for the
+//   cost of encoding and for the user's bandwidth limit, but short enough that the run gets enough
+//   exchanges.
+// - the *window*, how many updates may be *open* (waiting for their outer step) with each owner. On
+//   a slow link, this is what holds updates back.
+// TakeDue then returns the segments that both allow. Times are in training steps.
+//
+// Terms:
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - A replica on a much slower link than most is *left out*: it owns no segments, and nobody waits
+//   for its updates.
 #include "client/src/updater/schedule.h"
 
 #include <cmath>
@@ -14,7 +30,7 @@ namespace {
 constexpr double kIntervalMin = 2;
 // Slow encoding alone never makes the interval longer than this, because the loss would suffer more
 // than the speed gains.
-constexpr double kIntervalOfPassesMax = 60;
+constexpr double kEncodingIntervalMax = 60;
 // Beyond this many steps without an exchange the trainer waits, so that the replicas cannot drift
 // apart without bound.
 constexpr double kLocalStepsMax = 1000;
@@ -23,16 +39,17 @@ constexpr double kLocalStepsMax = 1000;
 // other.
 constexpr double kRunExchanges = 30;
 constexpr double kRunExchangesMin = 16;
-// A step arrives about this many training steps after its update, which matters in the shortest
-// runs.
+// An outer step arrives about this many training steps after its update, which matters in the
+// shortest runs.
 constexpr double kResultSteps = 2;
 // The share of a training step that encoding and waiting may take. It grows with the replicas, from
 // 5 % at four to 20 % at sixteen, because many replicas gain more from frequent syncs.
 constexpr double kCostShareMin = 0.05;
-constexpr double kCostShareOfReplica = 0.0125;
+constexpr double kCostSharePerReplica = 0.0125;
 constexpr double kCostShareMax = 0.2;
-// A shorter training step counts as this long, so that no loss is traded for a millisecond.
-constexpr double kStepSecondsJudged = 0.02;
+// A shorter training step counts as this long. Otherwise a tiny model would sync less often, and
+// reach a worse loss, only to save a millisecond.
+constexpr double kStepSecondsFloor = 0.02;
 // Updates have 4 bits if the link carries them within this many steps. At longer intervals, twice
 // the exchanges with 2 bits are worth more.
 constexpr double kFourBitStepsMax = 4;
@@ -40,16 +57,18 @@ constexpr double kFourBitStepsMax = 4;
 // is blocked meanwhile.
 constexpr double kConsensusSeconds = 2;
 constexpr double kConsensusSteps = 16;
-// A larger consensus is not worth 32 bits, because 8 carry the last local steps to within a
-// hundredth.
+// A larger consensus is not worth 32 bits, because 8 bits carry the last local steps with an error
+// of about 1 %.
 constexpr double kExactConsensusBytesMax = 256 << 20;
-// A slow replica may always have one in this many segments open, so that its link is never idle.
+// A replica that is left out may always have one in this many segments open, so that its link is
+// never idle.
 constexpr size_t kSlowWindowParts = 64;
-// The outer momentum remembers this many steps. In a short run it remembers less, one
-// kMomentumsOfRun-th of the run, or it would hardly build up before the end.
+// The outer optimizer's momentum remembers this many training steps. In a short run it remembers
+// only a sixteenth of the run, or it would hardly build up before the end.
 constexpr double kMomentumStepsMax = 60;
-constexpr double kMomentumsOfRun = 16;
-// Typical serialized sizes, for estimating the traffic: a datagram with one message, and one tag.
+constexpr double kRunStepsPerMomentumStep = 16;
+// Typical serialized sizes, for estimating the traffic: a datagram with one message, and the id
+// (tag) of one update. An outer step lists the ids of all its updates.
 constexpr double kUsualHeaderBytes = 38;
 constexpr double kUsualTagBytes = 6;
 
@@ -65,30 +84,41 @@ void Schedule::Restart(uint64_t step) {
   now_ = 0;
 }
 
+// The bytes that one exchange of all segments puts on the busiest link, in each direction. That
+// replica sends one update of each segment that it does not own, and an outer step to each other
+// replica for each segment that it owns. The result is cached until the owners change.
 double Schedule::ExchangeBytes(uint32_t bits, const Membership& membership) {
-  if (std::exchange(sized_for_, membership.generation()) != membership.generation())
+  if (sized_for_ != membership.generation()) {
+    sized_for_ = membership.generation();
     exchange_bytes_.clear();
+  }
   if (exchange_bytes_.contains(bits)) return exchange_bytes_[bits];
   const auto replicas = static_cast<double>(membership.peers().size());
-  std::map<PeerId, double> owned;
+  std::map<PeerId, double> bytes_by_owner;
   double all = 0;
-  double most = 0;
+  double most_owned = 0;
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     const double bytes =
         layout_.segments[k].CodeBytes(bits) + kUsualHeaderBytes + replicas * kUsualTagBytes / 2;
     all += bytes;
-    most = std::max(most, owned[membership.owners()[k]] += bytes);
+    double& owned = bytes_by_owner[membership.owners()[k]];
+    owned += bytes;
+    most_owned = std::max(most_owned, owned);
   }
-  return exchange_bytes_[bits] = all + (replicas - 2) * most;
+  exchange_bytes_[bits] = all + (replicas - 2) * most_owned;
+  return exchange_bytes_[bits];
 }
 
+// The link's bytes per second, within the user's limit. `unknown` stands in until it is measured.
 double Schedule::RateFor(double unknown) const {
   return std::min(inputs_.link_rate > 0 ? inputs_.link_rate : unknown,
                   inputs_.rate_max > 0 ? inputs_.rate_max : INFINITY);
 }
 
-// If half of the replicas are quantized joiners, updates get only half of the link. No window holds
-// back a lone owner, so its steps would otherwise outrun the copies for its joiner.
+// The bytes per second that exchanges may use, which is normally the user's limit. If half of the
+// replicas are joiners that still fetch the exact model, it is half of the link. No window holds
+// back a lone owner, so its outer steps would otherwise crowd out the model that its joiner
+// fetches.
 double Schedule::RateAllowed(const Membership& membership) const {
   const auto is_quantized = [](const auto& each) { return each.second.is_quantized; };
   if (2 * std::ranges::count_if(membership.peers(), is_quantized) >= std::ssize(membership.peers()))
@@ -97,23 +127,31 @@ double Schedule::RateAllowed(const Membership& membership) const {
 }
 
 void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
+  // A slow replica skips steps of the run, so the step may rise by more than 1.
   now_ += static_cast<double>(inputs.step > inputs_.step ? inputs.step - inputs_.step : 1);
   inputs_ = inputs;
   const Membership& membership = context->membership;
-  const double judged = std::max(inputs.step_seconds, kStepSecondsJudged);
-  const double run = inputs.run_steps != 0 ? static_cast<double>(inputs.run_steps) : INFINITY;
+  const double step_seconds_floored = std::max(inputs.step_seconds, kStepSecondsFloor);
+  const double run_steps = inputs.run_steps != 0 ? static_cast<double>(inputs.run_steps) : INFINITY;
   const auto replicas = static_cast<double>(membership.peers().size());
-  allowance_ = judged * std::clamp(kCostShareOfReplica * replicas, kCostShareMin, kCostShareMax);
-  steps_max_ =
-      std::clamp(std::floor(run / kRunExchangesMin) - kResultSteps, kIntervalMin, kLocalStepsMax);
+  // The seconds of each training step that encoding and waiting may take.
+  allowance_ = step_seconds_floored *
+               std::clamp(kCostSharePerReplica * replicas, kCostShareMin, kCostShareMax);
+  steps_max_ = std::clamp(std::floor(run_steps / kRunExchangesMin) - kResultSteps, kIntervalMin,
+                          kLocalStepsMax);
 
-  const double passes = Cost() * static_cast<double>(layout_.parameters) / allowance_;
-  interval_ = std::max(std::min({passes, kIntervalOfPassesMax, std::floor(run / kRunExchanges)}),
-                       kIntervalMin);
+  // At this interval, encoding the whole model stays within the allowance.
+  const double encoding_interval = Cost() * static_cast<double>(layout_.parameters) / allowance_;
+  interval_ = std::max(
+      std::min({encoding_interval, kEncodingIntervalMax, std::floor(run_steps / kRunExchanges)}),
+      kIntervalMin);
   encoding_steps_ = interval_;
-  const bool has_room =
-      ExchangeBytes(4, membership) <= RateFor(0) * judged * std::max(interval_, kFourBitStepsMax);
-  bits_ = replicas < 2 ? 32 : inputs.bits != 0 ? inputs.bits : has_room ? 4 : 2;
+  const bool has_room = ExchangeBytes(4, membership) <=
+                        RateFor(0) * step_seconds_floored * std::max(interval_, kFourBitStepsMax);
+  const uint32_t automatic_bits = has_room ? 4 : 2;
+  bits_ = inputs.bits != 0 ? inputs.bits : automatic_bits;
+  if (replicas < 2) bits_ = 32;  // nothing crosses the network
+  // The rate that one exchange in every training step would need.
   const double bytes_per_second =
       ExchangeBytes(bits_, membership) / std::max(inputs.step_seconds, 1e-6);
   cap_steps_ = inputs.rate_max > 0 ? bytes_per_second / inputs.rate_max : 0;
@@ -121,26 +159,32 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
   interval_ = std::min(std::ceil(interval_), steps_max_);
   if (sent_ == 0) local_steps_ = std::max(interval_, now_);
   ChooseWindow(membership);
-  context->trainer = {inputs.step,  inputs.step_seconds,
-                      local_steps_, std::clamp(run / kMomentumsOfRun, 1.0, kMomentumStepsMax),
-                      inputs.given, inputs.is_from_scratch};
+  context->trainer = {
+      .step = inputs.step,
+      .step_seconds = inputs.step_seconds,
+      .local_steps = local_steps_,
+      .momentum_steps = std::clamp(run_steps / kRunStepsPerMomentumStep, 1.0, kMomentumStepsMax),
+      .given = inputs.given,
+      .is_from_scratch = inputs.is_from_scratch};
 }
 
-// The window covers the time until the trainer's step ends, the round trip, and an eighth of an
-// owner's segments to keep the link busy. A larger one would only make the steps staler.
+// Makes the window just large enough to keep the link busy. It holds an eighth of an owner's
+// segments, plus those that fall due during a round trip and until the trainer next looks at the
+// results. A larger one would only make the outer steps staler.
 void Schedule::ChooseWindow(const Membership& membership) {
   uint32_t round_trip_ms = 0;
   for (const auto& [id, peer] : membership.peers())
     round_trip_ms = std::max(round_trip_ms, peer.member.round_trip_ms);
-  const double idle_steps = 1.5 + round_trip_ms / 1e3 / std::max(inputs_.step_seconds, 1e-4);
+  const double delay_steps = 1.5 + round_trip_ms / 1e3 / std::max(inputs_.step_seconds, 1e-4);
   const double owned =
       layout_.count() / static_cast<double>(std::max<size_t>(membership.peers().size(), 1));
   window_ =
-      static_cast<size_t>(std::max(1.0, owned / 8) + std::ceil(owned * idle_steps / local_steps_));
+      static_cast<size_t>(std::max(1.0, owned / 8) + std::ceil(owned * delay_steps / local_steps_));
 }
 
-// The median, but at most twice the minimum. Encoding may also wait for a busy core or for the
-// GPU's other work, which fewer exchanges would not save.
+// The seconds of encoding per parameter: the median of the recent measurements, but at most twice
+// their minimum. Encoding may also wait for a busy core or for the GPU's other work, which fewer
+// exchanges would not save.
 double Schedule::Cost() const {
   auto sorted = costs_;
   const std::span known =
@@ -150,30 +194,42 @@ double Schedule::Cost() const {
 }
 
 void Schedule::NoteCost(double seconds, uint64_t parameters) {
-  if (parameters != 0)
-    costs_[cost_count_++ % costs_.size()] = seconds / static_cast<double>(parameters);
+  if (parameters == 0) return;
+  costs_[cost_count_ % costs_.size()] = seconds / static_cast<double>(parameters);
+  ++cost_count_;
 }
 
-// All replicas receive a step at about the same time, whatever their own step is. The interval
-// counts from then, so that their next updates arrive together.
+// Brings one segment's entry in the queue up to date: its rank, and whether its update is still
+// open.
 void Schedule::Follow(Protocol& protocol, uint32_t segment) {
   const Context& context = protocol.context();
   const SegmentTiming& timing = queue_.Of(segment);
   const bool is_open = protocol.updates().Find(segment) != nullptr;
-  // A slow replica is in step with nobody, so it orders its segments only to keep its own link
-  // busy.
-  const double own_order = !context.is_left_out() ? 0 : is_open ? -1 : timing.sent_at;
+  // Normally the segment with the oldest outer step goes first, so all replicas send in the same
+  // order. A replica that is left out is in step with nobody. It keeps its open segments in the
+  // window, and then takes the one that it has not sent for the longest time.
+  double own_order = 0;
+  if (context.is_left_out()) own_order = is_open ? -1 : timing.sent_at;
   queue_.SetRank(segment, context.membership.owners()[segment],
                  {own_order, context.model.VersionOf(segment).step, segment});
   if (!timing.is_open || is_open) return;
+  // The outer step has just arrived, at about the same time on all replicas. The interval counts
+  // from then, so that their next updates arrive together. It counts from earlier if the segment
+  // would otherwise exceed steps_max_.
   const double free_at = std::min(now_ - 1, timing.sent_at + steps_max_ - interval_);
-  queue_.Set(segment, {timing.sent_at, std::max(timing.sent_at, free_at), false, false});
+  queue_.Set(segment, {.sent_at = timing.sent_at,
+                       .free_at = std::max(timing.sent_at, free_at),
+                       .is_open = false,
+                       .is_first = false});
 }
 
+// Brings the queue up to date. It visits all segments only if the owners or this replica's speed
+// have changed, and otherwise those that were sent or have got a new version.
 void Schedule::Follow(Protocol& protocol) {
   const Context& context = protocol.context();
   const std::pair order(context.membership.generation(), context.is_left_out());
-  if (std::exchange(ranked_for_, order) != order) {
+  if (ranked_for_ != order) {
+    ranked_for_ = order;
     for (uint32_t segment = 0; segment < layout_.count(); ++segment) Follow(protocol, segment);
   }
   for (const uint32_t segment : context.model.TakeChangedSegments()) Follow(protocol, segment);
@@ -190,16 +246,21 @@ std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
     const SegmentTiming& timing = queue_.Of(segment);
     WEIGHTMESH_INVARIANT(!timing.is_open);
     if (!timing.is_first) {
+      // local_steps_ is a moving average over about one exchange of the model. Each sample is
+      // capped, so that one long pause does not dominate it.
       const double steps = std::min(now_ - timing.sent_at, 8 + 4 * local_steps_);
-      local_steps_ += (steps - local_steps_) / static_cast<double>(std::min<uint64_t>(
-                                                   ++sent_, std::max(layout_.count(), 8U)));
+      ++sent_;
+      const uint64_t samples = std::min<uint64_t>(sent_, std::max(layout_.count(), 8U));
+      local_steps_ += (steps - local_steps_) / static_cast<double>(samples);
     }
-    queue_.Set(segment, {now_, now_, true, false});
+    queue_.Set(segment, {.sent_at = now_, .free_at = now_, .is_open = true, .is_first = false});
     taken_.push_back(segment);
   }
   return taken_;
 }
 
+// The most bits per value with which a consensus is still quick, but no fewer than the user has
+// asked for.
 uint32_t Schedule::BitsOfConsensus(const Context& context) {
   const double bytes =
       RateFor(INFINITY) * std::max(kConsensusSeconds, kConsensusSteps * inputs_.step_seconds);

@@ -1,10 +1,16 @@
-// Schedule: decides after each training step which segments of the global model send an update,
-// with how many bits, and whether the trainer should wait for the network. It has no clock or I/O.
+// Schedule: decides after each training step which segments send an update, with how many bits, and
+// whether the trainer should wait for the network. It has no clock or I/O.
 //
-// The number of local steps is not configured but emerges. Each owner has a *window* of open
-// updates, and each step that comes back makes room for the segment that has waited longest. So the
-// slowest link among the majority sets the pace, and stays busy. On a fast link a minimum
-// *interval* limits the cost of encoding instead.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies. One such cycle is an *exchange*, and an
+// update is *open* until its outer step arrives.
+//
+// The number of training steps between two updates is not configured, but follows from the link.
+// Only a *window* of updates may be open with each owner, and each outer step that comes back makes
+// room for the segment that has waited longest. So the slowest link among the majority sets the
+// pace, and stays busy. On a fast link, a minimum *interval* limits the cost of encoding instead.
 #pragma once
 
 #include <array>
@@ -19,15 +25,15 @@ namespace weightmesh::client::global {
 
 // What the trainer reports with each step.
 struct StepInputs {
-  uint64_t step = 0;        // of the run
+  uint64_t step = 0;        // the step number that all replicas share
   uint64_t run_steps = 0;   // the length of the run; 0: unknown
   double step_seconds = 0;  // of a step of the run, as the trainer has measured it
   double link_rate = 0;     // the measured bytes per second; 0: unknown
   double rate_max = 0;      // the user's limit in bytes per second; 0: none
   uint32_t bits = 0;        // the bits per value that the user has asked for; 0: automatic
-  std::optional<GivenStep> given = {};
-  bool is_from_scratch = false;
-  double learning_rate = 0;  // 0: unknown
+  std::optional<GivenStep> given = {};  // the user's outer optimizer, if any
+  bool is_from_scratch = false;         // the checkpoint says that the run began with fresh weights
+  double learning_rate = 0;             // 0: unknown
 };
 
 class Schedule {
@@ -35,8 +41,10 @@ class Schedule {
   // `layout` must outlive this.
   explicit Schedule(const Layout* layout);
 
-  // Call it when x equals g. The segments then send their first updates one after another.
+  // Call it when the trainer's weights equal the global model. The segments then send their first
+  // updates one after another.
   void Restart(uint64_t step);
+  // Chooses the interval, the bits and the window, and renews `context->trainer`.
   void BeginStep(const StepInputs& inputs, Context* context);
   // The trainer has spent this time on applying steps to, and encoding, this many parameters.
   void NoteCost(double seconds, uint64_t parameters);
@@ -44,7 +52,8 @@ class Schedule {
   // Returns the segments that must send an update now. The caller submits one for each.
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   uint32_t bits() const { return bits_; }
-  // The most bits per value with which a consensus is still quick.
+  // The most bits per value with which an exact average of all replicas (a *consensus*) is still
+  // quick. The trainer is blocked during one.
   uint32_t BitsOfConsensus(const Context& context);
 
   // The seconds of a training step that may go into encoding and waiting.
@@ -53,7 +62,8 @@ class Schedule {
   bool IsLate() const { return queue_.IsAnyLate(now_, interval_); }
   // Whether the trainer must wait, because the run would otherwise end with too few exchanges. A
   // few slow owners are no reason, since they are about to lose their segments. A replica that
-  // `is_behind` never waits, or it would fall back ever further and miss the consensus.
+  // `is_behind` the others never waits, or it would fall back ever further and miss the final
+  // average.
   bool IsOverdue(bool is_behind) const {
     return !is_behind && queue_.HaveMostOwnersWaitedSince(now_ - steps_max_);
   }
@@ -72,19 +82,22 @@ class Schedule {
   double ExchangeBytes(uint32_t bits, const Membership& membership);
   // The seconds of encoding per parameter.
   double Cost() const;
+  // The link's bytes per second within the user's limit. `unknown` stands in for an unmeasured
+  // link.
   double RateFor(double unknown) const;
+  // The bytes per second that updates and outer steps may use.
   double RateAllowed(const Membership& membership) const;
   void ChooseWindow(const Membership& membership);
 
   const Layout& layout_;
   UpdateQueue queue_;
-  // The Membership::generation and Context::is_left_out for which queue_ is ranked.
+  // The owners (Membership::generation) and Context::is_left_out for which queue_ is sorted.
   std::optional<std::pair<uint64_t, bool>> ranked_for_;
-  std::vector<uint32_t> taken_;                // by the last TakeDue
-  uint64_t sized_for_ = 0;                     // a Membership::generation
-  std::map<uint32_t, double> exchange_bytes_;  // by bits
+  std::vector<uint32_t> taken_;                // the result of the last TakeDue
+  uint64_t sized_for_ = 0;                     // the Membership::generation of exchange_bytes_
+  std::map<uint32_t, double> exchange_bytes_;  // caches ExchangeBytes, by bits
   StepInputs inputs_;
-  double now_ = 0;
+  double now_ = 0;  // the run's steps since Restart
   double interval_ = 0;
   double encoding_steps_ = 0;
   double cap_steps_ = 0;
@@ -93,7 +106,7 @@ class Schedule {
   uint32_t bits_ = 2;
   size_t window_ = 1;
   double local_steps_ = 2;
-  uint64_t sent_ = 0;
+  uint64_t sent_ = 0;  // how many intervals local_steps_ has measured
   // A ring of the last measurements, in seconds per parameter.
   std::array<double, 16> costs_ = {};
   size_t cost_count_ = 0;

@@ -1,6 +1,9 @@
 // SumTree: the sum of many values of which few change at a time, in logarithmic time per change.
-// Unlike a running sum it never subtracts. So its + may be a maximum, and a huge value leaves no
-// rounding error behind.
+// The Updater uses it for totals over all slices of a model, of which each training step changes a
+// few.
+//
+// Unlike a running sum it never subtracts. So the operator + may also be a maximum, and a huge
+// value leaves no rounding error behind once it has been replaced.
 #pragma once
 
 #include <cstddef>
@@ -14,15 +17,20 @@ class SumTree {
  public:
   explicit SumTree(size_t count) : count_(count), nodes_(2 * count + 2) {}
 
+  // Replaces one value, and recomputes the partial sums above it.
   void Set(size_t index, const Value& value) {
-    nodes_[index += count_] = value;
-    while ((index /= 2) != 0) nodes_[index] = nodes_[2 * index] + nodes_[2 * index + 1];
+    const size_t leaf = count_ + index;
+    nodes_[leaf] = value;
+    for (size_t node = leaf / 2; node != 0; node /= 2)
+      nodes_[node] = nodes_[2 * node] + nodes_[2 * node + 1];
   }
   const Value& sum() const { return nodes_[1]; }
 
  private:
   size_t count_;
-  std::vector<Value> nodes_;  // a binary heap, whose leaves are the values
+  // A binary tree in an array. Node 1 is the root, node k has the children 2k and 2k + 1, and the
+  // values are the leaves from count_ on.
+  std::vector<Value> nodes_;
 };
 
 }  // namespace weightmesh::client::global

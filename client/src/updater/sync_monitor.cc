@@ -1,6 +1,18 @@
-// Detects a replica that no longer learns from the others (sync_monitor.h): outer steps fail to
-// arrive, its updates are dropped, or its script overwrites the steps. The findings only cause
-// warnings, so the thresholds are set to avoid false alarms.
+// Detects a replica that no longer learns from the others. The findings only cause warnings, so the
+// thresholds are set to avoid false alarms.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// BeginStep reads the protocol's counters to find out that outer steps fail to arrive, or that the
+// owners drop this replica's updates. The rest of the file detects a script that overwrites what
+// the outer steps add to its weights. It watches a few *probes*, each a part of one tensor. One
+// *check* samples a probe four times:
+//
+//   0  before an outer step is applied      2  after the next training step
+//   1  right after that                     3  after one more training step
 #include "client/src/updater/sync_monitor.h"
 
 #include <algorithm>
@@ -8,19 +20,20 @@
 namespace weightmesh::client::global {
 namespace {
 
-// Steps have stopped if none arrives for both this many sync intervals and this many reply
-// timeouts, each with a minimum. By then the protocol has replaced a silent owner.
+// Outer steps count as stopped if none arrives for both this many sync intervals and this many
+// reply timeouts, each plus a minimum. By then the protocol has replaced an owner that does not
+// reply.
 constexpr double kProblemIntervals = 4;
 constexpr double kProblemStepsMin = 8;
 constexpr double kProblemTimeouts = 4;
 constexpr double kProblemSecondsMin = 20;
 
 // A rollback legitimately drops up to this many updates of each segment, so only more are reported.
-// Each included update cancels kDropsOfEntry drops.
-constexpr double kDropsOfSegmentMax = 2;
-constexpr double kDropsOfEntry = 3;
+// Each included update cancels kDropsCancelledPerUpdate drops.
+constexpr double kDropsPerSegmentMax = 2;
+constexpr double kDropsCancelledPerUpdate = 3;
 
-// How many pieces are sampled, and their least size. Each costs the trainer a small read.
+// The number of probes, and their least size. Each sample costs the trainer a small read.
 constexpr uint32_t kProbes = 4;
 constexpr uint32_t kProbeValuesMin = 16;
 constexpr size_t kSamplesPerCheck = 4;
@@ -35,58 +48,69 @@ constexpr uint32_t kUndoneTimes = 3;
 constexpr double kRestSteps = 16;
 constexpr double kRestIntervals = 2;
 
+// Judges the four samples of a check. The second training step estimates ordinary training, so what
+// the first has done beyond that is the script's reaction to the outer step.
 bool IsUndone(const std::vector<std::vector<float>>& samples) {
   double changed = 0;
   double taken_back = 0;
   double left = 0;
   for (size_t i = 0; i < samples[0].size(); ++i) {
     const double change = double{samples[1][i]} - samples[0][i];
-    const double answer =
+    const double reaction =
         (double{samples[2][i]} - samples[1][i]) - (double{samples[3][i]} - samples[2][i]);
     changed += change * change;
-    taken_back -= change * answer;
-    left += (change + answer) * (change + answer);
+    taken_back -= change * reaction;
+    left += (change + reaction) * (change + reaction);
   }
   return taken_back > kUndoneShare * changed && left < kLeftShareMax * changed;
 }
 
 }  // namespace
 
+// The weights have been overwritten on purpose, so the checks under way would mislead.
 void SyncMonitor::Restart() {
   followed_at_ = now_;
   for (Probe& probe : probes_) probe.samples.clear();
 }
 
-// A pause of the trainer does not count, because all may have paused.
+// Advances the monitor's clock, and checks for missing outer steps and for dropped updates.
 void SyncMonitor::BeginStep(const Context& context, double interval) {
-  const double gap = context.now - std::exchange(stepped_at_, context.now);
+  // A pause of the trainer counts as at most two steps, because all replicas may have paused.
+  const double gap = context.now - stepped_at_;
+  stepped_at_ = context.now;
   now_ = {now_.steps + 1,
           now_.seconds + std::min(std::max(gap, 0.0), 2 * context.trainer.step_seconds)};
   interval_ = interval;
-  if (context.counts.settled_updates < counts_.settled_updates) counts_ = {};  // a new session
+  // The counters restart when the replica reconnects.
+  if (context.counts.settled_updates < counts_.settled_updates) counts_ = {};
+  // An update is *settled* when an outer step includes or drops it.
   const auto settled =
       static_cast<double>(context.counts.settled_updates - counts_.settled_updates);
-  const auto entered = static_cast<double>(context.counts.updates - counts_.updates);
+  const auto included = static_cast<double>(context.counts.updates - counts_.updates);
+  // An *adoption* makes the 8-bit copy of a segment final, because the exact values are lost.
   if (counts_.adoptions == 0 && context.counts.adoptions != 0) news_ = SyncProblem::kQuantized;
   counts_ = context.counts;
   const auto is_silent = [](const auto& each) { return each.second.is_silent; };
   const auto& peers = context.membership.peers();
-  // A replica that finds most others silent takes steps of its own.
+  // If most others do not reply, this replica owns their segments. Its outer steps then contain
+  // only its own training, and so do not count.
   const bool is_cut_off = 2 * std::ranges::count_if(peers, is_silent) > std::ssize(peers);
   if ((settled > 0 && !is_cut_off) || !context.may_update()) followed_at_ = now_;
-  Report(SyncProblem::kNoSteps,
-         now_.steps > followed_at_.steps + kProblemStepsMin + kProblemIntervals * interval &&
-             now_.seconds > followed_at_.seconds + kProblemSecondsMin +
-                                kProblemTimeouts * context.ReplyTimeout(),
-         &has_reported_no_steps_);
+  const bool is_late_in_steps =
+      now_.steps > followed_at_.steps + kProblemStepsMin + kProblemIntervals * interval;
+  const bool is_late_in_time = now_.seconds > followed_at_.seconds + kProblemSecondsMin +
+                                                  kProblemTimeouts * context.ReplyTimeout();
+  Report(SyncProblem::kNoSteps, is_late_in_steps && is_late_in_time, &has_reported_no_steps_);
 
-  const double drops_max = kDropsOfSegmentMax * layout_.count();
-  drops_ = std::clamp(drops_ + settled - entered - kDropsOfEntry * entered, 0.0, 2 * drops_max);
+  const double drops_max = kDropsPerSegmentMax * layout_.count();
+  drops_ = std::clamp(drops_ + settled - included - kDropsCancelledPerUpdate * included, 0.0,
+                      2 * drops_max);
+  // The problem begins above the limit, and ends only at 0, so that the warning does not repeat.
   if (drops_ == 0 || drops_ > drops_max)
     Report(SyncProblem::kDropped, drops_ > 0, &has_reported_drops_);
 }
 
-// They are spread evenly over the trained weights.
+// Picks kProbes pieces of tensors that are evenly spaced among the trained weights.
 void SyncMonitor::ChooseProbes(const Weights& weights) {
   std::vector<Probe> all;
   uint64_t parameters = 0;
@@ -100,32 +124,38 @@ void SyncMonitor::ChooseProbes(const Weights& weights) {
   uint64_t passed = 0;
   for (const Probe& probe : all) {
     passed += probe.piece->size();
-    if (2 * kProbes * passed > (2 * probes_.size() + 1) * parameters) probes_.push_back(probe);
+    // Probe k is at the fraction (k + 1/2) / kProbes of the weights.
+    const bool has_next_position = 2 * kProbes * passed > (2 * probes_.size() + 1) * parameters;
+    if (has_next_position) probes_.push_back(probe);
   }
 }
 
+// Takes sample 0 of the probes that are about to get an outer step, and samples 2 and 3 of the
+// checks under way. Then it judges the complete checks.
 Status SyncMonitor::BeforeChanges(GlobalModel& model, const Weights& weights,
                                   const LoadTracker& loads, Passes* passes) {
   if (model.changes().empty() && !has_probes_) return {};
-  if (!std::exchange(has_probes_, true)) ChooseProbes(weights);
-  const auto changes = [&](const Probe& probe) {
+  if (!has_probes_) ChooseProbes(weights);
+  has_probes_ = true;
+  const auto gets_step = [&](const Probe& probe) {
     return model.changes().contains(probe.segment) && !loads.Holds(*probe.piece);
   };
   std::vector<Probe*> due;
   for (Probe& probe : probes_) {
-    if (probe.samples.empty() ? changes(probe) && now_.steps >= probe.due_at
-                              : now_.steps > probe.sampled_at)
-      due.push_back(&probe);
+    const bool begins = probe.samples.empty() && gets_step(probe) && now_.steps >= probe.due_at;
+    const bool continues = !probe.samples.empty() && now_.steps > probe.sampled_at;
+    if (begins || continues) due.push_back(&probe);
   }
   if (Status status = Sample(due, passes); !status.ok()) return status;
   for (Probe& probe : probes_) {
     if (probe.samples.size() == kSamplesPerCheck) Judge(&probe);
     // A second outer step would spoil the check.
-    if (probe.samples.size() > 1 && changes(probe)) probe.samples.clear();
+    if (probe.samples.size() > 1 && gets_step(probe)) probe.samples.clear();
   }
   return {};
 }
 
+// Takes sample 1 of the checks that have just begun.
 Status SyncMonitor::AfterChanges(Passes* passes) {
   std::vector<Probe*> due;
   for (Probe& probe : probes_) {
@@ -146,10 +176,12 @@ Status SyncMonitor::Sample(const std::vector<Probe*>& probes, Passes* passes) co
   return {};
 }
 
-// Most probes must agree, because half of a model may be a copy that the script renews in each
-// step.
+// Ends a probe's check. A suspicious probe is checked again at once, and any other after a rest.
+// Most probes must agree before the problem is reported, because half of a model may be a copy that
+// the script renews in each step.
 void SyncMonitor::Judge(Probe* probe) {
-  probe->undone = IsUndone(std::exchange(probe->samples, {})) ? probe->undone + 1 : 0;
+  probe->undone = IsUndone(probe->samples) ? probe->undone + 1 : 0;
+  probe->samples.clear();
   if (probe->undone == 0 || probe->undone > kUndoneTimes)
     probe->due_at = now_.steps + kRestSteps + kRestIntervals * interval_;
   const size_t count =
@@ -158,8 +190,10 @@ void SyncMonitor::Judge(Probe* probe) {
     Report(SyncProblem::kUndone, count != 0, &has_reported_undoing_);
 }
 
+// Reports a problem when it begins to hold, and not again until it has ended in between.
 void SyncMonitor::Report(SyncProblem problem, bool holds, bool* is_reported) {
-  if (!std::exchange(*is_reported, holds) && holds) news_ = problem;
+  if (holds && !*is_reported) news_ = problem;
+  *is_reported = holds;
 }
 
 }  // namespace weightmesh::client::global

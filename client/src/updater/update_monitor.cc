@@ -1,5 +1,12 @@
-// Learns the normal size of a replica's updates, and flags those that exceed it (update_monitor.h).
-// It also detects weights that the script clamps, from extremes that repeat exactly.
+// Learns the normal size of a replica's weight updates, and flags those that exceed it. The Updater
+// asks before it sends an update to the other replicas. An *unusual* one gets no outer momentum, a
+// *large* one is not quantized, and a *far* one is discarded as the damage of a bad batch.
+//
+// Updates are judged by *piece*, which is a tensor or a part of one. A *move* is one piece of one
+// update, and its *length* is its root mean square. An Envelope is a slowly decaying maximum of
+// such sizes. Each piece has its own, and `widest_` is the maximum over all pieces.
+//
+// The file also detects weights that the script clamps, from extremes that repeat exactly.
 #include "client/src/updater/update_monitor.h"
 
 namespace weightmesh::client::global {
@@ -32,6 +39,8 @@ double LengthOf(const UpdateMonitor::Move& move) {
 
 }  // namespace
 
+// Lets the maximum decay, and raises it to the size that was `found`. One outlier can raise it by
+// at most kLargeFactor.
 void UpdateMonitor::Envelope::Learn(double found, const Span& span) {
   if (!(found > kIdleShare * size) || !std::isfinite(found)) return;
   if (seen >= kSeenMin) found = std::min(found, kLargeFactor * For(span));
@@ -47,15 +56,18 @@ UpdateMonitor::Envelope UpdateMonitor::Envelope::operator+(const Envelope& other
           std::max(size_per_rate, other.size_per_rate), std::max(seen, other.seen)};
 }
 
-// No optimizer takes different weights to exactly the same extreme twice, so that shows a clamp.
+// Returns the range to which the script clamps the piece, with infinities where it does not. No
+// optimizer takes different weights to exactly the same extreme in two updates, so that shows a
+// clamp. The extremes are integers that sort like the floats (OrderedBits).
 std::pair<float, float> UpdateMonitor::FindBounds(const Move& move) const {
   const update_code::Measure& now = move.measure;
   const update_code::Measure& last = pieces_[move.piece].last;
   const bool is_small = move.size < kFewValues;
   const auto bound = [&](int32_t extreme, int32_t before, uint32_t blocks, float none) {
-    // Weights that began equal, as biases do, share an extreme until all of them have moved.
-    const bool is_clamp =
-        (blocks > 1 || is_small) && extreme == before && now.low < now.high && now.squared > 0;
+    const bool is_shared = blocks > 1 || is_small;  // several weights may be at the extreme
+    // Weights that began equal, as biases do, share an extreme until they have moved.
+    const bool has_trained = now.low < now.high && now.squared > 0;
+    const bool is_clamp = is_shared && extreme == before && has_trained;
     return is_clamp ? FromOrderedBits(extreme) : none;
   };
   return {bound(now.low, last.low, now.blocks_at_low, -INFINITY),
@@ -66,10 +78,11 @@ UpdateMonitor::Magnitude UpdateMonitor::Judge(const Move& move) const {
   const History& history = pieces_[move.piece];
   const update_code::Measure& now = move.measure;
   const double length = LengthOf(move);
-  const bool is_cut = now.low >= history.last.low && now.high <= history.last.high;
-  if (widest_.IsExceeded(kFarFactor, length, move.span) &&
-      widest_ever_.IsExceeded(kLargeFactor, length, {move.span.steps}) && !is_cut)
-    return Magnitude::kFar;
+  // A change that keeps the weights within their earlier range, as clipping does, is no damage.
+  const bool is_within_range = now.low >= history.last.low && now.high <= history.last.high;
+  const bool is_far_from_recent = widest_.IsExceeded(kFarFactor, length, move.span);
+  const bool is_unprecedented = widest_ever_.IsExceeded(kLargeFactor, length, {move.span.steps});
+  if (is_far_from_recent && is_unprecedented && !is_within_range) return Magnitude::kFar;
   if (widest_.IsExceeded(kLargeFactor, length, move.span)) return Magnitude::kLarge;
   const bool is_unusual =
       history.length.IsExceeded(kUnusualFactor, length, move.span) ||
@@ -85,15 +98,17 @@ void UpdateMonitor::Learn(const Move& move) {
   lengths_.Set(move.piece, history.length);
   history.largest.Learn(Fp32FromBits(move.measure.largest), move.span);
   if (length > 0 && std::isfinite(length)) {
+    // The typical size is a geometric moving average, which outliers affect little.
     const double rate = history.typical > 0 ? kTypicalRate : 1;
     history.typical = std::pow(history.typical, 1 - rate) * std::pow(length, rate);
     history.typical_steps += rate * (move.span.steps - history.typical_steps);
   }
-  if (move.is_quantized) return;
+  if (move.is_quantized) return;  // an 8-bit model has equal extremes without any clamp
   history.bounds = FindBounds(move);
   history.last = move.measure;
 }
 
+// Recomputes the maxima over all pieces. The + of two envelopes is their maximum.
 void UpdateMonitor::Sum() {
   widest_ = lengths_.sum();
   widest_ever_ = widest_ever_ + widest_;

@@ -1,9 +1,14 @@
-// UpdateMonitor: classifies the size of each piece of this replica's updates by comparing it with
-// earlier ones. A *move* is one piece of one update.
+// UpdateMonitor: learns how far training normally moves this replica's weights between two syncs,
+// and classifies each new change by comparing it with that. It runs on the trainer's thread.
 //
-// The outer momentum must not amplify a change that the script has made by hand, and the damage of
-// a bad batch must not reach the other replicas. The monitor also detects weights that the script
-// clamps, so that outer steps can respect those bounds.
+// With local_steps="auto", replicas send each other *updates*, the changes of their weights, and an
+// outer optimizer with momentum turns their average into a step. That momentum must not amplify a
+// change that the script has made by hand, and the damage of a bad batch must not reach the other
+// replicas. So each update is judged before it is sent, piece by piece. A *piece* is a tensor or a
+// part of one, and a *move* is one piece of one update.
+//
+// The monitor also detects weights that the script clamps, so that outer steps can respect those
+// bounds.
 #pragma once
 
 #include <algorithm>
@@ -33,22 +38,26 @@ class UpdateMonitor {
   };
   struct Move {
     uint32_t piece = 0;  // Piece::number
-    uint32_t size = 0;
+    uint32_t size = 0;   // its number of values
     Span span;
-    update_code::Measure measure = {};
-    bool is_quantized = false;  // g is quantized, so equal extremes are no sign of a clamp
+    update_code::Measure measure = {};  // the move's norm, and the extremes of the weights
+    // The replica trains from an 8-bit copy of the model, in which equal extremes are no sign of a
+    // clamp.
+    bool is_quantized = false;
   };
 
   explicit UpdateMonitor(uint32_t pieces) : pieces_(pieces), lengths_(pieces) {}
 
   Magnitude Judge(const Move& move) const;
+  // Adds a move to what counts as normal.
   void Learn(const Move& move);
   // Updates the limits over all pieces. Call it after a batch of calls of Learn.
   void Sum();
 
   // Whether it has seen enough to judge.
   bool is_calibrated() const { return widest_.seen >= kSeenMin; }
-  // The size of the largest normal move, for UpdateMessage::reach.
+  // The root mean square of the largest normal move of any piece. It is sent with each update, and
+  // the replica that averages the updates clips outliers by it.
   double Reach(const Span& span) const { return widest_.For(span); }
   // The root mean square of the piece's moves, averaged over many exchanges; 0: unknown. Unlike the
   // limits of Judge, it hardly follows training that diverges.
@@ -65,9 +74,11 @@ class UpdateMonitor {
 
   // A slowly decaying maximum of recent sizes: absolute, per step, and per unit of learning rate.
   struct Envelope {
+    // The normal size of a move after that much training.
     double For(const Span& span) const {
       return std::max({size, size_per_step * span.steps, size_per_rate * span.rates});
     }
+    // Whether the size `by` is more than `factor` times the normal one.
     bool IsExceeded(double factor, double by, const Span& span) const {
       return seen >= kSeenMin && by > factor * For(span);
     }
@@ -78,13 +89,13 @@ class UpdateMonitor {
     double size = 0;
     double size_per_step = 0;
     double size_per_rate = 0;
-    uint32_t seen = 0;
+    uint32_t seen = 0;  // how many moves it has learned from, up to kSeenMin
   };
   struct History {
     Envelope length;   // of the root mean square
     Envelope largest;  // of the largest single value
     double typical = 0;
-    double typical_steps = 1;
+    double typical_steps = 1;  // the training steps behind a typical move
     update_code::Measure last = update_code::NoMeasure();
     std::pair<float, float> bounds = {-INFINITY, INFINITY};
   };
@@ -92,9 +103,9 @@ class UpdateMonitor {
   std::pair<float, float> FindBounds(const Move& move) const;
 
   std::vector<History> pieces_;
-  SumTree<Envelope> lengths_;
-  Envelope widest_;
-  Envelope widest_ever_;
+  SumTree<Envelope> lengths_;  // combines History::length over all pieces
+  Envelope widest_;            // that maximum as of the last Sum
+  Envelope widest_ever_;       // the same without decay
 };
 
 }  // namespace weightmesh::client::global

@@ -1,6 +1,13 @@
-// Maintains the sorted sets from which the Schedule reads the segments that are due to send an
-// update (update_queue.h). Each change removes a segment from the indexes, edits it, and adds it
-// again, which takes logarithmic time.
+// The priority queue that says which slices of the model (*segments*) should send a weight update
+// after a training step. A model can have many thousands, so no operation scans them all.
+//
+// Each segment sends its updates to one replica, its *owner*, and an update is *open* until the
+// owner's answer arrives. Each owner's segments form a *line*, sorted by rank, which is split into
+// a *window* of the first few and the *rest*. Only segments in a window may send, which limits the
+// traffic to each owner. A segment in a window without an open update is *idle*, and is *due* once
+// the sync interval has passed. Times are in training steps.
+//
+// Each change removes a segment from the indexes, edits it, and adds it again.
 #include "client/src/updater/update_queue.h"
 
 #include <algorithm>
@@ -12,23 +19,35 @@ namespace weightmesh::client::global {
 
 UpdateQueue::UpdateQueue(uint32_t segments) : entries_(segments) {}
 
+// Adds the segment's times to the sorted tallies (`change` = 1), or removes them (-1). The tallies
+// give the oldest time at once.
 void UpdateQueue::CountTimes(uint32_t segment, int change) {
   const auto count = [change](TimeCounts& tally, double time) {
-    if ((tally[time] += change) == 0) tally.erase(time);
+    tally[time] += change;
+    if (tally[time] == 0) tally.erase(time);
   };
   const Entry& entry = entries_[segment];
   if (entry.line != nullptr) count(entry.line->sent_at, entry.timing.sent_at);
   if (entry.timing.is_first) return;
-  entry.timing.is_open ? count(open_since_, entry.timing.sent_at)
-                       : count(free_since_, entry.timing.free_at);
+  if (entry.timing.is_open) {
+    count(open_since_, entry.timing.sent_at);
+  } else {
+    count(free_since_, entry.timing.free_at);
+  }
 }
 
+// Adds the segment to the idle ones (`change` = 1), or removes it (-1), if it is idle. Segments
+// that have never sent are due by another rule, so they have their own set.
 void UpdateQueue::CountIfIdle(uint32_t segment, int change) {
   const Entry& entry = entries_[segment];
   if (!entry.is_in_window || entry.timing.is_open) return;
   auto& idle = idle_[entry.timing.is_first ? 1 : 0];
   const std::pair key(entry.timing.free_at, segment);
-  change > 0 ? (void)idle.insert(key) : (void)idle.erase(key);
+  if (change > 0) {
+    idle.insert(key);
+  } else {
+    idle.erase(key);
+  }
 }
 
 void UpdateQueue::Set(uint32_t segment, const SegmentTiming& timing) {
@@ -40,13 +59,17 @@ void UpdateQueue::Set(uint32_t segment, const SegmentTiming& timing) {
   while (first_unsent_ < entries_.size() && !Of(first_unsent_).is_first) ++first_unsent_;
 }
 
+// Puts the segment into the `rest` of its owner. Fit then moves it into the window if it belongs
+// there.
 void UpdateQueue::SetRank(uint32_t segment, PeerId owner, const Rank& rank) {
   Entry& entry = entries_[segment];
   OwnerQueue* const line = &lines_[owner];
   if (entry.line == line && *entry.rank == rank) return;
   CountIfIdle(segment, -1);
-  if (entry.line != nullptr)
-    (entry.is_in_window ? entry.line->window : entry.line->rest).erase(entry.rank);
+  if (entry.line != nullptr) {
+    std::set<Rank>& old_set = entry.is_in_window ? entry.line->window : entry.line->rest;
+    old_set.erase(entry.rank);
+  }
   entry.rank = line->rest.insert(line->rest.end(), rank);
   entry.is_in_window = false;
   if (entry.line == line) return;
@@ -55,8 +78,10 @@ void UpdateQueue::SetRank(uint32_t segment, PeerId owner, const Rank& rank) {
   CountTimes(segment, 1);
 }
 
+// Moves the first segment of the rest into the window, or the last one of the window into the rest.
 void UpdateQueue::MoveOver(OwnerQueue* line, bool into_window) {
-  auto& [window, rest, sent_at] = *line;
+  std::set<Rank>& window = line->window;
+  std::set<Rank>& rest = line->rest;
   const auto rank = into_window ? window.insert(window.end(), rest.extract(rest.begin()))
                                 : rest.insert(rest.begin(), window.extract(--window.end()));
   const uint32_t segment = std::get<2>(*rank);
@@ -66,26 +91,31 @@ void UpdateQueue::MoveOver(OwnerQueue* line, bool into_window) {
   CountIfIdle(segment, 1);
 }
 
+// Makes each owner's window hold its `window` lowest ranks, and drops owners without segments.
 void UpdateQueue::Fit(size_t window) {
   std::erase_if(lines_, [](const auto& each) { return each.second.sent_at.empty(); });
-  for (auto& [owner, line] : lines_) {
-    for (;; MoveOver(&line, /*into_window=*/true)) {
-      while (line.window.size() > window) MoveOver(&line, /*into_window=*/false);
-      if (line.rest.empty()) break;
-      if (line.window.size() == window && *line.window.rbegin() < *line.rest.begin()) break;
+  for (auto& [owner, queue] : lines_) {
+    while (true) {
+      while (queue.window.size() > window) MoveOver(&queue, /*into_window=*/false);
+      if (queue.rest.empty()) break;
+      const bool is_full = queue.window.size() == window;
+      if (is_full && *queue.window.rbegin() < *queue.rest.begin()) break;
+      MoveOver(&queue, /*into_window=*/true);
     }
-    WEIGHTMESH_INVARIANT(line.window.size() ==
-                         std::min(window, line.window.size() + line.rest.size()));
+    WEIGHTMESH_INVARIANT(queue.window.size() ==
+                         std::min(window, queue.window.size() + queue.rest.size()));
   }
 }
 
-// The first updates are spread over one interval, so that the segments do not all sync in one step.
+// The step from which the segment may send. The first updates are spread over one interval, so that
+// the segments do not all sync in one step.
 double UpdateQueue::DueAt(uint32_t segment, double interval) const {
   const SegmentTiming& timing = Of(segment);
   return timing.is_first ? 1 + std::floor(interval * segment / static_cast<double>(entries_.size()))
                          : timing.free_at + interval;
 }
 
+// Returns the idle segments that are due, by rank. The segment's number is the last part of a Rank.
 std::vector<uint32_t> UpdateQueue::Due(double now, double interval) const {
   std::vector<Rank> ranks;
   for (const auto& idle : idle_) {
@@ -100,12 +130,16 @@ std::vector<uint32_t> UpdateQueue::Due(double now, double interval) const {
   return due;
 }
 
+// Whether the network holds any segment back.
 bool UpdateQueue::IsAnyLate(double now, double interval) const {
-  return (!open_since_.empty() && open_since_.begin()->first < now) ||
-         (!free_since_.empty() && free_since_.begin()->first + interval < now) ||
-         (first_unsent_ < entries_.size() && DueAt(first_unsent_, interval) < now);
+  const bool is_answer_late = !open_since_.empty() && open_since_.begin()->first < now;
+  const bool is_update_late = !free_since_.empty() && free_since_.begin()->first + interval < now;
+  const bool is_first_update_late =
+      first_unsent_ < entries_.size() && DueAt(first_unsent_, interval) < now;
+  return is_answer_late || is_update_late || is_first_update_late;
 }
 
+// Whether at least half of the owners have a segment that has not sent since `time`.
 bool UpdateQueue::HaveMostOwnersWaitedSince(double time) const {
   const auto count = std::ranges::count_if(
       lines_, [time](const auto& each) { return each.second.sent_at.begin()->first <= time; });

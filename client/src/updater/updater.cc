@@ -1,8 +1,23 @@
-// Connects the trainer's weights x with the global model g (updater.h).
+// The trainer's side of syncing, which connects its weights x with the global model g.
 //
-// Each call of Advance classifies the weights that the script has loaded, applies the outer steps
-// that have arrived, and encodes x - g for the segments that are due. An update with NaN or a jump
-// is never sent: g replaces x instead.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// The trainer calls Advance after each training step, which does the following:
+// 1. It classifies weights that the script has loaded. A rollback is called a *reset*.
+// 2. It applies the outer steps that have arrived to x.
+// 3. It encodes x - g for the segments that are due, as *drafts*, and judges their size. A draft
+//    with NaN or an implausible jump is never sent: g replaces x instead.
+//
+// Terms:
+// - A *piece* is the part of one tensor that lies in one segment.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
+//   adds the losing branch's training to the winning branch.
+// - A piece's flags tell the owner how to treat it: kPlain (no momentum), kTrusted (no clipping),
+//   kExact (32 bits), kReset (a rollback), and kLoaded (supports other replicas' rollbacks).
 #include "client/src/updater/updater.h"
 
 #include "proto/invariant.h"
@@ -10,20 +25,22 @@
 namespace weightmesh::client::global {
 namespace {
 
-// No real weight decay removes more of a weight between two exchanges, so a larger report is
-// ignored.
+// Each piece reports its weight decay, which the owner keeps out of the momentum. No real decay
+// removes more than this share of a weight between two updates, so a larger value is ignored.
 constexpr double kDecayShareMax = 0.5;
-// The open updates of a consensus may take one byte for this many parameters, within the next two
-// limits. A smaller window leaves the link idle, and a larger one only takes memory.
+// A consensus sends only a window of its updates at a time. The window has one byte for this many
+// parameters, within the next two limits. A smaller one leaves the link idle, and a larger one only
+// takes memory.
 constexpr size_t kConsensusWindowParts = 32;
 constexpr size_t kConsensusWindowBytesMin = 4 << 20;
 constexpr size_t kConsensusWindowBytesMax = 32 << 20;
 // Each owner gets at least this many segments at a time, so that none is idle.
-constexpr size_t kConsensusWindowOfOwner = 4;
+constexpr size_t kConsensusSegmentsPerOwner = 4;
 // The least bits for loaded weights. With 2 bits, the quantization error would leave about a third
 // of the change that a rollback is meant to discard.
 constexpr uint32_t kResetBitsMin = 8;
 
+// The bits per value for a piece with these flags. If `usual` is 0, the update carries no values.
 uint32_t BitsOfPiece(uint8_t flags, uint32_t usual) {
   if (usual == 0) return 0;
   if ((flags & kExact) != 0) return 32;
@@ -38,12 +55,14 @@ Updater::Updater(GlobalModel* model, Access access)
       locals_(layout_.count()),
       decays_(layout_.pieces) {}
 
+// Forgets the segment's local training, because x has just become g there.
 void Updater::Refresh(uint32_t segment) {
   locals_[segment] = {taken_, model_.VersionOf(segment).training};
   distances_.Set(segment, 0);
   loads_.Clear(segment);
 }
 
+// Starts all bookkeeping afresh, because x and g are equal or about to be.
 void Updater::Restart(const Weights& weights, uint64_t step) {
   for (uint32_t k = 0; k < layout_.count(); ++k) Refresh(k);
   sync_monitor_.Restart();
@@ -56,6 +75,7 @@ void Updater::Restart(const Weights& weights, uint64_t step) {
   schedule_.Restart(step);
 }
 
+// Starts a new global model from the trainer's weights: g = x.
 Status Updater::Found(const Weights& weights, uint64_t step) {
   Status status = PassesOn(weights).ReadAll(model_.values());
   model_.Found(step);
@@ -63,6 +83,8 @@ Status Updater::Found(const Weights& weights, uint64_t step) {
   return status;
 }
 
+// Sets x = g. Outer steps may arrive meanwhile, and those that g has when a segment is copied must
+// not be applied again.
 Status Updater::TakeGlobal(const Weights& weights, uint64_t step, const Unlocked& unlocked) {
   Restart(weights, step);
   return PassesOn(weights, unlocked).ReplaceAll(model_.values(), [this](uint32_t segment) {
@@ -75,6 +97,7 @@ bool Updater::HasUnsentSet() const {
   return loads_.MayHoldReset() || std::ranges::any_of(locals_, &Local::has_merge);
 }
 
+// The training since the segment's last update.
 UpdateMonitor::Span Updater::SpanOf(uint32_t segment) const {
   const UpdateMonitor::Span& before = locals_[segment].taken;
   return {taken_.steps - before.steps, taken_.rates - before.rates};
@@ -89,9 +112,13 @@ void Updater::BeginStep(const StepInputs& inputs, Protocol& protocol) {
 }
 
 void Updater::BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol) {
-  bits_ = is_outdated                ? 0
-          : monitor_.is_calibrated() ? schedule_.BitsOfConsensus(protocol.context())
-                                     : 32;
+  if (is_outdated) {
+    bits_ = 0;  // the replica contributes nothing
+  } else if (monitor_.is_calibrated()) {
+    bits_ = schedule_.BitsOfConsensus(protocol.context());
+  } else {
+    bits_ = 32;  // the monitor cannot yet tell which changes are too large to quantize
+  }
   in_consensus_ = true;
   sync_monitor_.Restart();
   for (Local& local : locals_) local.has_contributed = false;
@@ -101,7 +128,7 @@ void Updater::BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, P
 void Updater::EndConsensus(Protocol& protocol) {
   in_consensus_ = false;
   protocol.EndConsensus();
-  schedule_.Restart(UINT64_MAX);
+  schedule_.Restart(UINT64_MAX);  // the next step is unknown, and will count as one step
 }
 
 // Queues the pending changes of x in `passes`. A segment that has its consensus result must stay as
@@ -115,13 +142,15 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
     const auto& [segment, change] = entry;
     if (protocol.consensus().HasResult(segment)) return false;
     Local& local = locals_[segment];
-    // Steps that precede the step of a reset hold discarded training, which that step takes back.
-    // So they are applied only together with it.
+    // Outer steps that come before the one with this replica's reset hold discarded training, which
+    // that one takes back. So they are applied only together with it.
     if (local.has_reset && protocol.updates().Find(segment) != nullptr) return false;
     local.has_merge |= change.has_merge;
-    // The training since a replica's own reset is not outdated by it.
-    if (std::exchange(local.has_reset, false)) local.since = model_.VersionOf(segment).training;
-    protocol.Pin(segment);
+    // Owners drop updates that began before a reset. This replica has trained on from the reset
+    // weights, so its next update counts as beginning now.
+    if (local.has_reset) local.since = model_.VersionOf(segment).training;
+    local.has_reset = false;
+    protocol.Pin(segment);  // g must not change while the pass reads it without the lock
     progress->parameters += layout_.segments[segment].size;
     loads_.KeepOutSpikes(segment, change, model_.RecordOf(segment));
     passes->Apply(segment, change, monitor_,
@@ -130,6 +159,8 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
   });
 }
 
+// Returns the segments that must send an update now. In training the Schedule decides. In a
+// consensus, every segment sends once, a window of them at a time.
 std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
   const Context& context = protocol.context();
   if (!in_consensus_)
@@ -143,32 +174,47 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
   for (const uint32_t k : consensus.missing()) {
     if (consensus.state() != ConsensusExchange::State::kOpen) break;
     bytes += layout_.segments[k].CodeBytes(std::max(bits_, 2U));
-    if (++open > kConsensusWindowOfOwner * context.membership.peers().size() && bytes > bytes_max)
-      break;
+    ++open;
+    const bool are_owners_busy =
+        open > kConsensusSegmentsPerOwner * context.membership.peers().size();
+    if (are_owners_busy && bytes > bytes_max) break;
     if (!protocol.IsReady(k)) continue;
-    // A segment that is ready for a second time has lost its result to a copy of a later version.
-    std::exchange(locals_[k].has_contributed, true) ? consensus.Fail() : due.push_back(k);
+    if (locals_[k].has_contributed) {
+      // Its update has been answered, but a later version has overwritten the result.
+      consensus.Fail();
+    } else {
+      locals_[k].has_contributed = true;
+      due.push_back(k);
+    }
   }
   return due;
 }
 
+// Begins an update with the flags that are known before its values have been measured.
 Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
   const Local& local = locals_[segment];
   Draft draft = {segment, {}};
-  const Record::Piece* recorded = model_.RecordOf(segment).pieces.data();
-  for (const Piece& piece : layout_.segments[segment].pieces) {
+  const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
+  for (size_t k = 0; k < pieces.size(); ++k) {
+    const Piece& piece = pieces[k];
+    // The change comes from a load or a merge, and not from the optimizer.
     const bool is_set = loads_.Holds(piece) || local.has_merge;
     const auto [low, high] = monitor_.BoundsOf(piece.number);
-    // Clamped weights are sent exactly, because quantization would take them beyond their bounds.
-    const bool is_exact = (is_set && !monitor_.is_calibrated()) ||
-                          (in_consensus_ && (low != -INFINITY || high != INFINITY));
-    draft.flags.push_back((is_set || !IsTrained(piece, weights) ? kPlain | kTrusted : 0) |
-                          (is_exact ? kExact : 0) | (loads_.IsReset(piece) ? kReset : 0) |
-                          (loads_.SupportsReset(piece, *recorded++) ? kLoaded : 0));
+    const bool is_clamped = low != -INFINITY || high != INFINITY;
+    uint8_t flags = 0;
+    if (is_set || !IsTrained(piece, weights)) flags |= kPlain | kTrusted;
+    if (is_set && !monitor_.is_calibrated()) flags |= kExact;
+    // Quantization would take weights that the script clamps beyond their bounds.
+    if (in_consensus_ && is_clamped) flags |= kExact;
+    if (loads_.IsReset(piece)) flags |= kReset;
+    if (loads_.SupportsReset(piece, model_.RecordOf(segment).pieces[k])) flags |= kLoaded;
+    draft.flags.push_back(flags);
   }
   return draft;
 }
 
+// Runs the queued passes, and encodes x - g into each draft. That also measures how far each piece
+// has moved.
 Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts) {
   if (drafts.empty()) return passes->Run();
   passes->RunUnlocked([&] {
@@ -178,9 +224,9 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
       for (const Piece& piece : layout_.segments[draft.segment].pieces) {
         const double decay =
             weights.decay != nullptr ? weights.decay[piece.tensor] - decays_[piece.number] : 0;
+        const bool is_plausible = decay > 0 && decay <= kDecayShareMax;
         AddPiece(piece, BitsOfPiece(*flags++, bits_), 0,
-                 decay > 0 && decay <= kDecayShareMax ? static_cast<float>(decay) : 0,
-                 draft.code.get());
+                 is_plausible ? static_cast<float>(decay) : 0, draft.code.get());
       }
       passes->Encode(draft.segment, draft.code.get());
     }
@@ -197,7 +243,11 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
   return {};
 }
 
-// A jump that repeats several times is real, and is then let through.
+// Sets a draft's flags by the size of each piece's change:
+// - An unusual one gets no momentum, and a large one also gets 32 bits.
+// - A far larger one is an anomaly, unless it is intended. If it repeats several times, it is real,
+//   and is let through.
+// Returns whether the draft must be encoded again with more bits.
 bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
   using Magnitude = UpdateMonitor::Magnitude;
   Local& local = locals_[draft->segment];
@@ -209,13 +259,15 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
     if (piece.is_statistic) continue;
     uint8_t& flags = draft->flags[k];
     const Magnitude magnitude = monitor_.Judge(draft->moves[k]);
-    // The sample of a load may have missed what the script has changed.
-    if (loads_.IsLoaded(piece) && magnitude >= Magnitude::kUnusual)
-      flags |= kTrusted | (magnitude >= Magnitude::kLarge ? kReset : 0);
+    const bool is_unusual = magnitude >= Magnitude::kUnusual;
+    const bool is_large = magnitude >= Magnitude::kLarge;
+    // Loads are classified from a sample, which may have missed what the script has changed.
+    if (loads_.IsLoaded(piece) && is_unusual) flags |= kTrusted;
+    if (loads_.IsLoaded(piece) && is_large) flags |= kReset;
     is_far |= magnitude == Magnitude::kFar && (flags & kTrusted) == 0;
-    needs_bits |= magnitude >= Magnitude::kLarge && (flags & kExact) == 0;
-    flags |= (magnitude >= Magnitude::kUnusual ? kPlain : 0) |
-             (magnitude >= Magnitude::kLarge ? kExact : 0);
+    needs_bits |= is_large && (flags & kExact) == 0;
+    if (is_unusual) flags |= kPlain;
+    if (is_large) flags |= kExact;
   }
   local.far_updates = is_far ? local.far_updates + 1 : 0;
   if (is_far && local.far_updates <= JumpGuard::kRoundsKeptOut && *anomaly == Anomaly::kNone)
@@ -223,6 +275,7 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
   return needs_bits;
 }
 
+// Writes the final flags into a draft, teaches the monitor its size, and hands it to the protocol.
 void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& protocol) {
   Local& local = locals_[draft.segment];
   const UpdateMonitor::Span span = SpanOf(draft.segment);
@@ -234,6 +287,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
                           .local_steps = static_cast<uint64_t>(span.steps),
                           .began_at = local.since,
                           .code = draft.code};
+  // The size of this replica's largest normal change, by which the owner clips outliers.
   update.reach = static_cast<float>(monitor_.Reach(span));
   if (in_consensus_) {
     update.consensus = protocol.consensus().key();
@@ -253,7 +307,8 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
     if ((draft.flags[k] & (kExact | kReset)) != 0 && !update.is_merge) update.sets_weights = true;
     local.has_reset |= (draft.flags[k] & kReset) != 0;
-    // A script may load weights in every step. Its changes must then be learned as normal.
+    // The monitor does not learn from intended changes. But a script may load weights in every
+    // step, and such changes must count as normal.
     const bool is_habit =
         loads_.IsLoaded(piece) && !loads_.Holds(piece) && IsTrained(piece, weights);
     if ((draft.flags[k] & kTrusted) != 0 && !is_habit) continue;
@@ -264,7 +319,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     monitor_.Learn(move);
   }
   distances_.Set(draft.segment, squared);
-  if (local.has_reset) update.began_at = training;
+  if (local.has_reset) update.began_at = training;  // a reset is relative to the current version
   loads_.Sent(draft.segment);
   protocol.updates().Submit(std::move(update));
 }
@@ -288,6 +343,7 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
   return status;
 }
 
+// Encodes, checks and submits the updates that are due.
 Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passes,
                        Progress* progress) {
   std::vector<Draft> drafts;
@@ -301,7 +357,8 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
   Anomaly anomaly = Anomaly::kNone;
   bool encodes_again = false;
   for (Draft& draft : drafts) encodes_again |= Judge(&draft, &anomaly);
-  if (anomaly != Anomaly::kNone) {  // a bad batch spoils all weights
+  // A bad batch spoils all weights, so g replaces all of x. The drafts are then encoded again.
+  if (anomaly != Anomaly::kNone) {
     progress->anomaly = anomaly;
     protocol.updates().Detach();
     sync_monitor_.Restart();

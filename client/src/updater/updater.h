@@ -1,9 +1,20 @@
-// Updater: the trainer's side of the global model (global/protocol.h). After each training step it
-// applies the outer steps that have arrived to the trainer's weights x, and encodes the updates x -
-// g that are due, where g is the global model.
+// Updater: the trainer's side of syncing. After each training step it applies the outer steps that
+// have arrived to the trainer's weights, and encodes the updates that are due. The Protocol
+// (global/protocol.h) carries them. It runs on the trainer's thread, has no clock and never waits.
+// It survives a reconnection to the daemon.
 //
-// It runs on the trainer's thread, has no clock and never waits. It survives a reconnection to the
-// daemon.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Terms:
+// - x is the trainer's own weights, and g is this replica's copy of the global model.
+// - A *piece* is the part of one tensor that lies in one segment.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - A *reset* is an update with weights that the script has loaded, as in a rollback.
+// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
+//   adds the losing branch's training to the winning branch.
 #pragma once
 
 #include <cstdint>
@@ -36,18 +47,21 @@ class Updater {
 
   // Starts a new global model from the trainer's weights: g = x.
   Status Found(const Weights& weights, uint64_t step);
-  // x = g. REQUIRES: no update is open.
+  // Overwrites the trainer's weights with the global model: x = g. REQUIRES: no update is waiting
+  // for its outer step.
   Status TakeGlobal(const Weights& weights, uint64_t step, const Unlocked& unlocked = {});
-  // The script has overwritten these tensors; see LoadTracker::Note.
+  // The script has overwritten the tensors whose byte in `tensors` is not 0. Null means all.
   void NoteSet(const uint8_t* tensors = nullptr) { loads_.Note(tensors); }
   // Whether x holds loaded weights, or the training of another branch, that no update has carried
   // yet.
   bool HasUnsentSet() const;
 
+  // Call it once after each training step.
   void BeginStep(const StepInputs& inputs, Protocol& protocol);
-  // With `is_outdated` the replica takes the others' mean, and contributes nothing.
+  // `key` identifies the consensus. With `is_outdated` the replica takes the others' mean, and
+  // contributes nothing.
   void BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol);
-  // Call Advance just before, without `unlocked`.
+  // Call Advance just before, without `unlocked`, so that x has all results.
   void EndConsensus(Protocol& protocol);
   // Applies the steps that have arrived, and submits the updates that are due. Call it after
   // BeginStep or BeginConsensus, and again whenever more messages have arrived.
@@ -55,6 +69,7 @@ class Updater {
                  const Unlocked& unlocked = {});
 
   Schedule& schedule() { return schedule_; }
+  // Returns an object that reads and writes x.
   Passes PassesOn(const Weights& weights, const Unlocked& unlocked = {}) {
     return {&model_, &access_, &weights, unlocked};
   }
@@ -65,27 +80,31 @@ class Updater {
   // The state of one segment of x.
   struct Local {
     UpdateMonitor::Span taken = {};  // taken_ at its last update
-    uint64_t since = 0;              // UpdateMessage::began_at of its next update
+    uint64_t since = 0;              // the segment's Version::training when its next update began
     bool has_reset = false;        // its last update was a reset, whose step x has not received yet
-    uint32_t far_updates = 0;      // how many updates in a row were jumps
+    uint32_t far_updates = 0;      // how many updates in a row were implausibly large
     bool has_merge = false;        // x holds the training of a branch that has lost
     bool has_contributed = false;  // it has sent its update for the current consensus
   };
   // An update that is being prepared.
   struct Draft {
     uint32_t segment = 0;
-    std::vector<uint8_t> flags;  // by piece
-    std::shared_ptr<Code> code = {};
-    std::vector<UpdateMonitor::Move> moves = {};
+    std::vector<uint8_t> flags;                   // by piece, as in global/code.h
+    std::shared_ptr<Code> code = {};              // the quantized values
+    std::vector<UpdateMonitor::Move> moves = {};  // by piece: how far it has moved
   };
 
   void Restart(const Weights& weights, uint64_t step);
   // Resets the segment's state after x has become g.
   void Refresh(uint32_t segment);
+  // The training since the segment's last update.
   UpdateMonitor::Span SpanOf(uint32_t segment) const;
+  // Queues the outer steps and consensus results that x has not received yet.
   void TakeChanges(Protocol& protocol, Passes* passes, Progress* progress);
+  // Encodes, checks and submits the updates that are due.
   Status Update(Protocol& protocol, const Weights& weights, Passes* passes, Progress* progress);
   std::vector<uint32_t> TakeDue(Protocol& protocol);
+  // Begins an update with the flags that are known before its values have been measured.
   Draft Begin(uint32_t segment, const Weights& weights) const;
   Status Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts);
   // Flags unusual pieces. Returns whether the draft must be encoded again with more bits.
@@ -103,7 +122,7 @@ class Updater {
   SumTree<double> distances_{layout_.count()};  // the squares of each segment's last update
   std::vector<double> decays_;                  // by piece: weights.decay at its last update
   UpdateMonitor::Span taken_;                   // all training so far
-  uint32_t bits_ = 0;
+  uint32_t bits_ = 0;  // per value of an update; 0: the updates carry no values
   bool in_consensus_ = false;
 };
 
