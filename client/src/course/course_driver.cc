@@ -1,20 +1,27 @@
-// The order in which a replica's SyncPlanner gets its events and the trainer its callbacks
-// (course_driver.h). One round is:
+// Runs a replica's sync schedule (its *course*). The SyncPlanner is a pure state machine, which
+// takes *events* and returns a plan. This file feeds it those events in the right order, and calls
+// back to the trainer for the real work, the *stages*. One sync round is:
 //
-//   stage PREPARE, event BEFORE_ROUND, stage EXCHANGE, event AFTER_ROUND,
-//   stage FOLLOW, event MEASURED, stage FINISH
+//   stage PREPARE        the trainer makes its weights ready
+//   event BEFORE_ROUND   the planner says what to send along with them
+//   stage EXCHANGE       the weights are exchanged with the peers
+//   event AFTER_ROUND    the planner learns the others' step
+//   stage FOLLOW         the trainer's schedulers follow that step
+//   event MEASURED       the planner learns the times, and plans the next round
+//   stage FINISH         the plan is complete
 //
-// If the planner needs another replica's record for an event, the stage RECORD fetches it, and the
-// event is repeated.
+// If the planner needs another replica's saved state (a *record*) for an event, the stage RECORD
+// fetches it, and the event is repeated.
 #include "client/src/course/course_driver.h"
 
 namespace weightmesh::client {
 
+// Submits the event, and then runs rounds for as long as one is due.
 Status CourseDriver::Drive(const weightmesh_event& event) {
   Status status = Apply(event);
-  const bool has_rounds =
+  const bool may_start_rounds =
       event.kind == WEIGHTMESH_EVENT_STEP || event.kind == WEIGHTMESH_EVENT_AFTER_ENTRY;
-  while (status.ok() && has_rounds && plan_.is_round_due != 0) {
+  while (status.ok() && may_start_rounds && plan_.is_round_due != 0) {
     auto round = WEIGHTMESH_INIT(weightmesh_event);
     round.kind = WEIGHTMESH_EVENT_BEFORE_ROUND;
     round.has_stop = event.has_stop;
@@ -28,8 +35,13 @@ Status CourseDriver::Drive(const weightmesh_event& event) {
   return status;
 }
 
+// Submits one event. After an entry into the run, a round or a consensus (an exact average of all
+// replicas), the step may have changed, so the last three lines of the table follow.
 Status CourseDriver::Apply(weightmesh_event event) {
-  if (event.kind < WEIGHTMESH_EVENT_AFTER_ENTRY || event.kind > WEIGHTMESH_EVENT_AFTER_CONSENSUS) {
+  const bool follows_sync =
+      event.kind >= WEIGHTMESH_EVENT_AFTER_ENTRY && event.kind <= WEIGHTMESH_EVENT_AFTER_CONSENSUS;
+  if (!follows_sync) {
+    // Other events may carry a loss, and `marks`: numbers that the replicas merge by their maximum.
     planner_.RaiseRegisters(event.marks);
     if (event.has_loss != 0) planner_.AddLoss(event.loss);
     return Submit(event);
@@ -41,13 +53,16 @@ Status CourseDriver::Apply(weightmesh_event event) {
   return status.ok() ? trainer_.OnStage(WEIGHTMESH_STAGE_FINISH, &event) : status;
 }
 
+// Gives the planner one event, fetches a record if it asks for one, and shows its notice to the
+// user.
 Status CourseDriver::Submit(weightmesh_event event) {
   Status status = planner_.Handle(event, &plan_);
   if (status.ok() && plan_.wants_record != 0) {
-    auto decision = WEIGHTMESH_INIT(weightmesh_event);
-    decision.kind = WEIGHTMESH_EVENT_RECORD;
-    status = trainer_.OnStage(WEIGHTMESH_STAGE_RECORD, &decision);
-    if (status.ok() && decision.record != nullptr) status = planner_.Handle(decision, &plan_);
+    auto record_event = WEIGHTMESH_INIT(weightmesh_event);
+    record_event.kind = WEIGHTMESH_EVENT_RECORD;
+    status = trainer_.OnStage(WEIGHTMESH_STAGE_RECORD, &record_event);
+    if (status.ok() && record_event.record != nullptr)
+      status = planner_.Handle(record_event, &plan_);
     event.has_asked = 1;
     if (status.ok()) status = planner_.Handle(event, &plan_);
   }

@@ -1,5 +1,9 @@
-// Validates the options for local steps and the outer optimizer (course_settings.h), and renders
-// them as a text. Daemons compare that text between replicas, and refuse one whose settings differ.
+// Validates the user's options for the sync schedule (the *course*) when a replica enters its run.
+// They are the number of local steps between two syncs, the outer optimizer's rate and momentum,
+// and the number of *fragments*, which are the parts of the model that sync one after another.
+//
+// It also renders those options as a text. The daemons compare that text between replicas, and
+// refuse a replica whose settings differ.
 #include "client/src/course/course_settings.h"
 
 #include <array>
@@ -13,15 +17,16 @@
 namespace weightmesh::client {
 namespace {
 
-// Defaults under local_steps="auto". They only shape the empty rounds that keep replicas in step.
+// Defaults under local_steps="auto". Weights then travel by another path, so these only shape the
+// empty sync rounds that keep the replicas at the same step.
 constexpr uint64_t kAutoFragments = 10;
 constexpr uint32_t kAutoPeers = 2;
 // Small enough that products with step numbers cannot overflow.
 constexpr uint64_t kGivenLocalStepsMax = 1 << 24;
 constexpr uint64_t kCourseFragmentsMax = 256;
 
-// The texts of all trainers of a run must be equal, whatever their language and release. So a
-// number is written as by Python: by its repr, or with `is_short` by %g.
+// Formats a number as Python does: like repr, or with `is_short` like %g. The texts of all trainers
+// of a run must be equal, whatever their language and release.
 std::string SettingText(std::optional<double> value, bool is_short) {
   if (!value.has_value()) return "None";
   std::array<char, 64> buffer = {};
@@ -36,6 +41,7 @@ std::string SettingText(std::optional<double> value, bool is_short) {
   return text.find_first_of(".e") == std::string::npos ? text + ".0" : text;
 }
 
+// The text that the daemons compare. Its format cannot change without locking out other releases.
 std::string DescribeCourse(const CourseSettings& settings) {
   const std::string steps = settings.is_auto()
                                 ? std::string(kGlobalSettings)
@@ -47,12 +53,18 @@ std::string DescribeCourse(const CourseSettings& settings) {
          ", outer_rate=" + SettingText(settings.outer_rate, is_short);
 }
 
+// Refuses the options that would have no effect without local steps.
 Status CheckWithoutLocalSteps(const CourseSettings& settings) {
-  const char* const name = settings.warm_up_end.has_value()      ? "local_steps_from"
-                           : settings.outer_momentum.has_value() ? "outer_momentum"
-                           : settings.outer_rate.has_value()     ? "outer_rate"
-                           : settings.fragments != 0             ? "fragments"
-                                                                 : nullptr;
+  const char* name = nullptr;
+  if (settings.warm_up_end.has_value()) {
+    name = "local_steps_from";
+  } else if (settings.outer_momentum.has_value()) {
+    name = "outer_momentum";
+  } else if (settings.outer_rate.has_value()) {
+    name = "outer_rate";
+  } else if (settings.fragments != 0) {
+    name = "fragments";
+  }
   if (name == nullptr) return {};
   return Invalid(std::string(name) + " is for training with local steps: set local_steps, too");
 }
@@ -97,8 +109,11 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   const bool has_start = (given.given & WEIGHTMESH_GIVEN_START) != 0;
   const bool has_rate = (given.given & WEIGHTMESH_GIVEN_OUTER_RATE) != 0;
   const bool has_momentum = (given.given & WEIGHTMESH_GIVEN_OUTER_MOMENTUM) != 0;
-  if (given.given > kAllGiven || (!has_start && given.local_steps_from != 0) ||
-      (!has_rate && given.outer_rate != 0) || (!has_momentum && given.outer_momentum != 0)) {
+  // 0 is a valid value for these options, so a bit says whether each one is given.
+  const bool has_value_without_bit = (!has_start && given.local_steps_from != 0) ||
+                                     (!has_rate && given.outer_rate != 0) ||
+                                     (!has_momentum && given.outer_momentum != 0);
+  if (given.given > kAllGiven || has_value_without_bit) {
     return Invalid("course.given is " + std::to_string(given.given) +
                    ": set the bit WEIGHTMESH_GIVEN_… of each value that you give, and no other");
   }
@@ -124,8 +139,8 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   if (settings->local_steps == 0) return CheckWithoutLocalSteps(*settings);
   if (Status status = CheckLocalSteps(*settings); !status.ok()) return status;
   *text = DescribeCourse(*settings) + (text->empty() ? "" : ", ") + *text;
-  // Releases before 0.3 have another outer step, so the text must differ from theirs. A text
-  // without room for the note is longer than any of those.
+  // Releases before 0.3 compute another outer step, so this note makes the text differ from theirs.
+  // A text without room for the note is longer than any of theirs, and so differs anyway.
   constexpr std::string_view kNote = " (all trainers need one release)";
   if (!settings->is_auto() && text->size() + kNote.size() <= kSettingsBytesMax) {
     text->insert(text->find(','), kNote);

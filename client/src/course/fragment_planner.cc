@@ -1,8 +1,18 @@
-// Plans the sync rounds of a run with fragments (fragment_planner.h).
+// Decides at which step the next sync *round* happens, in a run that sends one *fragment* of the
+// model per round while the training continues. The *stride* is the number of steps between two
+// rounds. All replicas must arrive at the same stride, and there is no leader.
 //
-// Each replica measures its *need*: how many steps one round's transfer takes. The largest need
-// sets the stride between rounds, on which all agree through an IntervalChoice. This file also
-// finds the end of the warm-up phase, from the last step at which the learning rate rose.
+// Normally the user's local_steps set the stride. In two cases the replicas choose it instead:
+// - In the warm-up phase, where local steps would hurt. It lasts until well after the learning
+//   rate's last rise, which this file watches.
+// - With local_steps="auto". Weights then travel by another path, and the rounds are empty.
+//
+// For that, each replica measures its *need*: how many steps one round's transfer takes. It enters
+// that in an IntervalChoice, which is packed into one of the *registers*. Those are words that
+// travel with each round and are merged by their maximum, so the largest need sets everyone's
+// stride.
+//
+// A *record* is a planner's saved state, from a checkpoint or from another replica.
 #include "client/src/course/fragment_planner.h"
 
 #include <algorithm>
@@ -19,16 +29,16 @@ constexpr uint64_t kWarmUpPhaseSteps = 240;
 constexpr uint64_t kWarmUpPhaseFactor = 4;
 // A shorter step counts as this long, because its time is mostly noise.
 constexpr double kJudgedStepSeconds = 0.02;
-// The rounds of a global model carry no weights, and only keep the replicas at the same step. Their
-// stride is at least twice a round's duration, so that nobody waits for one, and at least a quarter
-// of the sync interval, so that they take little of the link.
+// Empty rounds only keep the replicas at the same step. Their stride is at least twice a round's
+// duration, so that nobody waits for one. It is also at least a quarter of the interval at which
+// weights sync, so that they take little of the link.
 constexpr double kEmptyRoundRoom = 2;
-constexpr double kEmptyRoundsOfExchange = 4;
+constexpr double kEmptyRoundsPerSync = 4;
 // A need is reported only after this many measurements, whose median ignores one slow first round.
 constexpr uint64_t kNeedsMin = 3;
-// A joiner's step may jump until its third round, and its learning rate with it. That is no
-// warm-up.
-constexpr uint64_t kRoundsOfJoin = 4;
+// A joiner's step may jump until its third round, and its learning rate with it. Such a rise must
+// not count as a warm-up.
+constexpr uint64_t kRoundsAfterJoin = 4;
 
 uint64_t DivideUp(uint64_t dividend, uint64_t divisor) {
   return (dividend + divisor - 1) / divisor;
@@ -36,6 +46,7 @@ uint64_t DivideUp(uint64_t dividend, uint64_t divisor) {
 
 }  // namespace
 
+// The present number of steps between two syncs of the same weight.
 uint64_t FragmentPlanner::LocalSteps() const {
   if (stride_.has_value()) return *stride_ * settings_.fragments;
   return settings_.is_auto() ? settings_.fragments : settings_.local_steps;
@@ -46,23 +57,26 @@ void FragmentPlanner::Load(uint64_t last_rise, bool lacks_record) {
   lacks_record_ = lacks_record;
 }
 
+// The step at which the warm-up phase ends. The user's local_steps_from overrides it.
 uint64_t FragmentPlanner::WarmUpEnd() const {
   if (settings_.is_auto()) return settings_.warm_up_end.value_or(0);
   const uint64_t warm_up = std::min(last_rise_, MaxRegisters::kStepEnd);
   return settings_.warm_up_end.value_or(std::max(kWarmUpPhaseSteps, kWarmUpPhaseFactor * warm_up));
 }
 
-// Half way through the warm-up phase, the others know when the rate has stopped rising.
+// Whether a joiner should now ask another replica when the learning rate last rose. It asks halfway
+// through the warm-up phase, because by then the others know that.
 bool FragmentPlanner::NeedsLastRise(const StepTracker& tracker) const {
   return !settings_.is_auto() && may_have_missed_rise_ && tracker.last().is_round() &&
          tracker.last().in_mesh && 2 * tracker.step() >= WarmUpEnd();
 }
 
+// Plans the next stride. `speed` is the share of the run's steps that this replica has time for.
 StrideCounter FragmentPlanner::Plan(const weightmesh_event& event, double speed,
                                     uint64_t steps_taken, StepTracker& tracker,
                                     Decision* decision) {
   if (NeedsLastRise(tracker)) {
-    may_have_missed_rise_ = tracker.rounds_since_join() < kRoundsOfJoin && !lacks_record_;
+    may_have_missed_rise_ = tracker.rounds_since_join() < kRoundsAfterJoin && !lacks_record_;
   }
   replicas_ = event.replicas;
   if (tracker.last().is_round()) MeasureRound(event, speed, steps_taken);
@@ -72,13 +86,15 @@ StrideCounter FragmentPlanner::Plan(const weightmesh_event& event, double speed,
   } else if (tracker.last().in_mesh) {
     ChooseStride(tracker);
   }
-  // A replica that is alone looks for its run at every step, which costs next to nothing.
+  // A disconnected replica tries a round after every step, in order to find its run again.
   const uint64_t length = tracker.last().in_mesh ? StepOfNextRound(tracker) - tracker.step() : 1;
-  double share = 0;
-  steps_owed_ = std::modf(static_cast<double>(length) * speed + steps_owed_, &share);
-  return {length, static_cast<uint64_t>(share)};
+  // The replica takes a whole number of these steps, and carries the fraction over.
+  double own_steps = 0;
+  steps_owed_ = std::modf(static_cast<double>(length) * speed + steps_owed_, &own_steps);
+  return {length, static_cast<uint64_t>(own_steps)};
 }
 
+// Records the need of the round that has just ended, for one peer.
 void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
                                    uint64_t steps_taken) {
   if (event.has_arrived != 0 && steps_taken != 0) {
@@ -88,18 +104,21 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
     if (settings_.is_auto()) {
       stride = std::max({kEmptyRoundRoom * event.transfer_seconds /
                              std::max(run_step_seconds, kJudgedStepSeconds),
-                         static_cast<double>(event.local_steps) / kEmptyRoundsOfExchange});
+                         static_cast<double>(event.local_steps) / kEmptyRoundsPerSync});
     }
-    needs_[need_count_++ % needs_.size()] = stride / static_cast<double>(peers_in_flight_);
+    needs_[need_count_ % needs_.size()] = stride / static_cast<double>(peers_in_flight_);
+    ++need_count_;
   }
   peers_in_flight_ = Peers();
 }
 
-// A replica that has joined compares with a rate from before the join. So at first it may find
-// a rise that the others have seen rounds ago.
+// Notes a rise of the learning rate, which extends the warm-up phase. A joiner's first rounds are
+// ignored, because it compares with a rate from before the join, and may find a rise that is long
+// past.
 void FragmentPlanner::LearnWarmUp(const weightmesh_event& event, const StepTracker& tracker,
                                   Decision* decision) {
-  const bool has_just_joined = may_have_missed_rise_ && tracker.rounds_since_join() < kRoundsOfJoin;
+  const bool has_just_joined =
+      may_have_missed_rise_ && tracker.rounds_since_join() < kRoundsAfterJoin;
   const bool is_in_phase = tracker.step() < WarmUpEnd();
   if (event.is_warming_up != 0 && (is_in_phase || lacks_record_) && !has_just_joined) {
     last_rise_ = tracker.step();
@@ -112,20 +131,25 @@ void FragmentPlanner::LearnWarmUp(const weightmesh_event& event, const StepTrack
   if (tracker.last().is_round()) lacks_record_ = false;
 }
 
+// The replicas' current choice of the stride, or the initial one if nobody has published any.
 IntervalChoice FragmentPlanner::SharedChoice(uint64_t step, const StepTracker& tracker) const {
   const uint64_t word = tracker.registers()[MaxRegisters::kLocalSteps];
   return word != 0 ? IntervalChoice(word)
                    : IntervalChoice::First(step, settings_.is_auto(), replicas_);
 }
 
+// Makes the choices that are due up to `step`. No stride is longer than local_steps would make it.
 void FragmentPlanner::Advance(uint64_t step, IntervalChoice* choice) const {
-  choice->Advance(step, (settings_.local_steps - 1) / settings_.fragments + 1, Peers());
+  const uint64_t stride_max = (settings_.local_steps - 1) / settings_.fragments + 1;
+  choice->Advance(step, stride_max, Peers());
 }
 
+// How many peers' fragments one round transfers.
 uint64_t FragmentPlanner::Peers() const {
   return settings_.is_auto() ? 1 : std::min(settings_.peers, std::max<uint64_t>(replicas_, 2) - 1);
 }
 
+// The chosen stride after a round at `step`, or nothing if local_steps set the stride.
 std::optional<uint64_t> FragmentPlanner::StrideAt(uint64_t step, const StepTracker& tracker) const {
   if (!IsChosenAt(step)) return std::nullopt;
   IntervalChoice choice = SharedChoice(step, tracker);
@@ -134,10 +158,12 @@ std::optional<uint64_t> FragmentPlanner::StrideAt(uint64_t step, const StepTrack
   return choice.stride();
 }
 
+// Adopts the shared stride, and contributes to the next choice. It either makes that choice, if it
+// is due, or reports the median of this replica's recent needs.
 void FragmentPlanner::ChooseStride(StepTracker& tracker) {
   const uint64_t step = tracker.last().round_step;
   stride_ = StrideAt(step, tracker);
-  if (tracker.IsNew()) return;  // a choice from old registers must not reach the others
+  if (tracker.IsNew()) return;  // a joiner's registers may be old, and must not mislead the others
   IntervalChoice choice = SharedChoice(step, tracker);
   if (step >= choice.until()) {
     Advance(step, &choice);
@@ -151,12 +177,17 @@ void FragmentPlanner::ChooseStride(StepTracker& tracker) {
   tracker.registers().Raise(MaxRegisters::kLocalSteps, choice.word());
 }
 
+// The step of the round that follows one at `step`. Without a chosen stride, round k is at the step
+// ceil(k · local_steps / fragments), which spreads the fragments evenly.
 uint64_t FragmentPlanner::StepAfter(uint64_t step, std::optional<uint64_t> stride) const {
   if (stride.has_value() || settings_.is_auto()) return step + stride.value_or(1);
   const uint64_t steps = settings_.local_steps;
-  return DivideUp((step * settings_.fragments / steps + 1) * steps, settings_.fragments);
+  const uint64_t next_round = step * settings_.fragments / steps + 1;
+  return DivideUp(next_round * steps, settings_.fragments);
 }
 
+// The step at which the others have published their newest round. The weights that have just
+// arrived are one round older, and `event.heard_step` is their step.
 uint64_t FragmentPlanner::StepOfPublishedRound(const weightmesh_event& event,
                                                const StepTracker& tracker) const {
   const bool knows_interval = !tracker.has_joined() && event.rejoined == 0;
@@ -164,11 +195,12 @@ uint64_t FragmentPlanner::StepOfPublishedRound(const weightmesh_event& event,
                    knows_interval ? stride_ : StrideAt(event.heard_step, tracker));
 }
 
+// The step of the run at which this replica must publish next.
 uint64_t FragmentPlanner::StepOfNextRound(const StepTracker& tracker) const {
   if (!tracker.IsNew())
     return std::max(StepAfter(tracker.last().round_step, stride_), tracker.step() + 1);
-  // The others may be half way to a joiner's first round. If the joiner cannot know the step of
-  // that round, it exchanges at once, and receives the step.
+  // A joiner's first round may be several of the others' rounds away, so it counts their strides
+  // for as long as it knows them. Beyond that it syncs at once, and learns the step from the round.
   const bool knows_none = tracker.registers()[MaxRegisters::kLocalSteps] == 0;
   const uint64_t known_until = knows_none ? 0 : SharedChoice(tracker.step(), tracker).until();
   uint64_t step = tracker.last().round_step;

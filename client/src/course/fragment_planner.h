@@ -1,15 +1,22 @@
-// FragmentPlanner: decides the step of the next sync round in a run that sends the model in
-// fragments, one fragment per round. The *stride* is the number of steps between two rounds. It has
-// no clock or I/O. The run has two phases:
+// FragmentPlanner: decides at which step the next sync *round* happens, in a run that sends the
+// model in *fragments*. Each round carries one fragment while the training continues, as in
+// streaming DiLoCo. The *stride* is the number of steps between two rounds, so a weight syncs every
+// stride × fragments steps. The SyncPlanner calls this class after each round. It has no clock or
+// I/O.
 //
-//   warm-up phase  Before WarmUpEnd(). There is no outer step, and the replicas choose their sync
-//                  interval together. Each rise of the learning rate moves the end.
-//   main phase     The given local steps hold.
+// The run has two phases:
 //
-// With "auto" the rounds are empty, and the replicas choose their interval for the whole run.
+//   warm-up phase  Before WarmUpEnd(). There is no outer optimizer, and the replicas together
+//                  choose the shortest stride that their links allow. Each rise of the learning
+//                  rate moves the end.
+//   main phase     The user's local_steps set the stride.
 //
-// Invariant: the step of a round follows from the step of the round before, and from the registers.
-// So all settled replicas compute the same step.
+// With local_steps="auto", weights travel by another path. The rounds are then empty, and the
+// replicas choose their stride for the whole run.
+//
+// Invariant: the step of a round follows from the step of the round before, and from the
+// *registers*, which are words that all replicas merge by their maximum. So all replicas compute
+// the same step, except for one that has just joined.
 #pragma once
 
 #include <array>
@@ -24,21 +31,28 @@ class FragmentPlanner {
  public:
   explicit FragmentPlanner(const CourseSettings& settings) : settings_(settings) {}
 
-  // Both as the members below.
+  // Restores the last step at which the learning rate rose, from a checkpoint or another replica.
+  // `lacks_record` says that the checkpoint had no such information.
   void Load(uint64_t last_rise, bool lacks_record);
   void RaiseLastRise(uint64_t step) { last_rise_ = std::max(last_rise_, step); }
+  // The replica has taken over the others' weights, and may have missed a rise of the learning
+  // rate.
   void BecomeJoined() { may_have_missed_rise_ = true; }
-  // One step of this replica needs a stride of so many steps.
+  // Asks for a stride of at least this many steps, because this replica is so slow that one of its
+  // own steps takes that long.
   void set_step_need(double steps) { step_need_ = steps; }
-  // Whether Plan needs the last rise from the record of another replica.
+  // Whether Plan needs the last rise of the learning rate from another replica.
   bool NeedsLastRise(const StepTracker& tracker) const;
-  // Handles WEIGHTMESH_EVENT_MEASURED. `speed`: the share of the run's steps that this replica
-  // takes. May raise the tracker's registers.
+  // Plans the next stride, after a round, a join or an exact average. `speed` is the share of the
+  // run's steps that this replica takes, which is below 1 if it is slow. It may raise the tracker's
+  // registers.
   StrideCounter Plan(const weightmesh_event& event, double speed, uint64_t steps_taken,
                      StepTracker& tracker, Decision* decision);
-  // After a round: the step of the round just published. The event has that of the round before.
+  // The step at which the others have published their newest round. The weights that have just
+  // arrived are from the round before, and `event` has that one's step.
   uint64_t StepOfPublishedRound(const weightmesh_event& event, const StepTracker& tracker) const;
 
+  // The present number of steps between two syncs of a weight.
   uint64_t LocalSteps() const;
   uint64_t WarmUpEnd() const;
   uint64_t last_rise() const { return last_rise_; }
@@ -50,29 +64,32 @@ class FragmentPlanner {
   uint64_t StepOfNextRound(const StepTracker& tracker) const;
   IntervalChoice SharedChoice(uint64_t step, const StepTracker& tracker) const;
   void Advance(uint64_t step, IntervalChoice* choice) const;
-  // How many times a round takes its need.
+  // How many peers' fragments one round transfers.
   uint64_t Peers() const;
-  // What the registers give after a round of `step`; none: the given local steps hold.
+  // The stride that the replicas have chosen after a round at `step`. None: local_steps set it.
   std::optional<uint64_t> StrideAt(uint64_t step, const StepTracker& tracker) const;
   // The step of the round that follows one at `step`.
   uint64_t StepAfter(uint64_t step, std::optional<uint64_t> stride) const;
+  // Whether the replicas choose their stride at that step.
   bool IsChosenAt(uint64_t step) const { return settings_.is_auto() || step < WarmUpEnd(); }
 
   CourseSettings settings_;
 
   uint64_t last_rise_ = 0;  // the last step in which the learning rate rose
-  // Set by a join, during which the rate may have risen. Cleared after a record was asked for.
+  // Set by a join, during which the rate may have risen. Cleared after another replica was asked.
   bool may_have_missed_rise_ = false;
-  // Set by a resume without a record: a rise then counts at any step. Cleared by a round or a join.
+  // Set by a resume that does not know the last rise. A rise then counts at any step. Cleared by a
+  // round or a join.
   bool lacks_record_ = false;
 
-  std::optional<uint64_t> stride_;  // none: the given local steps hold
-  double steps_owed_ = 0;  // below 1: a slow replica's share of a stride is no whole number
+  std::optional<uint64_t> stride_;  // none: local_steps set the stride
+  // The fraction of a step that a slow replica carries into its next stride.
+  double steps_owed_ = 0;
 
   // Measurements.
   uint64_t replicas_ = 0;
   uint64_t peers_in_flight_ = 1;
-  std::array<double, 5> needs_ = {};  // a ring of the last rounds
+  std::array<double, 5> needs_ = {};  // a ring: how many steps one peer's transfer has taken lately
   uint64_t need_count_ = 0;
   double step_need_ = 0;
 };

@@ -1,6 +1,14 @@
-// Packs the replicas' shared choice of a sync interval into one 64-bit word, and computes the next
-// interval from the slowest replica's report (interval_choice.h). Words are merged by taking the
-// maximum, so a later choice beats an earlier one, and a larger need beats a smaller one.
+// Lets the replicas agree on the *stride*, the number of training steps between two sync rounds,
+// without a leader.
+//
+// The choice is packed into one 64-bit word that travels with every round, and each replica keeps
+// the largest word that it has seen. The word holds `until`, the step of the next choice, then the
+// present stride, and then the largest reported *need*. A need is the number of steps that a
+// replica's transfer takes. So a later choice beats an earlier one, and a larger need beats a
+// smaller.
+//
+// Replicas report their needs early enough for the word to reach everyone. At `until`, each then
+// computes the same new stride from the same word.
 #include "client/src/course/interval_choice.h"
 
 #include <algorithm>
@@ -13,10 +21,10 @@ namespace {
 constexpr uint64_t kFirstStride = 3;
 // A run that starts with a round in every step chooses after this many, when it has measured three.
 constexpr uint64_t kFirstMeasuringSteps = 4;
-// A choice holds for this many strides, which must cover the reports and their Lead. Needs are
-// reported in the last kStridesOfReports before the lead.
+// A choice holds for this many strides. They must cover kReportStrides, in which needs are
+// reported, and then the SpreadStrides in which the reports reach all replicas.
 constexpr uint64_t kStridesHeld = 10;
-constexpr uint64_t kStridesOfReports = 2;
+constexpr uint64_t kReportStrides = 2;
 // The stride grows if it is less than the first factor times the need, and shrinks if it is more
 // than the second. The gap keeps noise from changing it at every choice.
 constexpr double kRoomMin = 1.05;
@@ -29,19 +37,19 @@ constexpr uint64_t kFieldMax = (1 << kFieldBits) - 1;
 constexpr uint64_t kUntilMax = UINT64_MAX >> (2 * kFieldBits);
 // A need is stored as a level: 32 for each doubling, about 2 % apart, from 2^-10 steps upwards.
 constexpr uint64_t kLevelMax = 1023;
-constexpr double kNeedLevelsADoubling = 32;
+constexpr double kNeedLevelsPerDoubling = 32;
 constexpr double kNeedMin = 0x1p-10;
 
-// How many strides a report needs to reach all replicas. With two sources per round, 8 suffice for
+// How many strides a report needs to reach all replicas. With two peers per round, 8 suffice for
 // about 200 replicas. One that has missed a report follows when it receives the choice.
-uint64_t Lead(uint64_t replicas) { return replicas <= 4 ? 4 : 8; }
+uint64_t SpreadStrides(uint64_t replicas) { return replicas <= 4 ? 4 : 8; }
 
 }  // namespace
 
 IntervalChoice IntervalChoice::First(uint64_t step, bool is_free, uint64_t replicas) {
   IntervalChoice first(0);
-  first.until_ =
-      step + (is_free ? kFirstMeasuringSteps + Lead(replicas) : kStridesHeld * kFirstStride);
+  first.until_ = step + (is_free ? kFirstMeasuringSteps + SpreadStrides(replicas)
+                                 : kStridesHeld * kFirstStride);
   first.stride_ = is_free ? 1 : kFirstStride;
   return first;
 }
@@ -52,21 +60,28 @@ IntervalChoice::IntervalChoice(uint64_t word)
       report_(word & kLevelMax) {}
 
 uint64_t IntervalChoice::word() const {
-  return (std::min(until_, kUntilMax) << kFieldBits | 2 * stride_) << kFieldBits | report_;
+  const uint64_t until_field = std::min(until_, kUntilMax) << (2 * kFieldBits);
+  const uint64_t stride_field = (2 * stride_) << kFieldBits;
+  return until_field | stride_field | report_;
 }
 
 double IntervalChoice::need() const {
   return report_ == 0 ? 0
-                      : kNeedMin * std::exp2(static_cast<double>(report_) / kNeedLevelsADoubling);
+                      : kNeedMin * std::exp2(static_cast<double>(report_) / kNeedLevelsPerDoubling);
 }
 
+// Enters a need, but only during the period for reports. A later report would not reach all
+// replicas before the choice, and an earlier one would be outdated by then.
 void IntervalChoice::ReportNeed(double need, uint64_t step, uint64_t replicas) {
-  const uint64_t received_at = step + Lead(replicas) * stride_;
-  if (received_at > until_ || received_at + kStridesOfReports * stride_ < until_) return;
-  const double level = std::ceil(kNeedLevelsADoubling * std::log2(std::max(need / kNeedMin, 1.0)));
+  const uint64_t received_at = step + SpreadStrides(replicas) * stride_;
+  if (received_at > until_ || received_at + kReportStrides * stride_ < until_) return;
+  const double level =
+      std::ceil(kNeedLevelsPerDoubling * std::log2(std::max(need / kNeedMin, 1.0)));
   report_ = std::max(report_, static_cast<uint64_t>(std::clamp<double>(level, 1, kLevelMax)));
 }
 
+// If a choice is due, sets the stride from the largest need, and moves `until` to the next choice
+// after `step`. A replica that calls this late gets the same result as the others.
 void IntervalChoice::Advance(uint64_t step, uint64_t stride_max, uint64_t peers) {
   if (step < until_) return;
   const auto needed = [&](double room) {

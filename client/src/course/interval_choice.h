@@ -1,10 +1,12 @@
-// IntervalChoice: lets all replicas of a run with fragments agree on the *stride*, the steps
-// between two rounds, without a leader. It has no clock or I/O.
+// IntervalChoice: lets all replicas agree on the *stride*, the number of training steps between two
+// sync rounds, without a leader. The stride should be as short as the slowest link allows. The
+// class has no clock or I/O.
 //
-// The choice is packed into one max-register (max_registers.h): the step of the next choice, the
-// stride until then, and the largest *need* reported so far. A need is the number of steps that a
-// replica's transfer takes. Replicas report theirs some rounds before that step. By then all have
-// the same word, so all compute the same next stride.
+// The whole choice is packed into one 64-bit word, which travels with every round. Each replica
+// keeps the largest word that it has seen. From the high bits down, the word holds the step of the
+// next choice, the stride until then, and the largest *need* reported so far. A need is the number
+// of steps that a replica's transfer takes. Replicas report theirs some rounds before the next
+// choice. By then all have the same word, so all compute the same next stride.
 #pragma once
 
 #include <cstdint>
@@ -15,12 +17,13 @@ namespace weightmesh::client {
 
 class IntervalChoice {
  public:
-  // The longest stride. Steps and marks spread only with rounds, so a longer one would delay them.
+  // The longest stride. Replicas learn of each other's steps and requests only through rounds, so a
+  // longer one would delay that.
   static constexpr uint64_t kStrideMax = 100;
 
   explicit IntervalChoice(uint64_t word);
-  // The choice of a run that begins at `step`. One that may choose freely begins with a round in
-  // every step, and chooses soon.
+  // The choice of a run that begins at `step`. With `is_free` (local_steps="auto") it begins with a
+  // round in every step, and chooses again soon.
   static IntervalChoice First(uint64_t step, bool is_free, uint64_t replicas);
 
   uint64_t word() const;
@@ -31,16 +34,16 @@ class IntervalChoice {
   // How many steps a round needs for each peer; 0: no replica has reported that.
   double need() const;
 
-  // Adds one replica's need, if `step` is the time for that.
+  // Enters one replica's need, if `step` lies in the period for reports before the next choice.
   void ReportNeed(double need, uint64_t step, uint64_t replicas);
-  // Makes the choices that are due up to `step`. The result does not depend on when a replica does
-  // that.
+  // Makes the choices that are due up to `step`, for rounds that transfer from this many `peers`.
+  // The result does not depend on when a replica calls this.
   void Advance(uint64_t step, uint64_t stride_max, uint64_t peers);
 
  private:
   uint64_t until_;
   uint64_t stride_;
-  uint64_t report_;  // the level of the need; 0: none
+  uint64_t report_;  // the need on a logarithmic scale; 0: none
 };
 
 }  // namespace weightmesh::client

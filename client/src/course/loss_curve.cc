@@ -1,6 +1,11 @@
-// Detects when the training loss has flattened, so that local steps can begin (loss_curve.h). It
-// compares the mean loss over the second half of all steps with that over the quarter before. When
-// the array of means is full, neighbors are merged and the window doubles.
+// Detects when the steep first part of the training loss is over. A run with fixed local steps
+// syncs after every step until then, because replicas that sync rarely drift apart quickly in that
+// part.
+//
+// The curve is kept as the means of consecutive windows of `stretch_` losses. When the array of
+// means is full, neighbors are merged and the window doubles. The test compares the mean loss over
+// the second half of all steps with that over the quarter before. The state can be saved in a
+// weightmesh_record, which goes into checkpoints and to replicas that join.
 #include "client/src/course/loss_curve.h"
 
 #include <algorithm>
@@ -11,10 +16,11 @@ namespace {
 
 // Fewer losses are too noisy to judge.
 constexpr uint64_t kLossesMin = 200;
-// The steep part is over when the last doubling of the steps brought at most this share of the
-// fall.
+// The steep part is over when the last doubling of the steps has brought at most this share of the
+// loss's total fall.
 constexpr double kLastShareMax = 0.15;
-// A loss that has fallen by less than this share of itself is flat.
+// A loss that has fallen by less than this share of its first value says nothing: the model may be
+// trained already, or may not have begun to learn.
 constexpr double kFallMin = 0.05;
 
 }  // namespace
@@ -37,8 +43,10 @@ void LossCurve::Save(weightmesh_record* record) const {
 void LossCurve::Add(double loss) {
   if (!std::isfinite(loss)) return;
   sum_ += loss;
-  if (++summed_ < stretch_) return;
-  means_[count_++] = sum_ / static_cast<double>(summed_);
+  ++summed_;
+  if (summed_ < stretch_) return;
+  means_[count_] = sum_ / static_cast<double>(summed_);
+  ++count_;
   sum_ = 0;
   summed_ = 0;
   if (count_ == 1) first_ = means_[0];
@@ -48,9 +56,10 @@ void LossCurve::Add(double loss) {
   for (size_t k = 0; k < count_; ++k) means_[k] = Mean(2 * k, 2 * k + 2);
 }
 
+// If the losses are too few or say nothing, the steep part counts as over from step kBlindSteps on.
 bool LossCurve::HasFlattened(uint64_t step) const {
   const bool is_late = step >= kBlindSteps;
-  // A trainer may give its loss only now and then.
+  // A trainer may report its loss only now and then, so fewer losses suffice late in the run.
   if (count_ < 4 || (count_ * stretch_ < kLossesMin && !is_late)) return is_late;
   const double before = Mean(count_ / 4, count_ / 2);
   const double last = Mean(count_ / 2, count_);

@@ -1,8 +1,16 @@
 // Decides at the end of a step, an epoch or a run whether the trainer averages the replicas, writes
-// a checkpoint, and then continues, exits or restarts. weightmesh/saving.h describes the inputs.
+// a checkpoint, and then continues, exits or restarts. It is a pure function of the Facts, which
+// the trainer collects (weightmesh/saving.h). The plan's *sequel* is what follows the write.
 //
-// The reasons are checked from the most urgent down: a signal, an operator's stop, Ctrl-C, the time
-// limit, a restart, an operator's checkpoint, and the periodic save.
+// After a step, the first of these reasons that applies decides:
+// 1. A signal such as SIGTERM: save at once, because there may be no time to average.
+// 2. An operator's stop: average, save and stop. It may wait for the script's own next save.
+// 3. Ctrl-C: save at once.
+// 4. The time limit: average, save and leave the loop.
+// 5. A restart that the launcher wants: right after the script's own save, or else average and
+//    save.
+// 6. An operator's request for a checkpoint, or an outdated file: save this replica's own weights.
+// 7. The periodic save.
 #include "client/src/course/save_policy.h"
 
 #include <algorithm>
@@ -15,21 +23,25 @@ namespace {
 
 using Facts = weightmesh_save_facts;
 
-// An upload shares the link with the syncs, so periodic writes may take at most a fifth of the
-// time.
+// A write may be an upload, which shares the link with the syncs. So periodic writes may take at
+// most a fifth of the time.
 constexpr uint64_t kIntervalsPerWrite = 5;
 // After a failure, and before an evaluation that SIGKILL may cut short, at most this much training
 // is left unsaved. With less, short epochs would each cost a copy of the model.
 constexpr uint64_t kAtRiskMs = 60'000;
 
+// Whether a periodic save is due. An interval that the user has given is kept exactly. Otherwise,
+// and for the earlier saves of training at risk, the writes must not take too much of the time.
 bool IsDue(const Facts& facts) {
   if (facts.is_periodic == 0) return false;
   if (facts.has_interval != 0 && facts.age_ms >= facts.interval_ms) return true;
   const bool is_at_risk = facts.has_failed != 0 || facts.boundary == WEIGHTMESH_EPOCH_END;
-  return facts.age_ms >= std::min(facts.interval_ms, is_at_risk ? kAtRiskMs : UINT64_MAX) &&
-         facts.age_ms / kIntervalsPerWrite >= facts.write_ms;
+  const uint64_t age_max_ms = std::min(facts.interval_ms, is_at_risk ? kAtRiskMs : UINT64_MAX);
+  const bool is_affordable = facts.age_ms / kIntervalsPerWrite >= facts.write_ms;
+  return facts.age_ms >= age_max_ms && is_affordable;
 }
 
+// The two kinds of final save: without an average of the replicas, and with one.
 SavePlan SaveAtOnce(weightmesh_sequel sequel) { return {false, WEIGHTMESH_LAST_WRITE, sequel}; }
 SavePlan SaveAverage(weightmesh_sequel sequel) { return {true, WEIGHTMESH_LAST_WRITE, sequel}; }
 
@@ -46,7 +58,7 @@ SavePlan PlanStep(const Facts& facts) {
   if (facts.script_has_saved != 0 && (facts.stop != 0 || facts.may_restart != 0)) {
     return {.sequel = facts.stop != 0 ? WEIGHTMESH_STOP : WEIGHTMESH_RESTART};
   }
-  // Without its writer the script saves no more, so waiting would only add steps to repeat.
+  // If the script does not save by itself, waiting for its save would only add steps to repeat.
   const bool has_just_failed = facts.has_failed != 0 && facts.age_ms < kAtRiskMs;
   if (facts.may_restart != 0 && facts.script_saves == 0 && !has_just_failed) {
     return SaveAverage(WEIGHTMESH_RESTART);
@@ -79,6 +91,7 @@ SavePlan PlanSave(const Facts& facts) {
 
 }  // namespace weightmesh::client
 
+// The C entry point. The caller's structs may be of another release, and so of another size.
 weightmesh_status weightmesh_plan_save(const weightmesh_save_facts* facts,
                                        weightmesh_save_plan* plan) {
   namespace client = weightmesh::client;

@@ -1,6 +1,9 @@
-// The one policy for when a trainer averages, writes a checkpoint, and exits or restarts. It is a
-// pure function of the facts at a step's end. weightmesh/saving.h describes the facts and the
-// rules.
+// Decides when a trainer writes a checkpoint, whether the replicas are averaged first, and whether
+// the trainer then continues, exits or restarts. The Python Mesh, the framework callbacks and --ddp
+// all ask this one function at the end of a step, an epoch or the run, so they behave alike.
+//
+// It is a pure function of the *facts*: pending signals, operators' requests, the age of the last
+// checkpoint, and so on. weightmesh/saving.h describes each of them.
 #pragma once
 
 #include "client/include/weightmesh/saving.h"
@@ -8,9 +11,9 @@
 namespace weightmesh::client {
 
 struct SavePlan {
-  bool averages = false;
-  weightmesh_write write = WEIGHTMESH_NO_WRITE;
-  weightmesh_sequel sequel = WEIGHTMESH_CONTINUE;
+  bool averages = false;                           // first take an exact average of all replicas
+  weightmesh_write write = WEIGHTMESH_NO_WRITE;    // which kind of checkpoint to write, if any
+  weightmesh_sequel sequel = WEIGHTMESH_CONTINUE;  // what the trainer does afterwards
 
   friend bool operator==(const SavePlan&, const SavePlan&) = default;
 };

@@ -1,5 +1,9 @@
-// Estimates the duration of a training step, ignoring pauses but following lasting changes of speed
-// (step_times.h). The estimate covers the steps since the last change, which FindChange detects.
+// Estimates the duration of a replica's training step. Replicas compare these estimates, and one
+// that is slower than the others skips steps. So the estimate must ignore pauses such as an
+// evaluation, but follow a lasting change of speed within a few steps.
+//
+// `seconds_` holds the last steps, the newest first. The estimate `usual_` covers only the *steady*
+// steps, which are those since the last change of speed. FindChange detects such a change.
 #include "client/src/course/step_times.h"
 
 #include <algorithm>
@@ -28,18 +32,22 @@ void StepTimes::Add(double seconds) {
   seconds_[0] = seconds;
   ++count_;
   steady_steps_ = std::min(steady_steps_ + 1, kKept);
-  if (const size_t steps = usual_ > 0 ? FindChange() : 0; steps != 0) steady_steps_ = steps;
+  const size_t changed_steps = usual_ > 0 ? FindChange() : 0;
+  if (changed_steps != 0) steady_steps_ = changed_steps;
   const double estimate = Estimate(steady_steps_);
   const bool has_enough = count_ >= kFirstEstimateSteps &&
                           estimate * static_cast<double>(count_) >= kFirstEstimateSeconds;
   if (usual_ > 0 || has_enough || is_full()) usual_ = estimate;
 }
 
+// Like `usual_`, but the steps before a recent speedup still count. Other replicas compare
+// themselves with this value, so a brief speedup does not make them skip steps.
 double StepTimes::Cautious() const {
   const size_t kept = std::min<uint64_t>(count_, kKept);
   return usual_ > 0 && steady_steps_ < kept ? std::max(usual_, Estimate(kept)) : usual_;
 }
 
+// The shortest of the last three steps. It follows a gradual slowdown sooner than `usual_` does.
 double StepTimes::RecentLeast() const {
   return count_ < kChangeSteps ? 0 : std::min({seconds_[0], seconds_[1], seconds_[2]});
 }
@@ -61,8 +69,9 @@ double StepTimes::SteadyMedian() const {
   return *middle;
 }
 
-// Some scripts take many short steps after each long one. So a speedup is measured against the
-// median, and not against the mean.
+// Returns how many of the newest steps are all clearly slower or all clearly faster than before, or
+// 0 if there is no such change. Some scripts take many short steps after each long one. So a
+// speedup is measured against the median, and not against the mean.
 size_t StepTimes::FindChange() const {
   const bool may_be_faster =
       std::max({seconds_[0], seconds_[1], seconds_[2]}) * kFasterMin < usual_;
@@ -72,7 +81,7 @@ size_t StepTimes::FindChange() const {
   for (size_t steps = 1; steps < steady_steps_; ++steps) {
     least = std::min(least, seconds_[steps - 1]);
     most = std::max(most, seconds_[steps - 1]);
-    if (least <= usual_ && most >= median) break;
+    if (least <= usual_ && most >= median) break;  // neither all slower nor all faster
     const auto differ = [steps](double shorter, double longer) {
       return static_cast<double>(steps) * (longer - shorter) >=
              std::max(kChangeSeconds, kChangeSteps * shorter);

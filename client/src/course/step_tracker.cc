@@ -1,7 +1,20 @@
-// Updates a replica's step after each round, join and consensus (step_tracker.h). A replica that is
-// behind jumps to the run's step, but never past its loop's end or a consensus for which others
-// wait. A loop with its own counter does not see such jumps; Surplus and LateCalls compensate for
-// that.
+// Keeps a replica's step counter in line with the rest of its run, so that all learning-rate
+// schedules agree and all replicas finish together.
+//
+// After each sync, Follow compares the step with the one heard from the peers. A replica that is
+// behind jumps ahead, but never past its stop, or past a consensus for which others wait.
+//
+// A loop such as `for i in range(400)` gives no stop, and does not notice a jump. It then has a
+// *surplus* of iterations, during which the step is held at the run's end (Surplus). It also asks
+// for each consensus too late, which LateCalls recognizes.
+//
+// Terms:
+// - A *round* is one sync, in which each replica exchanges weights with a few peers.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - The *stop* is the step at which the trainer's loop ends, if the trainer says so.
+// - The *registers* (`marks` in the C interface) are a few words that travel with each round. Every
+//   replica keeps the largest value that it has seen, so all come to agree without a leader.
+// - A *record* is a planner's saved state, from a checkpoint or from another replica.
 #include "client/src/course/step_tracker.h"
 
 #include <algorithm>
@@ -15,6 +28,8 @@ constexpr uint64_t kRoundsBeforeMax = 4096;
 // The user is told about a loop's extra iterations only from this number on.
 constexpr uint64_t kToldSurplusMin = 16;
 
+// The trainer has taken one step, which stands for `steps` of the run. If a surplus holds the step
+// back, the user is told once.
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
   counts_itself_ = !has_stop;
   late_calls_.CountTurn(step_);
@@ -22,10 +37,11 @@ void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
     surplus_ = {};
     late_calls_.BeginAt(step_ + steps);
   }
-  const uint64_t before = std::exchange(step_, surplus_.Limit(step_ + steps));
-  if (step_ > before || surplus_.steps() < kToldSurplusMin ||
-      std::exchange(has_told_surplus_, true))
-    return;
+  const uint64_t before = step_;
+  step_ = surplus_.Limit(step_ + steps);
+  const bool is_held_back = step_ <= before && surplus_.steps() >= kToldSurplusMin;
+  if (!is_held_back || has_told_surplus_) return;
+  has_told_surplus_ = true;
   decision->notice =
       "the other replicas have stopped at step " + std::to_string(step_) +
       ", and this one has jumped over steps that its loop still counts. So its step "
@@ -34,10 +50,13 @@ void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
       " more turns. To end with the others, loop over mesh.until; in C give the stop";
 }
 
+// Whether other replicas wait in a consensus that this one has not been in.
 bool StepTracker::ConsensusIsDue() const {
   return !registers_.consensus_is_over() && registers_.consensus_step() > own_consensus_;
 }
 
+// The trainer wants a consensus. It should wait for one (AGREE), unless the one that it means lies
+// in the past: its stop is before the current step, or its loop lags behind the run.
 void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* decision) {
   if (event.has_stop != 0 && event.stop < step_) {
     decision->advice = equal_step_ == step_ ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
@@ -54,13 +73,15 @@ void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* dec
       " steps behind them. To keep up, loop over mesh.epochs or mesh.until; in C give the stop";
 }
 
+// Replaces the registers with those that the sync has brought, unless the replica is disconnected.
 void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
   const MaxRegisters before = registers_;
   if (event.in_mesh != 0 || event.rejoined != 0) {
     registers_ = {};
     registers_.Raise(event.marks);
   }
-  // The event may lack a consensus that came in a record, and the local steps of a checkpoint.
+  // Two values are known only here, and must survive: a consensus that was learned from another
+  // replica's record, and the sync interval that a founder has read from its checkpoint.
   if (event.has_asked != 0)
     registers_.Raise(MaxRegisters::kConsensus, before[MaxRegisters::kConsensus]);
   if (event.has_founded != 0)
@@ -69,6 +90,12 @@ void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
     late_calls_.NoteEnded(registers_.consensus_step());
 }
 
+// Moves the step after the replica's entry into the run, a round or a consensus:
+// - If it has taken over the others' weights (`rejoined`), it takes their step.
+// - If it has started the run with them (`has_founded`), it takes the step that they have agreed
+//   on.
+// - After a round it catches up with the step that it has heard.
+// - After a consensus it takes the agreed step, which may be lower.
 void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
                          Decision* decision) {
   const bool is_round = event.kind == WEIGHTMESH_EVENT_AFTER_ROUND;
@@ -81,10 +108,12 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
     step_ = event.step;
     if (settings_.founders_are_equal) equal_step_ = step_;
   } else if (is_round && event.heard_step != 0 && settings_.is_lockstep) {
+    // With "auto", a replica that nobody has passed skips nothing.
     const bool keeps_up =
         settings_.is_auto() && event.has_stop != 0 && !has_joined_ && event.heard_step <= step_;
     const uint64_t target = keeps_up ? step_ : StepToCatchUp(event, round_step, steps_taken);
-    // The others may have begun a consensus, and have not exchanged since.
+    // The jump must not pass a consensus that the others have begun since their last round. Only
+    // their record shows that, so the event is repeated with one.
     decision->wants_record = event.has_asked == 0 && target > step_;
     if (decision->wants_record) return;
     decision->skipped = target - std::min(target, step_);
@@ -115,8 +144,10 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
   }
 }
 
-// Replicas that are silent may only pause. With gossip the step must then go on, because that tells
-// them that their weights are outdated.
+// For a loop with its own counter: a jump adds to its surplus, and each round shows whether the
+// others still train. They count as stopped if this replica is the only one left, or with "auto" if
+// two rounds bring no step. In other modes they may only pause, and the step must go on, because
+// that tells them that their weights are outdated.
 void StepTracker::FollowSurplus(const weightmesh_event& event, uint64_t step_before,
                                 uint64_t round_step, uint64_t steps_taken, Decision* decision) {
   if (event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) return surplus_.Meet(step_);
@@ -130,11 +161,14 @@ void StepTracker::FollowSurplus(const weightmesh_event& event, uint64_t step_bef
   if (ConsensusIsDue()) others.waits_at = registers_.consensus_step();
   others.have_stopped =
       silent_rounds_ > 0 && (event.replicas == 1 || (settings_.is_auto() && silent_rounds_ > 1));
-  const uint64_t counted = std::exchange(step_, surplus_.Follow(step_, others));
+  const uint64_t counted = step_;
+  step_ = surplus_.Follow(step_, others);
   decision->skipped += step_ - std::min(step_, counted);
 }
 
-// The trainer's loop must see the step that leads to its stop or to a consensus.
+// The step to which the replica jumps after a round. That is normally the run's newest round, but
+// not beyond its stop. Without a stop, only a joiner jumps. It also stays one step before a
+// consensus that is due, because the trainer's loop must see the step that leads to it.
 uint64_t StepTracker::StepToCatchUp(const weightmesh_event& event, uint64_t round_step,
                                     uint64_t steps_taken) const {
   const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
@@ -151,9 +185,11 @@ uint64_t StepTracker::StepToCatchUp(const weightmesh_event& event, uint64_t roun
   return target;
 }
 
+// The others' weights have replaced this replica's, so it takes their step.
 void StepTracker::TakeOver(const weightmesh_event& event) {
   step_ = event.step;
-  // In a round the others may have gone on since. Otherwise the record is newer than the weights.
+  // Outside of a round, the other replica's record is newer than the weights. In a round, the
+  // others may have trained on since it was written.
   if (event.record != nullptr && event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) {
     step_ = std::max(step_, event.record->step);
   }

@@ -1,21 +1,31 @@
-// StepTracker: keeps a replica's step counter in line with the rest of its run, across rounds,
-// joins and consensuses. It has no clock or I/O.
+// StepTracker: keeps a replica's step counter in line with the rest of its run. All replicas should
+// be at the same step, so that their learning-rate schedules agree and they finish together. A
+// replica that is slow, has paused or joins late therefore jumps ahead. The class has no clock or
+// I/O.
+//
+// Terms:
+// - A *round* is one sync, in which each replica exchanges weights with a few peers.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - The *registers* (`marks` in the C interface) are a few words that travel with each round. Every
+//   replica keeps the largest value that it has seen, so all come to agree without a leader.
+// - The *stop* is the step at which the trainer's loop ends, if the trainer says so.
+// - The *founders* are the replicas that start a run, and a *joiner* copies their weights later.
 //
 // A replica is in one of three states:
 //
-//   settled  last_.in_mesh && !has_joined_. All settled replicas publish a round at one step, and
-//            change their local steps, peers and outer step together. Founders begin here.
-//   joined   has_joined_. It has taken over weights, and its step may be too low. For two rounds it
-//            proposes nothing (IsNew). The first round that brings a step settles it.
-//   alone    !last_.in_mesh. It skips nothing, and a round is due after each step, to look for the
-//            run. It is joined if the run's weights then replace its own, and otherwise as before.
+//   settled  It is connected (last_.in_mesh), and knows the run's step. All settled replicas
+//            publish a round at the same step. Founders begin here.
+//   joined   It has taken over the others' weights (has_joined_), and its step may be too low.
+//            The first round that brings another replica's step settles it.
+//   alone    It is disconnected. It skips nothing, and tries a round after each step to find the
+//            run. If the run's weights then replace its own, it is joined, and otherwise as before.
 //
 // Invariants, which tests/client/course checks:
-// - Only a resume, a bootstrap, a join, a consensus and a Surplus can lower the step.
+// - Only a resume, the start of a run, a join, a consensus and a Surplus can lower the step.
 // - A replica that cannot know the step of a round stays behind. Replicas take the highest step
 //   that they receive, so one that is ahead would make all others skip.
-// - With "auto" a replica can miss a change of the stride, and publish a round at another step than
-//   the others. One that nobody has passed then skips nothing, and trains up to their next round.
+// - With "auto" a replica can miss a change of the interval between rounds, and publish a round at
+//   another step than the others. If nobody has passed it, it then trains up to their next round.
 #pragma once
 
 #include <cstdint>
@@ -29,24 +39,24 @@
 
 namespace weightmesh::client {
 
-// The fields of weightmesh_plan that hold for one event only.
+// What the planner has decided about one event. These become fields of weightmesh_plan.
 struct Decision {
-  uint64_t skipped = 0;
-  bool wants_record = false;
-  uint64_t advice = 0;
-  std::string notice;
+  uint64_t skipped = 0;       // the steps that the replica has jumped over
+  bool wants_record = false;  // the event must be repeated with another replica's planner state
+  uint64_t advice = 0;        // whether to take part in a consensus: a weightmesh_advice
+  std::string notice;         // a message for the user
 };
 
 class StepTracker {
  public:
-  // The last entry, round or consensus.
+  // What the last entry into the run, round or consensus has shown.
   struct LastCall {
-    uint64_t kind = 0;
+    uint64_t kind = 0;  // a weightmesh_event_kind
     bool in_mesh = false;
     // The replica has taken over weights, and has not mixed a round since.
     bool has_taken_over = false;
-    uint64_t received_step = 0;
-    uint64_t rounds_before = 0;  // of the run, before the first round of a replica that has joined
+    uint64_t received_step = 0;  // the highest step among the peers' weights; 0: none came
+    uint64_t rounds_before = 0;  // how many rounds the others have before a joiner's first
     // The step of the run's last round. It equals the replica's step, except after a join.
     uint64_t round_step = 0;
 
@@ -68,10 +78,12 @@ class StepTracker {
   bool IsNew() const { return has_joined_ && rounds_since_join_ < 2; }
   // Whether others wait in a consensus that this replica has not been in.
   bool ConsensusIsDue() const;
+  // The trainer wants a consensus. Decides whether it should wait for one, or has missed it.
   void AdviseOnConsensus(const weightmesh_event& event, Decision* decision);
 
-  // Call these two after each entry, round and consensus. `round_step`: the step of the run's
-  // newest round. `steps_taken`: by the trainer since its last round.
+  // Call these two after each entry, round and consensus. The first takes the event's registers,
+  // and the second moves the step. `round_step` is the step of the run's newest round, and
+  // `steps_taken` is how many the trainer has taken since its last round.
   void ReceiveRegisters(const weightmesh_event& event);
   void Follow(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
               Decision* decision);
@@ -89,11 +101,12 @@ class StepTracker {
   MaxRegisters registers_;
   LastCall last_;
   int64_t own_consensus_ = -1;          // the step of the last consensus that this replica was in
-  std::optional<uint64_t> equal_step_;  // the last at which the run had one model
+  std::optional<uint64_t> equal_step_;  // the last step at which all replicas had equal weights
+  // These two compensate for a loop with its own counter, which does not notice a jump.
   Surplus surplus_;
   LateCalls late_calls_;
-  bool counts_itself_ = false;  // the trainer's last step had no stop
-  uint64_t silent_rounds_ = 0;  // in a row
+  bool counts_itself_ = false;  // the trainer gives no stop, so its loop has its own counter
+  uint64_t silent_rounds_ = 0;  // rounds in a row in which no peer's step arrived
   bool has_told_surplus_ = false;
   bool has_joined_ = false;
   uint64_t rounds_since_join_ = 0;

@@ -1,7 +1,23 @@
-// The state machine that decides when a replica syncs (sync_planner.h). Handle validates each event
-// of the training loop, passes it to the step tracker and the round planners, and returns the plan.
-// A *stride* is the number of steps between two rounds, and the *registers* are the words that
-// replicas share by taking the maximum (max_registers.h).
+// The state machine that decides when a replica syncs. The trainer submits *events* to Handle, and
+// gets back a *plan* with its step and whether a round is due. The usual cycle is:
+//
+//   STEP          counts a training step, until the stride is over
+//   BEFORE_ROUND  adds this replica's speed to the registers that it sends
+//   AFTER_ROUND   catches up with the others' step (Follow)
+//   MEASURED      plans the next stride from the measured times (PlanStride)
+//
+// Terms:
+// - A *round* is one sync, in which each replica exchanges weights with a few peers.
+// - The *stride* is the number of steps between two rounds.
+// - The *run's step* is the step number that all replicas share. A replica that is slow or has
+//   paused skips steps to keep up with it.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - The *stop* is the step at which the trainer's loop ends, if the trainer says so.
+// - The *registers* (`marks` in the C interface) are a few words that travel with each round. Every
+//   replica keeps the largest value that it has seen, so all come to agree without a leader.
+// - A *record* is a planner's saved state, from a checkpoint or from another replica.
+// - With local_steps="auto", weights travel by another path. Rounds are then empty, and only keep
+//   the replicas at the same step.
 #include "client/src/course/sync_planner.h"
 
 #include <algorithm>
@@ -11,7 +27,7 @@
 namespace weightmesh::client {
 namespace {
 
-// With fewer exchanges of each weight, a run gains little from its replicas.
+// If each weight is synced fewer times than this, a run gains little from its replicas.
 constexpr uint64_t kFewExchanges = 4;
 
 Status CheckEvent(const weightmesh_event& event) {
@@ -72,14 +88,17 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
       CountStep(event, &decision);
       break;
     case WEIGHTMESH_EVENT_BEFORE_ROUND: {
-      Pace pace = pace_;  // the processes of a replica measure different times
+      // The processes of one replica measure different times, and must keep equal state. So this
+      // works on a copy.
+      Pace pace = pace_;
       offered_[MaxRegisters::kPace] = settings_.is_auto() ? step_pace_.Offer(PaceRound())
                                                           : AddToPace(event.train_seconds, &pace);
       break;
     }
     case WEIGHTMESH_EVENT_BEFORE_CONSENSUS:
       tracker_.AdviseOnConsensus(event, &decision);
-      // Trainers of earlier releases do not know WEIGHTMESH_LOOP_LAGS, and call all the same.
+      // Trainers of earlier releases do not know WEIGHTMESH_LOOP_LAGS, and start the consensus
+      // anyway. So it is announced in that case, too.
       if (decision.advice != WEIGHTMESH_AGREE && decision.advice != WEIGHTMESH_LOOP_LAGS) break;
       if (decision.advice == WEIGHTMESH_AGREE) WarnOfFewExchanges(&decision);
       offered_[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(tracker_.step());
@@ -87,7 +106,7 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
     case WEIGHTMESH_EVENT_MEASURED:
       if (settings_.local_steps != 0) PlanStride(event, &decision);
       break;
-    default:
+    default:  // AFTER_ENTRY, AFTER_ROUND or AFTER_CONSENSUS
       Follow(event, &decision);
   }
   *plan = Plan();
@@ -98,6 +117,10 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   return {};
 }
 
+// With "auto", the trainer goes through the whole cycle after every step, to move weights, but only
+// some of those calls end a round. This notes each call's measurements, and adds the time of the
+// earlier calls to the event. Returns true if the round goes on, so that Handle must skip the
+// event.
 bool SyncPlanner::FollowCalls(weightmesh_event* event) {
   if (event->kind == WEIGHTMESH_EVENT_BEFORE_ROUND && calls_.is_due) {
     calls_.step_seconds = {calls_.step_seconds[1], calls_.step_seconds[2], event->train_seconds};
@@ -108,8 +131,10 @@ bool SyncPlanner::FollowCalls(weightmesh_event* event) {
   event->train_seconds += calls_.seconds;
   if (event->kind < WEIGHTMESH_EVENT_AFTER_ENTRY) return false;
   if (event->kind != WEIGHTMESH_EVENT_MEASURED) {
-    calls_.keeps_round &=
+    // An entry, a consensus, a lost connection or a rejoin ends the round early.
+    const bool is_ordinary_call =
         event->kind == WEIGHTMESH_EVENT_AFTER_ROUND && event->in_mesh != 0 && event->rejoined == 0;
+    calls_.keeps_round &= is_ordinary_call;
     return calls_.keeps_round;
   }
   if (event->local_steps != 0) calls_.local_steps = event->local_steps;
@@ -135,6 +160,8 @@ weightmesh_plan SyncPlanner::Plan() const {
   return plan;
 }
 
+// The settings for the next round. The outer optimizer's stay 0 during the warm-up phase, which
+// turns it off. Afterwards, the library chooses those that the user has not given.
 weightmesh_streaming SyncPlanner::Streaming() const {
   auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
   if (settings_.is_auto()) {
@@ -160,9 +187,10 @@ weightmesh_record SyncPlanner::Record() const {
   std::ranges::copy(RegistersToSend().values(), record.marks);
   record.local_steps = settings_.local_steps;
   record.fragments = settings_.fragments;
-  record.warm_up_steps = settings_.is_auto()
-                             ? std::max(calls_.regime, uint64_t{calls_.is_from_scratch})
-                             : fragments_.last_rise();
+  // "auto" does not watch the learning rate, so it reuses this field for the kind of training: a
+  // weightmesh_regime if that is known, or else 1 if the run looks like training from scratch.
+  const uint64_t kind_of_training = std::max(calls_.regime, uint64_t{calls_.is_from_scratch});
+  record.warm_up_steps = settings_.is_auto() ? kind_of_training : fragments_.last_rise();
   whole_model_.curve().Save(&record);
   return record;
 }
@@ -173,22 +201,27 @@ MaxRegisters SyncPlanner::RegistersToSend() const {
   return sent;
 }
 
-// Only one register is restored. The others describe replicas and calls of the earlier run.
+// Restores the state of a checkpoint. Most of it is valid only if the settings are unchanged. Of
+// the registers, only the sync interval is restored, because the others describe the replicas and
+// the consensuses of the earlier run.
 void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
   const weightmesh_record known = record != nullptr ? *record : weightmesh_record{};
   tracker_.set_step(step);
   whole_model_.curve() = LossCurve(known);
-  const bool fits =
+  const bool has_same_settings =
       known.local_steps == settings_.local_steps && known.fragments == settings_.fragments;
   tracker_.registers()[MaxRegisters::kLocalSteps] =
-      fits && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
-  calls_.is_from_scratch = calls_.was_from_scratch = fits && known.warm_up_steps == 1;
+      has_same_settings && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
+  calls_.is_from_scratch = calls_.was_from_scratch = has_same_settings && known.warm_up_steps == 1;
   calls_.regime = calls_.resumed_regime =
-      fits && known.warm_up_steps > WEIGHTMESH_ADAPTIVE ? known.warm_up_steps : 0;
+      has_same_settings && known.warm_up_steps > WEIGHTMESH_ADAPTIVE ? known.warm_up_steps : 0;
   // A run with local_steps_from or without fragments has not watched the learning rate.
-  fragments_.Load(known.warm_up_steps, step > 0 && known.warm_up_steps == 0 && !fits);
+  const bool lacks_last_rise = step > 0 && known.warm_up_steps == 0 && !has_same_settings;
+  fragments_.Load(known.warm_up_steps, lacks_last_rise);
 }
 
+// Counts a step of the trainer. On a slow replica it stands for several steps of the run. That
+// needs a stop, because a loop with its own counter would not notice the skipped steps.
 void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
   has_stop_ = event.has_stop != 0;
   const uint64_t left = has_stop_ ? event.stop - std::min(event.stop, tracker_.step()) : 1;
@@ -218,18 +251,22 @@ void SyncPlanner::NoteSlowness(uint64_t share, uint64_t steps, Decision* decisio
                      "in Python that is mesh.steps, and the schedulers in `state` do so";
 }
 
-// Only the first consensus is judged: a later one has more exchanges behind it.
+// Warns if the run seems to end before its weights were synced often enough. Only the first
+// consensus is judged, because a later one has more syncs behind it.
 void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
   const uint64_t steps = tracker_.step();
-  if (steps == 0 || steps < run_steps_ || std::exchange(has_judged_length_, true)) return;
-  // The warm-up phase begins with local steps that no link has asked for.
+  if (steps == 0 || steps < run_steps_ || has_judged_length_) return;
+  has_judged_length_ = true;
   const uint64_t local_steps = Plan().local_steps;
-  const bool is_settled = Plan().has_outer_step != 0 || steps > local_steps;
-  if (!is_settled || local_steps <= WEIGHTMESH_FREQUENT_STEPS_MAX || !tracker_.last().in_mesh ||
-      replicas_ < 2 || steps >= kFewExchanges * local_steps) {
-    return;
-  }
-  if (settings_.is_auto() && run_steps_ != 0) {  // only a replica that is left out does not wait
+  // The warm-up phase begins with a default interval, which says nothing about the link.
+  const bool is_interval_known = Plan().has_outer_step != 0 || steps > local_steps;
+  const bool has_peers = tracker_.last().in_mesh && replicas_ >= 2;
+  const bool has_few_syncs =
+      local_steps > WEIGHTMESH_FREQUENT_STEPS_MAX && steps < kFewExchanges * local_steps;
+  if (!is_interval_known || !has_peers || !has_few_syncs) return;
+  // With "auto" and a known length, trainers wait for enough syncs, unless their link is far slower
+  // than the others'.
+  if (settings_.is_auto() && run_steps_ != 0) {
     decision->notice =
         "this replica's link is too slow to help much: it exchanges a weight every " +
         std::to_string(local_steps) +
@@ -245,6 +282,8 @@ void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
       "loop over mesh.until; in C give the stop";
 }
 
+// Moves the step after the replica's entry into the run, a round or a consensus. If it has taken
+// over other replicas' weights, it also takes over their record.
 void SyncPlanner::Follow(const weightmesh_event& event, Decision* decision) {
   tracker_.ReceiveRegisters(event);
   uint64_t round_step = event.heard_step;
@@ -266,6 +305,8 @@ void SyncPlanner::Follow(const weightmesh_event& event, Decision* decision) {
   if (settings_.local_steps == 0 && !decision->wants_record) stride_ = {};
 }
 
+// Plans the next stride, and how many of its steps this replica takes. A replica that has joined
+// may first need another one's record, to learn when the warm-up ends.
 void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) {
   decision->wants_record = has_fragments() && fragments_.NeedsLastRise(tracker_) &&
                            !settings_.warm_up_end.has_value() && event.has_asked == 0;
@@ -279,7 +320,8 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
                             : whole_model_.Plan(event, share, tracker_, decision);
 }
 
-// The trainer's loop must see the step that leads to its stop or to a consensus.
+// PlanStride for "auto". A very slow replica may skip the whole stride. It never skips up to its
+// stop or a consensus, because the trainer's loop must see the step that leads there.
 void SyncPlanner::PlanEmptyRound(const weightmesh_event& event, Decision* decision) {
   const bool is_round = tracker_.last().is_round();
   if (is_round) {
@@ -301,6 +343,8 @@ StepPace::Round SyncPlanner::PaceRound() const {
   return {tracker_.step(), fragments_.LocalSteps() / settings_.fragments, replicas_};
 }
 
+// Measures this replica's speed, and returns it as a register's value, or 0. No steps are skipped
+// while every step syncs, so nothing is measured then.
 uint64_t SyncPlanner::AddToPace(double seconds, Pace* pace) const {
   if (!has_fragments() && !whole_model_.has_begun()) return 0;
   return pace->Add(seconds, stride_.taken(), has_fragments() ? pace->local_steps() : 1,

@@ -1,14 +1,17 @@
-// Decides when a run switches from syncing in every step to local steps (whole_model_planner.h).
-// Unless the user gives that step, each replica proposes one when its loss has flattened and its
-// learning rate has stopped rising. The earliest proposal wins.
+// Plans the next sync *round* of a run with fixed local steps that sends the whole model at once.
+//
+// Local steps hurt early in training, so such a run first syncs after every step. Unless the user
+// says when that ends (local_steps_from), each replica proposes a step once its loss has flattened
+// and its learning rate has stopped rising. Proposals travel with the rounds in a shared word (a
+// *register*), where the earliest one wins. So all replicas switch at the same step.
 #include "client/src/course/whole_model_planner.h"
 
 #include <algorithm>
 
 namespace weightmesh::client {
 
-// A proposal is for this many steps ahead. It reaches twice as many replicas in each step, so all
-// have it in time, even in the largest run.
+// A replica proposes a step this far ahead. The proposal reaches twice as many replicas with each
+// step, so all have it in time, even in the largest run.
 constexpr uint64_t kProposalLeadSteps = 24;
 
 std::optional<uint64_t> WholeModelPlanner::FirstLocalStep(const StepTracker& tracker) const {
@@ -16,13 +19,17 @@ std::optional<uint64_t> WholeModelPlanner::FirstLocalStep(const StepTracker& tra
                                            : tracker.registers().proposed_step();
 }
 
-// A replica that is alone looks for its run at every step, which costs next to nothing.
+// Returns the steps until the next round, and how many of them this replica takes. `share` is how
+// many of local_steps it has time for. A disconnected replica (not `in_mesh`) tries a round after
+// every step, in order to find its run again.
 StrideCounter WholeModelPlanner::Plan(const weightmesh_event& event, uint64_t share,
                                       StepTracker& tracker, Decision* decision) {
   const bool is_round = tracker.last().is_round();
   const std::optional<uint64_t> first = FirstLocalStep(tracker);
   if (!first.has_value() && tracker.last().in_mesh) {
-    if (curve_.empty() && ++steps_without_loss_ == 2 && tracker.step() < LossCurve::kBlindSteps) {
+    if (curve_.empty()) ++steps_without_loss_;
+    // No loss can have come before the first step, so the user is told the second time.
+    if (curve_.empty() && steps_without_loss_ == 2 && tracker.step() < LossCurve::kBlindSteps) {
       decision->notice = "the mesh does not see the loss, so local steps begin after step " +
                          std::to_string(LossCurve::kBlindSteps) +
                          ". To begin when the loss has left its steep part, call mesh.step(loss); "
@@ -42,7 +49,8 @@ StrideCounter WholeModelPlanner::Plan(const weightmesh_event& event, uint64_t sh
   const uint64_t steps = settings_.local_steps;
   uint64_t length = LocalSteps();
   if (has_begun_ && tracker.last().has_taken_over) {
-    // The others may be in the middle of their local steps, or even some rounds before.
+    // This replica has just joined. The others may be in the middle of their local steps, or even
+    // some rounds before its first one.
     const uint64_t rounds = 1 + tracker.last().rounds_before;
     length =
         std::max(tracker.last().round_step + rounds * steps, tracker.step() + 1) - tracker.step();

@@ -1,10 +1,14 @@
-// WholeModelPlanner: decides the step of the next sync round in a run with fixed local steps that
-// sends the whole model at once. It has no clock or I/O. A run goes through these states:
+// WholeModelPlanner: decides at which step the next sync *round* happens, in a run with fixed local
+// steps that sends the whole model at once, as plain DiLoCo does. It has no clock or I/O.
 //
-//   watching  No first local step is known. Each step has a round. When the loss has flattened,
-//             the replica proposes that step.
-//   proposed  The step is given or proposed, and still ahead. An earlier proposal replaces it.
-//   begun     has_begun_. A round follows the local steps. A replica that is alone is not here.
+// Local steps hurt early in training, so the run first syncs after every step. The replicas agree
+// on when that ends through a shared word (a *register*), in which the earliest proposal wins. A
+// replica goes through these states:
+//
+//   watching  No first local step is known. When the loss has flattened, the replica proposes one.
+//   proposed  That step is given or proposed, and still ahead. An earlier proposal replaces it.
+//   begun     A round follows every local_steps steps. A disconnected replica leaves this state,
+//             and tries a round after every step to find its run again.
 #pragma once
 
 #include "client/src/course/loss_curve.h"
@@ -17,11 +21,14 @@ class WholeModelPlanner {
  public:
   explicit WholeModelPlanner(const CourseSettings& settings) : settings_(settings) {}
 
-  // Handles WEIGHTMESH_EVENT_MEASURED. `share`: as Pace::Share. May raise the tracker's registers.
+  // Plans the steps up to the next round. `share` is how many of the local steps this replica has
+  // time for. It may enter a proposal in the tracker's registers.
   StrideCounter Plan(const weightmesh_event& event, uint64_t share, StepTracker& tracker,
                      Decision* decision);
 
+  // The step after which local steps begin, if it is known yet.
   std::optional<uint64_t> FirstLocalStep(const StepTracker& tracker) const;
+  // The present number of steps between two rounds.
   uint64_t LocalSteps() const { return has_begun_ ? settings_.local_steps : 1; }
   bool has_begun() const { return has_begun_; }
   const LossCurve& curve() const { return curve_; }
