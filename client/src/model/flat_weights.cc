@@ -1,6 +1,9 @@
-// Reads and writes ranges of the flattened model (flat_weights.h), by splitting each range among
-// the tensors that it covers. Before any access it calls the trainer's `touch` callback, which lets
-// Python refresh its float32 copies of half-precision weights.
+// Reads and writes ranges of the *flattened model*, which is all the trainer's tensors one after
+// another. The sync code addresses weights by such ranges. This file splits each range among the
+// tensors that it covers, and a Processor copies the parts on the CPU or the GPU.
+//
+// Before any access it calls the trainer's `touch` callback, which lets Python refresh its float32
+// copies of half-precision weights.
 #include "client/src/model/flat_weights.h"
 
 #include <algorithm>
@@ -13,6 +16,7 @@ FlatWeights::FlatWeights(const AttachPlan* plan, Processor* processor)
   std::partial_sum(ends_.begin(), ends_.end(), ends_.begin());
 }
 
+// The `index`th of `parts` ranges of about equal size.
 ParameterRange FlatWeights::Part(uint32_t index, uint32_t parts) const {
   const uint64_t first = FragmentBegin(size(), parts, index);
   return {first, FragmentBegin(size(), parts, index + 1) - first};
@@ -22,6 +26,8 @@ size_t FlatWeights::TensorOf(uint64_t parameter) const {
   return std::upper_bound(ends_.begin(), ends_.end(), parameter) - ends_.begin();
 }
 
+// The range from `parameter` to the end of its tensor. It is empty in a buffer such as a running
+// mean.
 ParameterRange FlatWeights::RestOfWeight(uint64_t parameter) const {
   const size_t tensor = TensorOf(parameter);
   const bool is_weight = plan_->request.tensors[tensor].kind == attach::TensorKind::kWeight;
@@ -33,10 +39,13 @@ void FlatWeights::Touch(ParameterRange range, bool writes) const {
   plan_->touch(range.first, range.count, writes ? 1 : 0, plan_->progress_context);
 }
 
+// A run that syncs the model in fragments touches each one separately, so this then does nothing.
 void FlatWeights::TouchUnfragmented(bool writes) const {
   if (plan_->request.fragments == 0) Touch(all(), writes);
 }
 
+// Calls copy(values, done, count) for the part of `range` in each tensor. `values` points into the
+// tensor, and `done` is how many parameters of the range come before.
 template <typename Copy>
 Status FlatWeights::ForEachTensor(const Weights& weights, ParameterRange range,
                                   const Copy& copy) const {
@@ -69,6 +78,8 @@ Status FlatWeights::Write(const Weights& weights, uint64_t first,
                        });
 }
 
+// Reads several ranges into one vector. A failure of the GPU is ignored here, because the next sync
+// reports it anyway.
 void FlatWeights::Sample(const Weights& weights, std::span<const ParameterRange> ranges,
                          std::vector<float>* values) const {
   values->clear();

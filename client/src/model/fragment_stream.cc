@@ -1,6 +1,19 @@
-// Publishes one fragment of the model per round, and applies the peers' average with an outer step
-// when the round ends (fragment_stream.h). If a fragment is not finite or has jumped, all weights
-// first return to the *outer buffer*, which holds the model as of the last outer step.
+// The trainer's side of a run that syncs one fragment of the model per round.
+//
+// Background: with `fragments`, the model is split into equal parts, and each sync *round* carries
+// one of them while the training continues, as in streaming DiLoCo. A replica *publishes* its
+// fragment in shared memory, the daemon fetches the peers' copies, and an *outer step* then moves
+// the weights to their average and, by momentum, a little beyond.
+//
+// Publish begins a round, and Apply ends it. The Streamer does the arithmetic, and this file makes
+// the decisions:
+// - A fragment with NaN, or one that has moved implausibly far, is not published. All weights first
+//   return to the outer buffer.
+// - Each tensor's outer step is chosen by an OuterRule from a few hundred *samples* of its values.
+//
+// The *outer buffer* is the outer optimizer's only state, one value per weight. It trails the
+// replicas' average, and the gap between the two acts as momentum. A *part* is the part of one
+// tensor that lies in a fragment.
 #include "client/src/model/fragment_stream.h"
 
 #include <algorithm>
@@ -14,7 +27,9 @@
 namespace weightmesh::client {
 namespace {
 
-// With fewer fragments, too many steps would be lost if the result replaced the weights.
+// The result of a round may replace the weights, which discards the steps taken while it was in
+// flight. With fewer fragments or local steps than this, that would be too large a share of the
+// training, so the result is added to the weights instead.
 constexpr uint32_t kReplacingFragmentsMin = 6;
 
 }  // namespace
@@ -32,7 +47,8 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
   model_.arena = arena;
   histories_.resize(model_.fragments);
   steps_.resize(model_.tensor_parameters.size());
-  // A modulo wire without fragments has no outer step.
+  // Registers each fragment's parts with the OuterRule. A run without fragments uses this class
+  // only for the wire formats mod4 and mod8. It has no outer step, so this loop does nothing there.
   for (uint32_t fragment = 0; fragment < plan.request.fragments; ++fragment) {
     History& history = histories_[fragment];
     history.parts = PartsOf(model_, fragment);
@@ -44,19 +60,23 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
   }
 }
 
+// Takes the outer optimizer's settings for the next rounds.
 Status FragmentStream::Set(const weightmesh_streaming& settings) {
-  OuterOptions terms;
-  if (Status status = ReadOuterOptions(settings, &terms); !status.ok()) return status;
+  OuterOptions options;
+  if (Status status = ReadOuterOptions(settings, &options); !status.ok()) return status;
   if (settings.peers > peers_) {
     return Invalid("streaming.peers is " + std::to_string(settings.peers) + " and options.peers " +
                    std::to_string(peers_) + ": give at most that, or 0");
   }
-  terms_ = terms;
+  terms_ = options;
   peers_max_ = settings.peers;
-  streamer_->SetDistantHalvings(DistantHalvings(terms));
+  // Tells the streamer which slow peers sync so rarely that averaging with them gets no momentum.
+  streamer_->SetDistantHalvings(DistantHalvings(options));
   return {};
 }
 
+// Something other than training has changed the weights. The outer buffer becomes the weights,
+// which ends the momentum, and the round in flight is dropped.
 Status FragmentStream::Reset(const Weights& weights) {
   in_flight_.reset();
   flat_->Touch(flat_->all(), /*writes=*/false);
@@ -65,9 +85,12 @@ Status FragmentStream::Reset(const Weights& weights) {
   return status;
 }
 
-// A weight without momentum stays exactly without, and one that was not finite begins anew.
+// An exact average of all replicas has changed some weights from `before` to `after`. This moves
+// the outer buffer and the samples by as much, so that the momentum is kept.
 void FragmentStream::Shift(uint64_t first, std::span<const float> before,
                            std::span<const float> after) {
+  // The order of the terms keeps a momentum of 0 exactly 0. A value that was not finite becomes the
+  // new weight.
   const auto shift = [&](size_t i, float* value) {
     const float shifted = after[i] + (*value - before[i]);
     if (std::isfinite(after[i])) *value = std::isfinite(shifted) ? shifted : after[i];
@@ -85,6 +108,7 @@ void FragmentStream::Shift(uint64_t first, std::span<const float> before,
   }
 }
 
+// The weights equal the outer buffer, so its samples are the starting point of all fragments.
 void FragmentStream::SampleOuterBuffer() {
   for (History& history : histories_) SampleOuterBuffer(history, &history.left);
 }
@@ -97,12 +121,16 @@ void FragmentStream::SampleOuterBuffer(const History& history, std::vector<float
   }
 }
 
+// A joiner has received the run's model in the outer buffer. This makes it the weights.
 Status FragmentStream::TakeStaged(const Weights& weights) {
   flat_->Touch(flat_->all(), /*writes=*/true);
   const Status status = streamer_->Restore(weights);
   return status.ok() ? Reset(weights) : status;
 }
 
+// Begins a round by writing its fragment into `slot`. That pass also measures how far the fragment
+// has moved from the outer buffer. If the move is unusable, all weights return to the outer buffer,
+// because a bad batch spoils all of them, and the fragment is written again.
 Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
                                const Weights& weights, std::byte* slot, Anomaly* anomaly) {
   const auto fragment = static_cast<uint32_t>(key.round % model_.fragments);
@@ -112,17 +140,18 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
   if (!status.ok()) return status;
   History& history = histories_[fragment];
   if (step.has_value()) {
-    history.stride = *step - std::min(*step, std::exchange(history.step, *step));
+    history.stride = *step > history.step ? *step - history.step : 0;
+    history.step = *step;
     history.guard.BeginRound(history.stride);
   }
-  const bool is_calm = move_.is_finite && !history.guard.IsFar(move_.squared);
-  bool is_cut = false;
-  if (move_.is_finite && !is_calm) status = FindCut(fragment, weights, &is_cut);
+  const bool is_normal = move_.is_finite && !history.guard.IsFar(move_.squared);
+  bool is_clipped = false;
+  if (move_.is_finite && !is_normal) status = FindCut(fragment, weights, &is_clipped);
   if (!status.ok()) return status;
-  if (is_calm) {
+  if (is_normal) {
     if (step.has_value()) history.guard.EndRound(JumpGuard::Finding::kCalm, move_.squared);
-  } else if (!is_cut) {
-    // A move that comes again and again is real, and the guard lets it pass then.
+  } else if (!is_clipped) {
+    // The guard counts these rejections. A move that recurs is real, and is then let through.
     if (move_.is_finite) history.guard.EndRound(JumpGuard::Finding::kOtherIsFar, 0);
     *anomaly = move_.is_finite ? Anomaly::kJumped : Anomaly::kNotFinite;
     flat_->Touch(flat_->all(), /*writes=*/true);
@@ -133,7 +162,10 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
   return status.ok() ? Sample(weights, history, &published_) : status;
 }
 
-Status FragmentStream::FindCut(uint32_t fragment, const Weights& weights, bool* is_cut) {
+// Estimates from samples whether at least half of the fragment's squared move comes from weights
+// that the script has pruned to 0 or clamped. No bad batch does that, so such a move is let
+// through.
+Status FragmentStream::FindCut(uint32_t fragment, const Weights& weights, bool* is_clipped) {
   const std::vector<StreamPart> parts = PartsOf(model_, fragment);
   std::vector<float> published(CountSamples(parts));
   if (Status status = streamer_->Sample(weights, published.data()); !status.ok()) return status;
@@ -145,42 +177,48 @@ Status FragmentStream::FindCut(uint32_t fragment, const Weights& weights, bool* 
                CutSquared(before, std::span(published).subspan(part.first_sample, before.size()),
                           move_.tensors[part.tensor]);
   }
-  *is_cut = squared >= move_.squared / 2;
+  *is_clipped = squared >= move_.squared / 2;
   return {};
 }
 
+// Samples the trainer's weights in the fragment that was published last.
 Status FragmentStream::Sample(const Weights& weights, const History& history,
                               std::vector<float>* samples) {
   samples->resize(history.left.size());
   return samples->empty() ? Status{} : streamer_->Sample(weights, samples->data());
 }
 
+// Chooses the outer step for each part of the fragment, from its samples at three times: after its
+// previous round, when it was published, and now.
 void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
-  OuterOptions terms = terms_;
-  terms.has_begun &= has_outer_step;
+  OuterOptions options = terms_;
+  options.has_begun &= has_outer_step;
   // A round takes the same share of the local steps as of the model, but at least one step.
   const bool is_round_short =
       model_.fragments >= kReplacingFragmentsMin &&
-      (terms.local_steps == 0 || terms.local_steps >= kReplacingFragmentsMin);
-  const uint64_t steps = std::max(history.stride, terms.local_steps);
+      (options.local_steps == 0 || options.local_steps >= kReplacingFragmentsMin);
+  const uint64_t steps = std::max(history.stride, options.local_steps);
   for (size_t k = 0; k < history.parts.size(); ++k) {
     const StreamPart& part = history.parts[k];
-    const auto own = [&part](std::span<const float> samples) {
+    const auto samples_of_part = [&part](std::span<const float> samples) {
       return samples.subspan(part.first_sample, SamplesOf(part.parameters));
     };
-    const TensorSight sight = {own(history.left),
-                               own(published_),
-                               own(now_),
-                               move_.tensors[part.tensor],
-                               steps,
-                               weights.untrained == nullptr || weights.untrained[part.tensor] == 0};
+    const bool is_trained = weights.untrained == nullptr || weights.untrained[part.tensor] == 0;
+    const TensorSight sight = {.left = samples_of_part(history.left),
+                               .published = samples_of_part(published_),
+                               .now = samples_of_part(now_),
+                               .measure = move_.tensors[part.tensor],
+                               .steps = steps,
+                               .is_trained = is_trained};
     OuterStep& step = steps_[part.tensor];
-    step = rule_.Choose(history.first_part + k, terms, sight);
+    step = rule_.Choose(history.first_part + k, options, sight);
     if (!is_round_short) step.replaces = 0;
   }
 }
 
+// Ends the round in flight: averages the peers' fragments (`deliveries`) into the weights with the
+// mixing weight `alpha`, and takes the outer step.
 Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, bool has_outer_step,
                              const Weights& weights, std::span<SegmentMix> results,
                              ReachCount* reach) {
@@ -192,6 +230,8 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   Status status = Sample(weights, history, &now_);
   if (!status.ok()) return status;
   ChooseSteps(history, has_outer_step, weights);
+  // A replica on a slow link takes part in 1 of 2^halvings rounds. The rule warns if that is too
+  // rare.
   for (const Delivery& delivery : deliveries) {
     const uint32_t halvings = std::max(delivery.halvings.own, delivery.halvings.source);
     rule_.NoteShare(std::min(halvings, kHalvingsMax), terms_);
@@ -204,7 +244,9 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   return status.ok() ? Sample(weights, history, &history.left) : status;
 }
 
-// The outer buffer has gone a known share of the way to the average, which gives that average.
+// Passes samples of the round that has just ended to the detector of identical batches. That needs
+// the *pull*: the replicas' average minus this replica's published weights. The average is not
+// stored, but the outer buffer has moved towards it by the known share `rate`, which gives it back.
 void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (ended_ == nullptr) return;
   std::vector<float> pulls = outer_after_;
@@ -217,10 +259,11 @@ void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) cons
       const float outer = outer_before_[i];
       pulls[i] = (pulls[i] - outer) / steps_[part.tensor].rate - (published_[i] - outer);
     }
-    const auto own = [&](std::span<const float> all) {
+    const auto samples_of_part = [&](std::span<const float> all) {
       return all.subspan(part.first_sample, count);
     };
-    watch->See(ended_->first_part + k, {own(left_before_), own(published_), own(pulls)});
+    watch->See(ended_->first_part + k, {samples_of_part(left_before_), samples_of_part(published_),
+                                        samples_of_part(pulls)});
   }
 }
 

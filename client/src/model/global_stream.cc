@@ -1,6 +1,16 @@
-// The blocking calls of a replica with a global model (global_stream.h): the sync after a training
-// step, the copy at a join, and a consensus. Each one repeats Updater::Advance, and sleeps until
-// the background threads have made progress or a time limit has passed.
+// The blocking calls of a replica that syncs with local_steps="auto": the sync after a training
+// step (Step), fetching the model at a join (FetchWhile), and an exact average of all replicas,
+// which is called a *consensus* (RunConsensus).
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// x is the trainer's own weights, and g is its copy of the global model. The Updater moves changes
+// between the two, and the GlobalWorker's threads move them over the network. One lock guards their
+// shared state. Each call here sleeps until those threads have made progress, or a time limit has
+// passed.
 #include "client/src/model/global_stream.h"
 
 #include <algorithm>
@@ -19,8 +29,8 @@ constexpr double kPollSeconds = 0.02;
 // A replica that leaves waits this long for its last messages to arrive. A dead peer must not delay
 // its exit for longer.
 constexpr std::chrono::seconds kFlushTime{3};
-// Waiting for the network is worthwhile only if the schedule's allowance is at least this share of
-// the real time of a step.
+// The schedule gives each step an *allowance* of time for encoding and waiting. Waiting for the
+// network is worthwhile only if that is at least this share of the real time of a step.
 constexpr double kWaitShareMin = 0.25;
 // The unused allowance of this many steps can be saved up, which limits a single wait.
 constexpr double kSavedStepsMax = 8;
@@ -29,14 +39,18 @@ Clock::time_point After(Clock::time_point time, double seconds) {
   return time + std::chrono::duration_cast<Clock::duration>(Seconds(seconds));
 }
 
+// Cuts the trainer's tensors into segments.
 global::Layout LayOutGlobalModel(const AttachPlan& plan) {
   std::vector<global::TensorShape> shapes;
-  for (const attach::Tensor& tensor : plan.request.tensors) {
-    shapes.push_back(
-        {plan.tensor_parameters[shapes.size()], tensor.shape.empty() ? 1 : tensor.shape[0],
-         tensor.kind == attach::TensorKind::kStatistic, plan.whole_shapes[shapes.size()]});
-    const size_t holder = tensor.tied_to != 0 ? tensor.tied_to - 1 : shapes.size() - 1;
-    if (plan.is_table[shapes.size() - 1]) shapes[holder].is_table = true;
+  for (size_t k = 0; k < plan.request.tensors.size(); ++k) {
+    const attach::Tensor& tensor = plan.request.tensors[k];
+    shapes.push_back({.parameters = plan.tensor_parameters[k],
+                      .rows = tensor.shape.empty() ? 1 : tensor.shape[0],
+                      .is_statistic = tensor.kind == attach::TensorKind::kStatistic,
+                      .whole = plan.whole_shapes[k]});
+    // Tied tensors are stored once. That one is an embedding table if any of its names says so.
+    const size_t stored = tensor.tied_to != 0 ? tensor.tied_to - 1 : k;
+    if (plan.is_table[k]) shapes[stored].is_table = true;
   }
   return {shapes, plan.request.replicas_min};
 }
@@ -55,6 +69,8 @@ Status GlobalStream::Prepare(Processor* processor) {
   return {};
 }
 
+// If the user has given an outer rate or momentum, this converts them into the form that owners
+// use.
 Status GlobalStream::Set(weightmesh_streaming settings) {
   settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
   OuterOptions terms;
@@ -67,11 +83,14 @@ Status GlobalStream::Set(weightmesh_streaming settings) {
   return {};
 }
 
+// Lends g as a buffer for a whole model. Its values are about to be overwritten.
 std::span<float> GlobalStream::stage() {
   model_.Forget();
   return model_.values();
 }
 
+// Starts a new global model from x. It also notes what is known so far about the *regime*, which is
+// whether the run is pretraining or fine-tuning.
 Status GlobalStream::Found(const Weights& weights, uint64_t step) {
   if (Status status = updater_->Found(weights, step); !status.ok()) return status;
   if (plan_.regime == WEIGHTMESH_PRETRAINING)
@@ -82,6 +101,8 @@ Status GlobalStream::Found(const Weights& weights, uint64_t step) {
   return {};
 }
 
+// Settles the regime at the first step, because until then the script may load pretrained weights.
+// `resumed` is the regime in the checkpoint, or 0.
 void GlobalStream::ChooseRegime(uint64_t resumed) {
   if (!std::exchange(chooses_regime_, false)) return;
   const auto lock = worker_->Lock();
@@ -90,6 +111,7 @@ void GlobalStream::ChooseRegime(uint64_t resumed) {
   if (resumed == WEIGHTMESH_FINE_TUNING) model_.ProposeRegime(global::Regime::kFineTuning);
 }
 
+// Starts the background threads for one connection to the daemon.
 Status GlobalStream::Open(GlobalWorker::Options options) {
   Close();
   chooses_regime_ = !options.joins;
@@ -106,6 +128,8 @@ Status GlobalStream::Open(GlobalWorker::Options options) {
   return worker_->Start();
 }
 
+// Sleeps until the background threads have made progress, or for a short time. Returns false if the
+// caller should stop waiting: `end` has come, the daemon is gone, or the trainer wants it.
 bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point end,
                          const EndsWait& ends_wait) {
   if (Clock::now() >= end || !worker_->status().ok()) return false;
@@ -117,6 +141,7 @@ bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point e
   return goes_on;
 }
 
+// Returns a function that runs its argument with the lock released.
 global::Unlocked GlobalStream::Unlocking(std::unique_lock<std::mutex>& lock) {
   return [this, &lock](const std::function<void()>& work) {
     lock.unlock();
@@ -125,6 +150,7 @@ global::Unlocked GlobalStream::Unlocking(std::unique_lock<std::mutex>& lock) {
   };
 }
 
+// Applies the outer steps that have arrived to x, and submits the updates that are due.
 Status GlobalStream::Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
                              global::Progress* progress) {
   Status status = updater_->Advance(worker_->protocol(), weights, progress, Unlocking(lock));
@@ -132,6 +158,7 @@ Status GlobalStream::Advance(std::unique_lock<std::mutex>& lock, const Weights& 
   return status;
 }
 
+// Waits a moment until the others have received everything that this replica has sent.
 void GlobalStream::Flush() {
   if (worker_ == nullptr) return;
   auto lock = worker_->Lock();
@@ -139,6 +166,8 @@ void GlobalStream::Flush() {
   while (!worker_->protocol().HasSentAll() && Await(lock, end, [] { return false; })) continue;
 }
 
+// Waits for a joiner's 8-bit copy of the model. `is_brief` then says whether its link is too slow
+// to wait for the exact state, too.
 Status GlobalStream::FetchQuantized(WaitLimit* limit, ProgressCaller* progress, bool* is_brief) {
   const auto waits = [is_brief](const global::JoinProgress& join_progress) {
     *is_brief = join_progress.is_brief();
@@ -153,6 +182,8 @@ Status GlobalStream::Fetch(WaitLimit* limit, ProgressCaller* progress) {
       progress);
 }
 
+// Waits for as long as `waits` is true, and reports how many segments have arrived. Each new one
+// extends the time limit.
 Status GlobalStream::FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits,
                                 WaitLimit* limit, ProgressCaller* progress) {
   auto lock = worker_->Lock();
@@ -160,7 +191,8 @@ Status GlobalStream::FetchWhile(const std::function<bool(const global::JoinProgr
   uint32_t fetched = 0;
   do {
     if (!waits(join_progress)) return {};
-    const uint32_t before = std::exchange(fetched, layout_.count() - join_progress.Awaited());
+    const uint32_t before = fetched;
+    fetched = layout_.count() - join_progress.Awaited();
     if (fetched > before) limit->NoteProgress();
     progress->SetText(
         "waits for the weights of the other replicas, to join them: " + std::to_string(fetched) +
@@ -179,6 +211,10 @@ Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
   return updater_->TakeGlobal(weights, step, Unlocking(lock));
 }
 
+// The sync after one training step. It calls Advance once, and then may wait for more outer steps:
+// - It must wait if the run would otherwise end with too few syncs.
+// - It may wait for a late outer step, but only within its saved-up allowance.
+// - It never waits if it is joining, or is left out of the syncs for its slow link.
 Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
                           const std::function<bool()>& is_behind, const EndsWait& ends_wait,
                           global::Progress* found, weightmesh_round* result) {
@@ -207,23 +243,30 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
 
   global::Progress progress;
   double pass_seconds = 0;
-  uint64_t updates = UINT64_MAX;
+  uint64_t answered = UINT64_MAX;  // how many own updates have had their outer step
   Clock::time_point wait_ends;
   for (bool goes_on = true; goes_on;) {
     const Clock::time_point now = Clock::now();
     if (Status status = Advance(lock, weights, &progress); !status.ok()) return status;
     pass_seconds += Seconds(Clock::now() - now).count();
-    if (std::exchange(updates, context.counts.settled_updates) != context.counts.settled_updates)
+    // The others may in turn be waiting for this replica's next step, so each wait has a timeout.
+    // After a timeout, it does not wait again until another update has been answered.
+    if (answered != context.counts.settled_updates) {
+      answered = context.counts.settled_updates;
       wait_ends = After(now, context.ReplyTimeout());
-    if (now >= wait_ends) timed_out_at_ = updates;
-    // The others' next updates may depend on this replica's next round, so each wait has a timeout.
-    if (!context.may_update() || context.is_left_out() || timed_out_at_ == updates) break;
-    goes_on = schedule.IsOverdue(is_behind() || context.is_awaited())
-                  ? Await(lock, Clock::time_point::max(), ends_wait)
-                  : is_wait_cheap && schedule.IsLate() &&
-                        Await(lock, After(begun, spare_seconds_), ends_wait);
+    }
+    if (now >= wait_ends) timed_out_at_ = answered;
+    if (!context.may_update() || context.is_left_out() || timed_out_at_ == answered) break;
+    if (schedule.IsOverdue(is_behind() || context.is_awaited())) {
+      goes_on = Await(lock, Clock::time_point::max(), ends_wait);
+    } else if (is_wait_cheap && schedule.IsLate()) {
+      goes_on = Await(lock, After(begun, spare_seconds_), ends_wait);
+    } else {
+      goes_on = false;
+    }
   }
   worker_->set_bits(schedule.bits());
+  // One sync passes over each parameter twice, to encode its update and to apply its outer step.
   schedule.NoteCost(pass_seconds, progress.parameters / 2);
   stepped_at_ = Clock::now();
   spare_seconds_ -= Seconds(stepped_at_ - begun).count();
@@ -239,6 +282,8 @@ void GlobalStream::PauseUpdates() {
   worker_->Wake();
 }
 
+// Sends an update of every segment, and waits until all members have the same result, the consensus
+// fails, or time runs out. Each sign of progress extends the time limit.
 Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& plan,
                                   WaitLimit* limit, const EndsWait& ends_wait, Anomaly* anomaly) {
   using State = global::ConsensusExchange::State;
@@ -253,11 +298,15 @@ Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& p
   const auto end = [&] {
     return std::min(After(limit->end(), protocol.context().OverloadAllowance()), limit->hard_end());
   };
-  for (bool goes_on = true;; goes_on = Await(lock, end(), ends_wait)) {
+  bool goes_on = true;
+  while (true) {
     status = Advance(lock, weights, &progress);
     if (!status.ok() || !goes_on || protocol.consensus().state() != State::kOpen) break;
-    if (std::exchange(seen, awaited) != awaited) limit->NoteProgress();
+    if (awaited != seen) limit->NoteProgress();
+    seen = awaited;
+    goes_on = Await(lock, end(), ends_wait);
   }
+  // Results may have arrived while the lock was released. This last call keeps the lock.
   if (status.ok()) status = updater_->Advance(protocol, weights, &progress);
   const State state = protocol.consensus().state();
   updater_->EndConsensus(protocol);
@@ -272,7 +321,8 @@ std::unique_lock<std::mutex> GlobalStream::LockIfOpen() {
   return worker_ != nullptr ? worker_->Lock() : std::unique_lock<std::mutex>();
 }
 
-// x is saved instead of g if the replica trains alone, or if the script has just loaded weights.
+// Whether a checkpoint should hold g. It holds x instead if the replica trains alone or has no
+// exact g, or if the script has just loaded weights.
 bool GlobalStream::IsWorthSaving() {
   if (worker_ == nullptr || updater_->HasUnsentSet()) return false;
   const auto lock = worker_->Lock();
@@ -284,9 +334,12 @@ bool GlobalStream::AwaitsExact() {
   return worker_ != nullptr && worker_->protocol().join_progress().AwaitsExact();
 }
 
+// Whether this replica's checkpoint would be worse than an exact one, because g is an 8-bit copy.
+// If all exact copies are lost, the replica *adopts* the 8-bit one as the run's model.
 bool GlobalStream::IsQuantized() {
-  // Replicas that are preempted together end within this time, and their exact checkpoint stays.
-  // One that trains on for longer has become the run.
+  // An adopted copy counts as quantized for this long. Replicas that are preempted together end
+  // within this time, so their exact checkpoint is kept. One that trains on for longer has become
+  // the run.
   constexpr double kSurvivorSeconds = 120;
   const auto lock = LockIfOpen();
   if (!model_.quantized().empty()) return true;
@@ -296,6 +349,7 @@ bool GlobalStream::IsQuantized() {
          context.now < context.counts.adopted_at + kSurvivorSeconds;
 }
 
+// Copies a range of g. The lock is taken for each piece, so that the network threads can go on.
 void GlobalStream::Read(uint64_t first, std::span<float> to) {
   for (const global::Layout::PieceRef place : layout_.PiecesIn(first, to.size())) {
     const auto lock = LockIfOpen();
@@ -303,6 +357,8 @@ void GlobalStream::Read(uint64_t first, std::span<float> to) {
   }
 }
 
+// Swaps g into the trainer's weights so that the script can save it, and keeps x in hidden_. A call
+// with `is_shown` false swaps x back.
 Status GlobalStream::Show(const Weights& weights, bool is_shown) {
   global::Passes passes = updater_->PassesOn(weights);
   if (is_shown == this->is_shown()) return {};
@@ -341,17 +397,21 @@ void GlobalStream::Describe(steering::Effort* effort) {
   if (worker_ != nullptr) effort->owner_seconds = worker_->owner_seconds();
 }
 
-// A call that names no tensor reports a smaller edit, such as Lookahead's. That edit is alike on
-// all replicas, and would look like identical batches. Scripts repeat it within 5 to 20 steps.
+// The script has overwritten the tensors whose byte is not 0. A call that names no tensor reports a
+// smaller edit, such as Lookahead's. That edit is alike on all replicas, and would look like
+// identical batches, so that warning is suppressed for a while. Scripts repeat such edits every 5
+// to 20 steps.
 void GlobalStream::NoteSet(const uint8_t* tensors) {
   constexpr uint32_t kQuietSteps = 32;
   updater_->NoteSet(tensors);
   is_fresh_ = false;
-  if (tensors != nullptr && std::all_of(tensors, tensors + plan_.request.tensors.size(),
-                                        [](uint8_t is_named) { return is_named == 0; }))
-    quiet_steps_ = kQuietSteps;
+  if (tensors == nullptr) return;
+  const bool names_none = std::all_of(tensors, tensors + plan_.request.tensors.size(),
+                                      [](uint8_t is_named) { return is_named == 0; });
+  if (names_none) quiet_steps_ = kQuietSteps;
 }
 
+// Returns true once if the replicas were found to train on identical batches.
 bool GlobalStream::TakeSameBatches() {
   if (quiet_steps_ > 0) --quiet_steps_;
   if (worker_ == nullptr || quiet_steps_ > 0) return false;

@@ -1,9 +1,17 @@
-// GlobalStream: the interface through which a replica uses the global model (local_steps="auto").
-// It ties together the model, the Updater and the background GlobalWorker, and adds the clock and
-// the waits that those lack. It runs on the trainer's thread, and survives a reconnection to the
-// daemon.
+// GlobalStream: the interface through which a replica syncs under local_steps="auto". It ties
+// together the global model, the Updater (which reads and writes the trainer's weights) and the
+// GlobalWorker (the network threads), and adds the clock and the waits that those lack. It runs on
+// the trainer's thread. It is *open* while it has a connection to the daemon, and survives a
+// reconnection.
 //
-// x is the trainer's own weights, and g is its copy of the global model.
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Terms:
+// - x is the trainer's own weights, and g is this replica's copy of the global model.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 #pragma once
 
 #include <cstdint>
@@ -45,31 +53,35 @@ class GlobalStream {
   // Waits a moment until the others have what this replica has sent.
   void Flush();
 
-  // The rest REQUIRES that it is open. Each returns ALONE if the mailbox has closed.
+  // The rest REQUIRES that it is open. Each returns ALONE if the daemon is gone.
 
-  // For a joiner. The first waits until it knows whether the join is brief (global::JoinProgress),
-  // and the second until it can train. START_TIMEOUT or INTERRUPTED if the segments do not come.
+  // For a joiner. The first waits for an 8-bit copy of the model. `is_brief` then says that the
+  // link is too slow to wait for the exact state. The second waits until the replica can train.
+  // They return START_TIMEOUT or INTERRUPTED if the segments do not come.
   Status FetchQuantized(WaitLimit* limit, ProgressCaller* progress, bool* is_brief);
   Status Fetch(WaitLimit* limit, ProgressCaller* progress);
+  // Sets x = g.
   Status TakeGlobal(const Weights& weights, uint64_t step);
 
-  // Call it before Step, with the weightmesh_regime of the checkpoint or 0. Only a founder's first
-  // call counts. Until then its script may still load pretrained weights.
+  // Decides whether the run is pretraining or fine-tuning. Call it before Step, with the
+  // checkpoint's weightmesh_regime or 0. Only the first call counts, and none on a joiner. It is
+  // not done earlier, because the script may still load pretrained weights until its first step.
   void ChooseRegime(uint64_t resumed);
-  // Call it after each training step. It applies steps, sends updates, and waits if the schedule
-  // asks for that. It adds to `result`. `is_behind` says whether another replica is at a later
-  // round.
+  // Call it after each training step. It applies outer steps, sends updates, and waits for the
+  // network if the schedule asks for that. It adds the waiting time to `result`. `is_behind` says
+  // whether another replica is further in the training.
   Status Step(const Weights& weights, global::StepInputs inputs,
               const std::function<bool()>& is_behind, const EndsWait& ends_wait,
               global::Progress* found, weightmesh_round* result);
+  // The script has overwritten the tensors whose byte in `tensors` is not 0. Null means all.
   void NoteSet(const uint8_t* tensors);
-  // The trainer begins a consensus, so no exchange should wait for it.
+  // The trainer begins a consensus, so no owner should wait for its updates.
   void PauseUpdates();
 
   struct ConsensusPlan {
-    uint64_t key = 0;
+    uint64_t key = 0;  // not 0; identifies the consensus among its members
     uint32_t members = 0;
-    bool is_outdated = false;
+    bool is_outdated = false;  // this replica is far behind, so it only receives the mean
   };
   // Averages the members' weights. Also returns ALONE if a member has left or has another result.
   Status RunConsensus(const Weights& weights, const ConsensusPlan& plan, WaitLimit* limit,
@@ -79,18 +91,23 @@ class GlobalStream {
 
   // Whether a checkpoint should hold g, and not x.
   bool IsWorthSaving();
-  // As JoinProgress::AwaitsExact.
+  // Whether this joiner trains from an 8-bit copy, and another replica can supply the exact model.
   bool AwaitsExact();
-  // As weightmesh_is_quantized.
+  // Whether g is, or has very recently been, only an 8-bit copy. Its checkpoint must then not
+  // replace an exact one.
   bool IsQuantized();
-  // That range of the flattened g. Steps go on meanwhile. REQUIRES: it is within the model.
+  // Copies a range of the flattened g. Outer steps go on meanwhile. REQUIRES: the range is within
+  // the model.
   void Read(uint64_t first, std::span<float> to);
-  // Swaps g into the trainer's weights, or swaps x back, for weightmesh_show_global.
+  // Swaps g into the trainer's weights, so that the script can save it, or swaps x back.
   Status Show(const Weights& weights, bool is_shown);
   bool is_shown() const { return !hidden_.empty(); }
+  // These two fill in statistics, for the trainer and for operators.
   void Describe(weightmesh_totals* totals);
   void Describe(steering::Effort* effort);
+  // An estimate of the sum of (x - g)².
   double Distance() const { return updater_->Distance(); }
+  // Returns true once if the replicas were found to train on identical batches.
   bool TakeSameBatches();
 
  private:
@@ -117,7 +134,7 @@ class GlobalStream {
   bool is_fresh_ = false;  // the run began with new weights, and the script has not set them since
   std::optional<global::GivenStep> given_;
   Clock::time_point stepped_at_;
-  // The time of all steps, as the course has measured it, and as this clock has.
+  // The time of all steps, as the trainer has reported it, and as this clock has measured it.
   double course_seconds_ = 0;
   double real_seconds_ = 0;
   double spare_seconds_ = 0;            // the saved-up allowance for waits

@@ -1,6 +1,17 @@
-// The background threads of a global model (global_worker.h). The mailbox thread moves datagrams
-// between the daemon's shared memory and the Protocol, within the user's bandwidth limit. It parses
-// and serializes them outside the lock, so that the trainer rarely waits for it.
+// The background threads that run the sync protocol of local_steps="auto".
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// The *mailbox* is shared memory with the daemon, with one *slot* per datagram. The two sides pass
+// *notes* about slots: the library says kSend, and kRead when it is done with a datagram that has
+// arrived. The daemon announces arrivals, and says kSent when a slot is free again.
+//
+// The mailbox thread moves datagrams between there and the Protocol, within the user's bandwidth
+// limit. It parses and serializes them outside the lock, so that the trainer rarely waits for it.
+// The *reducer* threads compute outer steps.
 #include "client/src/model/global_worker.h"
 
 #include <poll.h>
@@ -20,7 +31,7 @@ namespace {
 
 // The mailbox has up to this many slots for each replica, so that several datagrams can be in
 // flight to it. It has fewer if they would exceed kMailboxBytesWanted of shared memory.
-constexpr uint64_t kSlotsOfPeer = 3;
+constexpr uint64_t kSlotsPerPeer = 3;
 constexpr uint64_t kMailSlotsMin = 24;
 constexpr uint64_t kMailboxBytesWanted = 64 << 20;
 // Small messages are packed into datagrams of at least this size on any link, since each datagram
@@ -31,7 +42,7 @@ constexpr size_t kDatagramBytesMin = 4096;
 constexpr double kCappedDatagramSeconds = 0.05;
 // The time constant of the link's measured rate. A shorter one follows single bursts.
 constexpr double kRateSeconds = 4;
-// While more steps are being computed, a datagram that is not full waits for the shorter of these
+// While more outer steps are computed, a datagram that is not full waits for the shorter of these
 // two. That saves the daemons work, and adds little to the latency.
 constexpr double kLingerSeconds = 0.03;
 constexpr double kLingerSteps = 0.125;
@@ -40,7 +51,7 @@ constexpr std::chrono::seconds kMailReportInterval{1};
 // The daemon needs one slot for each replica, and keeps a third of the slots free.
 uint32_t SlotsFor(uint64_t replicas, uint64_t slot_bytes) {
   const uint64_t slots =
-      std::clamp(kMailboxBytesWanted / 2 / slot_bytes, replicas * 3 / 2, kSlotsOfPeer * replicas);
+      std::clamp(kMailboxBytesWanted / 2 / slot_bytes, replicas * 3 / 2, kSlotsPerPeer * replicas);
   return std::clamp<uint64_t>(slots, kMailSlotsMin, mail::kSlotsMax);
 }
 
@@ -70,6 +81,7 @@ GlobalWorker::~GlobalWorker() {
   for (std::thread& thread : threads_) thread.join();
 }
 
+// Opens the mailbox, and starts its thread and the reducers.
 Status GlobalWorker::Start() {
   doorbell_ = UniqueFd(AboveStandardStreams(eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)));
   if (!doorbell_.valid()) return Resources("the system gives no descriptor: " + OpenFilesCure());
@@ -93,22 +105,27 @@ void GlobalWorker::Wake() {
   reducers_.Wake();
 }
 
+// Wakes the trainer if it waits in Await.
 void GlobalWorker::NoteMove() {
   has_moved_ = true;
   moved_.notify_all();
 }
 
+// Whether datagrams that are not full should wait a moment, because more outer steps are coming.
 bool GlobalWorker::Lingers() {
   const double seconds =
       std::min(kLingerSeconds, kLingerSteps * protocol_.context().trainer.step_seconds);
   return reducers_.is_busy() && Clock::now() < flushed_at_ + std::chrono::duration<double>(seconds);
 }
 
+// The frame of every background thread. When one ends, the reducers and the trainer are told.
 void GlobalWorker::RunThread(void (GlobalWorker::*loop)()) {
   sigset_t all;  // signals are for the trainer's threads
   sigfillset(&all);
   pthread_sigmask(SIG_BLOCK, &all, nullptr);
-  std::fesetenv(FE_DFL_ENV);  // a trainer that flushes subnormal numbers must have the same g
+  // All replicas must compute the same bits, even if a trainer has chosen to flush subnormal
+  // numbers.
+  std::fesetenv(FE_DFL_ENV);
   try {
     (this->*loop)();
   } catch (const std::bad_alloc&) {
@@ -120,6 +137,8 @@ void GlobalWorker::RunThread(void (GlobalWorker::*loop)()) {
   NoteMove();
 }
 
+// Opens a mailbox for that many replicas. If it replaces a smaller one, the datagrams in that one
+// are lost, so the protocol stops waiting for their confirmation.
 Status GlobalWorker::OpenMailbox(uint64_t replicas, Mailbox::News* news) {
   {
     const auto lock = Lock();
@@ -136,6 +155,7 @@ Status GlobalWorker::OpenMailbox(uint64_t replicas, Mailbox::News* news) {
                        {options_.replica_high, options_.replica_low, slots, slot_bytes}, news);
 }
 
+// The loop of the mailbox thread. It wakes for the daemon's notes, for new work, and for each tick.
 void GlobalWorker::ServeMailbox() {
   Status status;
   while (status.ok()) {
@@ -145,10 +165,12 @@ void GlobalWorker::ServeMailbox() {
     if (watched[1].revents != 0) (void)eventfd_read(doorbell_.get(), &rings);
     Mailbox::News news;
     if (watched[0].revents != 0) status = mailbox_.Receive(&news);
-    if (status.ok() && news.membership.has_value() &&
-        (news.membership->size() >= sent_bytes_.size() ||
-         SlotsFor(news.membership->size(), mailbox_.Slot(0).size()) > 2 * sent_bytes_.size())) {
-      status = OpenMailbox(news.membership->size(), &news);
+    if (status.ok() && news.membership.has_value()) {
+      const size_t replicas = news.membership->size();
+      const size_t slots = sent_bytes_.size();
+      const bool is_too_small =
+          replicas >= slots || SlotsFor(replicas, mailbox_.Slot(0).size()) > 2 * slots;
+      if (is_too_small) status = OpenMailbox(replicas, &news);
     }
     if (status.ok()) status = Serve(news);
     if (status.ok() && served_at_ >= report_due_) status = Report();
@@ -157,6 +179,11 @@ void GlobalWorker::ServeMailbox() {
   status_ = status;
 }
 
+// One iteration of the mailbox thread, in three phases:
+// 1. Without the lock, it parses the datagrams that have arrived.
+// 2. With the lock, it gives them to the protocol, and takes the datagrams to send.
+// 3. Without the lock, it serializes those.
+// `notes` and `datagrams` have one element for each datagram, the incoming ones first.
 Status GlobalWorker::Serve(const Mailbox::News& news) {
   using Kind = mail::Note::Kind;
   std::vector<mail::Note> notes;
@@ -178,29 +205,34 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   auto lock = Lock();
   if (!status_.ok()) return status_;
   const Clock::time_point now = Clock::now();
-  const std::chrono::duration<double> pause = now - std::exchange(served_at_, now);
+  const std::chrono::duration<double> pause = now - served_at_;
+  served_at_ = now;
   protocol_.SetTime(std::chrono::duration<double>(now - begun_).count());
   if (news.membership.has_value()) protocol_.SetMembership(*news.membership);
   tick_seconds_ = global::Protocol::kTickSeconds * protocol_.context().TimerSlowdown();
+  // The link's rate is measured only over the time in which datagrams are in flight.
   if (free_slots_.size() < sent_bytes_.size()) unmeasured_seconds_ += pause.count();
   for (const mail::Note& note : news.notes) {
     if (note.kind != Kind::kSent) continue;
     protocol_.Sent(note.slot);
     free_slots_.push_back(note.slot);
-    datagram_bytes_[last_reader_ = note.peer] = note.bytes;
+    last_reader_ = note.peer;
+    datagram_bytes_[note.peer] = note.bytes;  // the size that the daemon recommends for that link
     const double kept = std::exp(-unmeasured_seconds_ / kRateSeconds);
-    traffic_.recent_seconds =
-        kept * traffic_.recent_seconds + std::exchange(unmeasured_seconds_, 0);
+    traffic_.recent_seconds = kept * traffic_.recent_seconds + unmeasured_seconds_;
+    unmeasured_seconds_ = 0;
     traffic_.recent_bytes = kept * traffic_.recent_bytes + sent_bytes_[note.slot];
     traffic_.bytes_sent += sent_bytes_[note.slot];
   }
-  const auto give_way = [&] {
+  // The protocol calls this between two messages, so that the trainer need not wait for all of
+  // them.
+  const auto yield_lock = [&] {
     lock.unlock();
     lock = Lock();
   };
   for (size_t k = 0; k < datagrams.size(); ++k) {
     traffic_.bytes_received += notes[k].bytes;
-    if (datagrams[k].has_value()) protocol_.Receive(notes[k].peer, *datagrams[k], give_way);
+    if (datagrams[k].has_value()) protocol_.Receive(notes[k].peer, *datagrams[k], yield_lock);
   }
   const size_t first_sent = notes.size();
   TakeDatagrams(&notes, &datagrams);
@@ -209,29 +241,33 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   lock.unlock();
 
   for (size_t k = first_sent; k < notes.size(); ++k) {
-    const uint32_t bytes = sent_bytes_[notes[k].slot] =
-        global::WriteDatagram(*datagrams[k], options_.lineage, mailbox_.Slot(notes[k].slot));
-    outbound_.Spend(static_cast<double>(bytes) -
-                    std::exchange(notes[k].bytes, bytes));  // an upper bound was spent before
+    mail::Note& note = notes[k];
+    const uint32_t bytes =
+        global::WriteDatagram(*datagrams[k], options_.lineage, mailbox_.Slot(note.slot));
+    sent_bytes_[note.slot] = bytes;
+    // TakeDatagrams has charged an upper bound to the bandwidth limit. This refunds the difference.
+    outbound_.Spend(static_cast<double>(bytes) - note.bytes);
+    note.bytes = bytes;
   }
   return mailbox_.Send(notes);
 }
 
+// Appends the protocol's outgoing datagrams, as many as the free slots and the bandwidth limit
+// allow.
 void GlobalWorker::TakeDatagrams(std::vector<mail::Note>* notes,
                                  std::vector<std::optional<global::Datagram>>* datagrams) {
   // Under a cap a large datagram would keep the other replicas waiting.
   const size_t bytes_max =
       rate_max_ > 0 ? static_cast<size_t>(std::min(rate_max_ * kCappedDatagramSeconds, 1e9))
                     : SIZE_MAX;
+  const size_t replicas = std::max<size_t>(protocol_.context().membership.peers().size(), 2);
+  const size_t slots_per_peer = std::max<size_t>(sent_bytes_.size() / replicas, 1);
+  const auto bytes_for_peer = [&](global::PeerId to) {
+    return std::clamp(std::min(datagram_bytes_[to], bytes_max), kDatagramBytesMin,
+                      mailbox_.Slot(0).size());
+  };
   const global::Outbox::Limits limits = {
-      std::max<size_t>(
-          sent_bytes_.size() / std::max<size_t>(protocol_.context().membership.peers().size(), 2),
-          1),
-      [&](global::PeerId to) {
-        return std::clamp(std::min(datagram_bytes_[to], bytes_max), kDatagramBytesMin,
-                          mailbox_.Slot(0).size());
-      },
-      Lingers()};
+      .datagrams = slots_per_peer, .bytes = bytes_for_peer, .wants_full = Lingers()};
   if (!limits.wants_full) flushed_at_ = served_at_;
   full_at_ = protocol_.context().outbox.posted_bytes() + limits.bytes(last_reader_);
   for (; !free_slots_.empty() && outbound_.is_open(); free_slots_.pop_back()) {
@@ -261,6 +297,7 @@ mail::Report GlobalWorker::Describe() {
   return report;
 }
 
+// Sends the daemon this replica's statistics, which it shows to operators.
 Status GlobalWorker::Report() {
   report_due_ = served_at_ + kMailReportInterval;
   auto lock = Lock();
@@ -269,6 +306,8 @@ Status GlobalWorker::Report() {
   return mailbox_.Send(report);
 }
 
+// The loop of a reducer thread. After each outer step it wakes the mailbox thread, unless more
+// steps are coming and too few bytes have been queued to fill a datagram.
 void GlobalWorker::Reduce() {
   reducers_.Run([this] {
     if (Lingers() && protocol_.context().outbox.posted_bytes() < full_at_) return;

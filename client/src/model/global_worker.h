@@ -1,7 +1,15 @@
-// GlobalWorker: runs the global model's Protocol (global/protocol.h) in the background, for one
-// connection to the daemon. One thread sends and receives datagrams through the daemon's mailbox,
-// and the reducer threads compute outer steps. So a trainer that computes or evaluates delays no
-// other replica.
+// GlobalWorker: the background threads that run the sync protocol of local_steps="auto"
+// (global/protocol.h), for one connection to the daemon. Because of them, a trainer that computes
+// or evaluates delays no other replica.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// One thread sends and receives datagrams through the *mailbox*, which is shared memory with the
+// daemon, divided into one *slot* per datagram. The *reducer* threads compute the outer steps of
+// the segments that this replica owns. One lock guards the protocol.
 #pragma once
 
 #include <atomic>
@@ -27,15 +35,15 @@ class GlobalWorker {
  public:
   struct Options {
     std::string socket_path = {};
-    uint64_t replica_high = 0;
+    uint64_t replica_high = 0;  // the two halves of this replica's id
     uint64_t replica_low = 0;
-    uint64_t lineage = 0;
-    uint64_t step = 0;
-    uint64_t replicas = 1;  // a guess
-    bool joins = false;
-    uint32_t reducers = 1;
-    double rate_max = 0;  // bytes a second in each direction; 0: any
-    // Called under the lock, before the step is sent.
+    uint64_t lineage = 0;   // identifies the run's weights; other datagrams are ignored
+    uint64_t step = 0;      // the run's step at the start
+    uint64_t replicas = 1;  // a guess, for the mailbox's first size
+    bool joins = false;     // the replica must first fetch the model from the others
+    uint32_t reducers = 1;  // how many threads compute outer steps
+    double rate_max = 0;    // bytes per second in each direction; 0: no limit
+    // Called under the lock with each outer step that this replica has computed, before it is sent.
     std::function<void(const global::Reduction&)> on_reduced = {};
   };
   struct Traffic {
@@ -61,9 +69,11 @@ class GlobalWorker {
   }
   global::Protocol& protocol() { return protocol_; }
   const Traffic& traffic() const { return traffic_; }
-  // For operators. The worker passes it to the daemon.
+  // Statistics for operators. The worker also passes them to the daemon once a second.
   mail::Report Describe();
+  // How long the average reducer thread has been busy.
   double owner_seconds() const { return reducers_.busy_seconds() / options_.reducers; }
+  // The bits per value of the updates, for Describe.
   void set_bits(uint32_t bits) { bits_ = bits; }
   void set_rate_max(double rate) { rate_max_ = rate; }
   // Not OK once the mailbox has closed.
@@ -84,35 +94,36 @@ class GlobalWorker {
                      std::vector<std::optional<global::Datagram>>* datagrams);
   Status Report();
   void Reduce();
+  // Wakes the trainer if it waits in Await.
   void NoteMove();
-  // Whether a datagram that is not full should wait for the steps that are being computed.
+  // Whether a datagram that is not full should wait for the outer steps being computed.
   bool Lingers();
 
   const Options options_;
   const global::Layout& layout_;
   const Clock::time_point begun_ = Clock::now();
   std::atomic<double> rate_max_ = options_.rate_max;
-  UniqueFd doorbell_;
+  UniqueFd doorbell_;  // an eventfd that wakes the mailbox's thread
   std::vector<std::thread> threads_;
 
-  // Of the mailbox's thread.
+  // Only the mailbox's thread uses these.
   Mailbox mailbox_;
-  std::vector<uint32_t> sent_bytes_;  // by slot
+  std::vector<uint32_t> sent_bytes_;  // by slot: the size of its datagram
   std::vector<uint32_t> free_slots_;
-  std::map<global::PeerId, size_t> datagram_bytes_;
-  global::PeerId last_reader_ = 0;
+  std::map<global::PeerId, size_t> datagram_bytes_;  // by peer: the size that the daemon recommends
+  global::PeerId last_reader_ = 0;                   // the receiver of the last confirmed datagram
   global::RateCap outbound_;
   global::RateCap inbound_;
-  std::deque<mail::Note> arrived_;  // datagrams that wait for the cap
+  std::deque<mail::Note> arrived_;  // datagrams that wait for the bandwidth limit
   double tick_seconds_ = global::Protocol::kTickSeconds;
-  double unmeasured_seconds_ = 0;
+  double unmeasured_seconds_ = 0;  // time with datagrams in flight that traffic_ lacks so far
   Clock::time_point served_at_ = begun_;
   Clock::time_point report_due_ = begun_;
 
   std::mutex next_in_line_;  // makes Lock fair: a thread that relocks queues behind a waiting one
   std::mutex mutex_;
   std::condition_variable moved_;
-  bool has_moved_ = false;
+  bool has_moved_ = false;  // the protocol may have made progress since the last Await
   global::Protocol protocol_;
   Reducers reducers_{&protocol_, &mutex_, options_.on_reduced};
   Clock::time_point flushed_at_ = begun_;  // when datagrams of any size could last leave

@@ -1,6 +1,10 @@
-// Prepares a LocalModel when a trainer attaches (local_model.h): it validates the tensors, computes
-// their layout in shared memory, and creates the CPU or GPU processor, with the fragment stream or
-// global model that the options ask for.
+// Prepares a LocalModel when a trainer connects to its daemon. It validates the tensors, computes
+// their layout in the shared memory (the *arena*), and creates the Processor that does the
+// arithmetic on the CPU or the GPU.
+//
+// A run that sends the whole model in each round needs nothing else. A run *streams* if it sends
+// one fragment per round or uses the wire format mod4 or mod8, and then gets a FragmentStream. With
+// local_steps="auto" it also streams, but gets a GlobalStream.
 #include "client/src/model/local_model.h"
 
 #include <numeric>
@@ -31,12 +35,15 @@ Status MakeProcessor(const AttachPlan& plan, const Weights& weights, const Model
 
 }  // namespace
 
+// Also completes the request to the daemon. That has a digest of the weights, by which the daemons
+// find out whether the replicas begin with the same ones.
 Status LocalModel::Prepare(const weightmesh_options* options, const weightmesh_tensor* tensors,
                            const weightmesh_weights* given, Weights* weights) {
   Status status = MakeAttachPlan(options, tensors, given, &plan, weights);
   if (!status.ok()) return status;
   attach::AttachRequest& request = plan.request;
   layout.wire = request.wire;
+  // The arena's control memory has one row for each slice that a round fetches from a peer.
   const size_t rows = request.peers * (request.segment_bounds.size() - 1);
   layout.arena =
       MakeArenaLayout(request.segment_bounds, layout.wire, request.slots,
@@ -55,9 +62,12 @@ Status LocalModel::Prepare(const weightmesh_options* options, const weightmesh_t
   return {};
 }
 
+// Creates the processor, and the stream if there is one.
 Status LocalModel::PrepareArithmetic(const Weights& weights) {
   const uint64_t parameters =
       std::reduce(plan.tensor_parameters.begin(), plan.tensor_parameters.end());
+  // The stream then lays out the rounds itself. The processor only copies the whole model in fp32,
+  // as for a joiner, and gets a layout for that.
   if (plan.streams()) {
     whole.arena = FirstCopyLayout(EqualSegmentBounds(parameters, layout.arena.segments.size()));
   }
@@ -79,6 +89,7 @@ Status LocalModel::PrepareArithmetic(const Weights& weights) {
   return stream->Prepare(processor.get());
 }
 
+// Validates the weights that the trainer passes to a later call.
 Status LocalModel::TakeWeights(const weightmesh_weights* given, Weights* weights) {
   Status status = ReadWeights(given, &plan, weights);
   return status.ok() ? processor->Check(*weights) : status;

@@ -1,6 +1,13 @@
-// The loop of the low-priority threads that compute a global model's outer steps (reducers.h). A
-// thread takes one segment's updates under the lock, and computes without it. If it finds more
-// work, it wakes the next thread, so only as many threads run as are needed.
+// The loop of the low-priority threads that compute outer steps.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// A thread takes one segment's updates (a Reduction) under the lock, and computes without it.
+// Before that it wakes the next thread if there is more work, so only as many threads run as are
+// needed.
 #include "client/src/model/reducers.h"
 
 #include <pthread.h>
@@ -19,13 +26,13 @@ namespace {
 constexpr int kReducerNiceness = 10;
 constexpr uint64_t kReducersMax = 16;  // more would wait for the lock
 // One thread for this many parameters. Each has about 2 MB of buffers, too much for a small model.
-constexpr uint64_t kParametersOfReducer = 4 << 20;
+constexpr uint64_t kParametersPerReducer = 4 << 20;
 
 }  // namespace
 
 uint32_t Reducers::CountFor(const global::Layout& layout) {
   return std::min<uint64_t>(
-      {1 + layout.parameters / kParametersOfReducer, kReducersMax, SpareCores(AllowedCores())});
+      {1 + layout.parameters / kParametersPerReducer, kReducersMax, SpareCores(AllowedCores())});
 }
 
 void Reducers::Wake() {
@@ -40,24 +47,31 @@ void Reducers::Stop() {
 }
 
 void Reducers::Run(const std::function<void()>& on_result) {
-  // Otherwise this thread takes the core from the trainer that has just woken it.
-  const sched_param usual = {};
-  (void)pthread_setschedparam(pthread_self(), SCHED_BATCH, &usual);
-  // On Linux this holds for one thread. A busy machine then exchanges more rarely, and trains on.
+  // A thread with SCHED_BATCH does not preempt others when it wakes up. Otherwise it would take the
+  // core from the trainer that has just woken it.
+  const sched_param no_priority = {};
+  (void)pthread_setschedparam(pthread_self(), SCHED_BATCH, &no_priority);
+  // On Linux this affects only the calling thread. A busy machine then syncs more rarely, but
+  // trains at full speed.
   (void)setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + kReducerNiceness);
   global::Scratch scratch;
   bool has_result = false;
   auto busy_since = std::chrono::steady_clock::now();
   for (std::unique_lock lock(mutex_); !is_stopped_;) {
     std::optional<global::Reduction> reduction = protocol_.TakeReduction();
-    busy_ += reduction.has_value() ? 1 : 0;
-    if (std::exchange(has_result, reduction.has_value())) on_result();
+    if (reduction.has_value()) ++busy_;
+    // The previous result is announced only now, when busy_ shows whether another one will follow.
+    if (has_result) on_result();
+    has_result = reduction.has_value();
     const auto now = std::chrono::steady_clock::now();
-    busy_seconds_ += std::chrono::duration<double>(now - std::exchange(busy_since, now)).count();
+    busy_seconds_ += std::chrono::duration<double>(now - busy_since).count();
+    busy_since = now;
     if (!reduction.has_value()) {
       woken_at_.reset();
       has_work_.wait(lock);
-      busy_since = std::exchange(woken_at_, {}).value_or(std::chrono::steady_clock::now());
+      // The wait for a core counts as busy time.
+      busy_since = woken_at_.value_or(std::chrono::steady_clock::now());
+      woken_at_.reset();
       continue;
     }
     Wake();

@@ -1,8 +1,15 @@
-// StepKeeper: the version of a replica's weights, in a run that counts steps. It keeps the step,
-// the shared max-registers (course/max_registers.h), and the *generation*, an id of the weights
-// that were trained together. From these it derives whether the replica is cut off from most of its
-// run (*apart*), and how its checkpoints rank. It runs on the trainer's thread, and survives a
-// reconnection to the daemon.
+// StepKeeper: the version of a replica's weights. After a crash or a network partition, that
+// decides whose weights and whose checkpoint win. It runs on the trainer's thread, and survives a
+// reconnection to the daemon. It keeps:
+// - the *step*, and the *registers* (`marks`): a few words that all replicas merge by their
+//   maximum.
+// - the *generation* (`lineage`): an id of weights that descend from the same start.
+// - the *shared step*: the last step at which the replica has synced with its run. Steps after it
+//   were trained alone, so checkpoints are ranked by the shared step first.
+// - whether the replica is *apart*, which means cut off from the majority of its run. The shared
+//   step then stands still.
+//
+// A *consensus* is an exact average of all replicas, as before the final save.
 #pragma once
 
 #include <algorithm>
@@ -20,7 +27,8 @@ namespace weightmesh::client {
 
 static_assert(WEIGHTMESH_MARKS == kMarks);
 
-// What the daemon has received with the last round.
+// Reads the peers' step, generation and registers, which the daemon has received with the last
+// round and written to shared memory.
 inline StepRecord ReadReceived(const control_page::StepPage& page) {
   StepRecord received;
   received.round = page.round.load(std::memory_order_acquire);
@@ -39,19 +47,21 @@ class StepKeeper {
     own_.Raise(given);
     own_.step = given.step;
   }
-  // The trainer comes from another handle.
+  // Restores the state of a trainer that has detached and now attaches again.
   void Continue(uint64_t generation, uint64_t shared_step, uint64_t shared_replicas) {
     generation_ = std::max(kOwnLineage, generation);
     shared_step_ = shared_step;
     shared_replicas_ = shared_replicas;
   }
+  // The step at which the trainer's loop ends; 0: unknown.
   void set_stop(uint64_t stop) { stop_ = stop; }
   uint64_t stop() const { return stop_; }
-  // A new attachment begins.
+  // A new connection to the daemon begins.
   void Attach() { is_back_ = false; }
   // The daemon says that the replica is one of `replicas` of `generation`, and whether these are
-  // apart. A daemon that has restarted does not know the run from before. So a run that was founded
-  // again is counted beside that one.
+  // apart. A daemon that has restarted does not know the earlier run. So if the replica finds
+  // itself in a newly started run, this compares that run's size with the earlier one's. Only a
+  // majority of the earlier size counts as being *back*.
   void See(uint64_t generation, uint64_t replicas, bool is_apart) {
     if (generation == generation_ && JudgeModel(census_) != ModelOf::kHalf) is_back_ = true;
     if (!is_back_) {
@@ -63,9 +73,10 @@ class StepKeeper {
     if (!is_apart_ && is_back_) shared_replicas_ = replicas;
     LimitSharedStep();
   }
+  // That comparison, for as long as the replica is not back.
   Census census() const { return census_; }
   bool is_apart() const { return is_apart_; }
-  // Weights of the run have replaced the replica's own.
+  // The run's weights have replaced the replica's own.
   void Take(const StepRecord& run) {
     own_ = run;
     received_step_ = 0;
@@ -73,7 +84,8 @@ class StepKeeper {
     shared_step_max_ = kStepMax;
     shared_step_ = std::min(shared_step_, run.step);
   }
-  // A round is mixed, for which this replica has published `published_step`.
+  // A sync round has ended, for which this replica has published `published_step`. It takes the
+  // peers' registers, but keeps its own step.
   void Mixed(const StepRecord& received, uint64_t published_step) {
     received_step_ = received.step;
     const uint64_t step = own_.step;
@@ -81,7 +93,7 @@ class StepKeeper {
     own_.step = step;
     LimitSharedStep();
     if (received.round == 0 || is_apart_) return;
-    rounds_beyond_ += static_cast<int64_t>(received.step) > consensus_step_ ? 1 : 0;
+    if (static_cast<int64_t>(received.step) > consensus_step_) ++rounds_beyond_;
     generation_ = received.lineage;
     shared_step_ = published_step;
   }
@@ -92,10 +104,10 @@ class StepKeeper {
     own_.step = shared_step_ = step;
   }
 
-  // Only the step and the registers are valid.
+  // Of the result, only the step and the registers are valid.
   const StepRecord& own() const { return own_; }
 
-  // Makes `request` that of a trainer that returns with trained weights.
+  // Fills in the request with which a trainer reconnects that already has trained weights.
   void DescribeReturn(attach::AttachRequest* request) const {
     request->step = own_.step;
     request->lineage = generation_;
@@ -111,35 +123,38 @@ class StepKeeper {
   }
 
  private:
-  // Replicas that are late together may mix so many rounds before they learn of a consensus.
+  // Replicas that are late together may sync this many rounds before they learn of a consensus.
+  // More rounds show that the run has really trained on after it.
   static constexpr uint64_t kRoundsUnaware = 8;
 
-  // A loop with its own counter may outlast the run's last consensus. While it is apart, its
-  // checkpoints must rank below that consensus, although it has shared the steps up to there.
+  // A replica that has skipped steps, and whose loop has its own counter, may train on after the
+  // others have had their final consensus and left. Its checkpoints must not replace that result.
+  // So while it is apart, its shared step is reported as lower than that consensus.
   void LimitSharedStep() {
     MaxRegisters registers;
     registers.Raise(own_.marks);
     if (registers.consensus_step() != consensus_step_) rounds_beyond_ = 0;
     consensus_step_ = registers.consensus_step();
+    const bool may_outlast_run = has_skipped_ && stop_ == 0;
+    const bool may_have_ended = consensus_step_ > 0 && rounds_beyond_ <= kRoundsUnaware;
     if (!is_apart_) {
       shared_step_max_ = kStepMax;
-    } else if (has_skipped_ && stop_ == 0 && consensus_step_ > 0 &&
-               rounds_beyond_ <= kRoundsUnaware) {
+    } else if (may_outlast_run && may_have_ended) {
       shared_step_max_ = std::min<uint64_t>(shared_step_max_, consensus_step_ - 1);
     }
   }
 
   StepRecord own_;
-  uint64_t received_step_ = 0;
-  uint64_t generation_ = kOwnLineage;  // in which the replica has last mixed with the run
+  uint64_t received_step_ = 0;         // the peers' step in the last round
+  uint64_t generation_ = kOwnLineage;  // as of the last sync with the run
   uint64_t shared_step_ = 0;
-  uint64_t shared_step_max_ = kStepMax;  // for checkpoints
-  int64_t consensus_step_ = -1;          // the run's newest
-  uint64_t rounds_beyond_ = 0;           // in which others have had a later step than that
-  bool has_skipped_ = false;             // steps, by a join or a consensus
-  uint64_t shared_replicas_ = 0;
-  bool is_back_ = false;  // in the run, since the last attach
-  Census census_;         // until then
+  uint64_t shared_step_max_ = kStepMax;  // the limit that LimitSharedStep sets
+  int64_t consensus_step_ = -1;          // the step of the run's newest consensus
+  uint64_t rounds_beyond_ = 0;           // rounds in which peers have had a later step than that
+  bool has_skipped_ = false;             // a join or a consensus has moved the step ahead
+  uint64_t shared_replicas_ = 0;         // the run's size when the replica was last part of it
+  bool is_back_ = false;                 // it has found its run again since it connected
+  Census census_;                        // see census()
   uint64_t stop_ = 0;
   bool is_apart_ = false;
 };

@@ -1,6 +1,13 @@
-// Validates the names, shapes and kinds of the tensors that a trainer describes when it attaches,
-// and enters them in the AttachPlan (tensor_plan.h). Each error message names the tensor and the
-// fix.
+// Validates the names, shapes and kinds of the tensors that a trainer describes when it connects to
+// its daemon. It enters them in the AttachPlan, which is the checked form of all the trainer's
+// arguments. The daemons later compare the descriptions between replicas. Each error message names
+// the tensor and the fix.
+//
+// weightmesh_tensor cannot grow, so later releases have given its `reserved` fields a meaning:
+//
+//   [0], [1]  if the tensor is a shard: the rows and columns of the whole tensor
+//   [2]       1 marks an embedding table or an output layer
+//   [3]       must be 0
 #include "client/src/model/tensor_plan.h"
 
 #include <cstring>
@@ -10,6 +17,7 @@
 namespace weightmesh::client {
 namespace {
 
+// Validates one tensor, and appends it to `plan`.
 Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* plan) {
   std::string what = "tensors[" + std::to_string(index) + "]";
   if (Status status = CheckName(what + ".name", tensor.name); !status.ok()) return status;
@@ -57,7 +65,8 @@ Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* pla
     if (rows < own_rows || columns < parameters / own_rows)
       return Invalid(
           what + " does not fit into its whole shape: give both numbers in `reserved`, or none");
-    // The layout depends on it, so the daemon must refuse a replica that has another one.
+    // With local_steps="auto", the way in which the model is sliced depends on the whole shape.
+    // Putting it into the name makes the daemon refuse a replica that has another one.
     if (plan->has_global_model)
       described.name += " of " + std::to_string(rows) + " x " + std::to_string(columns);
     Status status = CheckName(what + " with its whole shape", described.name.c_str());
@@ -92,6 +101,7 @@ Status PlanTensors(const weightmesh_tensor* tensors, size_t tensor_count, Attach
   if (tensors == nullptr || tensor_count == 0) {
     return Invalid("tensors is empty: describe at least one tensor of the model");
   }
+  // All descriptions must fit into one request to the daemon.
   if (tensor_count > attach::kPayloadBytesMax / 16) {
     return Invalid("weights.count is " + std::to_string(tensor_count) + ": at most " +
                    std::to_string(attach::kPayloadBytesMax / 16));

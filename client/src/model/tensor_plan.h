@@ -1,4 +1,6 @@
-// The part of an AttachPlan that describes the trainer's tensors. Any thread.
+// Validates the tensors that a trainer describes when it connects to its daemon, and enters their
+// names, shapes and kinds in the AttachPlan. That plan is the checked form of all the trainer's
+// arguments, from which the request to the daemon is made. Any thread may call these.
 #pragma once
 
 #include <cstddef>
@@ -8,10 +10,12 @@
 
 namespace weightmesh::client {
 
-// INVALID if `name` is empty, too long or not printable. `what` is the subject of the message.
+// Returns INVALID if `name` is empty, too long or not printable. `what` names the argument in the
+// error message.
 Status CheckName(const std::string& what, const char* name);
 
-// INVALID if a tensor is described wrongly. REQUIRES: `plan` has the options.
+// Returns INVALID, with the tensor and the fix, if one is described wrongly. REQUIRES: the
+// trainer's options are already in `plan`.
 Status PlanTensors(const weightmesh_tensor* tensors, size_t tensor_count, AttachPlan* plan);
 
 }  // namespace weightmesh::client
