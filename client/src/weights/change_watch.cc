@@ -1,6 +1,14 @@
-// Tells changes that a script makes to a tensor from those of its optimizer (change_watch.h), so
-// that the outer step does not amplify them. From samples of the values it detects a jump, a clamp
-// to fixed bounds, and a tensor that is not trained at all.
+// Tells changes that a script makes to a tensor from those of its optimizer. With fixed local
+// steps, an outer optimizer adds momentum to the replicas' average at each sync, which multiplies
+// steady progress. It must not multiply the script's edits.
+//
+// At each sync, Look gets the same few hundred samples of the tensor at three times: `left` by the
+// previous sync, `published` after the local steps, and `now`, when the peers' weights have
+// arrived. A change between the last two has happened *in flight*. It looks for three signs of an
+// edit:
+// - a *jump*, which is a move several times as large as usual;
+// - a new *clamp*, where different weights have become exactly the same extreme;
+// - a tensor that used to be trained, and now stands still.
 #include "client/src/weights/change_watch.h"
 
 #include <algorithm>
@@ -11,15 +19,17 @@
 namespace weightmesh::client {
 namespace {
 
-// A jump takes a quarter of the samples this many times as far as usual. Training that moves only a
-// few rows, each by much, cannot look like that.
+// A *broad* jump takes a quarter of the samples this many times as far as usual. Training that
+// moves only a few rows, each by much, cannot look like that.
 constexpr double kJumpFactor = 3;
-// Or it takes one weight this many times as far as any has moved lately.
+// A *single* jump takes one weight this many times as far as any has moved lately.
 constexpr double kSingleJumpFactor = 6;
-// The moves of fewer weights vary too much by themselves.
+// With fewer samples, moves vary too much by themselves to find a jump.
 constexpr size_t kJumpSamplesMin = 8;
-constexpr uint32_t kTurnsSeenMin = 2;
-// A large jump also passes these shares of the values' root mean square, and of the largest one.
+// The usual size is unknown until this many moves have been seen.
+constexpr uint32_t kMovesSeenMin = 2;
+// A jump is *large* if it also exceeds a share of the weights themselves: a broad one the first
+// share of their root mean square, and a single one the second share of the largest weight.
 constexpr double kLargeShare = 0.05;
 constexpr double kLargeSingleShare = 0.2;
 // A spike of Adam can pass those limits. So a warning also needs this many times the usual move, or
@@ -28,11 +38,11 @@ constexpr double kSpikeFactor = 12;
 constexpr double kSpikeShare = 0.4;
 // A move below this share of the usual one is only the rounding of an average.
 constexpr double kRoundingShare = 1e-3;
-// What is left of a usual size after a turn of kDecaySteps steps or more.
+// What is left of the usual size after a sync interval of kDecaySteps steps or more.
 constexpr double kUsualDecay = 0.9;
 constexpr double kDecaySteps = 30;
 
-// Of `values`, less `origins` if there are any.
+// The root mean square of `values`, or of `values` - `origins` if there are origins.
 double RootMeanSquare(std::span<const float> values, std::span<const float> origins) {
   double sum = 0;
   for (size_t i = 0; i < values.size(); ++i) {
@@ -41,12 +51,17 @@ double RootMeanSquare(std::span<const float> values, std::span<const float> orig
   return std::sqrt(sum / static_cast<double>(values.size()));
 }
 
+// How many samples have moved further than `beyond`.
 size_t CountMoved(std::span<const float> from, std::span<const float> to, double beyond) {
   size_t count = 0;
-  for (size_t i = 0; i < to.size(); ++i) count += std::abs(double{to[i]} - from[i]) > beyond;
+  for (size_t i = 0; i < to.size(); ++i) {
+    if (std::abs(double{to[i]} - from[i]) > beyond) ++count;
+  }
   return count;
 }
 
+// The distances beyond which a move is a broad or a single jump. A jump may have happened before
+// the publish, or in flight.
 struct JumpLimits {
   double broad;
   double single;
@@ -83,6 +98,8 @@ bool HasMovedTo(std::span<const float> from, std::span<const float> to, float va
 
 }  // namespace
 
+// The mean squared move of the samples, counting only those that were pruned to 0 or cut back to a
+// clamp.
 double CutSquared(std::span<const float> from, std::span<const float> to,
                   const TensorMeasure& measure) {
   const float low = HaveCollapsedTo(from, to, measure.low) ? measure.low : 0;
@@ -96,25 +113,29 @@ double CutSquared(std::span<const float> from, std::span<const float> to,
 }
 
 double ChangeWatch::Usual::Limit(double factor) const {
-  return seen_ >= kTurnsSeenMin ? factor * size_ : std::numeric_limits<double>::infinity();
+  return seen_ >= kMovesSeenMin ? factor * size_ : std::numeric_limits<double>::infinity();
 }
 
+// Lets the maximum decay, and raises it to `size`. An outlier can at most double it.
 void ChangeWatch::Usual::Learn(double size, double decay, bool is_outlier) {
   if (!(size > 0) || !std::isfinite(size)) return;
   if (is_outlier) size = std::min(size, 2 * size_);
   size_ = std::max(decay * size_, size);
   size_a_step_ = std::max(decay * size_a_step_, size / steps_);
-  seen_ = std::min(seen_ + 1, kTurnsSeenMin);
+  seen_ = std::min(seen_ + 1, kMovesSeenMin);
 }
 
-// An extreme is a clamp if samples collapse to it, or if one returns to it to the last bit.
+// Updates the known clamps, and returns whether one is new. An extreme of the tensor is a clamp if
+// different samples collapse to it, or if it is bitwise the same as last time and a sample has
+// moved to it. A clamp is forgotten when a weight passes it.
 bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFindings* findings) {
   const TensorMeasure& measure = sight.measure;
   const auto is_clamp = [&](float extreme, bool repeats) {
     return (measure.low < measure.high && HaveCollapsedTo(sight.left, sight.published, extreme)) ||
            (repeats && HasMovedTo(sight.left, sight.published, extreme));
   };
-  const std::pair known(low_, high_);
+  const std::optional<float> low_before = low_;
+  const std::optional<float> high_before = high_;
   if (low_.has_value() && measure.low < *low_) low_.reset();
   if (high_.has_value() && measure.high > *high_) high_.reset();
   if (is_clamp(measure.low, last_.has_value() && last_->low == measure.low)) low_ = measure.low;
@@ -125,9 +146,10 @@ bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFin
   const bool is_alive = has_moved && measure.low < measure.high;
   findings->low = {low_, is_alive && low_ == measure.low};
   findings->high = {high_, is_alive && high_ == measure.high};
-  return (low_.has_value() && low_ != known.first) || (high_.has_value() && high_ != known.second);
+  return (low_.has_value() && low_ != low_before) || (high_.has_value() && high_ != high_before);
 }
 
+// Judges one sync of the tensor, and then learns its moves.
 ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jumps) {
   const auto steps = static_cast<double>(std::max<uint64_t>(sight.steps, 1));
   const double decay = std::pow(kUsualDecay, std::min(steps / kDecaySteps, 1.0));
@@ -141,18 +163,22 @@ ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jump
   const bool stands_still = is_dense_ && moved == 0;
   const bool has_new_clamp = FindClamps(sight, moved > 0, &findings);
 
-  const JumpLimits any = {local_move_.Limit(kJumpFactor), largest_move_.Limit(kSingleJumpFactor)};
+  // There are three levels of jump. One of the first two turns the momentum off, and the third
+  // warns the user.
+  const JumpLimits beyond_usual = {local_move_.Limit(kJumpFactor),
+                                   largest_move_.Limit(kSingleJumpFactor)};
   const double highest_value = std::max(-sight.measure.low, sight.measure.high);
   const double usual_value = RootMeanSquare(sight.left, {});
-  const JumpLimits large = {std::max(any.broad, kLargeShare * usual_value),
-                            std::max(any.single, kLargeSingleShare * highest_value)};
-  const JumpLimits& heeded = heeds_small_jumps ? any : large;
+  const JumpLimits large = {std::max(beyond_usual.broad, kLargeShare * usual_value),
+                            std::max(beyond_usual.single, kLargeSingleShare * highest_value)};
+  const JumpLimits& heeded = heeds_small_jumps ? beyond_usual : large;
   findings.far = static_cast<float>(std::min<double>(heeded.single, kLargestFp32));
   const double spike = std::min(local_move_.Limit(kSpikeFactor), kSpikeShare * usual_value);
-  const JumpLimits sure = {std::max(large.broad, spike), large.single};
-  findings.has_jumped = sure.ArePassedBefore(sight) || sure.ArePassedInFlight(sight);
+  const JumpLimits beyond_spike = {std::max(large.broad, spike), large.single};
+  findings.has_jumped =
+      beyond_spike.ArePassedBefore(sight) || beyond_spike.ArePassedInFlight(sight);
 
-  // The outer buffer learns of a jump in flight only in the next turn.
+  // The outer optimizer's state sees a jump in flight only at the next sync, so it counts twice.
   const bool was_changed = heeded.ArePassedBefore(sight) || jumped_in_flight_;
   jumped_in_flight_ = heeded.ArePassedInFlight(sight);
   if (moved > 0) local_move_.Learn(RootMeanSquare(sight.published, sight.left), decay, was_changed);

@@ -1,8 +1,11 @@
-// ChangeWatch: distinguishes what an optimizer does to a tensor from what a script does, such as a
-// reset or a clamp. It knows only samples of the values, and their extremes. Pure.
+// ChangeWatch: tells what an optimizer does to one tensor from what a script does, such as a reset
+// or a clamp. With fixed local steps, an outer optimizer adds momentum to the replicas' average at
+// each sync, which multiplies steady progress. It must not multiply the script's edits, so it asks
+// this class first. The class sees only samples of the values, and the extremes. It has no clock or
+// I/O.
 //
-// A change counts if it is several times as large as the tensor's usual moves. A smaller one is
-// taken for training, and so does no more harm than a few intervals of training could.
+// A change counts as an edit if it is several times as large as the tensor's usual moves. A smaller
+// one is taken for training, and so does no more harm than a few sync intervals of training could.
 #pragma once
 
 #include <algorithm>
@@ -14,47 +17,49 @@
 
 namespace weightmesh::client {
 
-// One turn of a tensor, or of its part in a fragment. The spans hold the same samples.
+// What one sync shows of a tensor, or of the part of it that is synced. The three spans hold the
+// same sampled weights at three times.
 struct TensorSight {
-  std::span<const float> left;       // as the last outer step has left them
-  std::span<const float> published;  // after the local steps
-  std::span<const float> now;        // after the steps of the round in flight, if there are any
-  TensorMeasure measure;             // of all published values
-  uint64_t steps = 1;                // since the last turn
-  bool is_trained = true;            // false: the trainer says that no optimizer has it
+  std::span<const float> left;       // as the previous sync has left them
+  std::span<const float> published;  // after the local steps, when they were sent to the peers
+  std::span<const float> now;  // when the peers' weights have arrived; training may have gone on
+  TensorMeasure measure;       // the extremes and the largest move of all published values
+  uint64_t steps = 1;          // the training steps since the previous sync
+  bool is_trained = true;      // false: the trainer says that no optimizer updates it
 };
 
 // A value to which the script clamps the tensor.
 struct Clamp {
   std::optional<float> bound;
-  bool is_reached = false;  // in this turn, while other weights move
+  bool is_reached = false;  // some weight is at the bound now, while others move
 };
 
 struct ChangeFindings {
-  bool has_jumped = false;  // too far for a spike of an optimizer
-  bool is_training = true;  // false: the outer step must only average
-  // A single weight that moves further during a round was not moved by an optimizer.
+  bool has_jumped = false;  // it has moved too far even for a loss spike, so warn the user
+  bool is_training = true;  // false: the outer step must only average, without momentum
+  // A single weight that moves further than this while the sync is under way was set by the script.
   float far = kLargestFp32;
   Clamp low;
   Clamp high;
 };
 
-// The mean squared move of samples, counting only those that were cut back to 0 or to a clamp.
-// `measure` is of the tensor to which `to` belongs.
+// The mean squared move of the samples, counting only those that were pruned to 0 or cut back to a
+// clamp. `measure` is of the tensor to which `to` belongs.
 double CutSquared(std::span<const float> from, std::span<const float> to,
                   const TensorMeasure& measure);
 
 class ChangeWatch {
  public:
-  // A hard batch can look like a jump, but is small beside the values. `heeds_small_jumps`: it ends
-  // the outer step's momentum all the same. REQUIRES: there is at least one sample.
+  // Call it at each sync. A hard batch can look like a jump, but is small compared with the weights
+  // themselves. With `heeds_small_jumps`, such a jump still counts as an edit. REQUIRES: there is
+  // at least one sample.
   ChangeFindings Look(const TensorSight& sight, bool heeds_small_jumps);
 
  private:
-  // The largest of some sizes. Old ones count less, and one outlier counts little.
+  // The usual size of a move: a slowly decaying maximum, which one outlier raises only a little.
   class Usual {
    public:
-    // A turn of `steps` steps begins. More steps lead further, and fewer do not lower the size.
+    // The next move covers `steps` steps. More steps lead further, but fewer do not lower the size.
     void BeginTurn(double steps) {
       steps_ = steps;
       size_ = std::max(size_, size_a_step_ * steps);
@@ -66,20 +71,20 @@ class ChangeWatch {
 
    private:
     double size_ = 0;
-    double size_a_step_ = 0;
+    double size_a_step_ = 0;  // the same per training step
     double steps_ = 1;
     uint32_t seen_ = 0;
   };
 
-  // Returns whether one of them is new.
+  // Updates the bounds to which the script clamps the tensor. Returns whether one of them is new.
   bool FindClamps(const TensorSight& sight, bool has_moved, ChangeFindings* findings);
 
-  Usual local_move_;       // root mean square, from `left` to `published`
-  Usual largest_move_;     // TensorMeasure::move
-  bool is_dense_ = false;  // training moves many of the samples in each turn
-  bool jumped_in_flight_ = false;
-  std::optional<TensorMeasure> last_;
-  std::optional<float> low_;
+  Usual local_move_;                   // root mean square, from `left` to `published`
+  Usual largest_move_;                 // the largest move of any single weight
+  bool is_dense_ = false;              // training usually moves many of the samples
+  bool jumped_in_flight_ = false;      // the last sync has seen a jump from `published` to `now`
+  std::optional<TensorMeasure> last_;  // as of the last sync
+  std::optional<float> low_;           // the known clamps
   std::optional<float> high_;
 };
 

@@ -1,5 +1,14 @@
-// CodeKernels: the table of CPU loops with which the global model quantizes, decodes and combines
-// the values of one piece of a segment. There is one table for each instruction set. Any thread.
+// CodeKernels: the table of CPU loops that local_steps="auto" needs. There is one table for each
+// instruction set, and any thread may call them.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// The loops work on one *piece* at a time, which is a tile of a matrix or a range of another
+// tensor. A *code* is a piece's quantized values, after a header. Below, g is the global model, and
+// u an update. An update can mark a weight as *pruned*, which means that it is exactly 0.
 #pragma once
 
 #include <cstdint>
@@ -10,39 +19,41 @@
 
 namespace weightmesh::client {
 
-// A *band* is one tile, or several that continue each other's rows. Memory gives those long rows
-// faster than the short ones of each tile.
+// Whether `right` is the next tile in the same rows of a matrix. Such neighbors form a *band*,
+// which the loops process together, because memory delivers long rows faster than short ones.
 inline bool ContinuesBand(const update_code::Tile& left, const update_code::Tile& right) {
   return right.weights == left.weights + left.columns && right.stride == left.stride &&
          right.columns == left.columns && right.count == left.count &&
          left.columns % update_code::kBlock == 0 && left.columns < left.count;
 }
 
-// One piece of an update u, on its way into an owner's sums.
+// The arguments of add_summand, with which an owner adds one piece of an update u to its sums.
 struct Summand {
-  const uint8_t* code;
-  uint32_t count;
-  const float* global;
-  uint8_t* pruned;  // is cleared where u does not say that the weight is 0
-  float* mean;      // += share·u, and -= zero_share·g where it does
+  const uint8_t* code;  // of u
+  uint32_t count;       // of its values
+  const float* global;  // g
+  uint8_t* pruned;      // by weight: is cleared unless u marks the weight as pruned
+  float* mean;          // += share·u, and -= zero_share·g for pruned weights
   float share;
   float zero_share;
-  float* trained;  // += factor·v, with v = u + decay·g; may be null
+  // += factor·v, where v = u + decay·g is the update without its weight decay. It may be null.
+  float* trained;
   float factor;
   float decay;
 };
 
-// One piece of an owner's result, on its way into a code.
+// The arguments of encode_result, which quantizes one piece of an outer step with error feedback.
 struct Outgoing {
-  uint8_t* code;  // gets sent + owed
+  uint8_t* code;  // receives sent + owed
   uint32_t count;
-  const float* sent;
-  const uint8_t* pruned;
-  const float* full;
-  uint16_t* owed;  // += full - what the code carries, in bf16; may be null
+  const float* sent;      // the values to send now
+  const uint8_t* pruned;  // by weight: 1 if it is sent as pruned instead
+  const float* full;      // the values that should arrive in the end; usually the same as `sent`
+  uint16_t* owed;         // the error, in bf16: += full - what the code carries; may be null
 };
 
-// A row-major matrix M, which becomes M + gain·(1 + damping·G/‖G‖)⁻¹·M, with G = M·Mᵀ and the
+// The arguments of filter_spectrum, which orthogonalization uses to amplify the small singular
+// values of a row-major matrix M. M becomes M + gain·(1 + damping·G/‖G‖)⁻¹·M, with G = M·Mᵀ and the
 // Frobenius norm. REQUIRES: its values are about 1.
 struct Spectrum {
   static constexpr size_t kPadding = 32;
@@ -55,27 +66,32 @@ struct Spectrum {
   size_t columns;
   float damping;
   float gain;
-  float* room;  // for RoomFor values
+  float* room;  // scratch memory for RoomFor values
 };
 
-// All but the last give the same bits on every target. `code` begins with its header.
+// All but filter_spectrum give the same bits with every instruction set, so that replicas on
+// different CPUs keep equal models.
 struct CodeKernels {
+  // The two passes over the trainer's weights, each for one band. The first quantizes their
+  // difference from g, and the second adds outer steps to them.
   void (*encode_updates)(std::span<const update_code::EncodePass> band,
                          update_code::Measure* measures);
   void (*apply_steps)(std::span<const update_code::ApplyPass> band);
-  // Returns false if a value is not finite.
+  // Quantizes with the bits that the header of `code` gives. Returns false if a value is not
+  // finite.
   bool (*encode)(const float* values, uint32_t count, uint8_t* code);
   void (*decode)(const uint8_t* code, uint32_t count, float* values);
+  // Adds an outer step to g. For a statistic, such as a running mean, the step is the new value.
   void (*add_step)(const uint8_t* code, uint32_t count, bool is_statistic, float* global);
 
-  // For an owner.
+  // The rest is the owner's arithmetic.
   double (*sum_of_squares)(const float* values, size_t count);
   double (*squares_of_code)(const uint8_t* code, uint32_t count);
   // Returns the sum of the squares of v if there is a decay, and otherwise 0.
   double (*add_summand)(const Summand& summand);
-  // As `encode`.
+  // Returns false if a value is not finite.
   bool (*encode_result)(const Outgoing& result);
-  // Values whose magnitude is at most `negligible` become 0.
+  // Multiplies by `factor`. Values whose magnitude is at most `negligible` become 0.
   void (*scale)(float factor, float negligible, float* values, size_t count);
   // sum = a·x + b·y, where `sum` may be x.
   void (*combine)(float a, const float* x, float b, const float* y, float* sum, size_t count);
@@ -87,7 +103,7 @@ extern const CodeKernels kBaselineCodeKernels;
 extern const CodeKernels kAvx2CodeKernels;
 extern const CodeKernels kAvx512CodeKernels;
 
-// For a `target` of weights/kernels.h, and for its BestKernels.
+// The table for "baseline", "avx2" or "avx512", and the one that this process uses.
 const CodeKernels& CodeKernelsFor(std::string_view target);
 const CodeKernels& BestCodeKernels();
 

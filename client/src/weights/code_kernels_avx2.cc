@@ -1,4 +1,8 @@
-// The loops of code_kernels.h, compiled for AVX2 and FMA.
+// The AVX2 version of the CPU loops that quantize, decode and combine weight updates under
+// local_steps="auto" (code_kernels.h). The build compiles this file with AVX2 and FMA, so the
+// compiler vectorizes the portable source in code_loops.h. The two loops over the trainer's weights
+// take time from the training, so they are replaced with hand-vectorized ones. code_kernels.cc
+// picks this table at run time if the CPU supports it.
 #include "client/src/weights/code_loops.h"
 #include "client/src/weights/code_passes_avx2.h"
 

@@ -1,6 +1,16 @@
-// The portable implementation of the global model's CPU loops (code_kernels.h). Each of
-// code_kernels.cc, _avx2.cc and _avx512.cc includes this file, so the compiler vectorizes the same
-// source for each instruction set.
+// The portable source of the CPU loops for local_steps="auto". Each of code_kernels.cc, _avx2.cc
+// and _avx512.cc includes this file, so the compiler vectorizes it for each instruction set.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// Each loop works on one *piece*, which is a *tile* of a matrix or a range of another tensor. Its
+// *code* is its quantized form: a header, whose first byte is the bits per value, and then *blocks*
+// of 128 values with one scale each. proto/update_code.h has the arithmetic for one block. Below, g
+// is the global model, and u an update. The value -0 (kPruned) in a code means that the weight
+// itself is exactly 0.
 #pragma once
 
 #include "client/src/weights/code_kernels.h"
@@ -10,7 +20,8 @@ namespace weightmesh::client::code_loops {
 
 using update_code::kBlock;
 
-// Whole blocks get a constant count, so that their loops have no remainder.
+// Calls work(first, count) for each block. Whole blocks get a constant count, so that their loops
+// have no remainder.
 template <typename Work>
 [[gnu::always_inline]] static inline void ForBlocks(uint32_t count, const Work& work) {
   uint32_t first = 0;
@@ -18,7 +29,8 @@ template <typename Work>
   if (first < count) work(first, count % kBlock);
 }
 
-// The rows of a tile are too short for the processor's own prefetching.
+// Prefetches the weights four blocks ahead. The rows of a tile are too short for the processor's
+// own prefetching.
 [[gnu::always_inline]] static inline void FetchAhead(const update_code::Tile& tile,
                                                      uint32_t first) {
   if (first + 5 * kBlock > tile.count) return;
@@ -26,6 +38,8 @@ template <typename Work>
   for (uint32_t i = 0; i < kBlock; i += 16) __builtin_prefetch(ahead + i);
 }
 
+// Quantizes the trainer's weights minus g, and measures that difference. A *band* is a list of
+// tiles that lie side by side.
 [[gnu::flatten]] static inline void EncodeUpdates(std::span<const update_code::EncodePass> band,
                                                   update_code::Measure* measures) {
   for (const update_code::EncodePass& pass : band) {
@@ -38,6 +52,7 @@ template <typename Work>
   }
 }
 
+// Adds outer steps to the trainer's weights, and subtracts the replica's own update.
 [[gnu::flatten]] static inline void ApplySteps(std::span<const update_code::ApplyPass> band) {
   for (const update_code::ApplyPass& pass : band) {
     ForBlocks(pass.tile.count, [&](uint32_t first, uint32_t count) {
@@ -47,6 +62,7 @@ template <typename Work>
   }
 }
 
+// Quantizes plain values. Returns false if one is not finite.
 [[gnu::flatten]] static bool Encode(const float* values, uint32_t size, uint8_t* code) {
   uint8_t* block = code + sizeof(update_code::Header);
   bool is_finite = true;
@@ -68,6 +84,7 @@ template <typename Work>
   });
 }
 
+// Adds an outer step to g. For a statistic, such as a running mean, the step is the new value.
 [[gnu::flatten]] static void AddStep(const uint8_t* code, uint32_t size, bool is_statistic,
                                      float* global) {
   ForBlocks(size, [&](uint32_t first, uint32_t count) {
@@ -78,7 +95,8 @@ template <typename Work>
   });
 }
 
-// A sum of squares in so many lanes, so that its order is the same on every target.
+// Sums of squares use this many separate accumulators, so that the order of the additions, and so
+// the result, is the same with every vector width.
 constexpr size_t kSquareLanes = 32;
 
 [[gnu::always_inline]] static inline void AddSquares(const float* values, size_t count,
@@ -111,8 +129,11 @@ static double SumOfSquares(const float* values, size_t count) {
   return SumOfLanes(lanes);
 }
 
+// Adds one replica's update u to the owner's sums: to `mean`, and without its weight decay to
+// `trained`, from which the momentum is computed. A weight stays `pruned` only if all updates say
+// so. Returns the sum of squares of u without the decay, or 0 if there is no decay.
 [[gnu::flatten]] static double AddSummand(const Summand& given) {
-  const Summand part = given;  // which no store can change
+  const Summand part = given;  // a local copy, so the compiler knows that no store changes it
   double lanes[kSquareLanes] = {};
   ForBlocks(part.count, [&](uint32_t first, uint32_t count) {
     float u[kBlock];
@@ -136,6 +157,9 @@ static double SumOfSquares(const float* values, size_t count) {
   return SumOfLanes(lanes);
 }
 
+// Quantizes an outer step with error feedback: the code gets `sent` plus the error that earlier
+// steps have left (`owed`, in bf16), and `owed` keeps what this code fails to carry of `full`.
+// Returns false if a value is not finite.
 [[gnu::flatten]] static bool EncodeResult(const Outgoing& given) {
   const Outgoing result = given;
   const uint32_t bits = result.code[0];
@@ -150,8 +174,9 @@ static double SumOfSquares(const float* values, size_t count) {
     const float* const full = result.full + first;
     float values[kBlock];
     for (uint32_t i = 0; i < count; ++i) {
+      // Adding 0 turns -0 into +0, so that only pruned weights are encoded as kPruned.
       const uint32_t sum = Fp32Bits(sent[i] + Fp32FromBits(uint32_t{owed[i]} << 16) + 0.0F);
-      const uint32_t kept = pruned[i] - 1U;
+      const uint32_t kept = pruned[i] - 1U;  // a mask, which vectorizes better than a branch
       values[i] = Fp32FromBits((sum & kept) | (update_code::kPruned & ~kept));
     }
     for (uint32_t i = count; i < kBlock; ++i) values[i] = 0;
@@ -161,7 +186,9 @@ static double SumOfSquares(const float* values, size_t count) {
     update_code::DecodeBlock(result.code, first, count, values);
     for (uint32_t i = 0; i < count; ++i) {
       const float rest = Fp32FromBits(uint32_t{owed[i]} << 16) + full[i] - values[i];
-      owed[i] = static_cast<uint16_t>((Fp32Bits(rest) + 0x8000) >> 16 & (pruned[i] - 1U));
+      const uint32_t rounded_to_bf16 = (Fp32Bits(rest) + 0x8000) >> 16;
+      const uint32_t kept = pruned[i] - 1U;
+      owed[i] = static_cast<uint16_t>(rounded_to_bf16 & kept);
     }
   });
   return is_finite;
@@ -176,7 +203,8 @@ static void Combine(float a, const float* x, float b, const float* y, float* sum
   for (size_t i = 0; i < count; ++i) sum[i] = a * x[i] + b * y[i];
 }
 
-// All kernels, with these two passes.
+// Builds the table of all loops. The caller supplies the two passes over the trainer's weights,
+// because AVX2 has hand-vectorized versions of them.
 static constexpr CodeKernels With(decltype(EncodeUpdates)* encode, decltype(ApplySteps)* apply) {
   return {encode,        apply,      Encode,       Decode, AddStep, SumOfSquares,
           SquaresOfCode, AddSummand, EncodeResult, Scale,  Combine, matrix_loops::FilterSpectrum};

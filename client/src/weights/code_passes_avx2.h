@@ -1,9 +1,16 @@
-// Hand-vectorized AVX2 versions of the two passes that the global model makes over the trainer's
-// weights: encoding an update, and applying steps. They give exactly the bits of the reference in
+// Hand-vectorized AVX2 versions of the two passes over the trainer's weights x that
+// local_steps="auto" makes after a training step. *Encode* quantizes the update x - g, where g is
+// the model that all replicas share. *Apply* adds the averaged step to x, and subtracts the
+// replica's own update. Both give exactly the bits of the portable reference in
 // proto/update_passes.h.
 //
+// The model is cut into *tiles*, and a *band* is a list of tiles side by side in one matrix. A
+// tile's quantized form, its *code*, has *blocks* of 128 values: a scale of 2 bytes, and then 2 or
+// 4 bits per value. With n bytes, byte j holds the values j, j + n, j + 2n and so on. A *sparse*
+// block has whole levels around 0, and a dense one (2 bits only) has the levels ±0.5 and ±1.5.
+//
 // Only the *usual* block is written here: it is whole, has 2 or 4 bits, and its weights are finite
-// and not 0. Every other block goes to the general functions.
+// and not 0. Every other block goes to the reference.
 #pragma once
 
 #include <immintrin.h>
@@ -19,18 +26,19 @@ using update_code::kBlock;
 using update_code::Measure;
 using update_code::Tile;
 
-constexpr size_t kVectors = kBlock / 8;
+constexpr size_t kVectors = kBlock / 8;  // per block
 // How far ahead the weights are prefetched. The passes are bound by memory, not by arithmetic.
 constexpr uint32_t kBlocksAhead = 10;
 
-// A whole block of a band.
+// The position of one whole block in a band.
 struct Place {
-  uint32_t tile;
-  uint32_t block;  // in the tile
-  float* x;        // null: its weights are not in one row
+  uint32_t tile;   // the index in the band
+  uint32_t block;  // the index in the tile
+  float* x;        // its weights, or null if they are split between two rows
 };
 
-// Walks through the whole blocks of a band in the order of x.
+// Walks through the whole blocks of a band in the order in which x lies in memory: along one row of
+// all tiles, and then the next row.
 class Cursor {
  public:
   Cursor(const Tile& first, size_t tiles, uint32_t skipped_blocks = 0)
@@ -43,7 +51,8 @@ class Cursor {
     Advance();
     return place;
   }
-  // For prefetching. Of a block in two rows it gives the end of the first, and fetches the rest.
+  // Next for a cursor that only prefetches. For a block that is split between two rows, it
+  // prefetches the second part itself, and returns 128 values that end with the first part.
   Place NextAhead() {
     float* const x = weights();
     Place place = Next();
@@ -73,10 +82,11 @@ class Cursor {
   const uint32_t tiles_;
   uint32_t tile_ = 0;
   uint32_t block_ = 0;
-  uint32_t column_ = 0;
-  uint64_t row_ = 0;  // its offset
+  uint32_t column_ = 0;  // within the tile
+  uint64_t row_ = 0;     // the offset of the row's first value
 };
 
+// Where the block begins in its tile's code.
 template <uint32_t kBits>
 static size_t CodeOffset(const Place& place) {
   return sizeof(update_code::Header) + size_t{place.block} * BlockBytes(kBits);
@@ -87,6 +97,7 @@ static void Fetch(const float* block, size_t first, size_t end) {
   for (size_t line = first; line < end; ++line) __builtin_prefetch(block + 16 * line);
 }
 
+// Reduces the eight lanes to one value. SumOf and MostOf are the sum and the maximum.
 template <typename Join>
 static int32_t OverLanes(__m256i lanes, const Join& join) {
   __m128i half = join(_mm256_castsi256_si128(lanes), _mm256_extracti128_si256(lanes, 1));
@@ -104,27 +115,32 @@ static float MostOf(__m256 lanes) {
     return _mm_castps_si128(_mm_max_ps(_mm_castsi128_ps(a), _mm_castsi128_ps(b)));
   }));
 }
+// Sets the lanes of `marks` in which `values` is 0.
 static __m256 MarkZeros(__m256 marks, __m256 values) {
   return _mm256_or_ps(marks, _mm256_cmp_ps(values, _mm256_setzero_ps(), _CMP_EQ_OQ));
 }
 
 // --- encode ---
 
-// A block on its way through the three stages. Each stage ends in a long chain of scalar
-// operations, so neighbouring blocks are in different stages at a time.
+// A block on its way through the three stages: Subtract, ChooseScale and Pack. Each stage ends in a
+// long chain of scalar operations. So the loop is software-pipelined, with three neighboring blocks
+// in different stages at a time.
 struct Draft {
-  __m256 update[kVectors];
+  __m256 update[kVectors];  // x - g
   Place place;
   uint8_t* code;
   bool is_usual;
-  update_code::Sizes sizes;
-  float size_factor;
-  bool may_be_extreme;  // only then the next two are set
+  update_code::Sizes sizes;  // statistics of the magnitudes, from which the scale is chosen
+  float size_factor;         // scales the magnitudes to integers of at most 1024
+  // It may hold the tile's lowest or highest weight, by which the library detects a script that
+  // clamps them. Only then are the next two set.
+  bool may_be_extreme;
   int32_t low;
   int32_t high;
-  update_code::Levels levels;
+  update_code::Levels levels;  // the factor and the offset that turn a value into its code
 };
 
+// Stage 1: computes x - g and its largest magnitude, and looks for zeros and extremes in x.
 template <uint32_t kBits>
 static void Subtract(const float* x, const float* g, const Measure& so_far, Draft* draft) {
   const __m256i magnitude = _mm256_set1_epi32(update_code::kMagnitude);
@@ -164,6 +180,7 @@ static __m256i Truncated(const __m256* values, float factor) {
                             _mm256_cvttps_epi32(values[1] * factor));
 }
 
+// Stage 2: sums the magnitudes and their squares as integers, and writes the block's scale.
 template <uint32_t kBits>
 static void ChooseScale(Draft* draft) {
   draft->is_usual &= draft->sizes.largest <= update_code::kLargest;
@@ -180,6 +197,8 @@ static void ChooseScale(Draft* draft) {
   draft->levels = update_code::WriteScale<kBits>(draft->sizes, kBlock, draft->code);
 }
 
+// Stage 3: rounds the values to their levels, in fixed point with 9 fractional bits, and packs them
+// into bytes. It also adds the block's norm and extremes to `measure`.
 template <uint32_t kBits>
 static void Pack(const Draft& draft, Measure* measure) {
   const update_code::Levels levels = draft.levels;
@@ -197,6 +216,7 @@ static void Pack(const Draft& draft, Measure* measure) {
       codes = _mm256_min_epi8(_mm256_max_epi8(codes, lowest), _mm256_set1_epi8((1 << kBits) - 1));
       bytes |= _mm256_slli_epi16(codes, static_cast<int>(part * kBits));
     }
+    // The pack instructions interleave the two halves of a register, and this undoes that.
     bytes = _mm256_permutevar8x32_epi32(bytes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
     memcpy(draft.code + 2 + j * sizeof bytes, &bytes, sizeof bytes);
   }
@@ -206,12 +226,15 @@ static void Pack(const Draft& draft, Measure* measure) {
   if (draft.may_be_extreme) *measure = Joined(*measure, {0, 0, draft.low, draft.high, 1, 1});
 }
 
+// Encodes one block with the reference. It is not inlined, so that the main loop stays small.
 [[gnu::noinline]] static Measure EncodeUnusual(const EncodePass& pass, uint32_t first) {
   return first + kBlock <= pass.tile.count
              ? update_code::EncodeUpdate(pass, first, kBlock)
              : update_code::EncodeUpdate(pass, first, pass.tile.count % kBlock);
 }
 
+// Encodes a band. Iteration k runs stage 1 of block k, stage 2 of block k - 1, and stage 3 of block
+// k - 2, with the prefetches spread between them.
 template <uint32_t kBits>
 [[gnu::flatten]] static void EncodeWith(std::span<const EncodePass> band, Measure* measures) {
   const Tile& first = band[0].tile;
@@ -226,7 +249,8 @@ template <uint32_t kBits>
     Fetch(later.x, 0, 6);
     if (k < blocks) {
       Draft& draft = drafts[k % 4];
-      const auto [tile, block, x] = draft.place = cursor.Next();
+      draft.place = cursor.Next();
+      const auto [tile, block, x] = draft.place;
       draft.code = band[tile].code + CodeOffset<kBits>(draft.place);
       float copy[kBlock];
       if (x == nullptr) update_code::CopyBlock<false>(first, block * kBlock, kBlock, copy);
@@ -247,13 +271,15 @@ template <uint32_t kBits>
       measures[tile] = Joined(measures[tile], EncodeUnusual(band[tile], block * kBlock));
     }
   }
+  // Only a band of one tile can end in a partial block.
   if (first.count % kBlock != 0)
     *measures = Joined(*measures, EncodeUnusual(band[0], first.count / kBlock * kBlock));
 }
 
-// 0 if the pass has no usual blocks.
+// The pass's bits per value, or 0 if it encodes x itself and so has no usual blocks.
 static uint32_t UsualBits(const EncodePass& pass) { return pass.global != nullptr ? pass.bits : 0; }
 
+// Splits a band into runs of tiles with the same bits, and picks the loop for each.
 static void EncodeUpdates(std::span<const EncodePass> band, Measure* measures) {
   for (size_t count = 0; !band.empty(); band = band.subspan(count), measures += count) {
     const uint32_t bits = UsualBits(band[0]);
@@ -267,7 +293,8 @@ static void EncodeUpdates(std::span<const EncodePass> band, Measure* measures) {
 
 // --- apply ---
 
-// The values of a block, but for the sign of a zero. That changes no weight other than 0.
+// Decodes one block, eight values at a time. Unlike the reference, it gives +0 for the code of a
+// pruned weight, which makes no difference when that is added to a weight other than 0.
 template <uint32_t kBits>
 class Values;
 
@@ -275,7 +302,7 @@ template <>
 class Values<2> {
  public:
   explicit Values(const uint8_t* block) {
-    static constexpr __m128 kLevels[] = {{-1.5, -0.5, 0.5, 1.5}, {0, -1, 0, 1}};
+    static constexpr __m128 kLevels[] = {{-1.5, -0.5, 0.5, 1.5}, {0, -1, 0, 1}};  // dense, sparse
     table_ = _mm256_broadcast_ps(&kLevels[update_code::IsSparse(block) ? 1 : 0]) *
              update_code::ScaleOf(block);
     for (size_t j = 0; j < 4; ++j)
@@ -304,7 +331,9 @@ class Values<4> {
       const __m256i codes = _mm256_srli_epi16(bytes, j < 2 ? 0 : 4) & _mm256_set1_epi8(15);
       levels_[j] = _mm256_shuffle_epi8(table, codes);
     }
-    asm("" : "+m"(levels_));  // a load widens them with fewer instructions than a register needs
+    // This forces the levels into memory. Widening them with a load takes fewer instructions than
+    // widening them from a register.
+    asm("" : "+m"(levels_));
   }
   __m256 Vector(size_t k) const {
     const __m128i levels = _mm_loadu_si64(reinterpret_cast<const int8_t*>(levels_) + 8 * k);
@@ -316,7 +345,7 @@ class Values<4> {
   float scale_;
 };
 
-// Returns false, and changes nothing, if the block is not usual.
+// x += step - own for one block. Returns false, and changes nothing, if the block is not usual.
 template <uint32_t kBits>
 static bool AddDifference(const uint8_t* step_block, const uint8_t* own_block, float* x) {
   if (kBits == 4 && !(update_code::IsSparse(step_block) && update_code::IsSparse(own_block)))
@@ -332,12 +361,16 @@ static bool AddDifference(const uint8_t* step_block, const uint8_t* own_block, f
   return true;
 }
 
+// Applies one block with the reference.
 [[gnu::noinline]] static void ApplyUnusual(const ApplyPass& pass, uint32_t first) {
-  first + kBlock <= pass.tile.count
-      ? update_code::ApplySteps(pass, first, kBlock)
-      : update_code::ApplySteps(pass, first, pass.tile.count % kBlock);
+  if (first + kBlock <= pass.tile.count) {
+    update_code::ApplySteps(pass, first, kBlock);
+  } else {
+    update_code::ApplySteps(pass, first, pass.tile.count % kBlock);
+  }
 }
 
+// Applies the step to a band. A block that is split between two rows goes through a copy.
 template <uint32_t kBits>
 [[gnu::flatten]] static void ApplyWith(std::span<const ApplyPass> band) {
   const Tile& first = band[0].tile;
@@ -366,7 +399,8 @@ template <uint32_t kBits>
   if (first.count % kBlock != 0) ApplyUnusual(band[0], first.count / kBlock * kBlock);
 }
 
-// The usual pass has one step, which holds the own update, and no clamp.
+// The pass's bits per value, or 0 if it needs the reference. The usual pass has one step, an own
+// update with the same bits (the first byte of a code), and no bounds for the weights.
 static uint32_t UsualBits(const ApplyPass& pass) {
   const bool is_usual = pass.global != nullptr && pass.moves_global == 0 &&
                         pass.tile.is_statistic == 0 && pass.step_count == 1 &&
@@ -375,6 +409,7 @@ static uint32_t UsualBits(const ApplyPass& pass) {
   return is_usual ? pass.own[0] : 0;
 }
 
+// Splits a band into runs of tiles with the same bits, and picks the loop for each.
 static void ApplySteps(std::span<const ApplyPass> band) {
   for (size_t count = 0; !band.empty(); band = band.subspan(count)) {
     const uint32_t bits = UsualBits(band[0]);

@@ -1,6 +1,16 @@
-// Builds the tables that map each fragment of a model to its tensors and to the blocks of the
-// snapshot (fragment_plan.h). One cursor walks through the tensors while the blocks are filled in
-// order.
+// Builds the tables that map each *fragment* of a model to the trainer's tensors, and to the buffer
+// that peers read. A run with fragments syncs one of them per round, and the CPU and GPU loops walk
+// through these tables. One cursor moves through the tensors while the blocks are filled in order.
+//
+// Terms:
+// - For the transfer, a fragment is cut into *segments*, each fetched separately, and those into
+//   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
+//   quantization header, and a *piece* is the part of one tensor in a range.
+// - A *cell* is 2,048 consecutive values of a block, and no range crosses its ends.
+// - A *stretch* is the part of one tensor in a segment, and a *part* is that in the whole fragment.
+//
+// Ideally each piece is a range of its own, because tensors differ in scale. But a block has
+// limited room for headers, so with many tiny tensors, neighbors share a range.
 #include "client/src/weights/fragment_plan.h"
 
 #include <algorithm>
@@ -12,11 +22,11 @@ namespace {
 struct TensorCursor {
   uint32_t tensor = 0;
   uint64_t offset = 0;
-  uint32_t stretches = 0;  // that have begun before it
+  uint32_t stretches = 0;  // how many stretches have begun before it
 };
 
-// Cuts the last block of `plan` into pieces, at the ends of tensors and of cells. A cell is
-// kStreamRangeParameters parameters. Returns the number of pieces of each cell.
+// Cuts the last block of `plan` into pieces, at the ends of tensors and of cells. Returns the
+// number of pieces in each cell.
 std::vector<uint32_t> AddPieces(const FragmentedModel& model, TensorCursor* at,
                                 FragmentPlan* plan) {
   const Block& block = plan->blocks.back();
@@ -30,10 +40,16 @@ std::vector<uint32_t> AddPieces(const FragmentedModel& model, TensorCursor* at,
     const auto taken = static_cast<uint32_t>(
         std::min<uint64_t>(model.tensor_parameters[at->tensor] - at->offset,
                            std::min(block.parameters - first, kStreamRangeParameters - in_cell)));
-    if (at->offset == 0 || (block.index == 0 && first == 0)) ++at->stretches;
+    const bool begins_segment = block.index == 0 && first == 0;
+    if (at->offset == 0 || begins_segment) ++at->stretches;
     const bool is_statistic = !model.is_statistic.empty() && model.is_statistic[at->tensor];
-    plan->pieces.push_back({at->offset, at->tensor, static_cast<uint32_t>(plan->blocks.size() - 1),
-                            first, taken, at->stretches - 1, is_statistic ? 1u : 0u});
+    plan->pieces.push_back({.offset = at->offset,
+                            .tensor = at->tensor,
+                            .block = static_cast<uint32_t>(plan->blocks.size() - 1),
+                            .first = first,
+                            .parameters = taken,
+                            .stretch = at->stretches - 1,
+                            .is_statistic = is_statistic ? 1u : 0u});
     if (in_cell == 0) cells.push_back(0);
     ++cells.back();
     at->offset += taken;
@@ -42,38 +58,39 @@ std::vector<uint32_t> AddPieces(const FragmentedModel& model, TensorCursor* at,
   return cells;
 }
 
-// The most ranges that a cell may have, so that the block has at most `room`. There is always room
-// for one range a cell.
+// The most ranges that one cell may have, so that the block needs at most `room` headers. There is
+// always room for one range per cell.
 uint32_t RangesPerCell(const std::vector<uint32_t>& cells, uint32_t room) {
-  for (uint32_t most = room; most > 1; --most) {
+  for (uint32_t ranges_per_cell = room; ranges_per_cell > 1; --ranges_per_cell) {
     uint32_t ranges = 0;
-    for (const uint32_t pieces : cells) ranges += std::min(pieces, most);
-    if (ranges <= room) return most;
+    for (const uint32_t pieces : cells) ranges += std::min(pieces, ranges_per_cell);
+    if (ranges <= room) return ranges_per_cell;
   }
   return 1;
 }
 
-// Gives each piece of the last block a range. If there is too little room, neighbours share one.
+// Cuts the last block of `plan` into pieces, and groups those evenly into ranges.
 void AddRanges(const FragmentedModel& model, TensorCursor* at, FragmentPlan* plan) {
-  auto next = static_cast<uint32_t>(plan->pieces.size());
+  auto next_piece = static_cast<uint32_t>(plan->pieces.size());
   const std::vector<uint32_t> cells = AddPieces(model, at, plan);
   Block& block = plan->blocks.back();
-  uint32_t most = kStreamRangeParameters;
+  uint32_t ranges_per_cell = kStreamRangeParameters;
+  // Only formats of up to 8 bits have headers, which follow the values in the block.
   if (WireBits(model.wire) <= 8) {
     const uint32_t code_bytes = (block.parameters * WireBits(model.wire) + 7) / 8;
     block.headers = Int8RangesOffset(code_bytes);
-    most = RangesPerCell(cells, Int8RangesRoom(code_bytes, block.bytes));
+    ranges_per_cell = RangesPerCell(cells, Int8RangesRoom(code_bytes, block.bytes));
   }
   block.first_range = static_cast<uint32_t>(plan->ranges.size());
   for (const uint32_t pieces : cells) {
-    const uint32_t ranges = std::min(pieces, most);
+    const uint32_t ranges = std::min(pieces, ranges_per_cell);
     for (uint32_t k = 0; k < ranges; ++k) {
       const uint32_t count = pieces * (k + 1) / ranges - pieces * k / ranges;
-      const StreamPiece& first = plan->pieces[next];
-      const StreamPiece& last = plan->pieces[next + count - 1];
-      plan->ranges.push_back(
-          {first.block, first.first, last.first + last.parameters - first.first, next, count});
-      next += count;
+      const StreamPiece& first = plan->pieces[next_piece];
+      const StreamPiece& last = plan->pieces[next_piece + count - 1];
+      plan->ranges.push_back({first.block, first.first, last.first + last.parameters - first.first,
+                              next_piece, count});
+      next_piece += count;
     }
     block.ranges += ranges;
   }
@@ -81,6 +98,8 @@ void AddRanges(const FragmentedModel& model, TensorCursor* at, FragmentPlan* pla
 
 }  // namespace
 
+// The parts of one fragment. The outer optimizer judges each by a few hundred samples of its
+// values. Buffers such as running means get no outer step, and so have no part.
 std::vector<StreamPart> PartsOf(const FragmentedModel& model, uint32_t fragment) {
   std::vector<StreamPart> parts;
   uint64_t tensor_end = 0;
@@ -90,8 +109,11 @@ std::vector<StreamPart> PartsOf(const FragmentedModel& model, uint32_t fragment)
     const uint64_t begin = std::max(tensor_begin, model.BeginOf(fragment));
     const uint64_t end = std::min(tensor_end, model.BeginOf(fragment + 1));
     if (begin >= end || (!model.is_statistic.empty() && model.is_statistic[tensor])) continue;
-    parts.push_back({begin - tensor_begin, begin, end - begin, tensor,
-                     static_cast<uint32_t>(CountSamples(parts))});
+    parts.push_back({.offset = begin - tensor_begin,
+                     .first = begin,
+                     .parameters = end - begin,
+                     .tensor = tensor,
+                     .first_sample = static_cast<uint32_t>(CountSamples(parts))});
   }
   return parts;
 }

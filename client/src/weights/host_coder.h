@@ -1,5 +1,9 @@
-// HostCoder: the Coder (coder.h) for weights in host memory. It encodes the global model's updates
-// and applies its steps with the CPU kernels, divided among the threads of a pool.
+// HostCoder: runs the two passes that local_steps="auto" makes over the trainer's weights, if those
+// are in host memory. An *apply* pass adds the replicas' averaged steps to them. An *encode* pass
+// quantizes their difference from the shared *global model*.
+//
+// Each pass covers one tile of a tensor. Tiles that lie side by side in a matrix are grouped into a
+// *band*, because long rows are faster to read, and the threads of a pool share the bands.
 #pragma once
 
 #include <algorithm>
@@ -19,24 +23,27 @@ class HostCoder : public Coder {
   Status Run(const Weights& /*weights*/, std::span<const update_code::ApplyPass> applies,
              std::span<const update_code::EncodePass> encodes,
              std::span<update_code::Measure> measures) override {
-    std::vector<update_code::ApplyPass> own(applies.begin(), applies.end());
-    for (update_code::ApplyPass& pass : own) pass.moves_global = 0;
+    // The global model already has these steps. Only a GPU has a second copy that must add them.
+    std::vector<update_code::ApplyPass> host_applies(applies.begin(), applies.end());
+    for (update_code::ApplyPass& pass : host_applies) pass.moves_global = 0;
     ForBands(applies, [&](size_t first, size_t count) {
-      BestCodeKernels().apply_steps(std::span(own).subspan(first, count));
+      BestCodeKernels().apply_steps(std::span(host_applies).subspan(first, count));
     });
     ForBands(encodes, [&](size_t first, size_t count) {
-      update_code::Measure sums[kBandTilesMax];  // threads would share the lines of `measures`
+      update_code::Measure sums[kBandTilesMax];  // local, or threads would share cache lines
       BestCodeKernels().encode_updates(encodes.subspan(first, count), sums);
       std::copy_n(sums, count, &measures[first]);
     });
     return {};
   }
+  // The CPU reads the global model in place, so it has no cache to invalidate.
   void Invalidate(std::span<const float> /*global*/) override {}
 
  private:
-  // Wider bands would leave threads without work.
+  // The most tiles in a band. Wider bands would be too few to keep all threads busy.
   static constexpr size_t kBandTilesMax = 12;
 
+  // Groups the passes into bands, and calls work(first, count) for each on the pool's threads.
   template <typename Pass, typename Work>
   void ForBands(std::span<const Pass> passes, const Work& work) {
     std::vector<size_t> bounds = {0};

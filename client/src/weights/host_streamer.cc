@@ -1,6 +1,24 @@
-// HostStreamer: publishes and applies a fragment of the model on the CPU; streamer.h has the
-// formulas. It works block by block and range by range, so that each range is still in the cache
-// for its next loop.
+// HostStreamer: the CPU arithmetic of a run that syncs one fragment of the model per round.
+//
+// Background: with `fragments`, the model is split into equal parts, and each sync *round* carries
+// one of them while the training continues, as in streaming DiLoCo. A replica *publishes* its
+// fragment in shared memory, the daemon fetches the peers' copies, and an *outer step* then moves
+// the weights to their average and, by momentum, a little beyond.
+//
+// The threads of a pool share the blocks. Each finishes one range before the next, so that the
+// range is still in the cache for all its loops. The StreamLedger holds the tables and the
+// decisions that this class shares with the GPU version.
+//
+// Terms:
+// - x is the trainer's weights, y the fragment as it was published, and s the *outer buffer*: the
+//   outer optimizer's state, one value per weight, which trails the average.
+// - For the transfer, a fragment is cut into *segments*, each fetched separately, and those into
+//   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
+//   quantization header, and a *piece* is the part of one tensor in a range.
+// - The *wire* is the number format on the network. The *modulo* wires (mod8, mod4) send only the
+//   low bits of each quantized weight, and the receiver takes the high bits from its own. That
+//   works only if the two are within a distance called the *reach*.
+// - A *pull* is the sum over the peers of Q(y) - Q(y_peer), where Q is the wire's rounding.
 #include "client/src/weights/host_streamer.h"
 
 #include <sys/mman.h>
@@ -49,13 +67,13 @@ class LazyFloats {
   size_t bytes_ = 0;
 };
 
-// The range of one peer.
+// One peer's data for the range that is being averaged.
 struct PeerRange {
-  const std::byte* data = nullptr;  // of its block; null: it is not mixed
+  const std::byte* data = nullptr;  // the start of its block; null: this peer is left out
   RangeHeader header = {};
 };
 
-// The arguments of one Apply.
+// The arguments of one Apply. `deliveries` and `results` have a row for each peer and segment.
 struct RoundEnd {
   std::span<const Delivery> deliveries;
   std::span<const SegmentMix> results;
@@ -64,7 +82,7 @@ struct RoundEnd {
   float* const* weights;
 };
 
-// What a thread needs for one range. A pull is a sum of Q(y) - Q(y_peer).
+// The buffers that a thread needs for one range.
 struct alignas(64) RangeScratch {
   float pulls[kStreamRangeParameters];
   uint16_t own_wire[kStreamRangeParameters];
@@ -108,8 +126,7 @@ class HostStreamer : public Streamer {
   void MeasureBlock(const Block& block, const float* const* weights);
   void EncodeBlock(const Block& block, SealKey key, std::byte* slot);
   void ApplyBlock(size_t number, const RoundEnd& end);
-  // Both compare range `number` with the peers, take those out that are not to be mixed, and return
-  // the pulls of the others.
+  // Both return the pull for the range with that `number`, and enter what they find in the ledger.
   const float* PullModulo(uint32_t number, const float* x, std::span<PeerRange> peers,
                           RangeScratch* scratch);
   const float* PullPlain(uint32_t number, std::span<const PeerRange> peers, RangeScratch* scratch);
@@ -127,6 +144,7 @@ class HostStreamer : public Streamer {
   LazyFloats y_;
 };
 
+// Copies the whole model from x to s, or from s to x.
 Status HostStreamer::CopyAll(const Weights& weights, bool to_outer) {
   auto copy = [&](size_t fragment) {
     const FragmentPlan& plan = ledger_.plans()[fragment];
@@ -141,6 +159,7 @@ Status HostStreamer::CopyAll(const Weights& weights, bool to_outer) {
   return {};
 }
 
+// Copies one block of x to y, and measures its extremes and its distance from s.
 void HostStreamer::MeasureBlock(const Block& block, const float* const* weights) {
   const FragmentPlan& plan = ledger_.plan();
   for (const StreamRange& range : std::span(plan.ranges).subspan(block.first_range, block.ranges)) {
@@ -150,6 +169,8 @@ void HostStreamer::MeasureBlock(const Block& block, const float* const* weights)
       PieceMeasure& measure = ledger_.measures()[k];
       measure = kernels_->measure(weights[piece.tensor] + piece.offset, SOf(block) + piece.first,
                                   piece.parameters, y);
+      // int8 needs the extremes of the finite values, so a piece with NaN or infinity is measured
+      // again.
       if (model_->wire != WireFormat::kInt8 || measure.largest < kOrderedInfinity) continue;
       measure.extent = Int8ExtentOfNone();
       kernels_->measure_int8(y, piece.parameters, &measure.extent);
@@ -157,9 +178,11 @@ void HostStreamer::MeasureBlock(const Block& block, const float* const* weights)
   }
 }
 
+// Writes one block of y into `slot` in the wire's format, with its headers and its checksum.
 void HostStreamer::EncodeBlock(const Block& block, SealKey key, std::byte* slot) {
   std::byte* const data = slot + block.data;
   ledger_.ChooseHeaders(block);
+  // Padding must be 0. A modulo wire ORs its bits into place, so there the whole block is cleared.
   const size_t written = IsModulo(model_->wire) ? 0 : size_t{block.parameters} * bits_ / 8;
   std::memset(data + written, 0, block.bytes - written);
   if (bits_ > 8) kernels_->encode(model_->wire, YOf(block), block.parameters, data);
@@ -178,11 +201,13 @@ void HostStreamer::EncodeBlock(const Block& block, SealKey key, std::byte* slot)
   SealBlock(block, *kernels_, SegmentSeed(key), slot);
 }
 
+// Writes a fragment into `slot`, where the peers read it, and reports how far it has moved from s.
 Status HostStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
                              std::byte* slot, Move* move) {
   ledger_.Begin(fragment);
   const std::vector<Block>& blocks = ledger_.plan().blocks;
-  // A unit depends on the move of a whole stretch, so a modulo wire needs a second pass.
+  // A modulo wire's step size depends on how far the whole tensor has moved in the segment. So it
+  // encodes in a second pass, after all blocks have been measured.
   auto measure = [&](size_t k) {
     MeasureBlock(blocks[k], weights.data);
     if (!IsModulo(model_->wire)) EncodeBlock(blocks[k], key, slot);
@@ -192,6 +217,7 @@ Status HostStreamer::Publish(uint32_t fragment, const SealKey& key, const Weight
   // Backwards, because the last blocks are still in cache.
   auto encode = [&](size_t k) { EncodeBlock(blocks[blocks.size() - 1 - k], key, slot); };
   if (IsModulo(model_->wire)) pool_->Run(blocks.size(), encode);
+  // Each segment's *seal word* names its replica and round, and says whether its values are finite.
   for (size_t k = 0; k < model_->arena.segments.size(); ++k) {
     const uint64_t word = ledger_.SealWord({key.replica_high, key.replica_low, key.round, k});
     std::memcpy(slot + model_->arena.segments[k].seal_offset, &word, sizeof word);
@@ -199,6 +225,7 @@ Status HostStreamer::Publish(uint32_t fragment, const SealKey& key, const Weight
   return {};
 }
 
+// Copies the few hundred values of each tensor by which the outer step is chosen.
 Status HostStreamer::Sample(const Weights& weights, float* samples) {
   for (const StreamPart& part : ledger_.plan().parts) {
     CopySamples(weights.data[part.tensor] + part.offset, part.parameters,
@@ -207,11 +234,14 @@ Status HostStreamer::Sample(const Weights& weights, float* samples) {
   return {};
 }
 
+// Computes the pull of one range on a modulo wire. A peer whose values cannot be used, as when they
+// are out of reach, is removed from `peers`.
 const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span<PeerRange> peers,
                                       RangeScratch* scratch) {
   const StreamRange& range = ledger_.plan().ranges[number];
   const Block& block = ledger_.plan().blocks[range.block];
   const ModuloRun run = RunOf(block, range, ledger_.own_ranges()[number]);
+  // The outer step will need s and x next, so the comparison prefetches them.
   const FetchAhead ahead = {reinterpret_cast<uintptr_t>(SOf(block) + range.first),
                             reinterpret_cast<uintptr_t>(x)};
   // The sum includes all compared peers. So if one is taken out, the others are compared again.
@@ -237,6 +267,8 @@ const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span
   return scratch->pulls;
 }
 
+// Computes the pull of one range in fp32, bf16 or int8. The replica's own values are rounded like
+// the peers', so that the averaging preserves the replicas' mean.
 const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange> peers,
                                      RangeScratch* scratch) {
   const auto is_there = [](const PeerRange& peer) { return peer.data != nullptr; };
@@ -253,6 +285,8 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
   } else {
     run.own = y;
   }
+  // The mix kernel adds alpha·(peer - own) to `run.weights`. From 0 and with alpha = -1, that is
+  // the pull.
   std::fill_n(run.weights, run.count, 0.0f);
   for (size_t nth = 0; nth < peers.size(); ++nth) {
     if (!is_there(peers[nth])) continue;
@@ -269,9 +303,14 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
 uint32_t HostStreamer::CodeOf(const Block& block, const std::byte* data, uint32_t parameter) const {
   const uint32_t place =
       IsModulo(model_->wire) ? CodePlace(bits_, parameter, block.parameters) : parameter * bits_;
-  return ReadAt<uint32_t>(data + place / 32 * sizeof(uint32_t)) >> place % 32 & ~0u >> (32 - bits_);
+  const auto word = ReadAt<uint32_t>(data + place / 32 * sizeof(uint32_t));
+  const uint32_t mask = ~0u >> (32 - bits_);
+  return (word >> (place % 32)) & mask;
 }
 
+// Averages a buffer such as BatchNorm's running variance, which gets no outer step. Each peer
+// counts with the value nearest to y that its rounded data allows, so a small variance stays
+// positive.
 void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const PeerRange> peers,
                                   float alpha, float* x) {
   const Block& block = ledger_.plan().blocks[piece.block];
@@ -288,12 +327,13 @@ void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const Peer
   }
 }
 
+// Verifies the peers' copies of one block, and takes the outer step in each of its ranges.
 void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
   const FragmentPlan& plan = ledger_.plan();
   const Block& block = plan.blocks[number];
   const size_t segments = model_->arena.segments.size();
   const size_t peers = end.deliveries.size() / segments;
-  const std::byte* intact[kPeersMax] = {};
+  const std::byte* verified[kPeersMax] = {};
   for (size_t nth = 0; nth < peers; ++nth) {
     const size_t row = nth * segments + block.segment;
     const Delivery& delivery = end.deliveries[row];
@@ -301,36 +341,38 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
     const bool is_good =
         BlockIsGood(block, *kernels_, SegmentSeed(delivery.key), delivery.snapshot);
     ledger_.blocks_bad()[number * model_->arena.peers + nth] = is_good ? 0 : 1;
-    if (is_good) intact[nth] = delivery.snapshot + block.data;
+    if (is_good) verified[nth] = delivery.snapshot + block.data;
   }
+  // A *distant* peer is on a slow link and syncs rarely. Its pull is large and coarse, so s follows
+  // that pull at once, which keeps it out of the momentum.
   const bool has_distant_partner = ledger_.HasDistantPartner(end.deliveries, block.segment);
   RangeScratch scratch;
   for (uint32_t k = 0; k < block.ranges; ++k) {
     const uint32_t index = block.first_range + k;
     const StreamRange& range = plan.ranges[index];
-    PeerRange found[kPeersMax];
+    PeerRange peer_ranges[kPeersMax];
     for (size_t nth = 0; nth < peers; ++nth) {
       ledger_.comparisons()[size_t{index} * model_->arena.peers + nth] = {};
-      found[nth].data = intact[nth];
-      if (intact[nth] == nullptr || bits_ > 8) continue;
-      found[nth].header =
-          ReadAt<RangeHeader>(intact[nth] + block.headers + k * sizeof(RangeHeader));
+      peer_ranges[nth].data = verified[nth];
+      if (verified[nth] == nullptr || bits_ > 8) continue;
+      peer_ranges[nth].header =
+          ReadAt<RangeHeader>(verified[nth] + block.headers + k * sizeof(RangeHeader));
     }
     if (ledger_.own_ranges()[index].is_finite == 0) continue;
     const auto x_of = [&](const StreamPiece& piece) {
       return end.weights[piece.tensor] + piece.offset;
     };
-    const float* const pull =
-        IsModulo(model_->wire)
-            ? PullModulo(index, x_of(plan.pieces[range.first_piece]), {found, peers}, &scratch)
-            : PullPlain(index, {found, peers}, &scratch);
+    const float* const pull = IsModulo(model_->wire)
+                                  ? PullModulo(index, x_of(plan.pieces[range.first_piece]),
+                                               {peer_ranges, peers}, &scratch)
+                                  : PullPlain(index, {peer_ranges, peers}, &scratch);
     float* const s = SOf(block) + range.first;
     for (uint32_t i = 0; has_distant_partner && i < range.parameters; ++i) {
       s[i] = FollowPull(end.factors, pull[i], s[i]);
     }
     for (const StreamPiece& piece : plan.PiecesOf(range)) {
       if (piece.is_statistic != 0) {
-        StepStatistics(piece, {found, peers}, end.factors.alpha, x_of(piece));
+        StepStatistics(piece, {peer_ranges, peers}, end.factors.alpha, x_of(piece));
       } else {
         kernels_->step(end.factors, end.outer[piece.tensor], YOf(block) + piece.first,
                        pull + (piece.first - range.first), piece.parameters,
@@ -340,6 +382,7 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
   }
 }
 
+// Ends the round: checks the seal word of each segment that has arrived, and applies all blocks.
 Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
                            std::span<const OuterStep> outer, const Weights& weights,
                            std::span<SegmentMix> results, ReachCount* reach) {

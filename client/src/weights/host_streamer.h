@@ -1,6 +1,9 @@
-// Creates the Streamer (streamer.h) for weights in host memory, which publishes and averages one
-// fragment of the model per round. The threads of a pool share the fragment's blocks, and the
-// result does not depend on their number.
+// Creates the Streamer (streamer.h) for weights in host memory.
+//
+// A run with fragments syncs one part of the model per round, as in streaming DiLoCo. Its Streamer
+// does the arithmetic: it quantizes the fragment for the peers, averages theirs into the weights,
+// and takes the outer optimizer's step. In this version the threads of a pool share the fragment's
+// blocks, and the result does not depend on their number.
 #pragma once
 
 #include <memory>

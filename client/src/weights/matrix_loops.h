@@ -1,9 +1,15 @@
-// The matrix arithmetic behind the outer step's orthogonalization (CodeKernels::filter_spectrum),
-// compiled for the instruction set of the including file.
+// The matrix arithmetic with which the outer optimizer orthogonalizes an update, much as Muon does.
+// It is compiled for the instruction set of the including file. For a matrix M of at most 65,536
+// values, FilterSpectrum computes
 //
-// The Gram matrix, its Cholesky factor and both triangular solves are sums of the same form, over
-// one block of registers. A tile fits the second cache, so it is packed only once. General
-// libraries pack for each of these operations, and would be one more thing that a build can lack.
+//   M += gain · (I + damping · G / ‖G‖)⁻¹ · M,   with the Gram matrix G = M·Mᵀ
+//
+// which amplifies the small singular values more than the large ones. It forms G over the shorter
+// side of M, factors the bracket as Uᵀ·U by Cholesky's method, and solves with Uᵀ and then U.
+//
+// All these steps are sums of the same form, so they share one register-blocked kernel,
+// SubtractProducts. The matrix fits into the L2 cache, so it is packed only once. A BLAS library
+// would pack it for each step, and would be one more dependency.
 #pragma once
 
 #if defined(__FMA__)
@@ -30,13 +36,14 @@ constexpr size_t kLanes = 4;
 #endif
 using Vector [[gnu::vector_size(kLanes * sizeof(float))]] = float;
 
-// A *panel* is so many columns of a matrix, row after row. A *block* is so many rows of a panel.
+// A *panel* is a strip of kColumns columns of a matrix, stored row after row. A *block* is kRows
+// rows of a panel, which the kernel keeps in registers.
 constexpr size_t kColumns = 2 * kLanes;
 constexpr size_t kRows = kLanes == 16 ? 8 : 4;
 static_assert(kColumns <= Spectrum::kPadding);
 
 // sum - factor·values
-inline Vector Less(Vector sum, float factor, Vector values) {
+inline Vector SubtractProduct(Vector sum, float factor, Vector values) {
 #if defined(__AVX512F__)
   return _mm512_fnmadd_ps(_mm512_set1_ps(factor), values, sum);
 #elif defined(__AVX2__) && defined(__FMA__)
@@ -61,9 +68,13 @@ struct Row {
     memcpy(to + kLanes, &right, sizeof(Vector));
   }
   void Subtract(float factor, const Row& other) {
-    left = Less(left, factor, other.left), right = Less(right, factor, other.right);
+    left = SubtractProduct(left, factor, other.left);
+    right = SubtractProduct(right, factor, other.right);
   }
-  void Scale(float factor) { left *= factor, right *= factor; }
+  void Scale(float factor) {
+    left *= factor;
+    right *= factor;
+  }
 
   Vector left = {};
   Vector right = {};
@@ -91,24 +102,29 @@ inline void SubtractProducts(const float* factors, const float* panel, size_t co
   }
 }
 
-// Calls `visit` with the place in a panel and the value, for the columns from `first` on of the
-// matrix or its transpose.
+// Calls visit(index in the panel, value in M) for the panel that begins at column `first` of M, or
+// of its transpose.
 template <typename Visit>
-inline void ForPanel(const Spectrum& of, bool is_transposed, size_t first, const Visit& visit) {
-  const size_t width = update_code::Least(kColumns, (is_transposed ? of.rows : of.columns) - first);
+inline void ForPanel(const Spectrum& spectrum, bool is_transposed, size_t first,
+                     const Visit& visit) {
+  const size_t width =
+      update_code::Least(kColumns, (is_transposed ? spectrum.rows : spectrum.columns) - first);
   for (size_t j = 0; is_transposed && j < width; ++j) {
-    float* const row = of.matrix + (first + j) * of.columns;
-    for (size_t i = 0; i < of.columns; ++i) visit(i * kColumns + j, row[i]);
+    float* const row = spectrum.matrix + (first + j) * spectrum.columns;
+    for (size_t i = 0; i < spectrum.columns; ++i) visit(i * kColumns + j, row[i]);
   }
-  for (size_t i = 0; !is_transposed && i < of.rows; ++i) {
-    float* const row = of.matrix + i * of.columns + first;
+  for (size_t i = 0; !is_transposed && i < spectrum.rows; ++i) {
+    float* const row = spectrum.matrix + i * spectrum.columns + first;
     for (size_t j = 0; j < width; ++j) visit(i * kColumns + j, row[j]);
   }
 }
 
-inline void Pack(const Spectrum& of, bool is_transposed, size_t first, size_t rows, float* panel) {
+// Copies that panel out of M, padded with zeros to `rows` rows.
+inline void Pack(const Spectrum& spectrum, bool is_transposed, size_t first, size_t rows,
+                 float* panel) {
   memset(panel, 0, rows * kColumns * sizeof(float));
-  ForPanel(of, is_transposed, first, [panel](size_t place, float value) { panel[place] = value; });
+  ForPanel(spectrum, is_transposed, first,
+           [panel](size_t place, float value) { panel[place] = value; });
 }
 
 // The rows that the upper triangle of a square matrix has in the panel of column `first`.
@@ -116,7 +132,8 @@ inline size_t UpperRows(const Panels& square, size_t first) {
   return update_code::Least(first + kColumns, square.rows);
 }
 
-// The upper triangle of -tallᵀ·tall. Returns the Frobenius norm.
+// Writes the upper triangle of -tallᵀ·tall into `square`, and returns the Frobenius norm of the
+// whole product. The sign is negative because the kernel subtracts.
 inline float NegatedGram(const Panels& tall, const Panels& square) {
   Vector squares = {};
   for (size_t j = 0; j < square.rows; j += kColumns) {
@@ -126,6 +143,7 @@ inline float NegatedGram(const Panels& tall, const Panels& square) {
 #pragma GCC unroll 8
       for (size_t r = 0; r < kRows; ++r) {
         block[r].Store(square.At(i + r, j));
+        // A block above the diagonal also stands for its mirror image.
         squares += (i < j ? 2.0F : 1.0F) *
                    (block[r].left * block[r].left + block[r].right * block[r].right);
       }
@@ -136,8 +154,9 @@ inline float NegatedGram(const Panels& tall, const Panels& square) {
   return sqrtf(sum);
 }
 
-// Replaces the first `rows` of `panel` by U⁻ᵀ·panel. Cholesky's method is the same on the panels of
-// the square matrix itself: it finds the `inverses` of U's diagonal from row `known` on.
+// Replaces the first `rows` of `panel` with U⁻ᵀ·panel. `inverses` holds the reciprocals of U's
+// diagonal, of which the first `known` are known. Cholesky's method is this same loop, run on the
+// panels of the square matrix itself. It then finds the remaining `inverses` on the way.
 inline void SolveForward(const Panels& upper, float* inverses, size_t known, size_t rows,
                          float* panel) {
   for (size_t i = 0; i < rows; i += kRows) {
@@ -183,18 +202,21 @@ inline void SolveBackward(const Panels& upper, const float* inverses, float* pan
   }
 }
 
-[[gnu::flatten]] inline void FilterSpectrum(const Spectrum& of) {
-  const bool is_tall = of.rows > of.columns;
-  const size_t longer = is_tall ? of.rows : of.columns;
-  const size_t shorter = ((is_tall ? of.columns : of.rows) + kRows - 1) / kRows * kRows;
+// The formula at the top of this file. `tall` is M or its transpose, whichever has more rows.
+[[gnu::flatten]] inline void FilterSpectrum(const Spectrum& spectrum) {
+  const bool is_tall = spectrum.rows > spectrum.columns;
+  const size_t longer = is_tall ? spectrum.rows : spectrum.columns;
+  const size_t shorter = ((is_tall ? spectrum.columns : spectrum.rows) + kRows - 1) / kRows * kRows;
   const size_t padded = (shorter + kColumns - 1) / kColumns * kColumns;
-  float* const inverses = of.room;
+  float* const inverses = spectrum.room;
   float* const panel = inverses + padded;
   const Panels square = {panel + shorter * kColumns, shorter};
   const Panels tall = {square.values + shorter * padded, longer};
 
-  for (size_t j = 0; j < shorter; j += kColumns) Pack(of, !is_tall, j, longer, tall.At(0, j));
-  const float scale = -of.damping / NegatedGram(tall, square);
+  // Forms the Gram matrix.
+  for (size_t j = 0; j < shorter; j += kColumns) Pack(spectrum, !is_tall, j, longer, tall.At(0, j));
+  const float scale = -spectrum.damping / NegatedGram(tall, square);
+  // Turns it into I + damping · G / ‖G‖ and factors that, panel by panel.
   for (size_t j = 0; j < shorter; j += kColumns) {
     const size_t rows = UpperRows(square, j);
     float* const values = square.At(0, j);
@@ -202,12 +224,14 @@ inline void SolveBackward(const Panels& upper, const float* inverses, float* pan
     for (size_t i = j; i < rows; ++i) *square.At(i, i) += 1;
     SolveForward(square, inverses, j, rows, values);
   }
+  // Solves for each panel of M, and adds the result to M.
   for (size_t j = 0; j < longer; j += kColumns) {
-    Pack(of, is_tall, j, shorter, panel);
+    Pack(spectrum, is_tall, j, shorter, panel);
     SolveForward(square, inverses, shorter, shorter, panel);
     SolveBackward(square, inverses, panel);
-    ForPanel(of, is_tall, j,
-             [panel, gain = of.gain](size_t place, float& value) { value += gain * panel[place]; });
+    ForPanel(spectrum, is_tall, j, [panel, gain = spectrum.gain](size_t place, float& value) {
+      value += gain * panel[place];
+    });
   }
 }
 

@@ -1,8 +1,16 @@
-// The loops of kernels.h that encode and mix, for the CPU target of the including file. As in
-// stream_loops.h, they may only call functions that are static or always inlined.
+// The CPU loops of a sync in which replicas average their whole models pairwise. *Encode* converts
+// the trainer's fp32 weights to the *wire* format, which is fp32, bf16 or int8. *Mix* moves them
+// towards a peer's:
 //
-// Compiled with -ffp-contract=off: a fused multiply-add rounds once instead of twice, and only some
-// targets have it.
+//   weights += alpha · (peer's wire value - own wire value)
+//
+// It also sums the squared differences, which estimate how far apart the replicas are. In int8, a
+// *range* of neighboring weights shares one offset and step.
+//
+// This file is compiled once for each instruction set, and all versions must give the same bits. So
+// sums have a fixed number of lanes, and the build uses -ffp-contract=off, because a fused
+// multiply-add rounds differently. Every function is static or always inlined (WEIGHTMESH_LOOP), so
+// that the linker cannot mix the versions.
 #pragma once
 
 #define XXH_INLINE_ALL
@@ -20,11 +28,14 @@ constexpr uint32_t kFp32Magnitude = 0x7fffffff;
 constexpr uint32_t kBf16Overflow = 0x7f7f8000;  // fp32 from here on is nearest to bf16's infinity
 constexpr uint32_t kBf16Quiet = 0x0040;
 
+// The square of a difference. Tiny ones count as 0, because subnormal squares are slow on some
+// CPUs.
 WEIGHTMESH_LOOP float SquareOf(float difference) {
   const bool counts = (Fp32Bits(difference) & kFp32Magnitude) >= kSmallestDifference;
   return counts ? difference * difference : 0.0f;
 }
 
+// Copies the weights, and returns whether all are finite.
 WEIGHTMESH_LOOP bool EncodeFp32(const float* __restrict weights, size_t count,
                                 float* __restrict wire_data) {
   uint32_t non_finite = 0;
@@ -49,7 +60,7 @@ WEIGHTMESH_LOOP bool RoundToBf16(const float* __restrict weights, size_t count,
   return largest < kBf16Overflow;
 }
 
-// The same for every weight. Returns whether all are finite.
+// The slower form of RoundToBf16, which also handles those weights. Returns whether all are finite.
 WEIGHTMESH_LOOP bool EncodeLargeBf16(const float* __restrict weights, size_t count,
                                      uint16_t* __restrict wire_data) {
   bool finite = true;
@@ -60,7 +71,7 @@ WEIGHTMESH_LOOP bool EncodeLargeBf16(const float* __restrict weights, size_t cou
     if (magnitude > kFp32Exponent) {
       half = bits >> 16 | kBf16Quiet;
     } else if (magnitude >= kBf16Overflow && magnitude < kFp32Exponent) {
-      --half;  // A finite value stays so: the largest is what masks hold.
+      --half;  // a finite value, such as an attention mask's, must not become infinite
     }
     finite &= magnitude < kFp32Exponent;
     wire_data[i] = static_cast<uint16_t>(half);
@@ -77,6 +88,8 @@ static bool Encode(WireFormat wire, const float* weights, size_t count, void* wi
                                    : EncodeFp32(weights, count, static_cast<float*>(wire_data));
 }
 
+// Extends `extent` to the lowest and highest finite weight, and returns whether all are finite. It
+// compares integers that sort like the floats (OrderedBits). The second loop is rarely needed.
 static bool MeasureInt8(const float* __restrict weights, size_t count, Int8Extent* extent) {
   auto [low, high] = Int8ExtentOfNone();
   for (size_t i = 0; i < count; ++i) {
@@ -106,8 +119,8 @@ static void EncodeInt8(const Int8Range& range, const float* __restrict weights, 
   constexpr size_t kRow = 64;
   size_t first = 0;
   for (; first + kRow <= count; first += kRow) {
-    // This loop only computes, and the measure of the next range only reads. So that range is
-    // fetched meanwhile.
+    // This loop is limited by arithmetic, and MeasureInt8 of the next range by memory. So that
+    // range is prefetched meanwhile.
     for (size_t i = first; i < first + kRow; i += 16) {
       __builtin_prefetch(reinterpret_cast<const char*>(weights + i) + count * sizeof(float), 0, 2);
     }
@@ -117,7 +130,7 @@ static void EncodeInt8(const Int8Range& range, const float* __restrict weights, 
   for (size_t i = first; i < count; ++i) wire_data[i] = Int8ByteOf(encoder, weights[i]);
 }
 
-// The value of one parameter in the wire data. Only int8 has a range.
+// Converts one wire value to fp32. Only int8 needs the range.
 WEIGHTMESH_LOOP float Widen(float value, const Int8Range&) { return value; }
 WEIGHTMESH_LOOP float Widen(uint16_t bf16, const Int8Range&) {
   return Fp32FromBits(static_cast<uint32_t>(bf16) << 16);
@@ -126,8 +139,9 @@ WEIGHTMESH_LOOP float Widen(int8_t byte, const Int8Range& range) {
   return Int8ValueOf(range, byte);
 }
 
-// Half of the lanes as a vector: AVX2 has registers of this size. Left to itself, the compiler
-// keeps the sums in memory, and each row of parameters waits for the one before.
+// The sum of squares has 16 lanes. A *half* is 8 of them, which is one AVX2 register. Without these
+// explicit vectors the compiler keeps the sums in memory, and each iteration waits for the one
+// before.
 constexpr size_t kHalf = kDifferenceLanes / 2;
 using FloatHalf [[gnu::vector_size(kHalf * sizeof(float))]] = float;
 using WordHalf [[gnu::vector_size(kHalf * sizeof(uint32_t))]] = uint32_t;
@@ -135,10 +149,11 @@ using IntHalf [[gnu::vector_size(kHalf * sizeof(int32_t))]] = int32_t;
 using ShortHalf [[gnu::vector_size(kHalf * sizeof(uint16_t))]] = uint16_t;
 using ByteHalf [[gnu::vector_size(kHalf * sizeof(int8_t))]] = int8_t;
 using SignedShortHalf [[gnu::vector_size(kHalf * sizeof(int16_t))]] = int16_t;
-// As many bits as 8 integers.
+// Other views of the same 256 bits.
 using FourLongs [[gnu::vector_size(kHalf * sizeof(int32_t))]] = int64_t;
 using ManyBytes [[gnu::vector_size(kHalf * sizeof(int32_t))]] = int8_t;
 
+// Widen for 8 values.
 WEIGHTMESH_LOOP void WidenHalf(const float* from, const Int8Range&, FloatHalf* half) {
   std::memcpy(half, from, sizeof *half);
 }
@@ -146,7 +161,7 @@ WEIGHTMESH_LOOP void WidenHalf(const int8_t* from, const Int8Range& range, Float
 #if !defined(__AVX2__)  // the vectors cannot shuffle bytes
   ByteHalf bytes;
   std::memcpy(&bytes, from, sizeof bytes);
-  // In two steps: the compiler takes a longer one byte by byte.
+  // This widens in two steps, because the compiler would do a single step byte by byte.
   const SignedShortHalf shorts = __builtin_convertvector(bytes, SignedShortHalf);
   const IntHalf integers = __builtin_convertvector(shorts, IntHalf);
 #else
@@ -182,14 +197,17 @@ WEIGHTMESH_LOOP void AddSquares(const FloatHalf& difference, FloatHalf* sums) {
   *sums += counted * counted;
 }
 
-// Int8NearestTo for each element.
+// Replaces each of the peer's int8 values with the number within its rounding interval that is
+// nearest to `own`. So rounding alone does not move a value.
 WEIGHTMESH_LOOP void TakeNearest(const FloatHalf& own, float step, FloatHalf* peer) {
   const FloatHalf low = *peer - 0.5f * step;
   const FloatHalf high = *peer + 0.5f * step;
   *peer = own < low ? low : own > high ? high : own;
 }
 
-// kOwnIsWeights: the own term is the weights' value, and `own` is not read.
+// Mixes 8 weights. With kOwnIsWeights, the difference is taken from the current weights instead of
+// the own wire values, and `own` is not read. That is for buffers such as a running variance, which
+// then stay between their two values.
 template <typename WireValue, bool kOwnIsWeights>
 WEIGHTMESH_LOOP void MixHalf(const MixRun& run, const WireValue* peer, const WireValue* own,
                              float alpha, float* weights, FloatHalf* sums) {
@@ -217,7 +235,7 @@ WEIGHTMESH_LOOP void MixRows(MixRun run, const WireValue* __restrict peer,
   std::memcpy(&low, sums, sizeof low);
   std::memcpy(&high, sums + kHalf, sizeof high);
   for (size_t i = 0; i < count; i += kDifferenceLanes) {
-    // The checksum of the next block reads from memory what is not fetched here.
+    // Prefetches the peer's next block of data, whose checksum is verified next.
     __builtin_prefetch(reinterpret_cast<const char*>(peer + i) + kBlockBytes, 0, 2);
     MixHalf<WireValue, kOwnIsWeights>(run, peer + i, own + i, alpha, weights + i, &low);
     MixHalf<WireValue, kOwnIsWeights>(run, peer + i + kHalf, own + i + kHalf, alpha,
@@ -227,6 +245,7 @@ WEIGHTMESH_LOOP void MixRows(MixRun run, const WireValue* __restrict peer,
   std::memcpy(sums + kHalf, &high, sizeof high);
 }
 
+// Moves the fp32 sums into double ones, before they have grown enough to lose precision.
 WEIGHTMESH_LOOP void AddShortSums(DifferenceLanes* lanes) {
   for (size_t k = 0; k < kDifferenceLanes; ++k) {
     lanes->long_sums[k] += lanes->short_sums[k];
@@ -234,6 +253,9 @@ WEIGHTMESH_LOOP void AddShortSums(DifferenceLanes* lanes) {
   }
 }
 
+// Mixes a run of weights. A weight's index in its segment (the slice of the model that travels as a
+// unit) decides its lane, so the sums do not depend on where tensors begin. Whole rows of 16 lanes
+// are vectorized, and the rest is done one by one.
 template <typename WireValue, bool kOwnIsWeights>
 WEIGHTMESH_LOOP void MixValues(const MixRun& run, float alpha, DifferenceLanes* lanes) {
   const WireValue* const peer = static_cast<const WireValue*>(run.peer);
@@ -279,6 +301,7 @@ static void Mix(WireFormat wire, const MixRun& run, float alpha, DifferenceLanes
   MixWire<false>(wire, run, alpha, lanes);
 }
 
+// The table of all loops for one instruction set. The last four are from stream_loops.h.
 static constexpr Kernels MakeKernels(const char* target) {
   return {target,  Encode,       MeasureInt8, EncodeInt8, Mix, XXH3_64bits_withSeed,
           Measure, EncodeModulo, Compare,     Step};

@@ -1,7 +1,15 @@
-// Chooses the outer optimizer's rate, momentum and bounds for each tensor under fixed local steps
-// (outer_rule.h). It starts from the user's values or from the number of local steps, weakens the
-// step where it overshoots or where the script has edited the weights, and words the warnings about
-// that.
+// Chooses the outer optimizer's step for each tensor, in a run with fixed local steps. At each
+// sync, with w the replicas' average and s the optimizer's buffer:
+//
+//   e = w - s;   s += rate · e;   weights = w + lead · e
+//
+// That is momentum with a single buffer: momentum = 1 + lead - rate. It multiplies steady progress
+// by the *gain* rate / (rate - lead). The default OuterStep, with rate 1 and lead 0, only averages.
+//
+// The values come from the user, or else from the number of local steps. In the second case they
+// are scaled by the tensor's *strength*, which falls from 1 to 0 while the step overshoots. A
+// change that the script has made by hand is only averaged. This file also words the warnings about
+// all that.
 #include "client/src/weights/outer_rule.h"
 
 #include <algorithm>
@@ -18,81 +26,86 @@ constexpr double kUsualRate = 0.55;
 constexpr double kUsualMomentum = 0.85;
 // Below this many local steps the gain falls, to 1 at one step.
 constexpr uint64_t kFewSteps = 10;
-// Beside a rate of the user's, with kFewSteps or fewer.
+// The default momentum if the user gives only a rate, and there are at most kFewSteps local steps.
 constexpr double kMomentumOfFewSteps = 0.7;
-// A smaller gain does not make up for the steps that are lost if the result replaces the weights.
+// The result may *replace* the weights, which discards the steps taken while the sync was under
+// way. A smaller gain would not make up for those.
 constexpr double kReplacingGainMin = 1.5;
 
-// A replica is distant if it exchanges a weight more rarely than once in this many steps, and than
-// once in two of the others' exchanges.
+// A replica on a slow link takes part in only 1 of 2^h syncs, and h is its number of *halvings*. It
+// is *distant* if it syncs a weight less often than every kNearStepsMax steps, and h is at least 2.
+// Averaging with a distant replica gets no momentum.
 constexpr uint64_t kNearStepsMax = 128;
 constexpr uint32_t kDistantHalvingsMin = 2;
 
-// The user's values overshoot if this share of the weights would have had less than this strength
-// in this many windows in a row.
+// The user's values are never weakened, but cause a warning if they overshoot. That is when this
+// share of the weights would have had less than this strength, at this many checks in a row.
 constexpr double kOvershootingShareMin = 1.0 / 3;
 constexpr double kOvershootingStrength = 0.25;
 constexpr uint32_t kOvershootingWindows = 5;
 
-bool IsGiven(const OuterOptions& terms) { return terms.rate || terms.momentum; }
+bool IsGiven(const OuterOptions& options) { return options.rate || options.momentum; }
 
 OuterStep MakeStep(double rate, double lead, bool replaces) {
   return {static_cast<float>(rate), static_cast<float>(lead), replaces ? 1u : 0u};
 }
 
+// Keeps the step within the bounds to which the script clamps the tensor. A weight may pass `low`
+// and `high` only as far as the average does, and `floor` and `ceiling` not at all.
 void LimitByClamps(const ChangeFindings& findings, OuterStep* step) {
   if (findings.low.bound) step->low = *findings.low.bound;
   if (findings.high.bound) step->high = *findings.high.bound;
-  // Then not even the wire's rounding may take a weight beyond the clamp.
+  // While weights sit at a clamp, not even quantization error may take them beyond it.
   if (findings.low.is_reached) step->floor = step->low;
   if (findings.high.is_reached) step->ceiling = step->high;
 }
 
 }  // namespace
 
-Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* terms) {
+// Validates a caller's settings. A bit in `chosen` leaves that value to the library.
+Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* options) {
   constexpr uint64_t kChoices = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
   if (settings.chosen > kChoices || (settings.chosen != 0 && settings.local_steps == 0)) {
     return Invalid("streaming.chosen is " + std::to_string(settings.chosen) + " and local_steps " +
                    std::to_string(settings.local_steps) +
                    ": give a sum of weightmesh_choice, and with it the local steps");
   }
-  *terms = {};
-  terms->has_begun = true;
-  terms->local_steps = settings.local_steps;
+  *options = {};
+  options->has_begun = true;
+  options->local_steps = settings.local_steps;
   if ((settings.chosen & WEIGHTMESH_CHOOSE_RATE) == 0) {
-    terms->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
+    options->rate = settings.outer_rate == 0 ? 1 : settings.outer_rate;
   }
   if ((settings.chosen & WEIGHTMESH_CHOOSE_MOMENTUM) == 0) {
-    terms->momentum = settings.outer_momentum;
+    options->momentum = settings.outer_momentum;
   }
-  const double rate = terms->rate.value_or(1);
-  const double momentum = terms->momentum.value_or(0);
+  const double rate = options->rate.value_or(1);
+  const double momentum = options->momentum.value_or(0);
   if (rate > 0 && rate <= 2 && momentum >= 0 && momentum < 1) return {};
   return Invalid("streaming.outer_rate is " + std::to_string(rate) + " and outer_momentum is " +
                  std::to_string(momentum) +
                  ": give a rate above 0 and at most 2, and a momentum from 0 to less than 1");
 }
 
-OuterStep OuterStepFor(const OuterOptions& terms, double strength) {
-  if (!terms.has_begun) return {};
-  if (IsGiven(terms)) {
-    const double usual = terms.local_steps <= kFewSteps ? kMomentumOfFewSteps : kUsualMomentum;
-    const double rate = terms.rate.value_or(kUsualRate);
-    const double momentum = terms.momentum.value_or(usual);
+OuterStep OuterStepFor(const OuterOptions& options, double strength) {
+  if (!options.has_begun) return {};
+  if (IsGiven(options)) {
+    const double usual = options.local_steps <= kFewSteps ? kMomentumOfFewSteps : kUsualMomentum;
+    const double rate = options.rate.value_or(kUsualRate);
+    const double momentum = options.momentum.value_or(usual);
     return MakeStep(rate, momentum + rate - 1, rate != 1 || momentum != 0);
   }
-  if (terms.local_steps <= 1) return {};
-  // The outer buffer trails the weights by equally many steps, however often it is renewed.
-  const auto steps = static_cast<double>(std::min(terms.local_steps, kUsualSteps));
+  if (options.local_steps <= 1) return {};
+  // With more frequent syncs the rate is lower, so that s trails the weights by equally many steps.
+  const auto steps = static_cast<double>(std::min(options.local_steps, kUsualSteps));
   const double rate = 1 - std::pow(1 - kUsualRate, steps / kUsualSteps);
   const double share = std::min(std::log(steps) / std::log(double{kFewSteps}), 1.0);
   const double gain = 1 + strength * share * (kUsualRate / (1 - kUsualMomentum) - 1);
   return MakeStep(rate, rate - rate / gain, gain >= kReplacingGainMin);
 }
 
-uint32_t DistantHalvings(const OuterOptions& terms) {
-  const uint64_t steps = terms.local_steps != 0 ? terms.local_steps : kUsualSteps;
+uint32_t DistantHalvings(const OuterOptions& options) {
+  const uint64_t steps = options.local_steps != 0 ? options.local_steps : kUsualSteps;
   return std::max<uint32_t>(kDistantHalvingsMin, std::bit_width(kNearStepsMax / steps));
 }
 
@@ -102,20 +115,24 @@ void OuterRule::Add(std::string name, uint64_t parameters) {
   parameters_ += parameters;
 }
 
-OuterStep OuterRule::Choose(size_t number, const OuterOptions& terms, const TensorSight& sight) {
+// Chooses one tensor's step at one sync, from the samples of its values in `sight`.
+OuterStep OuterRule::Choose(size_t number, const OuterOptions& options, const TensorSight& sight) {
   Tensor& tensor = tensors_[number];
-  const ChangeFindings findings = tensor.change.Look(sight, /*heeds_small_jumps=*/!IsGiven(terms));
-  const bool has_window = tensor.overshoot.Look(sight.left, sight.published, terms.local_steps);
+  const ChangeFindings findings =
+      tensor.change.Look(sight, /*heeds_small_jumps=*/!IsGiven(options));
+  const bool has_new_strength =
+      tensor.overshoot.Look(sight.left, sight.published, options.local_steps);
   const OvershootWatch& watch = tensor.overshoot;
-  OuterStep step = OuterStepFor(terms, watch.strength());
+  OuterStep step = OuterStepFor(options, watch.strength());
   if (findings.has_jumped && step.rate != 1) WarnOfJump(tensor);
   if (!findings.is_training) step = {};
-  if (has_window && IsGiven(terms)) {
+  if (has_new_strength && IsGiven(options)) {
     CountOvershoot(step.lead > 0 && watch.strength() < kOvershootingStrength, &tensor);
   }
   step.far = findings.far;
-  // Values of one sign keep it: they may be variances or scales.
-  if (!IsGiven(terms) && step.lead > 0) {
+  // If all values have one sign, the momentum must not change it, because they may be variances or
+  // scales.
+  if (!IsGiven(options) && step.lead > 0) {
     if (sight.measure.low >= 0) step.low = sight.measure.low / 2;
     if (sight.measure.high <= 0) step.high = sight.measure.high / 2;
   }
@@ -123,6 +140,7 @@ OuterStep OuterRule::Choose(size_t number, const OuterOptions& terms, const Tens
   return step;
 }
 
+// Tracks which tensors keep overshooting with the user's values, and warns once if they are many.
 void OuterRule::CountOvershoot(bool overshoots, Tensor* tensor) {
   uint32_t& windows = tensor->windows_overshot;
   if (windows == kOvershootingWindows) parameters_overshooting_ -= tensor->parameters;
@@ -147,8 +165,9 @@ void OuterRule::WarnOfJump(const Tensor& tensor) {
       "load_state_dict afterwards, in C weightmesh_reset_outer");
 }
 
-void OuterRule::NoteShare(uint32_t halvings, const OuterOptions& terms) {
-  if (halvings < DistantHalvings(terms) || OuterStepFor(terms, 1).lead <= 0) return;
+// Warns once if this replica or a peer is distant, and so adds little to the run.
+void OuterRule::NoteShare(uint32_t halvings, const OuterOptions& options) {
+  if (halvings < DistantHalvings(options) || OuterStepFor(options, 1).lead <= 0) return;
   if (std::exchange(has_warned_of_share_, true)) return;
   warnings_.push_back(
       "a replica's link is too slow to help much: it takes part in 1 of " +

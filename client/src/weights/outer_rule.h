@@ -1,9 +1,13 @@
-// OuterRule: chooses the outer step of each tensor, with fragments and without. Pure.
+// OuterRule: chooses the outer optimizer's step for each tensor, in a run with fixed local steps.
+// It has no clock or I/O. At each sync, with w the replicas' average and s the optimizer's buffer:
 //
-// With rate η and lead λ (streamer.h), steady progress is multiplied by the *gain* η / (η − λ). The
-// full gain follows the number of local steps.
-// OvershootWatch says how much of it a tensor gets. ChangeWatch keeps the step from amplifying what
-// no optimizer did.
+//   e = w - s;   s += rate · e;   weights = w + lead · e
+//
+// That is momentum with a single buffer. It multiplies steady progress by the *gain* rate / (rate -
+// lead). Unless the user gives the values, the full gain follows from the number of local steps,
+// and two watches reduce it for each tensor:
+// - OvershootWatch gives a *strength* from 0 to 1, which falls while the step overshoots.
+// - ChangeWatch turns the step off for a change that no optimizer has made.
 #pragma once
 
 #include <cstdint>
@@ -18,37 +22,41 @@
 namespace weightmesh::client {
 
 struct OuterOptions {
-  bool has_begun = false;    // the warm-up phase is over
-  uint64_t local_steps = 1;  // from one exchange of a weight to its next, at present; 0: unknown
-  // The user's, if any. With one of them the step is fixed, and the other has its usual value.
+  bool has_begun = false;    // false during the warm-up phase, which only averages
+  uint64_t local_steps = 1;  // the present steps between two syncs of a weight; 0: unknown
+  // The user's values, if any. With one of them the step is fixed, and the other has its default.
   std::optional<double> rate;
   std::optional<double> momentum;
 };
 
 // Reads a caller's settings. INVALID names a value that is out of range.
-Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* terms);
+Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* options);
 
-// The step that `terms` give to a tensor of this strength, from 0 to 1. It has no limits.
-OuterStep OuterStepFor(const OuterOptions& terms, double strength);
+// The step for a tensor of this strength. It sets no bounds for the weights.
+OuterStep OuterStepFor(const OuterOptions& options, double strength);
 
-// The fewest halvings with which a replica is distant (streamer.h).
-uint32_t DistantHalvings(const OuterOptions& terms);
+// A replica on a slow link takes part in only 1 of 2^h syncs, and h is its number of *halvings*.
+// This returns the h from which it is *distant*: so far away that averaging with it gets no
+// momentum.
+uint32_t DistantHalvings(const OuterOptions& options);
 
 class OuterRule {
  public:
-  // Adds a tensor, or its part in one fragment. They are numbered from 0.
+  // Registers a tensor, or a part of one that syncs by itself. They are numbered from 0.
   void Add(std::string name, uint64_t parameters);
   size_t tensors() const { return tensors_.size(); }
 
-  // Call it in each turn of the tensor, also during the warm-up phase. `replaces` of the result
-  // says that the step is strong enough to replace the weights; the caller knows whether the round
-  // is short.
-  OuterStep Choose(size_t number, const OuterOptions& terms, const TensorSight& sight);
+  // Call it at each sync of the tensor, also during the warm-up phase. `sight` has samples of its
+  // values. `replaces` in the result says that the step is strong enough to be worth overwriting
+  // the training that was done while the sync was under way. The caller clears it if that is too
+  // much.
+  OuterStep Choose(size_t number, const OuterOptions& options, const TensorSight& sight);
 
-  // Call it in each round, with the halvings of this replica and of each source.
-  void NoteShare(uint32_t halvings, const OuterOptions& terms);
+  // Call it at each sync with the halvings of this replica and of each peer. It warns of a distant
+  // one.
+  void NoteShare(uint32_t halvings, const OuterOptions& options);
 
-  // A text for the user, or null. Each kind comes once. It is valid until the next call.
+  // Returns a warning for the user, or null. Each kind comes once. It is valid until the next call.
   const char* TakeWarning();
 
  private:
@@ -57,7 +65,7 @@ class OuterRule {
     uint64_t parameters = 0;
     ChangeWatch change;
     OvershootWatch overshoot;
-    uint32_t windows_overshot = 0;  // in a row, with the user's values
+    uint32_t windows_overshot = 0;  // how often in a row the user's values were found too strong
   };
 
   void CountOvershoot(bool overshoots, Tensor* tensor);
@@ -69,7 +77,7 @@ class OuterRule {
   bool has_warned_of_overshoot_ = false;
   bool has_warned_of_jump_ = false;
   bool has_warned_of_share_ = false;
-  std::vector<std::string> warnings_;  // that are not taken yet
+  std::vector<std::string> warnings_;  // not taken yet
   std::string taken_;
 };
 

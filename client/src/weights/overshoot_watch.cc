@@ -1,6 +1,13 @@
-// Detects that the outer step is too strong for a tensor, from samples of its successive changes
-// (overshoot_watch.h). Each of the two signs is averaged over windows of local steps, and gives a
-// strength between 0 and 1 by which OuterRule scales the step.
+// Finds out how much outer momentum one tensor can bear. With fixed local steps, an outer optimizer
+// adds momentum to the replicas' average at each sync, which multiplies steady progress. Too much
+// of that ruins the model.
+//
+// At each sync, Look gets samples of the tensor as the previous sync has `left` them, and as they
+// are `published` after the local steps. A *move* is their whole change over a *window* of about 30
+// steps, including the outer steps. Two signs are averaged over the windows:
+// - *opposition*: the local steps point against the previous move, which has passed the minimum.
+// - a long *run*: the moves keep their direction for a distance that is large beside the weights.
+// Each gives a *strength* between 0 and 1, and the lower one scales the momentum.
 #include "client/src/weights/overshoot_watch.h"
 
 #include <algorithm>
@@ -11,6 +18,7 @@ namespace {
 
 // With a window of fixed length the limits below hold for any number of local steps.
 constexpr uint64_t kWindowSteps = 30;
+// The weight of the newest window in the moving averages.
 constexpr double kNewestWindowShare = 0.5;
 
 // Between `harmless` and `harmful` the strength falls from 1 to 0.
@@ -22,12 +30,14 @@ struct Fade {
     return std::clamp((harmful - value) / (harmful - harmless), 0.0, 1.0);
   }
 };
+// Opposition is minus the cosine between the local steps and the previous move.
 constexpr Fade kOpposition = {0.08, 0.25};
-// A *run* is the distance that the moves cover in one direction, as a share of the weights' norm.
-// The GPT of the examples has runs of 0.25 at its best learning rate, and sparse embeddings at
-// their limit have 0.45 even without an outer step.
+// A run is measured as a share of the weights' norm. The GPT of the examples has runs of 0.25 at
+// its best learning rate. Sparse embeddings at their limit have 0.45, even without any outer
+// momentum.
 constexpr Fade kRun = {0.25, 0.4};
-// So moves along a straight line count as a run of about six.
+// *Persistence* is the cosine between two successive moves. With this cap, moves along a straight
+// line count as a run of about six moves.
 constexpr double kPersistenceMax = 0.7;
 
 double Cosine(std::span<const float> a, std::span<const float> b) {
@@ -49,8 +59,9 @@ void Learn(double value, double* mean) {
 
 }  // namespace
 
-// Only weights that the local steps have moved count for the length. So the rows of an embedding
-// that rest do not hide those that move.
+// Measures the move of the window that has ended, and starts the next. Only weights that the local
+// steps have changed count for its length, so the unused rows of an embedding do not hide the
+// others.
 void OvershootWatch::BeginWindow(std::span<const float> left) {
   if (begun_.empty()) {
     begun_.assign(left.begin(), left.end());
@@ -58,7 +69,7 @@ void OvershootWatch::BeginWindow(std::span<const float> left) {
     last_move_.resize(left.size());
     return;
   }
-  std::vector<float>& move = begun_;
+  std::vector<float>& move = begun_;  // reuses that memory
   double moves = 0;
   double weights = 0;
   for (size_t i = 0; i < left.size(); ++i) {
@@ -74,6 +85,7 @@ void OvershootWatch::BeginWindow(std::span<const float> left) {
   std::ranges::fill(trained_, 0.0f);
 }
 
+// Returns whether a window has ended, so that the strength is new.
 bool OvershootWatch::Look(std::span<const float> left, std::span<const float> published,
                           uint64_t local_steps) {
   if (steps_ == 0) BeginWindow(left);
@@ -85,6 +97,7 @@ bool OvershootWatch::Look(std::span<const float> left, std::span<const float> pu
   // The cosine of unrelated samples is about this large.
   const double chance = 1 / std::sqrt(static_cast<double>(left.size()));
   const double kept = std::clamp(persistence_ - chance, 0.0, kPersistenceMax);
+  // A random walk whose steps have the correlation `kept` goes about this far in one direction.
   const double run = length_ * (1 + kept) / (1 - kept);
   const double unopposed = kOpposition.StrengthAt(opposition_ - chance);
   strength_ = std::min(unopposed, kRun.StrengthAt(run));

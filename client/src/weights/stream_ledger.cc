@@ -1,6 +1,19 @@
-// The device-independent decisions when a fragment of the model is published and applied
-// (stream_ledger.h): the quantization header of each range from its measured values, the mixing
-// factors of the peers that have arrived, and the statistics of the round.
+// The decisions and the bookkeeping that the CPU and the GPU share when they sync one *fragment* of
+// the model. Their passes over the weights fill this class's tables. Before the fragment is
+// published, this file chooses each range's quantization from the measured values. After the peers'
+// fragments have been averaged in, it sums up the results, and learns how far away the peers are.
+//
+// Terms:
+// - For the transfer, a fragment is cut into *segments*, each fetched separately, and those into
+//   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
+//   quantization header, and a *piece* is the part of one tensor in a range.
+// - The *wire* is the number format on the network. The *modulo* wires (mod8, mod4) send only the
+//   low bits of each quantized weight, and the receiver takes the high bits from its own. That
+//   works only if the two are within a distance called the *reach*.
+// - A *stretch* is the part of one tensor in one segment. A modulo wire chooses its reach for each
+//   stretch.
+// - A replica on a slow link takes part in only 1 of 2^h rounds, and h is its number of *halvings*.
+//   One with many halvings is *distant*.
 #include "client/src/weights/stream_ledger.h"
 
 #include <algorithm>
@@ -9,9 +22,10 @@
 namespace weightmesh::client {
 namespace {
 
+// Magnitudes are kept as the bits of the float, which sort alike, and put NaN above infinity.
 bool IsFinite(const PieceMeasure& measure) { return measure.largest < kOrderedInfinity; }
 
-// The number with these MagnitudeBits, but at most the largest finite one.
+// The number with these bits, but at most the largest finite one.
 float FiniteMagnitude(int32_t bits) {
   return std::bit_cast<float>(std::min(bits, kOrderedInfinity - 1));
 }
@@ -39,19 +53,22 @@ StreamLedger::StreamLedger(const FragmentedModel* model)
 
 void StreamLedger::Forget() { std::fill(stretches_.begin(), stretches_.end(), StretchReach()); }
 
+// Combines the pieces' measures into how far the fragment, each tensor and each stretch have moved
+// from the outer optimizer's buffer. It also notes which segments are not finite.
 Move StreamLedger::SumMeasures() {
-  const FragmentPlan& now = plan();
-  for (uint32_t k = now.first_stretch; k < now.end_stretch; ++k) stretches_[k].BeginRound();
+  const FragmentPlan& fragment = plan();
+  for (uint32_t k = fragment.first_stretch; k < fragment.end_stretch; ++k)
+    stretches_[k].BeginRound();
   std::fill(is_finite_.begin(), is_finite_.end(), true);
   std::fill(tensors_.begin(), tensors_.end(), TensorMeasure());
   Move move;
   move.tensors = tensors_;
-  for (size_t k = 0; k < now.pieces.size(); ++k) {
-    const StreamPiece& piece = now.pieces[k];
+  for (size_t k = 0; k < fragment.pieces.size(); ++k) {
+    const StreamPiece& piece = fragment.pieces[k];
     const PieceMeasure& measure = measures_[k];
     if (!IsFinite(measure)) {
       move.is_finite = false;
-      is_finite_[now.blocks[piece.block].segment] = false;
+      is_finite_[fragment.blocks[piece.block].segment] = false;
       continue;
     }
     stretches_[piece.stretch].AddMove(FiniteMagnitude(measure.move));
@@ -64,23 +81,26 @@ Move StreamLedger::SumMeasures() {
   return move;
 }
 
+// Chooses one range's quantization. int8 spans the range's extremes. A modulo wire takes the
+// largest step size (*unit*) that any of its stretches needs for its reach.
 OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
   int32_t largest = 0;
-  float wanted = 0;
+  float wanted_unit = 0;
+  // The slowest receiver syncs once in so many rounds.
   const uint32_t period = 1U << reader_halvings_[plan().blocks[range.block].segment];
   Int8Extent extent = Int8ExtentOfNone();
   for (uint32_t k = range.first_piece; k < range.first_piece + range.pieces; ++k) {
     largest = std::max(largest, measures_[k].largest);
     extent.low = std::min(extent.low, measures_[k].extent.low);
     extent.high = std::max(extent.high, measures_[k].extent.high);
-    wanted =
-        std::max(wanted, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire), period));
+    wanted_unit = std::max(
+        wanted_unit, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire), period));
   }
   OwnRange own = {{0, 0}, largest < kOrderedInfinity ? 1u : 0u};
   if (model_->wire == WireFormat::kInt8) {
     own.header = std::bit_cast<RangeHeader>(MakeInt8Range(extent));
   } else if (IsModulo(model_->wire) && own.is_finite != 0) {
-    own.header.scale = ModuloScale(ModuloUnit(wanted, FiniteMagnitude(largest)),
+    own.header.scale = ModuloScale(ModuloUnit(wanted_unit, FiniteMagnitude(largest)),
                                    measures_[range.first_piece].first);
   }
   return own;
@@ -92,14 +112,18 @@ void StreamLedger::ChooseHeaders(const Block& block) {
   }
 }
 
+// The word that is stored with a segment, by which a peer recognizes its sender and round. It also
+// tells the peer not to use a segment that is not finite.
 uint64_t StreamLedger::SealWord(const SealKey& key) const {
   return MakeSealWord(key, is_finite_[key.segment] ? 0 : kSealNonFinite);
 }
 
+// A modulo wire computes half of each difference, to avoid overflow, so its factor is doubled.
 StepFactors StreamLedger::Factors(float alpha) const {
   return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, kLargestFp32};
 }
 
+// Whether a peer that sends or receives the segment in this round is distant.
 bool StreamLedger::HasDistantPartner(std::span<const Delivery> deliveries, size_t segment) const {
   for (size_t row = segment; row < deliveries.size(); row += model_->arena.segments.size()) {
     if (deliveries[row].halvings.source >= distant_halvings_) return true;
@@ -107,6 +131,7 @@ bool StreamLedger::HasDistantPartner(std::span<const Delivery> deliveries, size_
   return reader_halvings_[segment] >= distant_halvings_;
 }
 
+// Adds one intact block of the `nth` peer to the round's statistics, and to its stretches' reach.
 void StreamLedger::CountBlock(const Block& block, size_t nth, const Delivery& delivery,
                               SegmentMix* result, ReachCount* reach) {
   reach->parameters += block.parameters;
@@ -126,23 +151,25 @@ void StreamLedger::CountBlock(const Block& block, size_t nth, const Delivery& de
   }
 }
 
+// Sums up the round. `deliveries` and `results` have a row for each peer and segment.
 void StreamLedger::End(std::span<const Delivery> deliveries, std::span<SegmentMix> results,
                        ReachCount* reach) {
-  const FragmentPlan& now = plan();
+  const FragmentPlan& fragment = plan();
   const size_t segments = model_->arena.segments.size();
   *reach = {};
   for (size_t nth = 0; nth < deliveries.size() / segments; ++nth) {
-    for (size_t k = 0; k < now.blocks.size(); ++k) {
-      const size_t row = nth * segments + now.blocks[k].segment;
+    for (size_t k = 0; k < fragment.blocks.size(); ++k) {
+      const size_t row = nth * segments + fragment.blocks[k].segment;
       if (deliveries[row].snapshot == nullptr || results[row].outcome != Outcome::kArrived)
         continue;
       if (blocks_bad_[k * model_->arena.peers + nth] != 0) {
         ++results[row].blocks_bad;
       } else {
-        CountBlock(now.blocks[k], nth, deliveries[row], &results[row], reach);
+        CountBlock(fragment.blocks[k], nth, deliveries[row], &results[row], reach);
       }
     }
   }
+  // Notes each segment's slowest receiver in the next round, and marks damaged segments.
   std::ranges::fill(reader_halvings_, 0);
   for (size_t row = 0; row < deliveries.size(); ++row) {
     uint8_t& halvings = reader_halvings_[row % segments];
@@ -150,7 +177,7 @@ void StreamLedger::End(std::span<const Delivery> deliveries, std::span<SegmentMi
     if (deliveries[row].snapshot == nullptr || results[row].blocks_bad == 0) continue;
     results[row].outcome = Outcome::kCorrupt;
   }
-  for (uint32_t k = now.first_stretch; k < now.end_stretch; ++k) stretches_[k].EndRound();
+  for (uint32_t k = fragment.first_stretch; k < fragment.end_stretch; ++k) stretches_[k].EndRound();
 }
 
 }  // namespace weightmesh::client

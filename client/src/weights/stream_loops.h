@@ -1,7 +1,21 @@
-// The streaming loops of kernels.h, with the widest vectors of the including file's CPU target.
-// Everything here is static or always inlined, so the linker never mixes the targets.
+// The CPU loops of a run that syncs one fragment of the model per round, with the widest vectors of
+// the including file's instruction set. Everything is static or always inlined, so the linker never
+// mixes the versions. Sums of floats have 16 lanes whatever the vector width, so all versions give
+// the same bits.
 //
-// Sums of floats have 16 lanes whatever the width of a vector is, so their bits are equal.
+// x is the trainer's weights, y their copy as it was sent, and s the outer optimizer's buffer.
+//
+//   Measure       copies x to y, and finds its extremes and its distance from s
+//   EncodeModulo  quantizes y for the formats mod4 and mod8
+//   Compare       decodes the peers' values, and sums their differences from y (the *pull*)
+//   Step          averages, and takes the outer optimizer's step
+//
+// Those formats (proto/modulo_wire.h) round each weight to an integer multiple of a *unit*, and
+// send only the integer's low 4 or 8 bits, its *code*. The receiver takes the nearest integer with
+// those bits to its own weight. A *check*, which is a keyed sum of the high bits, shows whether
+// that was right. A *whole* is that integer, as the bits of a float to which kWholeRounder has been
+// added. A *run* is up to 2,048 weights with one unit. Codes are stored in *rows* of 16 words,
+// where weight i of a row is in word i mod 16, in the bit *field* i / 16.
 #pragma once
 
 #if defined(__AVX2__)
@@ -46,7 +60,7 @@ template <typename To, typename From>
 WEIGHTMESH_LOOP To BitsAs(From from) {
   return __builtin_bit_cast(To, from);
 }
-// Brings a line into the second cache. The address need not be valid.
+// Prefetches a line into the L2 cache. The address need not be valid.
 WEIGHTMESH_LOOP void Fetch(uintptr_t address) {
   __builtin_prefetch(BitsAs<const void*>(address), 0, 2);
 }
@@ -58,6 +72,7 @@ template <typename Value>
 WEIGHTMESH_LOOP Value Smaller(Value a, Value b) {
   return a < b ? a : b;
 }
+// The absolute values, as integers that sort like the floats.
 WEIGHTMESH_LOOP Integers Magnitudes(Floats values) { return BitsAs<Integers>(values) & 0x7fffffff; }
 
 WEIGHTMESH_LOOP int32_t LargestOf(Integers values) {
@@ -65,6 +80,7 @@ WEIGHTMESH_LOOP int32_t LargestOf(Integers values) {
   for (size_t k = 0; k < kWidth; ++k) largest = Larger<int32_t>(largest, values[k]);
   return largest;
 }
+// Adds up the 16 lanes in a fixed order.
 WEIGHTMESH_LOOP float SumOf(const Floats (&parts)[kParts]) {
   float lanes[kLanes];
   std::memcpy(lanes, parts, sizeof lanes);
@@ -73,6 +89,7 @@ WEIGHTMESH_LOOP float SumOf(const Floats (&parts)[kParts]) {
   return (lanes[0] + lanes[2]) + (lanes[1] + lanes[3]);
 }
 
+// The key of weight i in a check is groups[i / 16] · lanes[i mod 16].
 struct CheckKeys {
   uint32_t groups[kKeyGroups];
   uint32_t lanes[kLanes];
@@ -84,7 +101,7 @@ static constexpr CheckKeys kKeys = [] {
   return keys;
 }();
 
-// The check, from sums that lack the keys of the lanes.
+// Completes a check. The loops multiply only by the group's key, and this applies the lanes' keys.
 WEIGHTMESH_LOOP uint32_t CheckOf(const Words (&parts)[kParts]) {
   Words sums = {};
   for (size_t part = 0; part < kParts; ++part) {
@@ -99,6 +116,9 @@ WEIGHTMESH_LOOP uint32_t CheckOf(const Words (&parts)[kParts]) {
 // count as 0: with subnormal squares some CPUs take forty times as long.
 static constexpr int32_t kSmallestDifference = 0x20000000;
 
+// Copies x to y. Returns the extremes of x, and the largest and the summed squared |x - s|. Floats
+// are compared as integers that sort the same way (OrderedBits), so NaN shows as an extreme. The
+// lowest one is found as the maximum of the inverted integers.
 static PieceMeasure Measure(const float* x, const float* s, size_t count, float* y) {
   Integers highest = Integers{} + INT32_MIN;
   Integers lowest_inverted = highest;
@@ -137,7 +157,7 @@ static PieceMeasure Measure(const float* x, const float* s, size_t count, float*
   return measure;
 }
 
-// The whole rows of a run: from parameter `begin` of the run to `end`.
+// The part of a run that fills whole rows, and so can be vectorized: its weights `begin` to `end`.
 struct WholeRows {
   uint32_t begin;
   uint32_t end;
@@ -150,7 +170,8 @@ WEIGHTMESH_LOOP WholeRows RowsOf(const ModuloRun& run) {
   return {before, before + (run.parameters - before) / kRow * kRow};
 }
 
-// Encodes the parameters of the run from `begin` to `end`, one at a time.
+// Encodes the run's weights from `begin` to `end` one at a time, and returns their part of the
+// check.
 template <uint32_t kBits>
 WEIGHTMESH_LOOP uint32_t EncodeSingly(const ModuloRun& run, uint32_t begin, uint32_t end,
                                       uint8_t* data) {
@@ -158,12 +179,13 @@ WEIGHTMESH_LOOP uint32_t EncodeSingly(const ModuloRun& run, uint32_t begin, uint
   for (uint32_t i = begin; i < end; ++i) {
     const uint32_t whole = WholeOf(run.own, run.y[i]);
     const uint32_t place = CodePlace(kBits, run.first + i, run.block_parameters);
-    data[place / 8] |= static_cast<uint8_t>(whole % (1u << kBits) << place % 8);
+    data[place / 8] |= static_cast<uint8_t>((whole % (1u << kBits)) << (place % 8));
     check += CheckTerm(kBits, run.first + i, whole);
   }
   return check;
 }
 
+// Writes the codes of a run into its block at `data`, and returns their check.
 template <uint32_t kBits>
 WEIGHTMESH_LOOP uint32_t EncodeRun(const ModuloRun run, uint8_t* data) {
   const WholeRows rows = RowsOf<kBits>(run);
@@ -180,7 +202,8 @@ WEIGHTMESH_LOOP uint32_t EncodeRun(const ModuloRun run, uint8_t* data) {
         if (part == 0) Fetch(BitsAs<uintptr_t>(from) + kStreamRangeParameters * sizeof(float));
         const auto y = Load<Floats>(from);
         const auto wholes = BitsAs<Words>(y * run.own.per_unit + kWholeRounder);
-        codes = codes >> kBits | wholes << (32 - kBits);
+        // Each field enters at the top of the word, and shifts the earlier ones down.
+        codes = (codes >> kBits) | (wholes << (32 - kBits));
         checks[part] += (wholes >> kBits) * keys[field];
       }
       Store(row + part * sizeof codes, codes);
@@ -195,7 +218,8 @@ static uint32_t EncodeModulo(const ModuloRun& run, std::byte* data) {
   return run.bits == 4 ? EncodeRun<4>(run, bytes) : EncodeRun<8>(run, bytes);
 }
 
-// Compares the parameters of the run from `begin` to `end`, one at a time, and adds to their pulls.
+// Compares the run's weights from `begin` to `end` with one peer's, one at a time, and adds to
+// their pulls. A pull is half of the rounded difference, own minus peer, which cannot overflow.
 template <uint32_t kBits>
 WEIGHTMESH_LOOP void CompareSingly(const ModuloRun& run, const ModuloPeer& peer, uint32_t begin,
                                    uint32_t end, float* pulls, ModuloDifferences* found) {
@@ -213,8 +237,10 @@ WEIGHTMESH_LOOP void CompareSingly(const ModuloRun& run, const ModuloPeer& peer,
   }
 }
 
-// Compares the whole rows. All peers share the loop, so y is rounded once. Each part of the lanes
-// has a pass of its own, because the sums of all parts do not fit into the registers.
+// CompareSingly for the whole rows. All peers share the loop, so y is rounded only once. Each
+// vector of the 16 lanes has a pass of its own, because the sums of all would not fit into the
+// registers. The loop is limited by arithmetic, so it also prefetches what the next loops will
+// read.
 template <uint32_t kBits, size_t kPeers>
 static void CompareRows(const ModuloRun run, const WholeRows rows,
                         const ModuloPeer* __restrict peers, const FetchAhead ahead,
@@ -232,7 +258,7 @@ static void CompareRows(const ModuloRun run, const WholeRows rows,
       for (size_t nth = 0; nth < kPeers; ++nth) {
         const std::byte* const row = peers[nth].data + (run.first + i) * kBits / 8;
         codes[nth] = Load<Words>(row + part * sizeof(Words));
-        // For the checksum of the next block.
+        // The peer's next block, whose checksum is verified next.
         Fetch(BitsAs<uintptr_t>(row) + kBlockBytes);
       }
       // Unrolled, this loop needs more registers than there are.
@@ -249,7 +275,8 @@ static void CompareRows(const ModuloRun run, const WholeRows rows,
 #pragma GCC unroll 4
         for (size_t nth = 0; nth < kPeers; ++nth) {
           const ModuloGrid& grid = peers[nth].grid;
-          // NearestWhole, in a form that ignores the bits above the code.
+          // `top` is the largest integer within reach of y. The peer's is the first at or below it
+          // that has the code as its low bits.
           const auto top = BitsAs<Words>(y * grid.per_unit + ReachInUnits(kBits) + kWholeRounder);
           const Words whole = top - ((top - codes[nth]) & ((1u << kBits) - 1));
           const Floats pull = ours - (BitsAs<Floats>(whole) - kWholeRounder) * grid.half_unit;
@@ -269,6 +296,7 @@ static void CompareRows(const ModuloRun run, const WholeRows rows,
   }
 }
 
+// Sets the pulls of a run against `count` peers, and each peer's check and distances in `found`.
 template <uint32_t kBits>
 WEIGHTMESH_LOOP void CompareRun(const ModuloRun& run, const ModuloPeer* peers, size_t count,
                                 const FetchAhead& ahead, float* pulls, ModuloDifferences* found) {
@@ -308,9 +336,14 @@ WEIGHTMESH_LOOP bool AreOrdinary(Floats y, Floats old, Floats stepped) {
 #endif
 }
 
-// StepWeight without its exceptions, which are more than half of its work. Stops before the first
-// vector that may need one, and returns the number of weights that are done. An overflow in any
-// term shows in `stepped`. REQUIRES: `outer` has no limits.
+// The outer step for ordinary weights. With w the replicas' average:
+//
+//   s += rate · (w - s);   target = w + lead · (w - s);   x = target,  or  x += target - y
+//
+// kAverages means that the rate is 1. kReplaces selects x = target, except for a weight that has
+// moved too `far` since it was sent. The scalar StepWeight also handles pruned weights, overflow
+// and bounds, which is more than half of its work. So this stops before the first vector that may
+// need that, and returns how many weights are done. REQUIRES: `outer` has no bounds.
 template <bool kAverages, bool kReplaces>
 WEIGHTMESH_LOOP size_t StepOrdinary(const StepFactors factors, const OuterStep outer,
                                     const float* y, const float* pull, size_t count, float* s,
@@ -337,6 +370,7 @@ WEIGHTMESH_LOOP size_t StepOrdinary(const StepFactors factors, const OuterStep o
 // and a single zero slows few weights.
 static constexpr size_t kExceptionalWeights = 128;
 
+// The outer step for `count` weights: vectorized where possible, and with StepWeight elsewhere.
 template <bool kAverages, bool kReplaces>
 WEIGHTMESH_LOOP void StepAll(const StepFactors factors, const OuterStep outer,
                              const float* __restrict y, const float* __restrict pull, size_t count,

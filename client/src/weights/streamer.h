@@ -1,21 +1,24 @@
-// Streamer: the interface for the arithmetic of a run that *streams*, which means that it syncs one
-// fragment of the model per round (proto/arena_layout.h). There is one for the CPU and one for
-// GPUs. It runs on the trainer's thread, and fails as a Processor does.
+// Streamer: the interface for the arithmetic of a run that syncs one *fragment* of the model per
+// round, as in streaming DiLoCo. Publish writes a fragment into shared memory in the *wire* format,
+// the daemon fetches the peers' fragments while the training continues, and Apply averages them in.
+// There is one implementation for the CPU and one for GPUs. It runs on the trainer's thread. Only a
+// GPU can fail, with GPU_FAILED.
 //
-// It keeps two buffers in fp32: y, the fragment as it was published, and s, the outer buffer of the
-// whole model. With x the trainer's weights and Q the wire's rounding, a round computes
+// It keeps two buffers in fp32: y, the fragment as it was published, and s, the *outer buffer* of
+// the whole model, which is the outer optimizer's state. With x the trainer's weights, Q the wire's
+// rounding, and `rate` and `lead` from the tensor's OuterStep, a round computes
 //
 //   w = y + alpha · sum over the peers that arrived of (Q(y_peer) - Q(y))
 //   e = w - s;   s += rate · e;   x = w + lead · e,   or   x += (w + lead · e) - y
 //
-// StepWeight has the exceptions: pruned weights, and the limits of OuterStep.
-//
-// In a segment that is exchanged with a *distant* replica, s += w - y comes first, so this pull
-// gets no gain. Such a replica has a smaller share, and has been alone for long. Its pull is large
-// and coarsely rounded, and as momentum it would cost more than the replica's training brings.
-//
-// A running statistic has no outer step: s = w, and x += w - y, but only as far as x stays between
-// its old value and w. Its w lies between y and the peers' values.
+// The first form of x discards the steps taken since the publish, and the second keeps them. There
+// are three exceptions:
+// - Pruned weights stay 0, and OuterStep can set bounds (see StepWeight in proto/stream_step.h).
+// - A replica on a slow link takes part in only 1 of 2^h rounds, and h is its number of *halvings*.
+//   One with many is *distant*. The step towards it is large and coarsely rounded, and would do
+//   harm as momentum. So in data exchanged with it, s += w - y comes first.
+// - A *statistic*, such as a running variance, has no outer step: s = w, and x += w - y, but only
+//   as far as x stays between its old value and w. Its w lies between y and the peers' values.
 #pragma once
 
 #include <cstddef>
@@ -30,14 +33,14 @@
 
 namespace weightmesh::client {
 
-// Immutable after the attach.
+// The model's shape and its division into fragments. It never changes.
 struct FragmentedModel {
   std::vector<uint64_t> tensor_parameters;  // of each tensor; 0: tied to an earlier one
   std::vector<bool> is_statistic;           // of each tensor
   uint64_t parameters = 0;
   uint32_t fragments = 1;
   WireFormat wire = WireFormat::kFp32;
-  ArenaLayout arena;  // its segments hold FragmentParameters(parameters, fragments) parameters
+  ArenaLayout arena;  // where the *segments* (slices) of one fragment lie in shared memory
 
   uint64_t BeginOf(uint32_t fragment) const {
     return FragmentBegin(parameters, fragments, fragment);
@@ -46,7 +49,7 @@ struct FragmentedModel {
 
 using weightmesh::OuterStep;
 
-// Of the values of one tensor in a published fragment.
+// The extremes of one tensor's values in a published fragment.
 struct TensorMeasure {
   float low = kLargestFp32;
   float high = -kLargestFp32;
@@ -55,16 +58,17 @@ struct TensorMeasure {
 
 // How far a fragment is from its outer buffer.
 struct Move {
-  bool is_finite = true;  // also of the running statistics
-  double squared = 0;     // an estimate of the sum of (y - s)², without running statistics
+  bool is_finite = true;  // including the statistics
+  double squared = 0;     // an estimate of the sum of (y - s)², without the statistics
   // By tensor. Valid until the next publish.
   std::span<const TensorMeasure> tensors;
 };
 
-// Of one round. A modulo wire checks a few thousand parameters at a time.
+// The wires mod4 and mod8 send only the low bits of each weight. A peer's values are *out of reach*
+// if they are too far from this replica's to be decoded. These are the counts of one round.
 struct ReachCount {
   uint64_t parameters = 0;    // that have arrived intact, from all peers
-  uint64_t out_of_reach = 0;  // of these; they were not mixed
+  uint64_t out_of_reach = 0;  // those of them that could not be decoded, and were skipped
 };
 
 class Streamer {
@@ -83,17 +87,19 @@ class Streamer {
   // Replicas with at least so many halvings are distant; at first none is.
   virtual void SetDistantHalvings(uint32_t halvings) = 0;
 
-  // Sets y to the fragment's weights, and writes all its segments into the slot at `slot`.
-  // `key.segment` does not matter. It may be called again for the same fragment, without Apply.
+  // Sets y to the fragment's weights, and writes all its segments into the shared buffer `slot`.
+  // `key` names the replica and the round, and its `segment` is ignored. It may be called again for
+  // the same fragment, without Apply.
   virtual Status Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
                          std::byte* slot, Move* move) = 0;
 
-  // Copies the samples of the parts of the last published fragment from the weights to `samples`.
+  // Copies a few hundred current weights of each tensor in the last published fragment to
+  // `samples`.
   virtual Status Sample(const Weights& weights, float* samples) = 0;
 
-  // Ends the round of the last Publish by the formulas above, also where nothing has arrived. Row
-  // nth · segments + segment of both spans belongs to the nth peer of a segment. The results of
-  // rows with a snapshot are as those of Processor::Mix; to be out of reach is no failure.
+  // Ends the round of the last Publish by the formulas above, also where nothing has arrived.
+  // `deliveries` has the peers' data, at [peer · segments + segment]. Where there is data, the same
+  // element of `results` receives its outcome and its distance. Being out of reach is no failure.
   // `outer` has an element for each tensor.
   virtual Status Apply(std::span<const Delivery> deliveries, float alpha,
                        std::span<const OuterStep> outer, const Weights& weights,
