@@ -1,5 +1,20 @@
-/* arguments.h: the structs that a trainer gives to the functions of weightmesh.h, which includes
- * it. */
+/* arguments.h: the structs that a trainer passes to the functions of weightmesh.h, which includes
+ * this file. Initialize those with a struct_size by WEIGHTMESH_INIT.
+ *
+ * Terms:
+ * - A *run* is the training of one model by several *replicas*. Each replica is a trainer process
+ *   that *attaches* to the *daemon* on its machine. Those that start the run are its *founders*,
+ *   and later ones *join*. A replica without a daemon is *alone*, and trains on by itself.
+ * - In a sync *round*, a replica *publishes* a *snapshot* of its weights, *pulls* each *segment*
+ *   (slice) of the model from a peer, and *mixes* (averages) it into its own. The *wire* is the
+ *   number format in which weights travel.
+ * - *Local steps* are optimizer steps between two syncs. An *outer step* then adds momentum to the
+ *   average, and its state is the *outer buffer*.
+ * - With "auto" (WEIGHTMESH_LOCAL_STEPS_AUTO in course.h), the library chooses the local steps, and
+ *   the replicas send quantized updates to one shared *global model*. A *course* is such a schedule
+ *   that the library keeps.
+ * - A *consensus* is an exact average of all replicas. A *transfer* is an exact copy of other
+ *   state, and a *blob* is a little data that a trainer leaves for replicas that join. */
 #ifndef WEIGHTMESH_ARGUMENTS_H_
 #define WEIGHTMESH_ARGUMENTS_H_
 
@@ -17,14 +32,16 @@ typedef struct weightmesh_tensor {
   size_t rank;           /* 0: a scalar */
   uint32_t format;       /* of the values: 0 or WEIGHTMESH_FP32 */
   uint32_t kind;         /* weightmesh_kind [WEIGHTMESH_WEIGHT] */
-  /* 0. A shard gives its *whole shape* in the first two: the first extent of the whole tensor, and
-   * the product of its other extents. By them a global model tells a matrix from a table.
-   * 1 in the third marks a *table* of any shape: embeddings or an output layer. A replica does not
-   * orthogonalize the steps of what it has marked, so marks may differ between replicas. */
+  /* Normally 0. "auto" orthogonalizes the outer steps of matrices, and reads these for that:
+   * - [0] and [1]: if the tensor is a shard, the first extent of the whole tensor, and the product
+   *   of its other extents.
+   * - [2]: 1 marks a *table*, which is embeddings or an output layer, of any shape. A table is not
+   *   treated as a matrix. This mark may differ between replicas. */
   uint64_t reserved[4];
 } weightmesh_tensor;
 
-/* A tensor as a row-major matrix, for weightmesh_weights.orthogonalize. */
+/* Unused. It is the argument of weightmesh_weights.orthogonalize, which is kept for
+ * compatibility. */
 typedef struct weightmesh_matrix {
   size_t struct_size;
   uint64_t tensor;  /* its number */
@@ -76,15 +93,15 @@ typedef struct weightmesh_options {
   const char* replica_name;
 
   /* These must be the same on all replicas of the run: */
-  uint64_t seed;         /* of the schedule */
-  uint32_t schedule;     /* weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
+  uint64_t seed;         /* of the random choice of peers */
+  uint32_t schedule;     /* how peers are chosen: a weightmesh_schedule [WEIGHTMESH_HASH_CYCLE] */
   uint32_t mode;         /* weightmesh_mode [WEIGHTMESH_LOCKSTEP] */
   uint32_t wire;         /* weightmesh_format [WEIGHTMESH_FP32] */
   uint32_t replicas_min; /* the first round waits for this many [$WEIGHTMESH_REPLICAS_MIN, or 1] */
-  double alpha;          /* mixing weight, in (0, 1] [0.5] */
-  /* Longest wait of a round. [A round ends when no data has moved for about 5 s, or when only
-   * sources are left that need over three times as long as the others. Such a replica fits a run
-   * with 5000.] */
+  double alpha;          /* the weight of a peer in the mix, in (0, 1] [0.5] */
+  /* The longest wait of a round. [No fixed limit: a round ends when no data has moved for about 5
+   * s, or when only peers are left that need over three times as long as the others. A replica with
+   * this default may be in one run with replicas that give 5000.] */
   uint64_t round_deadline_ms;
   /* Number of equal slices of the flattened model, which holds tied weights once. Give
    * WEIGHTMESH_SEGMENTS_AUTO. [18, or the number of parameters if that is smaller] */
@@ -150,22 +167,25 @@ typedef struct weightmesh_options {
    * founders or the run, and then for the next data. [600000] */
   uint64_t start_patience_ms;
 
-  /* The same on all replicas of the run. 1: see "Steps" in weightmesh.h. The fields up to
-   * prepare_join need it. With allow_different_init = 1, founders keep their weights unless others
-   * have a higher step; 2 is not allowed. [0] */
+  /* The same on all replicas of the run. 1: trainers report their step, so that the most trained
+   * weights win at a start or a join ("Steps" in weightmesh.h). The fields up to prepare_join need
+   * it. With allow_different_init = 1, founders keep their weights unless others have a higher
+   * step; 2 is not allowed. [0] */
   uint32_t counts_steps;
-  /* The same on all replicas. 1: the run is short, and beside a training run. It starts without a
-   * pause and is forgotten soon. To copy data, prefer transfer.h. [0] */
+  /* The same on all replicas. 1: this is a short auxiliary run beside a training run. It starts
+   * without a pause and is forgotten soon. To copy data, prefer transfer.h. [0] */
   uint32_t is_transfer;
   uint64_t start_step; /* of the initial weights; may differ between replicas [0] */
-  /* The same on all replicas of such a run: weightmesh_totals.id of a replica in another run. Until
-   * this run starts, that replica finds `seed` in weightmesh_totals.invitation. [0: nobody] */
+  /* For such an auxiliary run, and the same on all its replicas: invites a replica of another run,
+   * by its weightmesh_totals.id. Until this run starts, that replica finds `seed` in its
+   * weightmesh_totals.invitation. [0: nobody] */
   uint64_t guest;
   /* The same on all replicas: what else the trainers must agree on, as text of at most 255 bytes. A
    * refusal shows both texts. [""] */
   const char* settings;
-  /* For weightmesh_join by a trainer that does not rejoin on its handle: the fields of the same
-   * names in that handle's weightmesh_totals. Then the call does what a rejoin does. [0] */
+  /* For a trainer that joins its run again with a new handle. Copy these from the old handle's
+   * weightmesh_totals. They say from which start its weights descend, and at which step they were
+   * last in sync with the run. weightmesh_join then does what an automatic rejoin does. [0] */
   uint64_t lineage;
   uint64_t shared_step;
   /* Called before a join or a rejoin pulls the weights, while no other replica waits for this one:
@@ -192,9 +212,9 @@ typedef struct weightmesh_options {
   uint64_t state_parts;
   int (*open_state)(int sends, struct weightmesh_transfer* transfer, void* progress_context);
 
-  /* With "auto" (course.h), in Mbit/s; give the same to all replicas. Exchanges become so rare that
-   * their messages take no more in each direction. Joins, consensuses and short runs may. [the
-   * whole link] */
+  /* With "auto": a limit in Mbit/s for each direction. Give the same to all replicas. Syncs become
+   * rare enough to keep it, but joins, consensuses and short runs may exceed it. [the whole
+   * link] */
   double bandwidth_mbit;
   /* 1: an entry that finds no daemon is WEIGHTMESH_REFUSED instead of WEIGHTMESH_ALONE. Set it if
    * training alone from the start would be a mistake. A daemon that dies later is no error. [0] */
@@ -210,7 +230,8 @@ typedef struct weightmesh_options {
   uint64_t regime;
 } weightmesh_options;
 
-/* Which outer steps of "auto" are orthogonalized. */
+/* Whether a run with "auto" trains from scratch or fine-tunes. That decides which outer steps are
+ * orthogonalized, as in Muon, which speeds up the first but harms the second. */
 typedef enum weightmesh_regime {
   /* Those of matrices that move too far for fine-tuning. Give it to all founders if they train new
    * layers on a pretrained base, which the library does not see. */
@@ -219,9 +240,10 @@ typedef enum weightmesh_regime {
   WEIGHTMESH_FINE_TUNING = 3  /* none */
 } weightmesh_regime;
 
-/* No run is too short for so few local steps. */
+/* With at most this many local steps, the library never warns that a run has had too few syncs. */
 #define WEIGHTMESH_FREQUENT_STEPS_MAX 5
 
+/* The bits of weightmesh_streaming.chosen. The first two leave that value to the library. */
 typedef enum weightmesh_choice {
   WEIGHTMESH_CHOOSE_RATE = 1,
   WEIGHTMESH_CHOOSE_MOMENTUM = 2,

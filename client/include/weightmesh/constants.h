@@ -1,4 +1,11 @@
-/* constants.h: the status codes and the values of options in weightmesh.h, which includes it. */
+/* constants.h: the status codes and the values of options in weightmesh.h, which includes this
+ * file.
+ *
+ * A trainer process is one *replica* of a training *run*, and *attaches* to the *daemon* on its
+ * machine. The replicas that start the run are its *founders*. In a sync *round*, a replica
+ * *publishes* a snapshot of its weights, its daemon *pulls* each *segment* (slice) of the model
+ * from a peer, and the replica *mixes* (averages) those into its weights. The *wire* is the number
+ * format in which they travel. */
 #ifndef WEIGHTMESH_CONSTANTS_H_
 #define WEIGHTMESH_CONSTANTS_H_
 
@@ -34,16 +41,18 @@ typedef enum weightmesh_status {
   WEIGHTMESH_GPU_FAILED = 9
 } weightmesh_status;
 
+/* How a round relates to the training. */
 typedef enum weightmesh_mode {
-  WEIGHTMESH_LOCKSTEP = 1,
-  WEIGHTMESH_OVERLAP = 2,
-  WEIGHTMESH_ASYNC = 3
+  WEIGHTMESH_LOCKSTEP = 1, /* the trainer waits for each round */
+  WEIGHTMESH_OVERLAP = 2,  /* the pulls run while the trainer computes */
+  WEIGHTMESH_ASYNC = 3     /* the same, and a slower peer's older snapshot will do */
 } weightmesh_mode;
 
+/* From which peer each segment is pulled in a round. All replicas compute that by themselves. */
 typedef enum weightmesh_schedule {
-  WEIGHTMESH_HASH_CYCLE = 1,
-  WEIGHTMESH_DERANGEMENT = 2,
-  WEIGHTMESH_EXPONENTIAL = 3
+  WEIGHTMESH_HASH_CYCLE = 1,  /* the replicas form a pseudo-random cycle */
+  WEIGHTMESH_DERANGEMENT = 2, /* a pseudo-random permutation in which nobody pulls from itself */
+  WEIGHTMESH_EXPONENTIAL = 3  /* the peer at a distance that is a power of two */
 } weightmesh_schedule;
 
 /* Number format, in the trainer's memory or on the wire. */
@@ -71,30 +80,30 @@ typedef enum weightmesh_kind {
 
 /* How a pull ended. An index into weightmesh_round.pulls. */
 typedef enum weightmesh_outcome {
-  WEIGHTMESH_NONE = 0,
-  WEIGHTMESH_ARRIVED = 1,
-  WEIGHTMESH_LATE = 2,
-  WEIGHTMESH_GONE = 3,
-  WEIGHTMESH_SKIPPED = 4,
-  WEIGHTMESH_BUSY = 5,
-  WEIGHTMESH_DEAD = 6,
-  WEIGHTMESH_CORRUPT = 7,
-  WEIGHTMESH_PEER_REFUSED = 8,
-  WEIGHTMESH_CANCELLED = 9,
+  WEIGHTMESH_NONE = 0,         /* no pull was needed */
+  WEIGHTMESH_ARRIVED = 1,      /* complete, verified and mixed */
+  WEIGHTMESH_LATE = 2,         /* not complete when the round ended */
+  WEIGHTMESH_GONE = 3,         /* the peer had already overwritten that snapshot */
+  WEIGHTMESH_SKIPPED = 4,      /* the peer published nothing in that round */
+  WEIGHTMESH_BUSY = 5,         /* the peer's daemon or this one had reached a limit */
+  WEIGHTMESH_DEAD = 6,         /* the peer is dead or does not answer */
+  WEIGHTMESH_CORRUPT = 7,      /* a checksum was wrong, and that block was not mixed */
+  WEIGHTMESH_PEER_REFUSED = 8, /* the peer's values were unusable, such as NaN */
+  WEIGHTMESH_CANCELLED = 9,    /* this replica left, or its daemon stopped */
   WEIGHTMESH_OUTCOME_COUNT = 10
 } weightmesh_outcome;
 
 /* Where values are stored. */
 typedef enum weightmesh_memory { WEIGHTMESH_HOST = 1, WEIGHTMESH_CUDA = 2 } weightmesh_memory;
 
-/* For weightmesh_options.rejoin_timeout_ms. */
+/* For weightmesh_options.rejoin_timeout_ms: a replica that loses its daemon stays alone. */
 #define WEIGHTMESH_NEVER_REJOIN 0xffffffffu
 
 /* For weightmesh_options.segments: as many as suit the size of the model or fragment, up to 1024.
  */
 #define WEIGHTMESH_SEGMENTS_AUTO UINT64_MAX
 
-/* For weightmesh_options.allow_different_init. */
+/* For weightmesh_options.allow_different_init: all founders get the weights of one of them. */
 #define WEIGHTMESH_COPY_FIRST 3u
 
 /* NOLINTEND(modernize-use-using) */

@@ -1,8 +1,10 @@
-/* course.h: the library decides when a replica exchanges, and at which step it is.
+/* course.h: lets the library decide when a replica syncs, and at which step it is.
  *
- * The *course* of a run says after which steps a round is due, how many steps a slow replica skips,
- * and which outer step holds. All replicas switch at the same step, and a loop up to a
- * `stop` ends together on all of them, also on those that came late. In a loop:
+ * The *course* of a run is its sync schedule. It says after which steps a sync *round* is due, how
+ * many steps a slow replica skips, and whether the *outer step* applies, which is the momentum that
+ * is added to the replicas' average. All replicas switch at the same step. The `stop` is the step
+ * at which the trainer's loop ends, and all replicas reach it together, also those that came late.
+ * A *consensus* is an exact average of all replicas. In a loop:
  *
  *   course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
  *   weightmesh_course_enter(&course, &options, tensors, &weights, NULL, &handle);
@@ -13,7 +15,11 @@
  *   weightmesh_course_consensus(handle, &weights, stop, 1e-6, 0, NULL);
  *
  * The second half of this file has the course without a handle, for bindings and for replicas of
- * several processes. The conventions are those of weightmesh.h.
+ * several processes. The conventions are those of weightmesh.h. More terms:
+ * - With *fragments*, each round carries one part of the model while the training continues.
+ * - *Marks* are a few numbers that travel with each round. Every replica keeps the largest.
+ * - A *blob* is a little data that a replica stores for others that join the run later.
+ * - A replica is *alone* while it has no daemon, and trains on by itself.
  */
 #ifndef WEIGHTMESH_COURSE_H_
 #define WEIGHTMESH_COURSE_H_
@@ -36,7 +42,8 @@ extern "C" {
 
 #define WEIGHTMESH_LOSS_MEANS_MAX 64
 
-/* What a course has learnt of its run. It holds no pointer: store it in a checkpoint as it is. */
+/* The state of a course, for checkpoints and for replicas that join. It holds no pointer, so store
+ * it as it is. */
 typedef struct weightmesh_record {
   size_t struct_size;
   uint64_t step;
@@ -62,9 +69,10 @@ typedef struct weightmesh_course_options {
    * chooses the bits of their updates. It sets options.fragments and options.peers where they are
    * 0. [0: every step exchanges the whole model] */
   uint64_t local_steps;
-  uint64_t given; /* which of the next three fields count */
-  /* The end of the start, which has no outer step. Give four times the warm-up of the learning
-   * rate if that is more than the default, and 0 for a trained model. [240; 0 with "auto"] */
+  uint64_t given; /* which of the next three fields count: a sum of WEIGHTMESH_GIVEN_ bits */
+  /* The step at which the warm-up phase ends, in which syncs are frequent and have no outer step.
+   * Give four times the warm-up of the learning rate if that is more than the default, and 0 for a
+   * trained model. [240; 0 with "auto"] */
   uint64_t local_steps_from;
   double outer_rate; /* see weightmesh_streaming [as suits the local steps] */
   double outer_momentum;
@@ -74,21 +82,21 @@ typedef struct weightmesh_course_options {
 
 /* Whether to call weightmesh_consensus. */
 typedef enum weightmesh_advice {
-  WEIGHTMESH_AGREE = 1,
-  WEIGHTMESH_ALREADY_EQUAL = 2, /* the run has resumed or agreed at a later step than the stop */
-  WEIGHTMESH_MISSED = 3,        /* the replica has passed this stop */
+  WEIGHTMESH_AGREE = 1,         /* yes: call it now */
+  WEIGHTMESH_ALREADY_EQUAL = 2, /* no need: the replicas have had equal weights since the stop */
+  WEIGHTMESH_MISSED = 3,        /* no: the run is already past that stop */
   /* The loop names no stop, and the run has had the consensus that it means. A call is allowed, but
    * it waits for the run's next one. */
   WEIGHTMESH_LOOP_LAGS = 4
 } weightmesh_advice;
 
-/* What holds now. */
+/* The course's current decisions. */
 typedef struct weightmesh_plan {
   size_t struct_size;
   uint64_t step;             /* how many steps the run has done */
   uint64_t skipped;          /* how many of them the last call or event has left out */
   uint64_t local_steps;      /* from one exchange of a weight to its next, at present */
-  uint64_t has_outer_step;   /* 1: the start is over */
+  uint64_t has_outer_step;   /* 1: the warm-up phase is over */
   uint64_t consensus_is_due; /* 1: others wait in a consensus that this replica has not been in */
 
   /* The rest is for the callers of weightmesh_course_tell. */
@@ -181,10 +189,11 @@ typedef enum weightmesh_event_kind {
   WEIGHTMESH_EVENT_MEASURED = 11
 } weightmesh_event_kind;
 
+/* Something that has happened to the trainer. */
 typedef struct weightmesh_event {
   size_t struct_size;
-  uint64_t kind;
-  uint64_t has_asked;
+  uint64_t kind;      /* a weightmesh_event_kind */
+  uint64_t has_asked; /* 1: the event is repeated after weightmesh_plan.wants_record */
   const weightmesh_record* record;
   double loss;
 
@@ -192,11 +201,11 @@ typedef struct weightmesh_event {
   uint64_t stop;
   uint64_t in_mesh;       /* 0: the replica is alone */
   uint64_t rejoined;      /* 1: the weights of the others have replaced its own */
-  uint64_t has_founded;   /* 1: weightmesh_joined.start_id is not 0 */
-  uint64_t rounds_before; /* as in weightmesh_joined */
-  uint64_t round;         /* the last that was mixed; 0: none */
-  uint64_t step;          /* these three as in weightmesh_totals; heard_step is 0 without a mix */
-  uint64_t heard_step;
+  uint64_t has_founded;   /* 1: the replica has started the run together with others */
+  uint64_t rounds_before; /* how many rounds the others have before a joiner's first */
+  uint64_t round;         /* the last round that was averaged in; 0: none */
+  uint64_t step;          /* of the replica's weights, as in weightmesh_totals */
+  uint64_t heard_step;    /* the highest among the peers' weights of that round; 0: none came */
   uint64_t marks[WEIGHTMESH_MARKS];
 
   uint64_t replicas; /* these two as in weightmesh_totals */

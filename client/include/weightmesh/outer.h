@@ -1,14 +1,17 @@
-/* The rule of the outer step, for a trainer that takes local steps without options.fragments and so
- * computes that step itself. With fragments the library does all of this.
+/* outer.h: chooses the outer optimizer's step for a trainer that computes that step itself. That is
+ * a trainer which takes several local steps between two syncs of the whole model, as in DiLoCo.
+ * With options.fragments the library does all of this. These functions need no daemon.
  *
  * The trainer keeps two buffers: the weights x after the last outer step, and a velocity v that
- * begins as 0. After an exchange has left the average w in the weights, it asks for the step of
- * each tensor, and computes
+ * begins as 0. After a sync has left the replicas' average w in the weights, it calls
+ * weightmesh_outer_choose for each tensor, and computes
  *
  *   v = momentum·v + (w - x);   x = w + lead·v
  *
- * Then it limits x to the range from low to high. Where w has become exactly 0 the
- * weight was pruned: x and v are 0 there. These functions need no daemon. */
+ * Then it limits x to the range from `low` to `high`. Where w has become exactly 0, the weight was
+ * pruned, so x and v become 0 there. The library chooses these values from a few samples of each
+ * tensor. It weakens the step where it overshoots, and skips it for changes that the script has
+ * made by hand. */
 #ifndef WEIGHTMESH_OUTER_H_
 #define WEIGHTMESH_OUTER_H_
 
@@ -23,21 +26,22 @@ extern "C" {
 /* Remembers the earlier moves of all tensors. One thread at a time may use it. */
 typedef struct weightmesh_outer weightmesh_outer;
 
-/* What an exchange has shown of one tensor. */
+/* A summary of one tensor after a sync. */
 typedef struct weightmesh_outer_sight {
   size_t struct_size;
-  uint64_t tensor;  /* its number: each new one is the next, from 0 */
-  const char* name; /* for warnings */
-  uint64_t parameters;
+  uint64_t tensor;     /* its number, from 0; a new tensor must have the next one */
+  const char* name;    /* for warnings */
+  uint64_t parameters; /* how many values it has */
   /* x and w at the places that weightmesh_outer_places gives. */
   const float* before;
   const float* after;
   double lowest; /* of all w */
   double highest;
   double largest_move; /* of all |w - x| */
-  uint64_t untrained;  /* as in weightmesh_weights */
+  uint64_t untrained;  /* 1: no optimizer trains it at present */
 } weightmesh_outer_sight;
 
+/* The values for the formula above. */
 typedef struct weightmesh_outer_step {
   size_t struct_size;
   /* 1: no optimizer made this change. Leave w as it is, and set v to 0. */
@@ -52,6 +56,7 @@ typedef struct weightmesh_outer_step {
 
 /* NOLINTEND(modernize-use-using) */
 
+/* The most samples of one tensor. */
 #define WEIGHTMESH_OUTER_PLACES_MAX 512
 
 /* NULL if there is no memory. */
@@ -62,8 +67,9 @@ WEIGHTMESH_API void weightmesh_outer_free(weightmesh_outer* outer);
  * for WEIGHTMESH_OUTER_PLACES_MAX. */
 WEIGHTMESH_API size_t weightmesh_outer_places(uint64_t parameters, uint64_t* places);
 
-/* `streaming` gives the local steps, and either `chosen` or the values. After WEIGHTMESH_INVALID,
- * step->warning says what is wrong. */
+/* Fills `step` for the tensor in `sight`. `streaming` gives the number of local steps, and either
+ * the outer rate and momentum, or in `chosen` which of them the library should choose. After
+ * WEIGHTMESH_INVALID, step->warning says what is wrong. */
 WEIGHTMESH_API weightmesh_status weightmesh_outer_choose(weightmesh_outer* outer,
                                                          const weightmesh_streaming* streaming,
                                                          const weightmesh_outer_sight* sight,

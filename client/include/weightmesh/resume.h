@@ -1,13 +1,18 @@
-/* resume.h: which checkpoint a run resumes. The library reads no file. Trainers describe what they
- * have found, and these functions decide.
+/* resume.h: decides from which checkpoint a training resumes, when its machines may hold different
+ * files. The library reads no file. Trainers describe what they have found, and these functions
+ * decide.
  *
- * A *job* is one training from its first step on. It may consist of many runs with different names,
- * so each checkpoint holds the number of its job.
+ * A *job* is one training from its first step on. Each start of it is a *run*, which may have
+ * another name, so each checkpoint holds the number of its job. The replicas that start a run
+ * together are its *founders*, and a *joiner* comes later. A replica *enters* the run with
+ * weightmesh_enter.
  *
- * The daemons give all founders the weights of the highest step, whatever job those are of. So
- * after their entry the founders tell each other what they hold, and each calls
+ * At the entry, the daemons give all founders the weights of the highest step, whatever job those
+ * are of. So afterwards the founders tell each other what they hold, and each calls
  * weightmesh_choose_start with the same list.
- */
+ *
+ * The last two functions help to write checkpoints under local_steps="auto", where all replicas
+ * keep a copy of one shared *global model*. */
 #ifndef WEIGHTMESH_RESUME_H_
 #define WEIGHTMESH_RESUME_H_
 
@@ -19,6 +24,7 @@ extern "C" {
 
 /* NOLINTBEGIN(modernize-use-using): this is C. */
 
+/* What a replica has found to resume from. */
 typedef enum weightmesh_holding {
   WEIGHTMESH_HOLDS_NOTHING = 0,
   WEIGHTMESH_HOLDS_CHECKPOINT = 1, /* the file that the job keeps by itself */
@@ -30,18 +36,18 @@ typedef enum weightmesh_holding {
 /* What one replica has brought. 0 means no, none or unknown. */
 typedef struct weightmesh_holder {
   size_t struct_size;
-  uint64_t holds; /* a weightmesh_holding */
-  uint64_t step;
-  uint64_t shared_step; /* the later steps were taken alone */
-  uint64_t job;
+  uint64_t holds;       /* a weightmesh_holding */
+  uint64_t step;        /* of those weights */
+  uint64_t shared_step; /* their last step in sync with the others; later ones were taken alone */
+  uint64_t job;         /* the number of their job */
   uint64_t job_is_guessed; /* from the name of a run, because the file is of release 0.5 or older */
   uint64_t is_of_run;      /* a run with the present name has written the file */
   uint64_t saved_at_ms;    /* by the clock of its machine */
-  uint64_t started_over;   /* the number of the request by which its job began */
-  uint64_t starts_over;    /* the number of the user's present request to start over */
-  uint64_t is_first;       /* the user has started the job on this machine */
-  uint64_t entered_step;   /* the start_step of its entry */
-  uint64_t is_quantized;   /* as weightmesh_is_quantized, when the file was written */
+  uint64_t started_over; /* if a request to start over has begun their job: that request's number */
+  uint64_t starts_over;  /* the number of the user's present request to start over */
+  uint64_t is_first;     /* the user has started the job on this machine */
+  uint64_t entered_step; /* the options.start_step with which it has entered */
+  uint64_t is_quantized; /* the file holds only an 8-bit copy of the run's model */
 } weightmesh_holder;
 
 typedef enum weightmesh_start_verdict {
@@ -57,7 +63,7 @@ typedef enum weightmesh_start_verdict {
 typedef struct weightmesh_start {
   size_t struct_size;
   uint64_t verdict; /* a weightmesh_start_verdict */
-  uint64_t best;    /* an index into the founders */
+  uint64_t best;    /* the index of the founder whose weights count */
   /* The daemons have chosen other weights or another step. All founders leave, and enter again. */
   uint64_t enters_again;
 } weightmesh_start;
@@ -72,15 +78,17 @@ WEIGHTMESH_API weightmesh_status weightmesh_choose_start(const weightmesh_holder
                                                          size_t count, uint64_t run_step,
                                                          weightmesh_start* start, uint8_t* yields);
 
-/* How many steps of a joiner's file count against a run that trains; the others are
- * options.outside_steps. Of `run` it reads `job`, `started_over`, and `holds`, which is what the
- * run began with. WEIGHTMESH_INVALID: as above. */
+/* A replica that joins a running run keeps its own weights if they have more steps. This gives how
+ * many steps of its file it may claim for that. Pass the rest as options.outside_steps. Of `run` it
+ * reads `job`, `started_over`, and `holds`, which is what the run began with. WEIGHTMESH_INVALID:
+ * as above. */
 WEIGHTMESH_API weightmesh_status weightmesh_count_steps(const weightmesh_holder* joiner,
                                                         const weightmesh_holder* run,
                                                         uint64_t* steps);
 
-/* As weightmesh_enter, but if the run trains already, none of start_step counts against it. So
- * options.prepare_join always gets the run's blob, from which a trainer can learn the run's job. */
+/* As weightmesh_enter, but if the run trains already, the replica claims none of its steps. So
+ * options.prepare_join is always called with the data that the other trainers have stored for
+ * joiners, from which this one can learn the run's job. */
 WEIGHTMESH_API weightmesh_status weightmesh_enter_yielding(const weightmesh_options* options,
                                                            const weightmesh_tensor* tensors,
                                                            const weightmesh_weights* weights,
@@ -91,7 +99,7 @@ WEIGHTMESH_API weightmesh_status weightmesh_enter_yielding(const weightmesh_opti
  * `count` values of the global model, from `first` on, to the host memory `to`. The values are
  * those of all tensors in their order, tied ones once. Exchanges go on meanwhile, so segments may
  * differ in age. `is_worth_saving` may be NULL. It becomes 0 if the trainer's own weights are the
- * better checkpoint, as for weightmesh_show_global. A `count` of 0 asks only that, in any run.
+ * better checkpoint, as when it trains alone. A `count` of 0 asks only that, in any run.
  * WEIGHTMESH_INVALID: the run has no global model, or that ends before the last value. */
 WEIGHTMESH_API weightmesh_status weightmesh_read_global(weightmesh_handle* handle, uint64_t first,
                                                         uint64_t count, float* to,

@@ -1,6 +1,10 @@
-/* retry.h: when to try again to get into a run. The library follows this policy by itself. A
- * trainer asks it about the tries that only the trainer can make, such as those of several shards.
- */
+/* retry.h: the policy for trying again after a replica has failed to start, join or rejoin its
+ * training run. The library follows it by itself. A trainer calls weightmesh_next_try only for the
+ * attempts that it must make itself, such as a join of several shards that must succeed together.
+ *
+ * The replicas that start a run are its *founders*, and a *joiner* comes later. Each talks to the
+ * *daemon* on its machine, and is *alone* without one. A *blob* is a little data that trainers
+ * store for joiners. */
 #ifndef WEIGHTMESH_RETRY_H_
 #define WEIGHTMESH_RETRY_H_
 
@@ -14,15 +18,15 @@ extern "C" {
 
 /* Why a try has failed. */
 typedef enum weightmesh_setback {
-  WEIGHTMESH_NO_DAEMON = 1,     /* at the start of a run that cannot begin without this replica */
+  WEIGHTMESH_NO_DAEMON = 1, /* no daemon answers, and the run cannot begin without this replica */
   WEIGHTMESH_RUN_NOT_READY = 2, /* the daemon or the run will come, or the run changed meanwhile */
   WEIGHTMESH_STALE_NEWS = 3,    /* the daemons may not know yet that a replica or a run is gone */
   WEIGHTMESH_STILL_ALONE = 4,   /* a replica that trains alone could not return */
-  WEIGHTMESH_FOUNDER_LOST = 5,  /* while the founders copied their state */
-  WEIGHTMESH_SHARDS_APART = 6,  /* not all shards of a replica have joined at one step */
-  WEIGHTMESH_NO_BLOB = 7,       /* no trainer of the run has stored one, and none may ever */
+  WEIGHTMESH_FOUNDER_LOST = 5,  /* a founder has left while the founders copied their state */
+  WEIGHTMESH_SHARDS_APART = 6,  /* the shards of a replica have joined at different steps */
+  WEIGHTMESH_NO_BLOB = 7,       /* no trainer of the run has stored a blob, and none may ever */
   WEIGHTMESH_NO_DONOR = 8,      /* no replica has sent the weights or state that a joiner needs */
-  WEIGHTMESH_NO_EXACT_WEIGHTS = 9 /* the same, but the rounded weights would do */
+  WEIGHTMESH_NO_EXACT_WEIGHTS = 9 /* the same, but the joiner could go on with quantized weights */
 } weightmesh_setback;
 
 typedef struct weightmesh_retry {

@@ -1,4 +1,7 @@
-/* steering.h: lets an operator ask a trainer for a checkpoint, or stop its run.
+/* steering.h: lets an *operator*, who runs `weightmesh checkpoint` or `weightmesh stop`, ask a
+ * running trainer for a checkpoint, or stop its run. The trainer polls for such requests, writes
+ * the file itself, and reports the result. Before a stop it takes part in a *consensus*, the exact
+ * average of all replicas, so that all save the same model.
  *
  * After each step:
  *
@@ -13,7 +16,7 @@
  *   }
  *
  * The conventions are those of weightmesh.h. None of these calls waits for other replicas, and all
- * succeed on a replica that is alone.
+ * succeed on a replica that has lost its daemon.
  */
 #ifndef WEIGHTMESH_STEERING_H_
 #define WEIGHTMESH_STEERING_H_
@@ -54,23 +57,26 @@ WEIGHTMESH_API weightmesh_status weightmesh_report_checkpoint(weightmesh_handle*
                                                               uint64_t request, uint64_t step,
                                                               const char* path, const char* error);
 
-/* Says that the file of the next weightmesh_report_checkpoint holds only weights, and that a
- * restart goes on from the script's own checkpoint of `step`; 0: it has written none. It holds for
- * that one report. */
+/* For a trainer whose script resumes only from checkpoints that it writes itself. It says that the
+ * file of the next weightmesh_report_checkpoint holds only weights, and that a restart goes on from
+ * the script's own checkpoint of `step`, or with 0 from the beginning. It holds for that one
+ * report. */
 WEIGHTMESH_API weightmesh_status weightmesh_report_resume_step(weightmesh_handle* handle,
                                                                uint64_t step);
 
-/* What only the trainer knows of its progress. It is shown to operators, and changes nothing. */
-#define WEIGHTMESH_TELL_LOSS 1 /* `value` is the loss of a step */
-#define WEIGHTMESH_TELL_COLLECTIVE                                                            \
-  2                               /* it has waited `value` seconds in a collective of its own \
-                                   */
-#define WEIGHTMESH_TELL_FAILURE 3 /* it is about to leave because of an error */
+/* The facts of weightmesh_tell, which only the trainer knows. They are shown to operators in
+ * `weightmesh status`, and change nothing. */
+/* `value` is the loss of a step. */
+#define WEIGHTMESH_TELL_LOSS 1
+/* The trainer has waited `value` seconds in a collective of its own. */
+#define WEIGHTMESH_TELL_COLLECTIVE 2
+/* The trainer is about to leave because of an error. */
+#define WEIGHTMESH_TELL_FAILURE 3
 WEIGHTMESH_API weightmesh_status weightmesh_tell(weightmesh_handle* handle, uint32_t fact,
                                                  double value);
 
-/* Sets weightmesh_requests.stop on all replicas that follow a course: here at once, and elsewhere
- * by the next exchanges or the next consensus. It is for early stopping. */
+/* For early stopping: sets weightmesh_requests.stop on all replicas that use the calls of course.h.
+ * That happens here at once, and elsewhere with the next syncs or the next consensus. */
 WEIGHTMESH_API weightmesh_status weightmesh_course_request_stop(weightmesh_handle* handle);
 
 /* NOLINTEND(modernize-use-using) */

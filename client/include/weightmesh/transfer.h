@@ -1,23 +1,21 @@
 /* transfer.h: copies state other than the weights between replicas, such as an optimizer's.
  *
- * The state consists of numbered parts, and each part is a row of bytes of any length. One replica
- * wins, and the others get its parts where their own differ. Equal parts are not sent. The bytes go
- * through the daemons as weights do. A transfer needs 40 MB of memory, whatever its size, and goes
- * on where it was after a link has been down for up to 20 s.
+ * The state consists of numbered *parts*, each a string of bytes of any length, which the library
+ * reads and writes through the trainer's callbacks. The replica with the highest `rank` is the
+ * *winner*, and the others get its parts where their own differ. The bytes go through the daemons,
+ * as weights do. A transfer needs 40 MB of memory, whatever its size, and resumes after a link has
+ * been down for up to 20 s. There are three ways to use it:
  *
- * Among all replicas, after a start or a consensus: each calls weightmesh_transfer_state with the
- * same `meeting`, such as weightmesh_joined.start_id.
- *
- * To a replica that joins: all trainers set options.state_parts and options.open_state. The library
- * calls that before each transfer: on the joiner after prepare_join, and with `sends` = 1 on one
- * other replica, in a publish or in weightmesh_serve. It fills `transfer` from `sizes` on and
- * returns 0, or returns 1 to do without. It must not use the handle. A sender's callbacks run on
- * another thread while it trains on, so they must read a copy. The joiner uses the state of the
- * last transfer when the run's weights have replaced its own.
- *
- * To one chosen replica: call weightmesh_transfer_state with its weightmesh_totals.id as `guest`.
- * It finds `meeting` in weightmesh_totals.invitation, and makes the same call.
- */
+ * 1. Among all replicas, as after the start of a run. Each calls weightmesh_transfer_state with the
+ *    same id in `meeting`, such as weightmesh_joined.start_id.
+ * 2. To a replica that joins. All trainers set options.state_parts and options.open_state. The
+ *    library calls open_state before each transfer: on the joiner after options.prepare_join, and
+ *    with `sends` = 1 on one other replica, during a sync or in weightmesh_serve. It fills
+ *    `transfer` from `sizes` on and returns 0, or returns 1 to decline. It must not use the handle.
+ *    A sender's callbacks run on another thread while it trains on, so they must read a copy. The
+ *    joiner should use the state of the last transfer once the run's weights have replaced its own.
+ * 3. To one chosen replica. Call weightmesh_transfer_state with its weightmesh_totals.id as
+ *    `guest`. It finds `meeting` in its weightmesh_totals.invitation, and makes the same call. */
 #ifndef WEIGHTMESH_TRANSFER_H_
 #define WEIGHTMESH_TRANSFER_H_
 
@@ -36,15 +34,16 @@ typedef struct weightmesh_transfer {
   size_t struct_size;
 
   /* These must be the same on all replicas of the transfer: */
-  uint64_t meeting;      /* not 0; tells this transfer from all others of the run */
+  uint64_t meeting;      /* an id, not 0, that no other transfer of the run has */
   uint64_t replicas;     /* how many take part, 2 to 4096 */
-  uint64_t guest;        /* as in weightmesh_options [nobody is invited] */
+  uint64_t guest;        /* the id of a replica to invite [nobody] */
   uint64_t parts;        /* 1 to WEIGHTMESH_PARTS_MAX */
   uint64_t window_bytes; /* limits one read or write; a multiple of 4, at most 1 GiB [4 MiB] */
 
-  /* The highest rank wins, and among equals the lowest replica_name. At most 2^61. */
+  /* A priority, not a process rank. The highest wins, and among equals the lowest replica_name. At
+   * most 2^61. */
   uint64_t rank;
-  uint64_t patience_ms;  /* for the others to come [15 s, and as much again for each GB] */
+  uint64_t patience_ms;  /* how long to wait for the others [15 s, plus 15 s for each GB] */
   const uint64_t* sizes; /* the bytes of each of this replica's parts */
 
   /* The call uses these on its own thread. It goes through a part in order, from offset 0 on, and

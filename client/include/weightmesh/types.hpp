@@ -1,4 +1,17 @@
-// types.hpp: the arguments and the results of weightmesh.hpp, which includes it.
+// types.hpp: the arguments and the results of the C++ interface weightmesh.hpp, which includes this
+// file. They mirror the C structs, and arguments.h describes each option in full.
+//
+// Terms:
+// - A *run* is the training of one model by several *replicas*, each of which talks to the *daemon*
+//   on its machine. Those that start the run are its *founders*. A replica without a daemon is
+//   *alone*, and trains on by itself.
+// - In a sync *round*, a replica *publishes* a *snapshot* of its weights, *pulls* each *segment*
+//   (slice) of the model from a peer, and *mixes* (averages) it into its own. The *wire* is the
+//   number format in which weights travel.
+// - A *course* is a sync schedule that the library keeps. With local steps between the syncs, an
+//   *outer step* adds momentum to the average. With WEIGHTMESH_LOCAL_STEPS_AUTO ("auto"), the
+//   replicas send quantized updates to one shared *global model*.
+// - A *consensus* is an exact average of all replicas.
 #ifndef WEIGHTMESH_TYPES_HPP_
 #define WEIGHTMESH_TYPES_HPP_
 
@@ -36,9 +49,10 @@ struct Tensor {
   std::vector<uint64_t> shape;  // empty: a scalar
   float* data = nullptr;
   weightmesh_kind kind = WEIGHTMESH_WEIGHT;  // WEIGHTMESH_STATISTIC: a running mean or variance
-  double decay = 0;                          // the sum so far, as in weightmesh_weights
-  uint64_t whole_shape[2] = {};              // of a shard, as in weightmesh_tensor
-  bool is_table = false;                     // embeddings or an output layer, as there
+  // For "auto": the sum of learning rate times weight decay over all steps so far.
+  double decay = 0;
+  uint64_t whole_shape[2] = {};  // if this is a shard: the whole tensor's rows and columns
+  bool is_table = false;         // it is embeddings or an output layer
 };
 
 // weightmesh_options. Empty or 0 selects the default, which is given in brackets.
@@ -50,21 +64,22 @@ struct Options {
   std::string replica_name;
 
   // These must be the same on all replicas of the run:
-  uint64_t seed = 0;
-  weightmesh_schedule schedule = WEIGHTMESH_HASH_CYCLE;
-  weightmesh_mode mode = WEIGHTMESH_LOCKSTEP;
+  uint64_t seed = 0;                                     // of the random choice of peers
+  weightmesh_schedule schedule = WEIGHTMESH_HASH_CYCLE;  // how peers are chosen
+  weightmesh_mode mode = WEIGHTMESH_LOCKSTEP;            // whether the trainer waits for each round
   weightmesh_format wire = WEIGHTMESH_FP32;
   uint32_t replicas_min = 0;       // the start waits for this many [$WEIGHTMESH_REPLICAS_MIN, or 1]
   double alpha = 0.5;              // mixing weight, in (0, 1]
   uint64_t round_deadline_ms = 0;  // a hard limit; 0: a round goes on while data arrives
   uint64_t segments = 0;           // equal slices of the model: best WEIGHTMESH_SEGMENTS_AUTO [18]
-  std::vector<uint64_t>
-      segment_bounds;        // for slices that are not equal: ascending indices, 0 first
-  uint64_t start_round = 0;  // the first round is start_round + 1; set it to resume
-  bool allow_different_init = false;
-  uint32_t staleness_rounds_max = 0;  // async only: 1 to 1024 [8]
-  uint32_t replicas_max = 0;          // size of the job: keeps another job out of the run; 0: any
-  uint32_t peers = 1;                 // replicas from which each segment is pulled, 1 to 4
+  // For slices that are not equal: ascending parameter indices, 0 first.
+  std::vector<uint64_t> segment_bounds;
+  uint64_t start_round = 0;           // the first round is start_round + 1; set it to resume
+  bool allow_different_init = false;  // the founders' initial weights may differ
+  // Only in async mode: how many rounds old a peer's snapshot may be, 1 to 1024. [8]
+  uint32_t staleness_rounds_max = 0;
+  uint32_t replicas_max = 0;  // size of the job: keeps another job out of the run; 0: any
+  uint32_t peers = 1;         // replicas from which each segment is pulled, 1 to 4
 
   // These may differ between replicas:
   uint32_t slots = 3;              // number of snapshots in memory, 2 to 8
@@ -91,18 +106,20 @@ struct Options {
   // The same on all replicas: a round carries one of this many fragments. Call Replica::Step after
   // every few optimizer steps. See weightmesh.h, "Streaming".
   uint32_t fragments = 0;
-  // How many steps of start_step were not taken with this run, as in weightmesh_options.
+  // How many steps of start_step were not taken with this run. They do not count when the run
+  // decides whose weights are the most trained.
   uint64_t outside_steps = 0;
   // Never called: the library orthogonalizes by itself.
   std::function<void(const weightmesh_matrix& matrix)> orthogonalize = {};
-  // As in weightmesh_options.
+  // With "auto": a limit for each direction, in Mbit/s. [the whole link]
   double bandwidth_mbit = 0;
   // If no daemon answers at the start, the constructor, Enter and Join throw Error. Otherwise the
   // replica trains alone.
   bool requires_daemon = false;
-  // WEIGHTMESH_CUDA: the GPU keeps a copy of the global model, as in weightmesh_options.
+  // WEIGHTMESH_CUDA: the GPU keeps a copy of the global model, which takes 4 bytes per parameter
+  // and saves traffic on the bus.
   weightmesh_memory global_memory = WEIGHTMESH_HOST;
-  weightmesh_regime regime = {};
+  weightmesh_regime regime = {};  // with "auto": pretraining or fine-tuning [detected]
 };
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.
@@ -112,10 +129,12 @@ struct CourseOptions {
   // machines allow, with one global model. Leave Options::fragments 0 for that: otherwise the
   // default of Options::wire counts as given.
   uint64_t local_steps = 0;
-  std::optional<uint64_t> local_steps_from;  // the end of the start, which has no outer step [240]
+  // The end of the warm-up phase, in which syncs are frequent and have no outer step. [240]
+  std::optional<uint64_t> local_steps_from;
   std::optional<double> outer_rate;
   std::optional<double> outer_momentum;
-  std::optional<weightmesh_record> record;  // from the checkpoint of Options::start_step
+  // The course's saved state, from the checkpoint of start_step.
+  std::optional<weightmesh_record> record;
 };
 
 // The result of Exchange, Step, Publish or Mix.
@@ -132,7 +151,7 @@ struct RoundResult {
   bool in_flight = false;         // Step did nothing, because the last round still goes on
   std::string warning = {};       // not empty: little arrives; the cause and the cure, for the user
   bool healed = false;      // the others' values have replaced unusable ones: reset the optimizer
-  double out_of_reach = 0;  // modulo wires: the share of the arrived weights that was not mixed
+  double out_of_reach = 0;  // with the wires mod4 and mod8: the share too far away to decode
   double transfer_seconds = 0;  // with fragments: for how long data was on its way
 };
 

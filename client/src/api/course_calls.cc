@@ -1,9 +1,19 @@
-// Implements weightmesh_course_enter, _step and _consensus (course_calls.h), with which a C or C++
-// trainer lets the library plan its syncs.
+// Implements weightmesh_course_enter, _step and _consensus. With these calls, a trainer in C or C++
+// lets the library decide when to sync. That schedule is called the *course*.
 //
-// Each call describes what has happened as a weightmesh_event for the SyncPlanner, and runs the
-// rounds that the planner asks for. The planner's record is appended to this replica's blob, from
-// which joiners learn the run's state.
+// Each call describes what has happened as an *event* for the SyncPlanner, a pure state machine,
+// whose answer is the *plan*. A CourseDriver runs that exchange, and calls OnStage for the real
+// work. That work goes through the Attachment, which is the replica's connection to its run.
+//
+// Terms:
+// - A *round* is one sync, in which each replica exchanges weights with a few peers.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - The *stop* is the step at which the trainer's loop ends, if the trainer says so.
+// - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join
+//   later.
+// - A *record* is the planner's saved state. The library appends it to the trainer's blob, so that
+//   a joiner's planner can continue from it.
+// - The *marks* are a few words that travel with each round, and are merged by their maximum.
 #include "client/src/api/course_calls.h"
 
 #include <algorithm>
@@ -21,7 +31,8 @@ namespace {
 // renewal costs a message to the daemon.
 constexpr std::chrono::milliseconds kRecordPause{500};
 
-// The end of a blob. A later release may have a longer record, so it is read from behind.
+// A blob is the trainer's bytes, then the record, and then this trailer. A later release may have a
+// longer record, so the trailer gives its size.
 struct RecordTrailer {
   uint64_t record_bytes = sizeof(weightmesh_record);
   uint64_t magic = 0x657372756f636d77;
@@ -35,14 +46,17 @@ weightmesh_event EventOf(weightmesh_event_kind kind, uint64_t stop = 0) {
   return event;
 }
 
-// Whether the replica has taken part in rounds, even if they brought nothing.
-bool IsInMesh(const Status& status) {
+// Whether a call with this status has reached the run, even if it has brought nothing.
+bool IsConnected(const Status& status) {
   return status.ok() || status.code == WEIGHTMESH_INTERRUPTED ||
          status.code == WEIGHTMESH_NO_CONSENSUS;
 }
 
+// Adds one round's result to `sum`, because one training step may run several rounds. Counts and
+// times add up, and a rejoin is kept. The other fields are those of the last round.
 void AddRound(const weightmesh_round& round, weightmesh_round* sum) {
-  const weightmesh_round before = std::exchange(*sum, round);
+  const weightmesh_round before = *sum;
+  *sum = round;
   if (round.round == 0) sum->round = before.round;
   sum->segments += before.segments;
   sum->published |= before.published;
@@ -59,6 +73,8 @@ void AddRound(const weightmesh_round& round, weightmesh_round* sum) {
 
 }  // namespace
 
+// Validates the caller's options, and creates the planner, from a checkpoint's record if there is
+// one.
 Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
                    SyncPlanner* course, std::string* settings) {
   if (given == nullptr) return Invalid("course is null: pass a weightmesh_course_options");
@@ -73,6 +89,8 @@ Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* o
   return {};
 }
 
+// Cuts the record off the end of a blob and returns it, if there is one. `blob` and `bytes` then
+// describe only the trainer's own data.
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
   RecordTrailer trailer;
   if (*bytes < sizeof trailer) return std::nullopt;
@@ -88,6 +106,10 @@ std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
   return record;
 }
 
+// Starts or joins the run, and tells the planner which of three things has happened:
+// - The replica has started the run together with others (`has_founded`).
+// - It has joined, and the run's weights have replaced its own (`rejoined`).
+// - Neither: it keeps its own weights, because they are the most trained or there is no daemon.
 Status CourseCalls::Enter(const weightmesh_course_options* given, const weightmesh_options* options,
                           const weightmesh_tensor* tensors, const weightmesh_weights* weights,
                           weightmesh_joined* joined) {
@@ -116,9 +138,11 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   event.has_founded = joined->start_id != 0;
   event.rounds_before = joined->rounds_before;
   record_ = TakeRecord(&joined->blob, &joined->blob_bytes);
-  if (event.rejoined != 0) {  // the blob of a join is from before the wait for the first round
+  if (event.rejoined != 0) {
+    // The blob was fetched before the wait for the first round, so its record may be outdated.
     if (const auto newer = FetchRecord(); newer.has_value()) record_ = newer;
-  } else if (event.has_founded == 0) {  // the replica keeps its weights, and so its marks
+  } else if (event.has_founded == 0) {
+    // Describe reads the marks from the attachment, so that must first get the planner's.
     (void)Prepare();
   }
   Describe(status, &event);
@@ -128,26 +152,35 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   return status.code == WEIGHTMESH_DRAINED ? Alone(status.message) : status;
 }
 
+// Counts one training step, and runs the rounds that are due. A call with wrong arguments must
+// change nothing, so the planner is restored in that case.
 Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
   const SyncPlanner before = planner_;
+  // Tells the daemon where the loop stands, for operators and for replicas that wait.
   (void)attachment_->SetPlan(stop, plan_.step + 1, stop < MaxRegisters::kStepEnd ? stop : 0,
                              plan_.local_steps);
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
-  if (status.ok() && plan_.steps_taken != 0) status = attachment_->Serve(weights);  // no round
-  if (status.code == WEIGHTMESH_INVALID) {  // such a call does nothing
+  // A round also sends state to a joiner that waits for it. Between rounds, this call does that.
+  const bool is_between_rounds = plan_.steps_taken != 0;
+  if (status.ok() && is_between_rounds) status = attachment_->Serve(weights);
+  if (status.code == WEIGHTMESH_INVALID) {
     planner_ = before;
     plan_ = planner_.Plan();
     return status;
   }
-  plan_.skipped =
-      result->rejoined != 0 ? 0 : plan_.step - std::min(plan_.step, before.Plan().step + 1);
+  // A slow replica skips steps to keep up. The jump at a rejoin does not count as skipping.
+  const uint64_t unskipped_step = before.Plan().step + 1;
+  const bool has_skipped = result->rejoined == 0 && plan_.step > unskipped_step;
+  plan_.skipped = has_skipped ? plan_.step - unskipped_step : 0;
   if (Clock::now() >= share_at_) ShareRecord();
   warning_ = std::exchange(pending_, "");
   result->warning = warning_.empty() ? nullptr : warning_.c_str();
   return status;
 }
 
+// Gives the planner one event, and runs all that follows from it. The rounds' results go into
+// `sum`.
 Status CourseCalls::Drive(const weightmesh_event& event, const weightmesh_weights* weights,
                           weightmesh_round* sum) {
   weights_ = weights;
@@ -155,10 +188,11 @@ Status CourseCalls::Drive(const weightmesh_event& event, const weightmesh_weight
   round_status_ = {};
   Status status = CourseDriver(&planner_, &plan_, this).Drive(event);
   weights_ = nullptr;
-  if (asks_to_stop_) RequestStop();  // a join replaces the marks
+  if (asks_to_stop_) RequestStop();  // a rejoin replaces the marks, so the request is set again
   return status;
 }
 
+// Sets the mark that asks all replicas to stop. It spreads with the next rounds.
 void CourseCalls::RequestStop() {
   asks_to_stop_ = true;
   plan_.marks[MaxRegisters::kStop] = 1;
@@ -167,9 +201,12 @@ void CourseCalls::RequestStop() {
   planner_.RaiseRegisters(stop.values());
 }
 
+// The driver's callback. A round has the stages PREPARE, EXCHANGE, FOLLOW and FINISH. RECORD and
+// NOTICE come when the planner needs another replica's record, or has a message for the user.
 Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
   switch (stage) {
     case WEIGHTMESH_STAGE_PREPARE: {
+      // A GPU runs asynchronously, so the time of the local steps is known only when it is done.
       Status status =
           planner_.settings().local_steps != 0 ? attachment_->AwaitTraining(weights_) : Status{};
       event->train_seconds = SecondsSince(training_began_);
@@ -180,7 +217,7 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
     case WEIGHTMESH_STAGE_FINISH:
       if (Clock::now() >= share_at_) ShareRecord();
       training_began_ = Clock::now();
-      return round_status_;
+      return round_status_;  // reported only now, so that the planner has seen a failed round, too
     case WEIGHTMESH_STAGE_RECORD:
       fetched_ = FetchRecord();
       event->record = fetched_.has_value() ? &*fetched_ : nullptr;
@@ -188,12 +225,13 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
     case WEIGHTMESH_STAGE_NOTICE:
       Warn(plan_.notice);
       break;
-    case WEIGHTMESH_STAGE_FOLLOW:
+    case WEIGHTMESH_STAGE_FOLLOW:  // only Python has schedulers to advance
       break;
   }
   return {};
 }
 
+// Runs one round, and describes its outcome in `event`.
 Status CourseCalls::Exchange(weightmesh_event* event) {
   if (Status status = Prepare(); !status.ok()) return status;
   weightmesh_round round = {};
@@ -212,6 +250,8 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
   return {};
 }
 
+// Runs a consensus. If the others were waiting in one of an earlier step (`is_early`), it calls
+// again, to meet them at this replica's stop.
 Status CourseCalls::Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                               uint64_t timeout_ms, weightmesh_agreement* result) {
   const WaitLimit limit(Clock::now(),
@@ -226,6 +266,7 @@ Status CourseCalls::Consensus(const weightmesh_weights* weights, uint64_t stop, 
   return status;
 }
 
+// Asks the planner whether the consensus still lies ahead, runs it, and reports the outcome.
 Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                                   uint64_t timeout_ms, weightmesh_agreement* result) {
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, stop), nullptr, nullptr);
@@ -254,6 +295,7 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
   return driven.ok() ? status : driven;
 }
 
+// Tells the attachment the step, the marks and the outer optimizer's settings for the next sync.
 Status CourseCalls::Prepare() {
   Status status = attachment_->SetStep(plan_.step, plan_.marks);
   if (!status.ok() || planner_.settings().fragments == 0) return status;
@@ -261,10 +303,11 @@ Status CourseCalls::Prepare() {
   return attachment_->SetStreaming(&streaming);
 }
 
+// Fills `event` with what the attachment knows after a sync that has ended with `status`.
 void CourseCalls::Describe(const Status& status, weightmesh_event* event) {
   weightmesh_totals totals;
   (void)attachment_->Stats(&totals);  // a replica that is alone gets them, too
-  event->in_mesh = IsInMesh(status);
+  event->in_mesh = IsConnected(status);
   event->step = totals.step;
   event->heard_step = event->round != 0 ? totals.heard_step : 0;
   std::ranges::copy(totals.marks, event->marks);
@@ -276,6 +319,7 @@ void CourseCalls::Describe(const Status& status, weightmesh_event* event) {
   event->record = record_.has_value() ? &*record_ : nullptr;
 }
 
+// Gets the record from another replica's blob.
 std::optional<weightmesh_record> CourseCalls::FetchRecord() {
   const void* blob = nullptr;
   size_t bytes = 0;
@@ -283,6 +327,7 @@ std::optional<weightmesh_record> CourseCalls::FetchRecord() {
   return TakeRecord(&blob, &bytes);
 }
 
+// Stores this replica's record at the end of its blob.
 void CourseCalls::ShareRecord() {
   const weightmesh_record record = planner_.Record();
   const RecordTrailer trailer;
@@ -293,8 +338,10 @@ void CourseCalls::ShareRecord() {
   share_at_ = Clock::now() + kRecordPause;
 }
 
+// Queues a warning for the result of the next Step.
 void CourseCalls::Warn(const char* text) {
-  if (text != nullptr && *text != '\0') pending_.append(pending_.empty() ? "" : "\n").append(text);
+  if (text == nullptr || *text == '\0') return;
+  pending_.append(pending_.empty() ? "" : "\n").append(text);
 }
 
 }  // namespace weightmesh::client

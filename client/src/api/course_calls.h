@@ -1,9 +1,17 @@
 // CourseCalls: implements the high-level calls of weightmesh/course.h for a trainer in C or C++.
-// With these the library decides by itself when to sync; that plan is called the *course*.
+// With these the library decides by itself when to sync. That schedule is called the *course*. It
+// runs on the trainer's thread.
 //
-// A CourseDriver makes those decisions, and calls back at each *stage* where there is work to do,
-// such as a round or a warning. This class does that work through the Attachment, which is the
-// replica's connection to its run. Python has its own stages. It runs on the trainer's thread.
+// A SyncPlanner makes the decisions. Its CourseDriver calls back at each *stage* where there is
+// work to do, such as a sync *round* or a warning. This class does that work through the
+// Attachment, which is the replica's connection to its run. Python has its own version of the
+// stages.
+//
+// Terms:
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+// - A *record* is a planner's saved state, from a checkpoint or from another replica.
+// - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join
+//   later.
 #pragma once
 
 #include <cstddef>
@@ -17,13 +25,13 @@
 
 namespace weightmesh::client {
 
-// Reads the caller's structs, and begins `course`. Completes `options`, but for options->settings,
-// whose text it puts into `settings`.
+// Validates the caller's options, and initializes `course` from them. It also sets the fields of
+// `options` that follow, except for options->settings, whose new text it puts into `settings`.
 Status BeginCourse(const weightmesh_course_options* given, weightmesh_options* options,
                    SyncPlanner* course, std::string* settings);
 
-// A blob is the small state that a joiner gets from another replica. This cuts the planner's record
-// off its end, if it has one, and leaves the trainer's own bytes.
+// The library appends the planner's record to the trainer's blob. This cuts the record off and
+// returns it, if there is one, so that `blob` and `bytes` describe only the trainer's own data.
 std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes);
 
 // The methods are the functions of weightmesh/course.h that take a handle.
@@ -32,16 +40,18 @@ class CourseCalls final : private CourseDriver::Trainer {
   // `attachment` must outlive this, and be new.
   explicit CourseCalls(Attachment* attachment) : attachment_(attachment) {}
 
-  // Call the others only after OK or ALONE.
+  // Starts or joins the run. Call the other methods only after it has returned OK or ALONE.
   Status Enter(const weightmesh_course_options* given, const weightmesh_options* options,
                const weightmesh_tensor* tensors, const weightmesh_weights* weights,
                weightmesh_joined* joined);
-  // `stop` is the step at which the trainer's loop ends, or 0.
+  // Counts a training step, and syncs if that is due. `stop` is the step at which the trainer's
+  // loop ends, or 0.
   Status Step(const weightmesh_weights* weights, uint64_t stop, weightmesh_round* result);
   Status Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                    uint64_t timeout_ms, weightmesh_agreement* result);
+  // Asks all replicas to stop, as for early stopping. The request spreads with the next rounds.
   void RequestStop();
-  // Whether any replica has called that.
+  // Whether any replica has called RequestStop.
   bool should_stop() const { return asks_to_stop_ || plan_.marks[MaxRegisters::kStop] != 0; }
   const weightmesh_plan& plan() const { return plan_; }
   weightmesh_record Record() const { return planner_.Record(); }
@@ -54,11 +64,14 @@ class CourseCalls final : private CourseDriver::Trainer {
   // `sum`.
   Status Drive(const weightmesh_event& event, const weightmesh_weights* weights,
                weightmesh_round* sum);
+  // Runs one round, and describes it in `event`.
   Status Exchange(weightmesh_event* event);
-  // Gives the attachment the step, the marks and the outer step of the next call.
+  // Tells the attachment the step, the shared words (`marks`) and the outer optimizer's settings
+  // for the next round or consensus.
   Status Prepare();
-  // Completes `event` by record_, and by what the attachment knows after a call.
+  // Completes `event` with record_, and with what the attachment knows after a call.
   void Describe(const Status& status, weightmesh_event* event);
+  // These two get another replica's record, and offer this replica's to the others.
   std::optional<weightmesh_record> FetchRecord();
   void ShareRecord();
   void Warn(const char* text);
@@ -66,17 +79,17 @@ class CourseCalls final : private CourseDriver::Trainer {
   Attachment* const attachment_;
   SyncPlanner planner_;
   weightmesh_plan plan_ = {};
-  // Of the call that runs.
+  // These belong to the call that is under way.
   const weightmesh_weights* weights_ = nullptr;
   weightmesh_round* sum_ = nullptr;
   Status round_status_;
-  std::optional<weightmesh_record> record_;   // that came with the weights of the others
-  std::optional<weightmesh_record> fetched_;  // at WEIGHTMESH_STAGE_RECORD
+  std::optional<weightmesh_record> record_;   // the one that came with other replicas' weights
+  std::optional<weightmesh_record> fetched_;  // the one that the planner has asked for
   Clock::time_point training_began_;
-  Clock::time_point share_at_;
+  Clock::time_point share_at_;  // when the record in the blob is renewed next
   bool asks_to_stop_ = false;
   std::string pending_;  // warnings for the result of the next step
-  std::string warning_;  // of the last result
+  std::string warning_;  // keeps the text of the last result alive
 };
 
 }  // namespace weightmesh::client

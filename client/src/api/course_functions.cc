@@ -1,6 +1,16 @@
-// The C functions of weightmesh/course.h that work on a caller-owned weightmesh_course, which holds
-// a SyncPlanner: the state machine that decides when to sync. The Python package uses them. They
-// check the caller's structs, and let no exception escape.
+// The C functions with which the Python package uses the SyncPlanner, the state machine that
+// decides when a replica syncs. That schedule is called the *course*. The planner lives in a
+// weightmesh_course, an opaque struct that the caller owns, so every rank of a replica can have
+// one.
+//
+//   _init       creates the planner
+//   _tell       gives it one *event*, such as a training step, and returns its *plan*
+//   _drive      does the same, and also runs the syncs that are due, with a callback at each
+//   *stage* _record     returns its state (a *record*), for checkpoints and for replicas that join
+//   _streaming  returns the outer optimizer's settings
+//
+// The caller's structs may be of another release, so ReadStruct and ResultStruct copy them by their
+// `struct_size`. No exception escapes.
 #include <algorithm>
 #include <array>
 #include <cstring>
@@ -25,7 +35,7 @@ struct StoredCourse {
   // Marks a weightmesh_course that weightmesh_course_init has filled.
   static constexpr uint64_t kBegun = 0x6e75676562206d77;
 
-  uint64_t sign = kBegun;
+  uint64_t magic = kBegun;
   SyncPlanner course;
   std::array<char, kSettingsBytesMax + 1> settings = {};
 };
@@ -33,6 +43,7 @@ static_assert(std::is_trivially_copyable_v<StoredCourse>);
 static_assert(sizeof(StoredCourse) <= sizeof(weightmesh_course));
 static_assert(alignof(StoredCourse) <= alignof(weightmesh_course));
 
+// Runs `call`, and keeps its error message for this thread's weightmesh_message(NULL).
 template <typename Call>
 weightmesh_status WithoutHandle(const Call& call) {
   try {
@@ -43,21 +54,24 @@ weightmesh_status WithoutHandle(const Call& call) {
   }
 }
 
-// Runs call(course, result) for the caller's struct `callers`.
+// Checks that `course` is initialized, and runs call(planner, result). The result is then copied
+// into `callers_result`, which error messages call `name`.
 template <typename Result, typename Call>
-weightmesh_status OnStoredCourse(const weightmesh_course* course, const char* name, Result* callers,
-                                 const Call& call) {
+weightmesh_status OnStoredCourse(const weightmesh_course* course, const char* name,
+                                 Result* callers_result, const Call& call) {
   return WithoutHandle([&] {
     if (course == nullptr || course->opaque[0] != StoredCourse::kBegun) {
       return Invalid("the course has not begun: call weightmesh_course_init first");
     }
-    ResultStruct<Result> result(name, callers);
+    ResultStruct<Result> result(name, callers_result);
     if (!result.status().ok()) return result.status();
     auto* stored = reinterpret_cast<StoredCourse*>(const_cast<weightmesh_course*>(course));
     return call(std::launder(stored)->course, result.get());
   });
 }
 
+// Creates the planner in `course`, and completes `options` for entering the run. options->settings
+// then points into `course`.
 Status InitCourse(weightmesh_course* course, const weightmesh_course_options* given,
                   weightmesh_options* options) {
   if (course == nullptr || options == nullptr) {
@@ -77,17 +91,20 @@ Status InitCourse(weightmesh_course* course, const weightmesh_course_options* gi
   settings.copy(stored->settings.data(), kSettingsBytesMax);
   completed.settings = stored->settings.data();
   status = WriteStruct("options", completed, options);
-  if (!status.ok()) stored->sign = 0;
+  if (!status.ok()) stored->magic = 0;
   return status;
 }
 
-// `record` gets the copy that `event` points to.
+// Copies the caller's event. If that points to a record, the record is copied into `record`, and
+// `event` points there instead.
 Status ReadEvent(const weightmesh_event* given, weightmesh_event* event,
                  weightmesh_record* record) {
   if (given == nullptr) return Invalid("event is null: pass a weightmesh_event");
   Status status = ReadStruct("event", given, event);
   if (!status.ok() || event->record == nullptr || event->record == record) return status;
-  return ReadStruct("record", std::exchange(event->record, record), record);
+  const weightmesh_record* const callers_record = event->record;
+  event->record = record;
+  return ReadStruct("record", callers_record, record);
 }
 
 Status SubmitEvent(const weightmesh_event* given, SyncPlanner* course, weightmesh_plan* plan) {
@@ -98,8 +115,9 @@ Status SubmitEvent(const weightmesh_event* given, SyncPlanner* course, weightmes
   return status.ok() ? course->Handle(event, plan) : status;
 }
 
-// Forwards the stages of weightmesh_course_drive to the caller's callback. No call on the handle is
-// in progress meanwhile, so the callback may make some.
+// Runs one weightmesh_course_drive. At each stage it copies the plan and the event out to the
+// caller, calls its callback, and reads the event back. No call on the handle is in progress
+// meanwhile, so the callback may make its own. Only the rank that talks to the daemon has a handle.
 class StageCallbacks final : public CourseDriver::Trainer {
  public:
   StageCallbacks(SyncPlanner* course, weightmesh_plan* plan, weightmesh_drive* drive)
@@ -112,6 +130,7 @@ class StageCallbacks final : public CourseDriver::Trainer {
     if (status.ok() && event.kind == WEIGHTMESH_EVENT_STEP && drive_.handle != nullptr) {
       const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
       const uint64_t end = std::max(stop, event.run_steps);
+      // Tells the daemon where the loop stands and ends, for operators and for replicas that wait.
       SetPlanOf(drive_.handle, stop, plan_.step + 1, end < MaxRegisters::kStepEnd ? end : 0,
                 plan_.local_steps);
     }
@@ -122,6 +141,7 @@ class StageCallbacks final : public CourseDriver::Trainer {
 
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override {
     if (stage == WEIGHTMESH_STAGE_EXCHANGE && drive_.handle != nullptr) Exchange();
+    // Each of these temporaries writes to the caller's struct when it is destroyed.
     *ResultStruct("plan", drive_.plan).get() = plan_;
     *ResultStruct("event", drive_.event).get() = *event;
     if (drive_.on_stage(stage, drive_.context) != 0)
@@ -130,6 +150,7 @@ class StageCallbacks final : public CourseDriver::Trainer {
   }
 
  private:
+  // Runs one sync through the public C functions. The callback reads the results from `drive_`.
   void Exchange() {
     weightmesh_set_step(drive_.handle, plan_.step, plan_.marks);
     if (planner_.settings().fragments != 0) {
@@ -144,8 +165,8 @@ class StageCallbacks final : public CourseDriver::Trainer {
   SyncPlanner& planner_;
   weightmesh_plan& plan_;
   weightmesh_drive& drive_;
-  weightmesh_record record_;
-  weightmesh_record fetched_;
+  weightmesh_record record_;   // the copy that the current event points to
+  weightmesh_record fetched_;  // the one that the caller has fetched at the stage RECORD
 };
 
 }  // namespace

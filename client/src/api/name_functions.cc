@@ -1,5 +1,6 @@
-// The C functions weightmesh_status_name and weightmesh_version, which return constant strings. Any
-// thread.
+// Two functions of the public C interface (weightmesh/weightmesh.h) that return constant strings:
+// the name of a status code, for logs and error messages, and the library's release. Any thread may
+// call them.
 #include "client/include/weightmesh/weightmesh.h"
 #include "client/src/base/version.h"
 

@@ -1,7 +1,12 @@
-// The C functions of weightmesh/outer.h. With fixed local steps and no fragments, Python applies
-// the outer optimizer itself. These functions give it the momentum and the limits for each tensor,
-// chosen by an OuterRule from a *sight*: a few samples of the tensor before and after the local
-// steps.
+// The C functions of weightmesh/outer.h. With fixed local steps and no fragments (plain DiLoCo),
+// Python applies the outer optimizer itself after each sync:
+//
+//   velocity = momentum · velocity + (average - previous weights)
+//   weights  = average + lead · velocity
+//
+// These functions choose `momentum`, `lead` and bounds for each tensor, with the same OuterRule
+// that the library uses for fragments. The rule works from a *sight*: a few hundred samples of the
+// tensor before and after the local steps, and its extremes.
 #include <limits>
 #include <new>
 #include <string>
@@ -15,12 +20,13 @@ static_assert(WEIGHTMESH_OUTER_PLACES_MAX == weightmesh::kPartSamplesMax);
 struct weightmesh_outer {
   weightmesh::client::OuterRule rule;
   std::vector<uint64_t> parameters;  // of each tensor
-  std::string refusal;
+  std::string refusal;               // keeps the last error message alive for the caller
 };
 
 namespace weightmesh::client {
 namespace {
 
+// A tensor is registered at its first sight, so its number must be a known one or the next.
 Status CheckSight(const weightmesh_outer& outer, const weightmesh_outer_sight& sight) {
   if (sight.before == nullptr || sight.after == nullptr || sight.name == nullptr ||
       sight.parameters == 0) {
@@ -42,9 +48,9 @@ Status ChooseOuterStep(weightmesh_outer* outer, const weightmesh_streaming* give
   }
   weightmesh_streaming settings;
   weightmesh_outer_sight sight;
-  OuterOptions terms;
+  OuterOptions options;
   Status status = ReadStruct("streaming", given_settings, &settings);
-  if (status.ok()) status = ReadOuterOptions(settings, &terms);
+  if (status.ok()) status = ReadOuterOptions(settings, &options);
   if (status.ok()) status = ReadStruct("sight", given_sight, &sight);
   if (status.ok()) status = CheckSight(*outer, sight);
   if (!status.ok()) return status;
@@ -56,13 +62,15 @@ Status ChooseOuterStep(weightmesh_outer* outer, const weightmesh_streaming* give
   const TensorMeasure measure = {static_cast<float>(sight.lowest),
                                  static_cast<float>(sight.highest),
                                  static_cast<float>(sight.largest_move)};
-  const OuterStep step = outer->rule.Choose(sight.tensor, terms,
-                                            {{sight.before, after.size()},
-                                             after,
-                                             after,
-                                             measure,
-                                             terms.local_steps,
-                                             sight.untrained == 0});
+  // The trainer is blocked during this kind of sync, so the weights are still as published.
+  const TensorSight seen = {.left = {sight.before, after.size()},
+                            .published = after,
+                            .now = after,
+                            .measure = measure,
+                            .steps = options.local_steps,
+                            .is_trained = sight.untrained == 0};
+  const OuterStep step = outer->rule.Choose(sight.tensor, options, seen);
+  // The rule gives a rate and a lead, of which the momentum follows.
   constexpr double kNoLimit = std::numeric_limits<double>::infinity();
   result->only_averages = step.rate == 1 && step.lead == 0 ? 1 : 0;
   result->momentum = 1.0 + step.lead - step.rate;
@@ -80,6 +88,7 @@ weightmesh_outer* weightmesh_outer_new() { return new (std::nothrow) weightmesh_
 
 void weightmesh_outer_free(weightmesh_outer* outer) { delete outer; }
 
+// Tells the caller which values of a tensor to sample.
 size_t weightmesh_outer_places(uint64_t parameters, uint64_t* places) {
   const uint32_t count = places == nullptr ? 0 : weightmesh::SamplesOf(parameters);
   for (uint32_t k = 0; k < count; ++k) places[k] = weightmesh::SamplePlace(parameters, k);

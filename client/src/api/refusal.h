@@ -1,5 +1,6 @@
-// Error reporting for C functions that have no handle in which to store their message. It is kept
-// for the calling thread instead. Any thread.
+// Error reporting for the C functions that take no handle. Most functions return a status code, and
+// store its message in the handle, where weightmesh_message(handle) finds it. Without a handle, the
+// message is stored for the calling thread instead. Any thread may call this.
 #pragma once
 
 #include "client/src/base/status.h"

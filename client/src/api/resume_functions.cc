@@ -1,6 +1,13 @@
-// The C functions of weightmesh/resume.h, which decide from whose checkpoint a job resumes. This
-// file only validates and copies the caller's structs; entry/start_choice.h has the rules. No
-// exception escapes.
+// The C functions of weightmesh/resume.h. When a job restarts, its machines may hold different
+// checkpoints, or files of another job. Each replica describes what it has found in a
+// weightmesh_holder, and these functions decide:
+// - weightmesh_choose_start: whose checkpoint the replicas that start the run (the *founders*)
+//   resume. `yields` marks those whose own weights do not count.
+// - weightmesh_count_steps: how many steps of its checkpoint a replica may claim when it joins a
+//   run that is already training. The weights with the most steps win.
+//
+// This file only validates and copies the caller's structs, which may be of another release.
+// entry/start_choice.h has the rules. No exception escapes.
 #include <algorithm>
 #include <new>
 #include <vector>
@@ -13,6 +20,7 @@
 namespace weightmesh::client {
 namespace {
 
+// Copies a caller's struct, and returns whether it is valid.
 bool ReadHolder(const weightmesh_holder* given, weightmesh_holder* holder) {
   return given != nullptr && ReadStruct("holder", given, holder).ok() &&
          holder->holds <= WEIGHTMESH_HOLDS_UNUSABLE && holder->step <= kStepMax;

@@ -1,6 +1,12 @@
 // Implements weightmesh_transfer_state (weightmesh/transfer.h), which copies exact bytes, such as
-// an optimizer's state, from one trainer to others. It validates the arguments, and runs a
-// Transfer. No exception escapes.
+// an optimizer's state, from one trainer to others.
+//
+// All trainers that take part call it with the same id, `meeting`. The one with the highest `rank`
+// sends. The state consists of numbered *parts*, which the library reads and writes through the
+// trainers' callbacks, and only parts that differ are sent. `guest` may name a replica that the
+// daemons should invite to take part.
+//
+// This file validates the arguments, and runs a Transfer. No exception escapes.
 #include <algorithm>
 #include <cstdio>
 #include <exception>
@@ -17,8 +23,8 @@ namespace {
 
 static_assert(WEIGHTMESH_PARTS_MAX == transfer::kPartsMax);
 
-// How long to wait for the other trainers. It grows with the size, because they may have to prepare
-// as many bytes first.
+// How long to wait for the other trainers. Each gigabyte adds the base time once more, because they
+// may have to prepare as many bytes first.
 uint64_t DefaultWaitMs(const Parts& parts) {
   const uint64_t megabytes = std::reduce(parts.sizes.begin(), parts.sizes.end()) / 1'000'000;
   return std::min(kRendezvousTimeout.count() * (1000 + megabytes) / 1000, kStartTimeoutMaxMs);
@@ -32,6 +38,8 @@ Status TransferState(const weightmesh_options* given_options, const weightmesh_t
   weightmesh_transfer own = {};
   AttachPlan plan;
   Parts parts;
+  // All these checks run, in this order, and the first failure is reported. The trainer's `end`
+  // callback learns of it, too, so that it can release its state.
   for (const Status& status : {
            ReadStruct("transfer", given, &own),
            CheckTransferField("meeting", own.meeting, 1, UINT64_MAX),
@@ -46,6 +54,7 @@ Status TransferState(const weightmesh_options* given_options, const weightmesh_t
     parts.end(status);
     return status;
   }
+  // The trainer's progress callback can end the wait, as after Ctrl-C.
   const auto ends_wait = [&options](const std::string& done) {
     const std::string text = "waits until the replicas have one state" + done;
     return options.progress != nullptr &&
