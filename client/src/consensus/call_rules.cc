@@ -1,6 +1,10 @@
-// Turns a trainer's call of weightmesh_consensus into waiting rules for the daemon, and the
-// daemon's outcome into a status and a message for the user (call_rules.h). A consensus succeeds if
-// at least half of the run shares the resulting model.
+// The rules for a *consensus*, the call with which a trainer waits for the other replicas and takes
+// their exact average, as before a save. TermsOf turns the call into waiting rules for the daemon.
+// Conclude turns the daemon's outcome into a status and a message for the user.
+//
+// Some replicas may be late or gone. The daemon's *census* says how many of the run's replicas hold
+// the resulting model, and the consensus succeeds if that is at least half. A *stop* is the step at
+// which a trainer's loop ends.
 #include "client/src/consensus/call_rules.h"
 
 namespace weightmesh::client {
@@ -13,8 +17,12 @@ std::string DescribeHolders(uint64_t members, Census census) {
 
 }  // namespace
 
-// Without steps a timeout is the only way to ask whether all replicas have called. And a trainer
-// that has taken no step may change its weights in any way between two calls.
+// The daemon waits for the others for `patience_ms`, and then averages those that are there. A
+// limit from the user is *hard*: progress does not extend it. There are two special cases:
+// - If trainers do not report their steps, a timeout is their only way to ask whether all have
+//   called. The empty result then requires all replicas.
+// - A repeated call can reuse the last result, but not at step 0. A trainer that has taken no step
+//   may change its weights in any way between two calls.
 ConsensusWait TermsOf(const Caller& caller) {
   const bool is_hard = caller.timeout_ms != 0;
   if (is_hard && !caller.counts_steps) return {};
@@ -25,6 +33,9 @@ ConsensusWait TermsOf(const Caller& caller) {
       .is_untrained = caller.step == 0};
 }
 
+// The call fails if the others have had this consensus already, if nobody else has come, or if only
+// a minority has the result. Otherwise it succeeds, with a warning unless all replicas have taken
+// part.
 Conclusion Conclude(const Caller& caller, const ConsensusOutcome& result, uint64_t members,
                     uint64_t agreed_step) {
   const ModelOf verdict = JudgeModel(result.census);
@@ -42,6 +53,8 @@ Conclusion Conclude(const Caller& caller, const ConsensusOutcome& result, uint64
         "step, or give it more time"};
     return conclusion;
   }
+  // The caller has finished its loop, but the others have agreed at an earlier step. It keeps its
+  // own step, and is told to call again (`is_early`).
   const bool is_at_later_stop =
       caller.stop != 0 && caller.stop <= caller.step && agreed_step < caller.step;
   if (agreed_step != 0 && !is_at_later_stop) conclusion.step = agreed_step;

@@ -1,4 +1,19 @@
-// The rounds of a consensus, and the exact mean after a barrier.
+// Implements weightmesh_consensus, after which the replicas have their exact average, as from an
+// all-reduce. In a sync *round*, a replica *publishes* a snapshot of its weights in shared memory,
+// its daemon *pulls* each *segment* (slice) of the model from some peer, and the replica *mixes*
+// (averages) those into its weights. A consensus has these phases:
+//
+// 1. EndTraining finishes the round that is still in flight.
+// 2. Agree runs rounds without training. Before each one, the trainer asks the daemon how things
+//    stand (a *meeting*). Once all have called, the daemons arrange the rounds as a *tree* that
+//    gives the exact mean.
+// 3. If rounds carry quantized values or only a fragment, they cannot be exact, and phase 2 is only
+//    a *barrier*. AverageExactly then starts a short separate run in fp32, the *mean run*, and
+//    averages one *window* of the model after another in it. With local_steps="auto",
+//    AverageGlobally does that instead.
+// 4. Judge checks that at least half of the run has the result.
+//
+// The daemon's answers are in the *control page* (`page()`), which is shared memory.
 #include "client/src/consensus/consensus.h"
 
 #include <algorithm>
@@ -18,18 +33,20 @@ namespace weightmesh::client {
 namespace {
 
 constexpr uint64_t kTimeoutMsMax = 86'400'000;
-// After the timeout, the daemon has this many times the longest collect to say whether all agreed.
+// After the timeout, the daemon gets the time of this many rounds to say whether all have agreed.
 constexpr int kCollectsWaited = 2;
+// The pause between two looks at a round that is still in flight.
 constexpr std::chrono::milliseconds kCollectPause{1};
+// How often the mean after a barrier is tried, since a replica may leave during it.
 constexpr int kExactTriesMax = 3;
-// The marks before this one belong to the course.
+// The *marks* are numbers that travel with the weights. The library uses those before this one.
 constexpr size_t kFirstTrainersMark = 3;
 
-// Whether the rounds of a consensus make progress. Data alone is none: it also comes from replicas
-// that still train, and will never agree.
-class Approach {
+// Tells whether the rounds bring the replicas closer together. Arriving data alone is no progress,
+// because it also comes from replicas that still train and will never agree.
+class Convergence {
  public:
-  // Returns whether `round` was progress.
+  // Returns whether `round` counts as progress, which is so while the distance has halved lately.
   bool Add(const weightmesh_round& round) {
     const double arrived = round.pulls[WEIGHTMESH_ARRIVED];
     if (arrived == 0) return false;
@@ -39,24 +56,26 @@ class Approach {
       least_difference_ = difference;
       rounds_ = 0;
     }
-    return rounds_ < kRoundsNoCloserMax;
+    return rounds_ < kStalledRoundsMax;
   }
 
  private:
   // Enough for the rounds that replicas need to end together, after they have become equal.
-  static constexpr double kRoundsNoCloserMax = 16;
+  static constexpr double kStalledRoundsMax = 16;
 
-  double least_difference_ = std::numeric_limits<double>::infinity();  // of a segment, in the mean
-  double rounds_ = 0;  // since then; a round counts as far as it has arrived
+  // The mean squared distance per segment, as of its last halving.
+  double least_difference_ = std::numeric_limits<double>::infinity();
+  double rounds_ = 0;  // since then; a round counts by the share that has arrived
 };
 
-// Trainers of earlier releases compute the same name.
+// The name of the mean run. All members compute the same one, including those of earlier releases.
+// `lineage` identifies the run's weights, and `round` is the barrier's last.
 std::string MeanRunId(const std::string& run_id, uint64_t lineage, uint64_t round) {
   uint64_t hash = XXH3_64bits(run_id.data(), run_id.size());
   for (const uint64_t number : {lineage, round})
     hash = XXH3_64bits_withSeed(&number, sizeof number, hash);
   size_t kept = std::min<size_t>(run_id.size(), 200);
-  while (kept > 0 && (run_id[kept] & 0xc0) == 0x80) --kept;  // not within a character
+  while (kept > 0 && (run_id[kept] & 0xc0) == 0x80) --kept;  // do not cut a UTF-8 character
   std::array<char, 16> digits = {};
   char* const end = std::to_chars(digits.begin(), digits.end(), hash, 16).ptr;
   return run_id.substr(0, kept) + "@" + std::string(digits.begin(), end) + "-mean";
@@ -92,7 +111,7 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
     return Invalid("timeout_ms is " + std::to_string(timeout_ms) + ": at most " +
                    std::to_string(kTimeoutMsMax) + ", a day");
   }
-  // The calls to the meeting take the first report to all daemons.
+  // This comes first, so that the messages which announce the call carry it to all daemons.
   const ConsensusReport report(&replica_.operators());
   const EffortMeter::Call call(&replica_.operators().meter(), nullptr);
   WaitLimit limit(Clock::now(),
@@ -105,6 +124,8 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
   if (status.ok()) status = DescribeCaller(weights);
   const auto last = std::exchange(replica_.agreed_, std::nullopt);
   if (status.ok()) status = Average(weights, epsilon, &limit, result);
+  // Nothing has changed since the last consensus, and the others have not called, so its result
+  // still holds.
   if (status.ok() && state_ == ConsensusState::kUnchanged && last.has_value()) {
     replica_.agreed_ = last;
     *result = last->result;
@@ -121,12 +142,14 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
   return status;
 }
 
+// Finishes the round that is still in flight. A replica that has been cut off joins again first.
 Status Consensus::EndTraining(const weightmesh_weights* given, const WaitLimit& limit,
                               Weights* weights, weightmesh_agreement* result) {
   weightmesh_round round = {};
   Status status = replica_.EnterRound(given, weights, &round);
   if (status.ok() && model_.global != nullptr) model_.global->PauseUpdates();
-  // Pulls that still move are not cut off: if only one side mixed them, the mean would move.
+  // Pulls that still make progress are awaited. If only one side of a pair mixed, the mean would
+  // shift.
   while (status.ok() && rounds()->HasPendingRound()) {
     const bool lets_run = plan_.request.mode != attach::Mode::kLockstep && !limit.IsOver() &&
                           !session_.progress().EndsWait();
@@ -141,6 +164,7 @@ Status Consensus::EndTraining(const weightmesh_weights* given, const WaitLimit& 
   return status;
 }
 
+// A hash of the weights and of the trainer's own marks.
 Status Consensus::Digest(const Weights& weights, uint64_t* digest) {
   model_.flat->Touch(model_.flat->all(), /*writes=*/false);
   WeightsDigest whole;
@@ -150,10 +174,13 @@ Status Consensus::Digest(const Weights& weights, uint64_t* digest) {
   return status;
 }
 
+// Fills caller_ with the trainer's step, the step at which its loop ends (its *stop*), and whether
+// it has changed anything since its last consensus.
 Status Consensus::DescribeCaller(const Weights& weights) {
   caller_.counts_steps = plan_.counts_steps();
   caller_.step = plan_.counts_steps() ? model_.steps.own().step : 0;
-  // The others will not reach the end of this replica's loop, so it must not wait for them there.
+  // An operator has stopped the run. The others will then not reach this replica's stop, so it must
+  // not wait for them there.
   if (model_.steps.stop() == caller_.step && replica_.operators_.CutsRunShort(caller_.step)) {
     model_.steps.set_stop(caller_.step + 1);
   }
@@ -169,13 +196,14 @@ Status Consensus::DescribeCaller(const Weights& weights) {
   return status;
 }
 
+// Runs phases 2 and 3. If the mean fails, as when a replica leaves, both are repeated.
 Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* limit,
                           weightmesh_agreement* result) {
   for (int tries = 1;; ++tries) {
     Status status = Agree(weights, epsilon, limit, result);
     if (!status.ok() || !rounds()->agrees_after_barrier()) return status;
     if (state_ == ConsensusState::kAllEqual || EndsWithoutMean(state_)) return status;
-    // They may have met just before the timeout, for example at that of an earlier caller.
+    // The barrier may have ended just before the timeout, so the mean gets some extra time.
     WaitLimit extended = *limit;
     extended.Extend(TimeToEnd());
     WaitLimit* const for_mean = MeanOutlastsTimeout() && !has_extended_ ? &extended : limit;
@@ -200,9 +228,12 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
   }
 }
 
+// Decides from the *census*, the daemon's count of the replicas that have this model, whether the
+// consensus has succeeded. It also remembers the result, in case the trainer repeats the call.
 Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
   ConsensusOutcome answer = meeting();
   const bool is_apart = replica_.IsApart();
+  // An older daemon gives no census, so the replica only knows whether it is cut off from its run.
   if (answer.state == ConsensusState::kUnknown) answer.census = {is_apart ? 0U : 1U, 1};
   answer.census = Worse(answer.census, model_.steps.census());
   const uint64_t agreed_step = std::min(session_.page().agreed_step.load(), kStepMax);
@@ -216,10 +247,12 @@ Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
   result->is_early = conclusion.is_early;
   if (!conclusion.status.ok() || conclusion.step == 0) return conclusion.status;
   model_.steps.Agreed(conclusion.step);
-  return Digest(weights, &replica_.agreed_.emplace(Attachment::Agreed{*result, 0}).digest);
+  replica_.agreed_.emplace(Attachment::Agreed{*result, 0});
+  return Digest(weights, &replica_.agreed_->digest);
 }
 
-// The weights may have become non-finite since the last publish.
+// Fails if the weights are not finite, which they may have become since the last publish. Otherwise
+// it restarts the outer optimizer from them, unless AverageExactly has kept its momentum.
 Status Consensus::EndConsensus(const Weights& weights, const weightmesh_agreement& result) {
   model_.flat->Touch(model_.flat->all(), /*writes=*/false);
   std::vector<uint8_t> non_finite(model_.segments());
@@ -236,14 +269,19 @@ Status Consensus::EndConsensus(const Weights& weights, const weightmesh_agreemen
               "last checkpoint, and look for the step that made them so"};
 }
 
+// The time that the replicas get to finish after the wait for the others has ended.
 Clock::duration Consensus::TimeToEnd() const {
   return kCollectsWaited * Microseconds(session_.page().collect_wait_us.load());
 }
 
+// Whether the user's timeout limits only the wait for the others, and not the averaging after it.
+// That is so except within a mean run (`is_transfer`).
 bool Consensus::MeanOutlastsTimeout() const {
   return plan_.request.is_transfer == 0 && TermsOf(caller_).is_hard;
 }
 
+// Returns when `limit` ends. If it has just ended, and the replicas that are there go on to
+// average, it is extended once.
 Clock::time_point Consensus::EndOf(WaitLimit* limit) {
   const bool averages = meeting().state == ConsensusState::kOfSome ||
                         (MeanOutlastsTimeout() && session_.all_have_met());
@@ -254,7 +292,8 @@ Clock::time_point Consensus::EndOf(WaitLimit* limit) {
   return limit->end();
 }
 
-// A replica that has joined again calls anew, with the step of its new weights.
+// The first meeting, which tells the daemon how long to wait for the others. A replica that has
+// rejoined its run calls this again, with the step of its new weights.
 void Consensus::Call(WaitLimit* limit) {
   if (plan_.counts_steps()) caller_.step = model_.steps.own().step;
   Caller caller = caller_;
@@ -267,21 +306,23 @@ void Consensus::Call(WaitLimit* limit) {
   state_ = is_answered ? meeting().state : ConsensusState::kUnknown;
 }
 
+// Runs rounds until the daemon says that the replicas are within `epsilon` of each other, or in a
+// barrier that all have called. A replica that runs out of time, or whose NaN nobody can replace,
+// gives up: it then accepts any distance, and goes on only until the others know that.
 Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit,
                         weightmesh_agreement* result) {
   weightmesh_round round = {};
   Status status;
   limit->NoteProgress();
-  Approach approach;
-  const Clock::duration afterwards = TimeToEnd();
-  double wanted = epsilon;
+  Convergence convergence;
+  const Clock::duration time_to_end = TimeToEnd();
+  double wanted_distance = epsilon;
   Call(limit);
   for (bool goes_on = true; goes_on && !EndsWithoutMean(state_);) {
-    // A replica that gives up says so, and goes on until the others know.
     const Clock::time_point now = Clock::now();
     const bool gives_up = now >= EndOf(limit) || rounds()->CannotHeal();
-    if (gives_up) wanted = std::numeric_limits<double>::infinity();
-    rounds()->Agree(wanted);
+    if (gives_up) wanted_distance = std::numeric_limits<double>::infinity();
+    rounds()->Agree(wanted_distance);
     status = replica_.ExchangeOnce(weights, &round);
     const bool has_rejoined = participation_.RejoinsAtOnce(status, weights, &round);
     result->joined |= round.rejoined;
@@ -293,29 +334,31 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
       continue;
     }
     const bool in_tree = status.ok() && session_.all_have_met();
-    const bool is_progress = wanted == epsilon && (in_tree || approach.Add(round));
+    const bool is_progress = wanted_distance == epsilon && (in_tree || convergence.Add(round));
     if (is_progress) limit->NoteProgress();
     WeightsDigest digest;
     if (status.ok() && rounds()->wants_digest()) {
       status = model_.processor->Digest(weights, plan_.tensor_parameters, &digest);
     }
-    // A wait for replicas that have not begun must leave time to give up.
-    const bool may_wait_on = in_tree || wanted != epsilon;
-    const auto deadline = [&] { return EndOf(limit) + (may_wait_on ? 1 : 0) * afterwards; };
+    // A wait for replicas that have not called yet ends earlier, to leave time for giving up.
+    const bool may_wait_on = in_tree || wanted_distance != epsilon;
+    const auto deadline = [&] {
+      return EndOf(limit) + (may_wait_on ? time_to_end : Clock::duration::zero());
+    };
     if (status.ok() && rounds()->Meet(deadline, digest.low)) state_ = meeting().state;
     if (is_progress) limit->NoteProgress();  // the meeting has waited for the others' transfers
     if (round.round != 0) {
       ++result->rounds;
       result->last_round = round.round;
     }
-    goes_on = status.ok() && !rounds()->HasAgreed() && Clock::now() < limit->end() + afterwards &&
+    goes_on = status.ok() && !rounds()->HasAgreed() && Clock::now() < limit->end() + time_to_end &&
               !session_.progress().EndsWait();
   }
   const bool has_healed = rounds() != nullptr && rounds()->has_healed();
-  result->rejoined |= has_healed || result->joined != 0 || result->healed != 0 ? 1 : 0;
+  if (has_healed || result->joined != 0 || result->healed != 0) result->rejoined |= 1;
   if (rounds() == nullptr) return status;  // the replica is alone
-  const bool agreed =
-      status.ok() && !EndsWithoutMean(state_) && rounds()->HasAgreed() && wanted == epsilon;
+  const bool agreed = status.ok() && !EndsWithoutMean(state_) && rounds()->HasAgreed() &&
+                      wanted_distance == epsilon;
   rounds()->EndAgreement();
   session_.FollowProgressUntil(Clock::time_point::max());
   if (!status.ok()) return status;
@@ -335,13 +378,15 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
               "give it more time, or a larger epsilon"};
 }
 
-// No round of the training run serves a joiner meanwhile. A failure of the GPU shows in the next
-// window.
+// Polled during the mean. Returns whether it must end, because of the trainer, the daemon or the
+// timeout. It also serves a joiner, which the paused rounds of the training would otherwise do. A
+// failure of the GPU in that shows again at the next window.
 bool Consensus::EndsMeanRun() {
   (void)replica_.ServeJoiner(*weights_);
   return session_.progress().EndsWait() || session_.link().IsGone() || Clock::now() >= hard_end_;
 }
 
+// Starts the mean run together with the other members of the barrier. Its model is one tensor.
 Status Consensus::OpenMeanRun(const weightmesh_weights& window, uint64_t size,
                               const WaitLimit& limit, Attachment* run) {
   const uint64_t lineage = plan_.counts_steps() ? ReadReceived(session_.step_page()).lineage : 0;
@@ -368,6 +413,7 @@ Status Consensus::OpenMeanRun(const weightmesh_weights& window, uint64_t size,
                        : run->Enter(Entry::kFoundOnly, &options, &tensor, &window, &joined);
 }
 
+// The mean for local_steps="auto". The barrier's last round identifies it among the members.
 Status Consensus::AverageGlobally(const Weights& weights, WaitLimit* limit,
                                   weightmesh_agreement* result) {
   const control_page::ControlPage& page = session_.page();
@@ -381,6 +427,8 @@ Status Consensus::AverageGlobally(const Weights& weights, WaitLimit* limit,
   return status;
 }
 
+// The mean after a barrier. Each window is copied out of the model, averaged by a consensus of the
+// mean run, and copied back. So the extra memory is a few windows, and not a few models.
 Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
                                  weightmesh_agreement* result) {
   result->consensus_distance = 0;
@@ -389,8 +437,8 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
   only_receives_ |= rounds()->was_outdated();
   if (model_.global != nullptr) return AverageGlobally(weights, limit, result);
   const FlatWeights& flat = *model_.flat;
-  const uint32_t windows =
-      std::clamp<uint64_t>(flat.size() / 750'000, 1, 32);  // each costs round trips
+  // More windows take less memory, but each costs some round trips.
+  const uint32_t windows = std::clamp<uint64_t>(flat.size() / 750'000, 1, 32);
   std::vector<float> window(FragmentParameters(flat.size(), windows));
   void* const data = window.data();
   auto given = WEIGHTMESH_INIT(weightmesh_weights);
@@ -411,11 +459,12 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
     if (plan_.request.fragments != 0) before.assign(values.begin(), values.end());
     const bool is_hard = hard_end_ != Clock::time_point::max();
     weightmesh_agreement agreed = {};
-    run.rounds()->Salt(k);  // so different windows are never mixed
+    run.rounds()->Salt(k);  // enters the checksums, so different windows are never mixed
     const auto left_ms = std::min<uint64_t>(limit->Left().count(), kTimeoutMsMax);
     status = Consensus(&run).Run(&given, epsilon / windows, is_hard ? left_ms : 0, &agreed);
     if (!status.ok()) break;
     status = flat.Write(weights, part.first, values);
+    // The outer optimizer's buffer moves as far as the weights, which keeps its momentum.
     if (plan_.request.fragments != 0) model_.stream->Shift(part.first, before, values);
     result->consensus_distance += agreed.consensus_distance;
     result->rejoined |= agreed.rejoined;

@@ -1,9 +1,14 @@
-// Consensus: one call of weightmesh_consensus: rounds without training until its members agree.
-// Used by the handle's thread.
+// Consensus: one call of weightmesh_consensus, after which the replicas have their exact average,
+// as from an all-reduce. Trainers use it before they save or evaluate. It runs on the trainer's
+// thread.
 //
-// Slots that are rounded, or hold a fragment, cannot give an exact mean. Their rounds are only a
-// barrier. The replicas then average in a short run of their own in fp32, a window at a time. With
-// a global model they have one exchange of it instead.
+// The replicas run sync rounds without training until the daemon says that they agree. Before each
+// round the trainer asks the daemon how things stand, which is called a *meeting*.
+//
+// That is exact only if a round carries the whole model in fp32. If it carries quantized values or
+// one fragment, the rounds are only a *barrier*, which waits until all have called. The replicas
+// then start a short separate run in fp32, the *mean run*, and average one *window* of the model
+// after another. With local_steps="auto" they instead sync their shared global model once.
 #pragma once
 
 #include <cstdint>
@@ -20,43 +25,50 @@ class Consensus {
   // `replica` must outlive this.
   explicit Consensus(Attachment* replica) : replica_(*replica) {}
 
+  // The arguments and the result are those of weightmesh_consensus.
   Status Run(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
              weightmesh_agreement* result);
 
  private:
-  // Mixes the round that is in flight.
+  // Finishes the round that is still in flight from the training.
   Status EndTraining(const weightmesh_weights* given, const WaitLimit& limit, Weights* weights,
                      weightmesh_agreement* result);
-  // Of the weights and the trainer's marks.
+  // A hash of the weights and of the numbers that the trainer shares (its `marks`). It shows
+  // whether anything has changed since the last consensus.
   Status Digest(const Weights& weights, uint64_t* digest);
+  // Fills caller_.
   Status DescribeCaller(const Weights& weights);
-  // The rounds, and after a barrier the mean.
+  // Runs the rounds, and after a barrier the exact mean. It tries again if a replica leaves.
   Status Average(const Weights& weights, double epsilon, WaitLimit* limit,
                  weightmesh_agreement* result);
-  // Fills the rest of `result` after an Average that was OK.
+  // After a successful Average, checks that enough of the run has the result, and completes
+  // `result`.
   Status Judge(const Weights& weights, weightmesh_agreement* result);
-  // When `limit` is over, the daemon lets those who are there average. They get time for that once.
+  // The end of `limit`. When that has come, the daemon lets the replicas that are there average, so
+  // the limit is extended once by TimeToEnd().
   Clock::time_point EndOf(WaitLimit* limit);
   Clock::duration TimeToEnd() const;
   // Whether the caller's timeout ends only the wait for the others, and TimeToEnd() follows it.
   bool MeanOutlastsTimeout() const;
+  // The daemon's answer at the last meeting.
   ConsensusOutcome meeting() const {
     return ConsensusOutcomeOfWord(session_.page().meeting_result.load());
   }
-  // The first meeting.
+  // The first meeting, which announces the call.
   void Call(WaitLimit* limit);
-  // Exchanges rounds until the replicas agree, or until all have called (agrees_after_barrier).
+  // Runs rounds until the replicas agree within `epsilon`, or in a barrier until all have called.
   Status Agree(const Weights& weights, double epsilon, WaitLimit* limit,
                weightmesh_agreement* result);
   // NO_CONSENSUS if the weights are not finite.
   Status EndConsensus(const Weights& weights, const weightmesh_agreement& result);
-  // After a barrier.
+  // The mean after a barrier. The second is for local_steps="auto".
   Status AverageExactly(const Weights& weights, double epsilon, WaitLimit* limit,
                         weightmesh_agreement* result);
   Status AverageGlobally(const Weights& weights, WaitLimit* limit, weightmesh_agreement* result);
-  // Founds the run for that, whose model is the one tensor of `window`.
+  // Starts the mean run, whose model is one tensor: `window`, with `size` values.
   Status OpenMeanRun(const weightmesh_weights& window, uint64_t size, const WaitLimit& limit,
                      Attachment* run);
+  // Whether a wait during the mean must end early.
   bool EndsMeanRun();
   RoundDriver* rounds() const { return replica_.rounds(); }
 
@@ -67,8 +79,8 @@ class Consensus {
   Participation& participation_ = replica_.participation_;
   Caller caller_;
   ConsensusState state_ = ConsensusState::kUnknown;  // after the last Agree
-  bool has_extended_ = false;
-  bool only_receives_ = false;
+  bool has_extended_ = false;                        // EndOf has extended the limit
+  bool only_receives_ = false;  // this replica is far behind, so it adds nothing to the mean
   // During the mean after a barrier.
   const Weights* weights_ = nullptr;
   Clock::time_point hard_end_;

@@ -1,11 +1,15 @@
-// Repairs a replica whose weights hold NaN or infinity during a consensus (healer.h). Averaging
-// would keep those values, so each affected segment is replaced by a peer's finite one.
+// Repairs a replica whose weights hold NaN or infinity during a *consensus*, in which the replicas
+// average with changing peers until all have the same model. Averaging would keep those values. So
+// each affected *segment* (slice of the model) is overwritten with the finite one that has just
+// arrived from a peer.
 #include "client/src/guards/healer.h"
 
 #include <limits>
 
 namespace weightmesh::client {
 
+// `deliveries` has the peers' data by segment. This copy of it is reduced to the segments to
+// replace.
 Status Healer::Heal(Processor* processor, std::vector<Delivery> deliveries,
                     std::span<SegmentMix> mixes, const Weights& weights) {
   std::vector<uint8_t> non_finite(mixes.size());
@@ -21,6 +25,7 @@ Status Healer::Heal(Processor* processor, std::vector<Delivery> deliveries,
       continue;
     }
     deliveries[segment].snapshot = nullptr;
+    // kRefused means that the peer's segment is not finite either, and kNone that there is no peer.
     // After any other outcome, a finite segment may still arrive in a later round.
     without_help |= non_finite[segment] != 0 &&
                     (mix.outcome == Outcome::kRefused || mix.outcome == Outcome::kNone);

@@ -1,5 +1,7 @@
-// Healer: replaces NaN and infinity in the weights while the replicas agree on a model. One for
-// each consensus. Used by the handle's thread.
+// Healer: replaces NaN and infinity in a replica's weights during a *consensus*, in which the
+// replicas average with changing peers, round after round, until all have the same model. Averaging
+// would keep such values. So each affected *segment* (slice of the model) is overwritten with a
+// peer's finite one. Each consensus has its own Healer, which runs on the trainer's thread.
 #pragma once
 
 #include <cstdint>
@@ -12,8 +14,9 @@ namespace weightmesh::client {
 
 class Healer {
  public:
-  // Replaces segments that are not finite by the peers' segments that were just mixed, where there
-  // are any.
+  // Call it after each averaging with a peer. `deliveries` has the peers' data, and `mixes` the
+  // outcome of each segment. It overwrites the segments that are not finite, where a peer's has
+  // arrived.
   Status Heal(Processor* processor, std::vector<Delivery> deliveries, std::span<SegmentMix> mixes,
               const Weights& weights);
 
@@ -24,12 +27,12 @@ class Healer {
   }
 
  private:
-  // In each round, another replica reads a finite segment. So the number of replicas that have it
-  // doubles, and after 32 rounds every replica has it.
+  // The number of replicas that have a finite copy of a segment doubles in each round. So after
+  // this many rounds without one, no replica has any.
   static constexpr uint32_t kRoundsWithoutHelpMax = 32;
 
   bool has_healed_ = false;
-  // Mixes in a row in which a segment was not finite and its peer had no finite one.
+  // How many calls of Heal in a row have found a segment that no peer could replace.
   uint32_t mixes_without_help_ = 0;
 };
 

@@ -1,15 +1,17 @@
-// JumpGuard: distinguishes a jump of one replica's weights, as after a bad batch, from the usual
-// distance between replicas; pure.
+// JumpGuard: tells a *jump* of one replica's weights, as after a bad batch, from the usual distance
+// between replicas. It has no clock or I/O. In each sync *round*, a replica averages each *segment*
+// (slice) of its model with a peer, the segment's *source*, and measures their squared distance.
+// This class learns the usual size of that, and calls a much larger one *far*.
 //
-// A large distance alone proves nothing: the halves of a partition come apart, too. So the replica
-// whose own step explains the distance takes the others' weights. The others leave such segments
-// out for kRoundsKeptOut rounds. A distance that is still there then is real, and is mixed. So is
-// one where the others take such steps, too, as after a rise of the learning rate.
+// A far segment alone proves nothing, because the halves of a network partition drift apart, too.
+// So the replica whose own move explains the distance takes the others' weights, and the others
+// skip its segments for kRoundsKeptOut rounds. A distance that is still there then is real, and is
+// averaged. So is one where the others make such moves, too, as after a rise of the learning rate.
 //
 //   learning     rounds_seen_ < kRoundsSeenMin. Nothing is far.
-//   guarding     Each calm round updates the usual distance.
+//   guarding     Each round without a finding updates the usual distance.
 //   quarantined  quarantine_rounds_ > 0, after an own jump. No other replica reads this one.
-//   accepting    far_rounds_ >= kRoundsKeptOut. Nothing is far, until a round has been mixed.
+//   accepting    far_rounds_ >= kRoundsKeptOut. Nothing is far, until a round has been averaged.
 #pragma once
 
 #include <algorithm>
@@ -28,10 +30,11 @@ class JumpGuard {
   // itself. With more, a real distance, as after a partition, would be mixed later.
   static constexpr uint32_t kRoundsKeptOut = 2;
 
-  // A round is published `stride` steps after the one before. More steps lead further apart.
+  // A round begins `stride` training steps after the one before. More steps lead further apart.
   void BeginRound(uint64_t stride) {
     if (stride == 0) return;
-    if (std::exchange(has_measured_, false)) {
+    if (has_measured_) {
+      has_measured_ = false;
       usual_ *= kDecay;
       usual_per_step_ *= kDecay;
       stride_ = 1;
@@ -42,48 +45,61 @@ class JumpGuard {
   // Whether a segment with this sum of squared differences is far beyond the usual. NaN is, too.
   bool IsFar(double difference) const {
     const bool is_known = rounds_seen_ >= kRoundsSeenMin && usual_ > 0;
-    // A shorter stride does not lower the limit: gossip takes rounds to remove the old distance.
+    // A shorter stride does not lower the limit, because it takes rounds to remove the old
+    // distance.
     const double usual = std::max(usual_, usual_per_step_ * stride_ * stride_);
     return is_known && far_rounds_ < kRoundsKeptOut && !(difference <= kFactorSquared * usual);
   }
-  // Whether a replica that has moved by `own_move` since its last round has caused that distance.
-  // If both sides have moved alike, each explains half of it, or more if they went the same way.
+  // Whether this replica has caused the distance `difference`. All three are squared: its own move
+  // since the last round, and the sources' distance from where it was then. If both sides have
+  // moved alike, each explains about half, so the threshold is well above that.
   static bool Explains(double own_move, double sources_move, double difference) {
     return own_move >= 0.8 * difference && own_move >= 2 * sources_move;
   }
 
-  // A quarantined replica mixes nothing, so only the moves of its sources can show that its own
-  // have become usual. These are sums over the segments that it took in the last round.
+  // A replica has jumped in two rounds in a row. It averages nothing then, so only its sources'
+  // moves can show that such moves have become usual. These are sums of squared distances, over the
+  // segments that it has taken over in the previous round.
   struct Repeat {
-    double before = 0;      // between its last snapshot and the sources of that round
-    double since = 0;       // between that snapshot and the sources of this round
-    double difference = 0;  // of this round
+    double before = 0;      // from its previous weights to the sources of that round
+    double since = 0;       // from those weights to the sources of this round
+    double difference = 0;  // from its present weights to the sources of this round
     double largest = 0;     // among the terms of `difference`
   };
+  // Accepts the distance as usual if the sources have moved comparably for several rounds.
   void SeeRepeat(const Repeat& repeat) {
+    // By the triangle inequality, the sources have moved at least this far.
     const double move_min = std::sqrt(repeat.since) - std::sqrt(repeat.before);
     const bool is_alike = std::isfinite(move_min) && move_min > 0 &&
                           repeat.difference <= kFactorSquared * move_min * move_min;
-    alike_rounds_ = is_alike ? alike_rounds_ + 1 : std::max(alike_rounds_, 1U) - 1;
+    if (is_alike) {
+      ++alike_rounds_;
+    } else if (alike_rounds_ > 0) {
+      --alike_rounds_;
+    }
     if (alike_rounds_ >= kAlikeRoundsMin) AcceptAsUsual(repeat.largest);
   }
 
-  // Notes a segment that is kept out. Its source has published it in `round`.
+  // Notes a far segment that is skipped. Its source has published it in `round`.
   void SeeFarSource(uint64_t round) { newest_far_ = std::max(newest_far_, round); }
 
   // What a round has shown.
   enum class Finding : uint8_t { kCalm, kOwnJump, kOtherIsFar };
   // `largest`: the largest difference of the segments that were mixed.
   void EndRound(Finding finding, double largest) {
-    // Each far snapshot counts once. Beside a slow source most rounds bring none, or an old one.
     if (finding == Finding::kOtherIsFar) {
-      if (newest_far_ == 0 || std::exchange(counted_far_, newest_far_) < newest_far_) ++far_rounds_;
+      // A slow source may deliver the same weights in several rounds, and those count only once.
+      if (newest_far_ == 0 || counted_far_ < newest_far_) ++far_rounds_;
+      if (newest_far_ != 0) counted_far_ = newest_far_;
     } else if (finding == Finding::kOwnJump || largest > 0) {
       far_rounds_ = 0;
       newest_far_ = counted_far_ = 0;
     }
-    quarantine_rounds_ =
-        finding == Finding::kOwnJump ? kRoundsKeptOut : std::max(quarantine_rounds_, 1U) - 1;
+    if (finding == Finding::kOwnJump) {
+      quarantine_rounds_ = kRoundsKeptOut;
+    } else if (quarantine_rounds_ > 0) {
+      --quarantine_rounds_;
+    }
     if (!is_quarantined()) alike_rounds_ = 0;
     if (finding != Finding::kCalm || !(largest > 0)) return;
     AcceptAsUsual(largest);
@@ -102,7 +118,8 @@ class JumpGuard {
   static constexpr double kDecay = 0.99;
   // Nothing is judged before this many rounds, because a run's first distances are untypical.
   static constexpr uint32_t kRoundsSeenMin = 3;
-  // A source that has jumped itself looks alike until it is withheld.
+  // A source that has jumped itself also seems to move alike, but only until it is quarantined. So
+  // it takes this many rounds to accept the moves.
   static constexpr uint32_t kAlikeRoundsMin = 4;
 
   void AcceptAsUsual(double difference) {
@@ -116,11 +133,11 @@ class JumpGuard {
   double stride_ = 1;          // the longest since a difference was accepted
   bool has_measured_ = false;  // a difference was accepted since BeginRound
   uint32_t rounds_seen_ = 0;
-  uint32_t far_rounds_ = 0;
-  uint64_t newest_far_ = 0;   // of SeeFarSource; 0: none
+  uint32_t far_rounds_ = 0;   // rounds in which another replica was far
+  uint64_t newest_far_ = 0;   // the newest round given to SeeFarSource; 0: none
   uint64_t counted_far_ = 0;  // the same, when far_rounds_ last grew
   uint32_t quarantine_rounds_ = 0;
-  uint32_t alike_rounds_ = 0;
+  uint32_t alike_rounds_ = 0;  // evidence that the sources move as far as this replica
 };
 
 }  // namespace weightmesh::client

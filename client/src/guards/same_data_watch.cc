@@ -1,7 +1,18 @@
-// The statistical tests that detect replicas which train on identical batches; same_data_watch.h
-// explains them. Each sampled tensor casts a *vote*: the distance between the replicas, divided by
-// the new part of its last change. A *look* collects votes until enough weights have moved, and
-// several looks in a row with a small ratio are a finding. A *turn* is one exchange of a weight.
+// Detects replicas that train on identical batches, which happens if a script forgets to seed its
+// data by replica. At each sync of a tensor (a *turn*), See gets samples of its *move*, the change
+// by training, and of its *pull*, the change by averaging with a peer. The pull shows their
+// distance.
+//
+// There are two tests:
+// - Distance. The *innovation* is the part of a move that does not repeat the previous one.
+//   Different batches take replicas about that far apart, and equal ones do not. Each tensor casts
+//   a *vote*: distance / innovation. A *look* collects votes until enough weights have moved, and
+//   several looks in a row with a small ratio are a finding.
+// - Noise. Dropout keeps replicas apart despite equal batches. But they still share most of their
+//   gradient noise (SharedNoise). A high *share* over many turns is a finding.
+//
+// To limit the cost, the tests run in *sessions* with growing pauses. The *wire* is the number
+// format in which weights are sent. In *lockstep*, replicas average weights of the same step.
 #include "client/src/guards/same_data_watch.h"
 
 #include <algorithm>
@@ -18,10 +29,12 @@ namespace {
 // kLookMovesMin in all. With fewer, the ratios would be mostly chance.
 constexpr uint32_t kVoteMovesMin = 32;
 constexpr uint32_t kLookMovesMin = 256;
-constexpr double kInnovationShareMin = 1e-4;  // of a move; for steps that never change
+// This share of the move is added to the innovation, which is 0 if all steps are the same.
+constexpr double kInnovationShareMin = 1e-4;
 
-// Different batches give ratios near 1; large ones give 0.1 in the first look. Rounding gives 1e-6
-// in float32. With half precision and a coarse wire it reaches this limit after about four looks.
+// A ratio below this is suspicious. Different batches give ratios near 1, and very large ones 0.1
+// in the first look. Equal batches give 1e-6 in float32. With half precision and a coarse wire,
+// their ratio grows to this limit after about four looks.
 constexpr double kNearRatio = 0.06;
 constexpr uint32_t kNearLooksMin = 3;
 constexpr uint32_t kLaterNearLooksMin = 8;  // a long run has many chances for a false alarm
@@ -37,17 +50,17 @@ constexpr double kSwingingOwnFactor = 3;      // see VoteOnNoise
 constexpr double kMeanShareRate = 0.1;        // the weight of one estimate in mean_share_
 constexpr uint32_t kShareMovesMin = 16;       // as kVoteMovesMin, for the test of shared noise
 
-// The looks of a session without a suspicion, and the turns that it allows for each.
+// A session without a suspicion ends after this many looks, or after kLookTurnsMax turns per look.
 constexpr uint64_t kFirstLooks = 64;
 constexpr uint64_t kLaterLooks = 8;
 constexpr uint64_t kLookTurnsMax = 8;
 // Ends a session even with a suspicion, to bound the cost.
 constexpr uint64_t kSessionTurnsMax = 512;
-// A pause is the age of the watch divided by the first number.
+// A pause lasts a quarter of all turns so far, up to the second number.
 constexpr uint64_t kAgePerPause = 4;
 constexpr uint64_t kPauseTurnsMax = 1024;
 
-// About the step in which a wire other than bf16 rounds these weights. 0: it does not round.
+// Estimates the quantization step of these weights on an int8, mod8 or mod4 wire. Otherwise 0.
 float WireStep(WireFormat wire, const SampledTurn& turn) {
   if (wire == WireFormat::kInt8) {
     const auto [low, high] = std::minmax_element(turn.before.begin(), turn.before.end());
@@ -60,7 +73,7 @@ float WireStep(WireFormat wire, const SampledTurn& turn) {
   return largest / (wire == WireFormat::kMod4 ? 2 : 8);
 }
 
-// The multiple of the last moves that is nearest to those of this turn.
+// The least-squares factor by which this turn's moves repeat the previous ones.
 float RepeatedShare(std::span<const float> last_moves, const SampledTurn& turn) {
   double product = 0;
   double squared = 0;
@@ -72,7 +85,7 @@ float RepeatedShare(std::span<const float> last_moves, const SampledTurn& turn) 
 }
 
 // Whether the wire would show a difference between the two values.
-bool Shows(WireFormat wire, float step, float from, float to) {
+bool SurvivesQuantization(WireFormat wire, float step, float from, float to) {
   const auto bf16 = [](float value) { return (std::bit_cast<uint32_t>(value) + 0x8000) >> 16; };
   if (wire == WireFormat::kBf16) return bf16(from) != bf16(to);
   return step == 0 || std::round(from / step) != std::round(to / step);
@@ -80,6 +93,7 @@ bool Shows(WireFormat wire, float step, float from, float to) {
 
 }  // namespace
 
+// Adds one tensor's turn to its sums, and casts its votes when there is enough data.
 void SameDataWatch::See(size_t number, const SampledTurn& turn) {
   if (turn.before.empty()) return;
   session_.samples.resize(std::max(session_.samples.size(), number + 1));
@@ -92,22 +106,26 @@ void SameDataWatch::See(size_t number, const SampledTurn& turn) {
   for (size_t i = 0; i < first.size(); ++i) {
     const float now = turn.published[i];
     const float move = now - turn.before[i];
-    const float innovation = move - repeated * std::exchange(last_moves[i], move);
+    const float innovation = move - repeated * last_moves[i];
+    last_moves[i] = move;
     sums.distance += std::abs(turn.pulls[i]) / terms_.alpha;
     sums.move += std::abs(move);
     sums.innovation += std::abs(innovation);
     sums.size += std::abs(now);
-    if (move == 0 || !Shows(terms_.wire, step, now - innovation, now)) continue;
+    if (move == 0 || !SurvivesQuantization(terms_.wire, step, now - innovation, now)) continue;
     ++sums.moved;
-    sums.growing += std::abs(now) > std::abs(first[i]) ? 1 : 0;
+    if (std::abs(now) > std::abs(first[i])) ++sums.growing;
   }
-  if ((rounds_ - std::exchange(last_round, rounds_)) / terms_.fragments > 1) noise.Forget();
+  const bool has_missed_turn = (rounds_ - last_round) / terms_.fragments > 1;
+  last_round = rounds_;
+  if (has_missed_turn) noise.Forget();
   const std::optional<SharedNoise::Estimate> estimate = noise.See(turn, terms_.alpha, &scratch_);
   if (estimate.has_value() && sums.moved - moved_before >= kShareMovesMin) VoteOnNoise(*estimate);
   if (sums.moved >= kVoteMovesMin) Vote(std::exchange(sums, {}));
 }
 
-// Weight decay and a loaded checkpoint move all replicas alike, whatever their data are.
+// Casts a tensor's vote. It abstains if weight decay or a loaded checkpoint has moved it, because
+// those move all replicas alike, whatever their data are.
 void SameDataWatch::Vote(const Sums& sums) {
   const bool only_decays = sums.growing < sums.moved / 4;
   const bool has_jumped = sums.move > sums.size / 2;
@@ -117,8 +135,10 @@ void SameDataWatch::Vote(const Sums& sums) {
   session_.moved += sums.moved;
 }
 
-// An optimizer that overshoots swings alike on all replicas, whatever their batches are. So a move
-// that does not go on counts only if almost all of its noise is shared, and that was not always so.
+// Records a tensor's share of common noise. An optimizer that overshoots swings back and forth
+// alike on all replicas, whatever their batches are. So a move that does not continue the previous
+// ones counts only if almost all of its noise is shared, and the share has been low earlier in the
+// run.
 void SameDataWatch::VoteOnNoise(const SharedNoise::Estimate& estimate) {
   double share = estimate.share;
   if (estimate.has_noise) mean_share_ += kMeanShareRate * (std::max(share, 0.0) - mean_share_);
@@ -128,6 +148,7 @@ void SameDataWatch::VoteOnNoise(const SharedNoise::Estimate& estimate) {
   session_.shares.push_back(std::clamp(share, 0.0, 1.0));
 }
 
+// Ends a look if it has enough votes, and returns whether the distance test has a finding.
 bool SameDataWatch::JudgeDistance() {
   if (session_.moved < kLookMovesMin) return false;
   // More than two thirds of the votes are at most this ratio.
@@ -142,8 +163,12 @@ bool SameDataWatch::JudgeDistance() {
   return session_.near_looks >= kNearLooksMin;
 }
 
+// Adds the amount by which the median share exceeds its limit to the evidence (a CUSUM test), and
+// returns whether that is a finding. The limit is higher if the peers' weights may already contain
+// some of this replica's move (`echo`).
 bool SameDataWatch::JudgeNoise(const WatchedRound& round) {
-  const bool is_one_step = round.step == std::exchange(judged_step_, round.step) + 1;
+  const bool is_one_step = round.step == judged_step_ + 1;
+  judged_step_ = round.step;
   std::vector<double>& shares = session_.shares;
   if (round.is_ahead) shares.clear();
   if (shares.empty()) return false;
@@ -155,6 +180,7 @@ bool SameDataWatch::JudgeNoise(const WatchedRound& round) {
   return session_.evidence >= (is_one_step ? kEvidenceMin : kLocalStepsEvidenceMin);
 }
 
+// Ends the session if it has looked enough and has no suspicion, and schedules the next.
 void SameDataWatch::PauseIfDue() {
   const uint64_t turns = (rounds_ - session_.first_round) / terms_.fragments;
   const uint64_t looks = is_first_session() ? kFirstLooks : kLaterLooks;
@@ -168,7 +194,9 @@ void SameDataWatch::PauseIfDue() {
 
 bool SameDataWatch::EndRound(const WatchedRound& round) {
   const bool has_watched = is_watching();
-  if (++rounds_ % terms_.fragments != 0 || !has_watched) return false;
+  ++rounds_;
+  const bool ends_turn = rounds_ % terms_.fragments == 0;
+  if (!ends_turn || !has_watched) return false;
   has_found_ = JudgeDistance() || JudgeNoise(round);
   PauseIfDue();
   return has_found_;

@@ -1,19 +1,20 @@
-// SameDataWatch: notices that the replicas train on the same batches. Pure.
+// SameDataWatch: notices that the replicas train on the same batches, which happens if a script
+// forgets to seed its data by replica. It gets samples of the weights at each sync *round*, and has
+// no clock or I/O. A *move* is the change of those weights by training since their last sync.
 //
-// The *innovation* of a replica's move is the part that does not repeat its last move. That part
-// comes from the batches, so different batches take replicas about that far apart. With the same
-// batches only rounding does. So the watch divides the distance between the replicas by the
-// innovation. Both are sums of magnitudes: in the mean a wire's rounding leaves such a sum as it
-// is.
+// The *innovation* of a move is the part that does not repeat the previous move. That part comes
+// from the batches, so different batches take replicas about that far apart. With the same batches
+// only quantization does. So the first test divides the distance between the replicas by the
+// innovation. Both are sums of absolute values, which quantization leaves unchanged on average.
 //
-// Each tensor votes with its own ratio, because single tensors mislead. A moving average is alike
+// Each tensor *votes* with its own ratio, because single tensors mislead. A moving average is alike
 // with any data, and a bias before a normalization follows the rounding errors of its gradient.
 //
-// Dropout, or optimizers with different pasts, keep replicas apart despite the same batches. A
-// second, slower test finds those by SharedNoise.
+// Dropout, or optimizers with different histories, keep replicas apart despite the same batches. A
+// second, slower test finds those by how much of their gradient noise they share (SharedNoise).
 //
-// The watch works in *sessions*: a long one at first, then short ones with growing pauses. A
-// session goes on while a test has a suspicion.
+// To limit its cost, the watch works in *sessions*: a long one at first, then short ones with
+// growing pauses. A session goes on while a test has a suspicion.
 #pragma once
 
 #include <cstddef>
@@ -26,43 +27,48 @@
 namespace weightmesh::client {
 
 struct SameDataOptions {
-  WireFormat wire = WireFormat::kFp32;
-  double alpha = 0.5;
-  uint32_t fragments = 1;  // the rounds in which each weight has one turn
-  // False: only the first rounds compare weights of the same step.
+  WireFormat wire = WireFormat::kFp32;  // the number format in which weights are sent
+  double alpha = 0.5;                   // the weight of a peer in the average
+  uint32_t fragments = 1;               // each weight is synced once in so many rounds
+  // Whether replicas average weights of the same step. Otherwise only their first rounds do.
   bool is_lockstep = true;
 };
 
 struct WatchedRound {
-  uint64_t step = 0;  // of the trainer; 0: unknown
-  double echo = 0;  // the share of the replica's move that its peers may have mixed before the pull
-  bool is_ahead = false;  // the peers had not come to the replica's step, and so not to its batch
+  uint64_t step = 0;  // the trainer's step; 0: unknown
+  // The share of this replica's move that the peers may have averaged in before it read their
+  // weights.
+  double echo = 0;
+  bool is_ahead = false;  // the peers had not reached this step, and so not this batch
 };
 
 class SameDataWatch {
  public:
-  explicit SameDataWatch(const SameDataOptions& terms) : terms_(terms) {}
+  explicit SameDataWatch(const SameDataOptions& options) : terms_(options) {}
 
   // False after a finding, and between sessions. Call See only while it is true.
   bool is_watching() const { return !has_found_ && rounds_ >= session_.first_round; }
   bool is_first_session() const { return session_.first_round == 0; }
-  // `number` names the sample. Each turn of one number has the same weights.
+  // Takes the samples of one tensor in this round. The same `number` must always mean the same
+  // weights.
   void See(size_t number, const SampledTurn& turn);
-  // Call it between sessions, too. Returns true, once, if the replicas train on the same batches.
+  // Call it after every round, also between sessions. Returns true, once, if the replicas train on
+  // the same batches.
   bool EndRound(const WatchedRound& round);
 
  private:
-  // Of the turns since a sample's last vote.
+  // Sums over a tensor's sampled weights, in the syncs since its last vote.
   struct Sums {
     double distance = 0;
     double move = 0;
     double innovation = 0;
     double size = 0;       // of the weights
-    uint32_t moved = 0;    // weights whose innovation the wire shows
+    uint32_t moved = 0;    // weights whose innovation survives the quantization
     uint32_t growing = 0;  // those of them that are further from 0 than at first
   };
+  // The state of one tensor.
   struct Sample {
-    std::vector<float> first;
+    std::vector<float> first;  // its samples at the start of the session
     std::vector<float> last_moves;
     Sums sums;
     SharedNoise noise;
@@ -75,14 +81,14 @@ class SameDataWatch {
     std::vector<double> ratios;
     uint32_t moved = 0;
     uint32_t looks = 0;
-    uint32_t near_looks = 0;     // in a row
-    std::vector<double> shares;  // of SharedNoise, in this turn
-    double evidence = 0;         // their cumulative sum (CUSUM) above the limit
+    uint32_t near_looks = 0;     // looks in a row with a small ratio
+    std::vector<double> shares;  // each tensor's share of common noise in this sync
+    double evidence = 0;         // the cumulative sum (CUSUM) of those shares above a limit
   };
 
   void Vote(const Sums& sums);
   void VoteOnNoise(const SharedNoise::Estimate& estimate);
-  // The two tests. Each ends a turn, and returns true for a finding.
+  // The two tests, which run after each sync of the whole model. They return true for a finding.
   bool JudgeDistance();
   bool JudgeNoise(const WatchedRound& round);
   void PauseIfDue();

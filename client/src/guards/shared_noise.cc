@@ -1,6 +1,16 @@
-// Estimates how much of the gradient noise a replica shares with its peers, which is nearly all if
-// they train on the same batches (shared_noise.h). The least-squares fit that separates the noise
-// from the trend uses modified Gram-Schmidt.
+// Estimates how much of its gradient noise a replica shares with its peers. That is nearly all of
+// it if they train on the same batches, which the user should be warned of.
+//
+// At each sync (a *turn*), See gets samples of one tensor's *move*, the change by training, and of
+// its *pull*, which is alpha times the distance to the peers. The *noise* is what remains of the
+// move after a least-squares fit to the moves and pulls of the last turns, by modified
+// Gram-Schmidt.
+//
+// Noise that the peers lack moves this replica away from them, and the pull then opposes it. So
+//
+//   share = 1 + <noise, pull> / (alpha · <noise, noise>)
+//
+// is about 0 for independent noise, and about 1 for shared noise.
 #include "client/src/guards/shared_noise.h"
 
 #include <algorithm>
@@ -12,12 +22,13 @@ namespace {
 
 // With fewer weights, the fit would explain much of the noise by chance.
 constexpr size_t kFittedWeightsMin = 64;
-// Below this share of a squared length, a residual is rounding.
+// A residual below this share of the move's squared length is only rounding error.
 constexpr float kResidualShareMin = 1e-4f;
-// Between a move and the sum of the last ones.
+// A move continues the last ones if its cosine with their sum is above this.
 constexpr float kOnwardCosineMin = 0.15f;
-// Large batches follow one smooth path, which more turns predict much better than one. Of noise the
-// whole fit leaves at least this share of what the last move leaves.
+// With large batches the weights follow a smooth path, which several turns predict much better than
+// one. Real noise cannot be predicted. So the residual counts as noise only if the whole fit leaves
+// at least this share of what a fit to the last move alone leaves.
 constexpr float kUnpredictedShareMin = 0.4f;
 
 // The lanes let the compiler use vector instructions.
@@ -46,26 +57,29 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, d
   constexpr size_t kRows = 2 * (kFittedTurns + 1);
   const size_t count = turn.before.size();
   if (count < kFittedWeightsMin) return std::nullopt;
+  // Rows 0 and 1 are this turn's moves and pulls, rows 2 and 3 the previous turn's, and so on.
   history_.resize(kRows * count);
   std::shift_right(history_.begin(), history_.end(), static_cast<ptrdiff_t>(2 * count));
   for (size_t i = 0; i < count; ++i) {
     history_[i] = turn.published[i] - turn.before[i];
     history_[count + i] = turn.pulls[i];
   }
-  // Without any pull, the segment may not have arrived.
-  if (++turns_ <= kFittedTurns || SquaredLength(turn.pulls) == 0) return std::nullopt;
+  ++turns_;
+  // If there is no pull at all, the peer's values may not have arrived.
+  if (turns_ <= kFittedTurns || SquaredLength(turn.pulls) == 0) return std::nullopt;
 
   *scratch = history_;
   const auto row = [&](size_t k) { return std::span(*scratch).subspan(k * count, count); };
-  const std::span<float> noise = row(0);
-  const std::span<float> path = row(1);
+  const std::span<float> noise = row(0);  // begins as the move, and ends as the residual
+  const std::span<float> path = row(1);   // reuses that row for the sum of the earlier moves
   std::ranges::fill(path, 0.0f);
   for (size_t k = 2; k < kRows; k += 2) AddMultiple(1, row(k), path);
   const float move = SquaredLength(noise);
   const float lengths = std::sqrt(move) * std::sqrt(SquaredLength(path));
   const bool goes_on = InnerProduct(noise, path) > kOnwardCosineMin * lengths;
 
-  float innovation = move;  // what the last move leaves
+  // Projects each earlier row out of the later ones and out of the move.
+  float innovation = move;  // the squared residual after the previous move alone
   for (size_t k = 2; k < kRows; ++k) {
     const float squared = SquaredLength(row(k));
     if (!std::isnormal(squared)) continue;
@@ -75,10 +89,10 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, d
     AddMultiple(-InnerProduct(row(k), noise) / squared, row(k), noise);
     if (k == 2) innovation = SquaredLength(noise);
   }
-  const float left = SquaredLength(noise);
-  if (!(left > kUnpredictedShareMin * innovation && left > kResidualShareMin * move))
+  const float residual = SquaredLength(noise);
+  if (!(residual > kUnpredictedShareMin * innovation && residual > kResidualShareMin * move))
     return Estimate{};
-  const double share = 1 + InnerProduct(noise, turn.pulls) / (alpha * left);
+  const double share = 1 + InnerProduct(noise, turn.pulls) / (alpha * residual);
   return std::isfinite(share) ? Estimate{.share = share, .has_noise = true, .goes_on = goes_on}
                               : Estimate{};
 }

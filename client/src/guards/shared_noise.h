@@ -1,9 +1,15 @@
-// SharedNoise: estimates how much of the noise in a replica's moves its peers have, too. Pure.
+// SharedNoise: estimates how much of a replica's gradient noise its peers have, too. That is nearly
+// all of it if they train on the same batches, which the user should be warned of. It has no clock
+// or I/O.
 //
-// The *noise* of a move is its residual after a least-squares fit to the last moves and distances.
+// At each sync (a *turn*), it gets samples of one tensor's *move*, the change by training, and of
+// its *pull*, the change by averaging with the peers. The pull is proportional to the distance from
+// them. The *noise* of a move is its residual after a least-squares fit to the last moves and
+// pulls.
+//
 // Noise that the peers lack adds to the distance from them, and noise that they share does not. So
-// the slope of the distance over the noise gives the share. Older distances, changing peers and a
-// wire's rounding do not depend on the noise, and leave that slope as it is.
+// the slope of the distance over the noise gives the share. Older distances, changing peers and
+// quantization do not depend on the noise, and leave that slope as it is.
 #pragma once
 
 #include <cstddef>
@@ -13,9 +19,9 @@
 
 namespace weightmesh::client {
 
-// One exchange of some weights of a tensor. The spans have equal sizes.
+// The same sampled weights of one tensor, at one sync. The spans have equal sizes.
 struct SampledTurn {
-  std::span<const float> before;     // the trainer's steps
+  std::span<const float> before;     // before the training steps since the last sync
   std::span<const float> published;  // after those steps
   std::span<const float> pulls;      // what the average with the peers has added
 };
@@ -25,22 +31,22 @@ class SharedNoise {
   struct Estimate {
     // About 1 if the peers have the same noise. About 0 if they have their own, or there is none.
     double share = 0;
-    bool has_noise = false;
-    bool goes_on = false;  // the move continues the last ones
+    bool has_noise = false;  // false: the fit explains the move, so the share says nothing
+    bool goes_on = false;    // the move continues the last ones
   };
 
-  // Takes the next turn of the same weights, which was mixed with the weight `alpha`. Returns
-  // nothing for too few turns or weights. `scratch` only saves allocations.
+  // Takes the next turn of the same weights. `alpha` is the weight of a peer in the average.
+  // Returns nothing if there are too few turns or weights. `scratch` only saves allocations.
   std::optional<Estimate> See(const SampledTurn& turn, double alpha, std::vector<float>* scratch);
-  // A turn was missed.
+  // Call it when a turn was missed, because the fit needs consecutive ones.
   void Forget() { turns_ = 0; }
 
  private:
-  // How many earlier exchanges the fit uses. More would explain more of the momentum, but cost time
+  // How many earlier turns the fit uses. More would explain more of the momentum, but cost time
   // and memory for each sampled weight.
   static constexpr size_t kFittedTurns = 4;
 
-  // Of each turn its moves and then its pulls; the newest comes first.
+  // Two rows for each turn, its moves and then its pulls. The newest turn comes first.
   std::vector<float> history_;
   size_t turns_ = 0;
 };

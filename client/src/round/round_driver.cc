@@ -1,4 +1,18 @@
-// Publish, collect and mix.
+// The trainer's side of a sync *round*, in which replicas average their weights with a few peers.
+//
+// 1. Publish writes a snapshot of the weights into a free *slot* of the memory shared with the
+//    daemon.
+// 2. The daemon *pulls* each *segment* (slice) of the model from some peer, into the *inbox*.
+// 3. Mix asks the daemon to *collect* the round, which ends the pulls. It then verifies the
+//    segments, *mixes* (averages) them into the weights, and reports each outcome.
+//
+// The two sides talk through the *control page* in that memory, and *ring* an eventfd to wake each
+// other. A slot's state word says who owns it (proto/control_page.h).
+//
+// During an *agreement* (the exact average of weightmesh_consensus), rounds run without training,
+// and the trainer *meets* the daemon before each to learn how things stand. The daemons then
+// arrange the rounds as a *tree*. If snapshots are quantized or partial, the rounds are only a
+// *barrier*. With local_steps="auto" (`model_.global`), all rounds are empty.
 #include "client/src/round/round_driver.h"
 
 #include <bit>
@@ -23,7 +37,8 @@ RoundDriver::RoundDriver(LocalModel* model, Session* session)
       is_uneven_(model->segments()),
       newest_round_(model->plan.request.start_round) {}
 
-// Takes the oldest readable slot. No round is pending, so no later mix needs the slot.
+// Claims the slot with the oldest snapshot among those that the daemon is not reading. No round is
+// pending, so no later mix needs that snapshot.
 bool RoundDriver::TryTakeSlot(uint64_t round, uint32_t* slot) {
   for (;;) {
     uint64_t oldest = ~uint64_t{0};
@@ -44,6 +59,7 @@ bool RoundDriver::TryTakeSlot(uint64_t round, uint32_t* slot) {
   }
 }
 
+// Waits for a free slot. kRung means that it has one.
 Wake RoundDriver::TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* result) {
   if (TryTakeSlot(round, slot)) return Wake::kRung;
   control_page::ControlPage& page = session_.page();
@@ -66,6 +82,7 @@ Wake RoundDriver::TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* res
   return taken ? Wake::kRung : wake;
 }
 
+// Begins the next round. If no slot comes free in time, the round is skipped.
 Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_round* result) {
   assert(!HasPendingRound());
   anomaly_ = Anomaly::kNone;
@@ -103,15 +120,17 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   const SealKey key = {session_.id().high ^ salt_, session_.id().low, next.round, 0};
   std::byte* const slot = session_.arena().Slot(next.slot);
   const uint64_t step = model_.plan.counts_steps() ? model_.steps.own().step : next.round;
-  Status status =
-      model_.global != nullptr ? Status{}
-      : model_.stream != nullptr
-          ? model_.stream->Publish(key, is_barrier() ? std::nullopt : std::optional(step), weights,
-                                   slot, &anomaly_)
-          : model_.processor->Publish(key, weights, slot);
+  Status status;
+  if (model_.global == nullptr) {  // otherwise the round is empty
+    const std::optional<uint64_t> trained_step = is_barrier() ? std::nullopt : std::optional(step);
+    status = model_.stream != nullptr
+                 ? model_.stream->Publish(key, trained_step, weights, slot, &anomaly_)
+                 : model_.processor->Publish(key, weights, slot);
+  }
   if (!status.ok()) return status;
   if (anomaly_ != Anomaly::kNone) result->healed = 1;
-  // In lockstep the slot now belongs to the daemon, which keeps it until its sinks have read it.
+  // A replica whose weights have just jumped lets nobody read them. Otherwise, in lockstep mode,
+  // the slot now belongs to the daemon, which keeps it until the peers have read it.
   const bool is_withheld = guard_.withholds() && !agreement_.has_value();
   const bool is_held = model_.plan.request.mode == attach::Mode::kLockstep && !is_withheld;
   if (model_.plan.counts_steps()) {
@@ -137,19 +156,24 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   return {};
 }
 
+// Marks the following rounds as part of an agreement, which ends within that `distance`.
 void RoundDriver::Agree(double distance) {
   if (!agreement_.has_value()) agreement_ = Agreement{};
   agreement_->distance = distance;
 }
 
-// Only gossip can tell whose weights have jumped, and keep them out of the mean.
+// Tells the daemon in which way this replica can agree, and waits for its answer. Returns false if
+// none has come. `digest` is a hash of the weights, if the daemon has asked for one.
 bool RoundDriver::Meet(const std::function<Clock::time_point()>& deadline, uint64_t digest) {
   const control_page::ControlPage& page = session_.page();
   if (page.answers_meetings != 1 || !session_.commands().HasRoomForRound()) return true;
   ConsensusWay way = agrees_after_barrier() ? ConsensusWay::kBarrier : ConsensusWay::kTree;
   if (only_receives_) way = ConsensusWay::kReceive;
+  // The first meeting carries the step in the place of the digest.
   if (!agreement_.has_value() && model_.plan.counts_steps())
     digest = std::max<uint64_t>(model_.steps.own().step, 1);
+  // Only ordinary pairwise rounds can tell whose weights have jumped, and keep them out of the
+  // mean.
   if (guard_.has_jumped()) way = ConsensusWay::kGossip;
   session_.page().stop.store(model_.steps.stop(), std::memory_order_relaxed);
   session_.commands().PostMeet(newest_round_ + 1, !agreement_.has_value(),
@@ -164,12 +188,14 @@ bool RoundDriver::Meet(const std::function<Clock::time_point()>& deadline, uint6
   return wake == Wake::kRung;
 }
 
-// agreed_at may still be that of the previous agreement, which is before first_round.
+// Whether the agreement's last round, `agreed_at`, is over. That word may still be from the
+// previous agreement, and is then before first_round.
 bool RoundDriver::HasAgreed() const {
   const uint64_t end = session_.page().agreed_at.load(std::memory_order_acquire);
   return agreement_->first_round != 0 && end >= agreement_->first_round && newest_round_ >= end;
 }
 
+// Waits until the daemon has collected the round, or has deferred that because pulls still run.
 Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
   const auto is_answered = [this, round] {
     const control_page::ControlPage& page = session_.page();
@@ -179,6 +205,8 @@ Wake RoundDriver::AwaitCollected(uint64_t round, weightmesh_round* result) {
   return session_.AwaitAnswer(is_answered, result);
 }
 
+// Ends the pending round. There are three outcomes: it is mixed, it stays in flight until a later
+// call (only with kLetRun), or the daemon does not answer in time and all segments count as late.
 Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh_round* result) {
   assert(HasPendingRound());
   anomaly_ = Anomaly::kNone;
@@ -193,7 +221,8 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   const bool may_defer = open_pulls == OpenPulls::kLetRun;
   deferrals_ = may_defer ? page.deferrals.load(std::memory_order_acquire) : UINT64_MAX;
   session_.Send(CommandKind::kCollect, round, may_defer ? 1 : 0);
-  if (guards_ && !model_.plan.streams() && is_agreeing() && agreement_->first_round == round) {
+  const bool begins_agreement = is_agreeing() && agreement_->first_round == round;
+  if (guards_ && !model_.plan.streams() && begins_agreement) {
     if (Status status = guard_.MeasureLastTraining(weights); !status.ok()) return status;
   }
   Wake wake = AwaitCollected(round, result);
@@ -214,10 +243,12 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
     std::fill(is_mixed_.begin(), is_mixed_.end(), 0);
     std::fill(is_uneven_.begin(), is_uneven_.end(), 0);
     largest_difference_ = 0;
-    Status status = model_.stream != nullptr ? MixFragment(weights, result) : Status{};
-    for (uint32_t nth = 0;
-         model_.stream == nullptr && status.ok() && nth < model_.layout.arena.peers; ++nth) {
-      status = MixCollected(nth, weights, result);
+    Status status;
+    if (model_.stream != nullptr) {
+      status = MixFragment(weights, result);
+    } else {
+      for (uint32_t nth = 0; status.ok() && nth < model_.layout.arena.peers; ++nth)
+        status = MixCollected(nth, weights, result);
     }
     if (!status.ok()) return status;
     result->mixed = is_mixed_.data();
@@ -238,6 +269,8 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   return {};
 }
 
+// Reads the daemon's entry for one segment from its `nth` peer. It sets deliveries_[segment] if
+// there is data to mix, and otherwise the outcome in mixes_[segment].
 void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
   const volatile control_page::CollectedSegment& entry =
       session_.arena().collected()[nth * mixes_.size() + segment];
@@ -258,7 +291,7 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
     mix.outcome = known ? static_cast<Outcome>(outcome) : Outcome::kCorrupt;
     return;
   }
-  // The own term is the snapshot of this round. Without it the segment cannot be mixed.
+  // The mix subtracts this replica's own snapshot of the round, so that must still be there.
   const uint64_t own_word =
       session_.page().slot_words[pending_.slot].load(std::memory_order_acquire);
   if (buffer < model_.layout.arena.inbox_buffers() && SlotWordRound(own_word) == pending_.round) {
@@ -270,7 +303,8 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
   WriteMixed(nth, segment);
 }
 
-// A barrier mixes only for the sake of replicas that may still train.
+// The weight of a peer in the mix. A barrier mixes only for the sake of replicas that may still
+// train, so the weight is 0 once all have called.
 float RoundDriver::Alpha() const {
   const control_page::ControlPage& page = session_.page();
   if (is_barrier() && session_.all_have_met()) return 0;
@@ -279,6 +313,7 @@ float RoundDriver::Alpha() const {
                                : static_cast<float>(model_.plan.request.alpha);
 }
 
+// Mixes what each segment has got from its `nth` peer, in a run that sends the whole model.
 Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmesh_round* result) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) ReadCollected(nth, segment);
   if (model_.global != nullptr) {  // the round is empty, and tells the daemon only the distance
@@ -289,8 +324,8 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
     return {};
   }
   const bool must_converge = agreement_.has_value() && !is_barrier();
-  // The steps of int8 are so large that the difference of two snapshots stays above a small epsilon
-  // for ever. So an agreement mixes from the weights themselves, and ends at one step.
+  // int8 is so coarse that two snapshots never come within a small epsilon. So an agreement mixes
+  // from the weights themselves, and ends when they are within one quantization step.
   const bool from_weights = must_converge && model_.layout.wire == WireFormat::kInt8;
   const std::byte* const own_slot = from_weights ? nullptr : session_.arena().Slot(pending_.slot);
   Status status = model_.processor->Mix(deliveries_, Alpha(), own_slot, weights, mixes_);
@@ -302,6 +337,8 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
   return status;
 }
 
+// Mixes all peers at once and takes the outer optimizer's step, in a run that sends one fragment of
+// the model per round.
 Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result) {
   const uint32_t peers = model_.layout.arena.peers;
   fragment_deliveries_.clear();
@@ -311,12 +348,13 @@ Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result
     fragment_deliveries_.insert(fragment_deliveries_.end(), deliveries_.begin(), deliveries_.end());
     fragment_mixes_.insert(fragment_mixes_.end(), mixes_.begin(), mixes_.end());
   }
-  // With a smaller share most segments are not mixed, and an outer step would drive them away.
+  // A replica on a slow link (`halvings` above 0) mixes only a share of its segments in each round.
+  // An outer step would drive the others away.
   const bool has_outer_step =
       !agreement_.has_value() && deliveries_.front().halvings.own == 0 &&
       std::any_of(fragment_deliveries_.begin(), fragment_deliveries_.end(),
                   [](const Delivery& delivery) { return delivery.snapshot != nullptr; });
-  // Outside the training, a turn would only end the fragment's momentum.
+  // Without training, applying the round would only end the fragment's momentum.
   if (is_barrier()) model_.stream->DropRound();
   ReachCount reach;
   Status status = model_.stream->Apply(fragment_deliveries_, Alpha(), has_outer_step, weights,
@@ -335,6 +373,7 @@ Status RoundDriver::MixFragment(const Weights& weights, weightmesh_round* result
   return {};
 }
 
+// Reports the outcomes of the `nth` peer's segments to the daemon, and adds them to `result`.
 void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     SegmentMix& mix = mixes_[segment];
@@ -360,7 +399,8 @@ void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
   }
 }
 
-// A mix takes the good blocks of a corrupt segment, and cannot be repeated. So this comes first.
+// The tree needs every segment, so this has damaged ones pulled again. It comes before the mix,
+// because that would take the good blocks of a damaged segment, and cannot be repeated.
 Status RoundDriver::PullCorruptAgain(Wake* wake, weightmesh_round* result) {
   const control_page::ControlPage& page = session_.page();
   while (*wake == Wake::kRung) {
@@ -383,7 +423,8 @@ Status RoundDriver::PullCorruptAgain(Wake* wake, weightmesh_round* result) {
   return {};
 }
 
-// x + 1·(peer - x) may differ from peer in the last bit.
+// Overwrites the weights with the segments that have arrived, on the way down the tree. Mixing with
+// the weight 1 would not do, because x + 1·(peer - x) may differ from peer in the last bit.
 Status RoundDriver::CopyArrived(const Weights& weights) {
   std::vector<Delivery> arrived = deliveries_;
   for (size_t segment = 0; segment < arrived.size(); ++segment) {

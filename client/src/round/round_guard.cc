@@ -1,7 +1,14 @@
-// Keeps a replica whose weights have jumped or become NaN from spoiling the others in a gossip
-// round (round_guard.h). A large distance does not show which side has jumped. So the guard
-// measures each side's own change: the replica that explains the distance takes the others'
-// weights, and the others leave its segments out.
+// Keeps a replica whose weights have jumped or become NaN from spoiling the others. In a sync
+// *round*, a replica *publishes* a snapshot of its weights in shared memory, its daemon *pulls*
+// each *segment* (slice) of the model from some peer, and the replica *mixes* (averages) those into
+// its weights.
+//
+// The mix measures each segment's squared distance from its *source* peer. If that is *far* beyond
+// the usual, it does not show which side has jumped. So the guard compares this replica's last two
+// snapshots:
+// - If its own move explains the distance, or it has NaN, it takes the peers' values (it *heals*).
+// - Otherwise it undoes the mix of those segments, from its own snapshot.
+// A replica that has jumped is *quarantined* for a few rounds, in which nobody reads its snapshots.
 #include "client/src/round/round_guard.h"
 
 #include <algorithm>
@@ -14,7 +21,8 @@ namespace weightmesh::client {
 
 void RoundGuard::Published(const OwnRound& round) {
   guard_.BeginRound(round.step - std::min(round.step, newest_.step));
-  previous_ = std::exchange(newest_, round);
+  previous_ = newest_;
+  newest_ = round;
   finding_ = JumpGuard::Finding::kCalm;
   anomaly_ = Anomaly::kNone;
 }
@@ -25,6 +33,7 @@ Anomaly RoundGuard::EndRound(double largest) {
   return is_other ? Anomaly::kOtherIsFar : anomaly_;
 }
 
+// Runs after the mix with each peer, and corrects the weights if a segment was far or not finite.
 Status RoundGuard::Guard(const Weights& weights) {
   const auto is_suspect = [this](const SegmentMix& mix) {
     return mix.outcome == Outcome::kArrived &&
@@ -33,8 +42,9 @@ Status RoundGuard::Guard(const Weights& weights) {
   if (std::none_of(mixes_.begin(), mixes_.end(), is_suspect)) return {};
   if (Status status = model_.processor->FindNonFinite(weights, non_finite_); !status.ok())
     return status;
+  // By segment: the peer's values to take, and the own snapshot of those that are finite but far.
   std::vector<Delivery> healers(mixes_.size());
-  std::vector<Delivery> own(mixes_.size());  // of the segments that are finite, but far
+  std::vector<Delivery> own(mixes_.size());
   double distance = 0;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     if (!is_suspect(mixes_[segment])) continue;
@@ -47,10 +57,11 @@ Status RoundGuard::Guard(const Weights& weights) {
     }
   }
   // One bad value of a gradient may leave NaN in some segments, and huge values in others.
-  bool is_own = anomaly_ != Anomaly::kNone || guard_.is_quarantined();
+  bool is_own_fault = anomaly_ != Anomaly::kNone || guard_.is_quarantined();
   Status status;
-  if (distance != 0 && !is_own) status = ExplainsDistance(own, distance, weights, &is_own);
-  if (distance != 0 && !is_own) {
+  if (distance != 0 && !is_own_fault)
+    status = ExplainsDistance(own, distance, weights, &is_own_fault);
+  if (distance != 0 && !is_own_fault) {
     finding_ = JumpGuard::Finding::kOtherIsFar;
     for (size_t segment = 0; segment < own.size(); ++segment) {
       if (own[segment].snapshot == nullptr) continue;
@@ -68,8 +79,8 @@ Status RoundGuard::Guard(const Weights& weights) {
     if (distance != 0 && mixes_[segment].outcome == Outcome::kArrived) {
       healers[segment] = deliveries_[segment];
     }
-    // A consensus must not take the replica for near.
     if (healers[segment].snapshot == nullptr) continue;
+    // A consensus, which runs rounds until all replicas are close, must not end with this one.
     mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
     if (training_moves_.has_value() && !training_moves_->empty()) (*training_moves_)[segment] = 0;
   }
@@ -81,7 +92,9 @@ Delivery RoundGuard::OwnSnapshot(const OwnRound& round, size_t segment) const {
           {session_.id().high, session_.id().low, round.round, segment}};
 }
 
-// A mix with the weight 0 changes nothing, and measures the difference.
+// The squared distance of each of `segments` from this replica's snapshot of `round`. It uses a mix
+// with the weight 0, which changes nothing. The result stays empty if the previous snapshot is
+// gone.
 Status RoundGuard::Measure(const std::vector<Delivery>& segments, const OwnRound& round,
                            const Weights& weights, std::vector<double>* differences) {
   const uint64_t word = session_.page().slot_words[previous_.slot].load(std::memory_order_acquire);
@@ -93,6 +106,7 @@ Status RoundGuard::Measure(const std::vector<Delivery>& segments, const OwnRound
   return status;
 }
 
+// How far this replica has moved between its last two snapshots, in `segments` or with null in all.
 Status RoundGuard::MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
                                 std::vector<double>* moves) {
   std::vector<Delivery> before(mixes_.size());
@@ -103,7 +117,8 @@ Status RoundGuard::MeasureMoves(const std::vector<Delivery>* segments, const Wei
   return Measure(before, newest_, weights, moves);
 }
 
-// The first rounds of an agreement may pull nothing, and overwrite the last round of the training.
+// A consensus runs rounds without training, which overwrite the snapshots. So the last move of the
+// training is measured at its beginning, and kept.
 Status RoundGuard::MeasureLastTraining(const Weights& weights) {
   std::vector<double>& moves = training_moves_.emplace();
   Status status = MeasureMoves(nullptr, weights, &moves);
@@ -112,6 +127,8 @@ Status RoundGuard::MeasureLastTraining(const Weights& weights) {
   return status;
 }
 
+// Decides whether this replica has caused the `distance` in the `far` segments. It compares its own
+// move since its previous snapshot with the sources' distance from that snapshot.
 Status RoundGuard::ExplainsDistance(const std::vector<Delivery>& far, double distance,
                                     const Weights& weights, bool* explains) {
   std::vector<double> moves;
@@ -138,9 +155,14 @@ Status RoundGuard::ExplainsDistance(const std::vector<Delivery>& far, double dis
   return status;
 }
 
+// This replica has jumped. If it did so in the previous round, too, this measures whether its
+// sources move just as far, as after a rise of the learning rate. The JumpGuard then accepts such
+// moves.
 Status RoundGuard::WatchSources(const Weights& weights) {
+  // `taken_` has the distance of each segment at the last jump, and counts if that was just now.
   std::vector<double> before = std::exchange(taken_, std::vector<double>(mixes_.size()));
-  if (std::exchange(taken_round_, newest_.round) != previous_.round) before.clear();
+  if (taken_round_ != previous_.round) before.clear();
+  taken_round_ = newest_.round;
   std::vector<Delivery> sources(mixes_.size());
   JumpGuard::Repeat repeat;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {

@@ -1,5 +1,15 @@
-// RoundGuard: keeps unusable weights out of a run that counts steps. It looks at the differences
-// that the mix has measured anyway, so a healthy round costs nothing. Used by the handle's thread.
+// RoundGuard: keeps one replica's unusable weights, NaN or a jump after a bad batch, from spoiling
+// the others. It runs on the trainer's thread.
+//
+// In a sync *round*, a replica *publishes* a snapshot of its weights in shared memory, its daemon
+// *pulls* each *segment* (slice) of the model from some peer, and the replica *mixes* (averages)
+// those into its weights. The guard looks at the distances that the mix measures anyway, so a
+// healthy round costs nothing. If one is *far* beyond the usual, it finds out from the snapshots
+// which side has moved. That side takes the other's weights, and the other undoes the mix.
+// JumpGuard holds the thresholds.
+//
+// A *source* is the peer from which a segment came. A *consensus* is a series of rounds without
+// training, which ends with the exact average.
 #pragma once
 
 #include <cstdint>
@@ -11,7 +21,7 @@
 
 namespace weightmesh::client {
 
-// A snapshot of this replica.
+// A round of this replica, and the buffer (`slot`) that holds its snapshot.
 struct OwnRound {
   uint64_t round = 0;  // 0: none
   bool published = false;
@@ -21,7 +31,8 @@ struct OwnRound {
 
 class RoundGuard {
  public:
-  // All must outlive this. The two vectors are those of the mix that runs.
+  // All must outlive this. The two vectors belong to the mix that is under way, and have the peer's
+  // data and the outcome of each segment.
   RoundGuard(const LocalModel* model, Session* session, const std::vector<Delivery>* deliveries,
              std::vector<SegmentMix>* mixes)
       : model_(*model),
@@ -30,14 +41,17 @@ class RoundGuard {
         mixes_(*mixes),
         non_finite_(mixes->size()) {}
 
+  // Call it after each publish.
   void Published(const OwnRound& round);
   // After the mix with each peer: takes the peers' values where the own are unusable, and undoes
   // the mix where theirs are.
   Status Guard(const Weights& weights);
-  // `largest`: as in JumpGuard::EndRound. Returns what the round has shown.
+  // `largest` is the largest squared distance of a segment that was mixed. Returns what was wrong
+  // in this round, if anything.
   Anomaly EndRound(double largest);
 
-  // Call it before the first mix of a consensus.
+  // Call it before the first mix of a consensus, whose rounds will overwrite the snapshots that
+  // show how far the last training has moved.
   Status MeasureLastTraining(const Weights& weights);
   void EndConsensus() {
     training_moves_.reset();
@@ -45,22 +59,25 @@ class RoundGuard {
   }
   // Whether the training before this consensus has ended with a jump.
   bool has_jumped() const { return has_jumped_; }
-  // Whether nobody may read the next snapshot.
+  // Whether this replica has jumped lately, so that nobody may read its next snapshot.
   bool withholds() const { return guard_.is_quarantined(); }
   uint64_t newest_step() const { return newest_.step; }
 
  private:
   Delivery OwnSnapshot(const OwnRound& round, size_t segment) const;
-  // How far the `segments`, or all if null, have moved from the round before to the newest one.
-  // `*moves` stays empty if that round is overwritten.
+  // How far this replica has moved between its last two snapshots, in those `segments` or with null
+  // in all. `*moves` stays empty if the older snapshot is overwritten.
   Status MeasureMoves(const std::vector<Delivery>* segments, const Weights& weights,
                       std::vector<double>* moves);
-  // How far the `segments` are from the own snapshot of `round`, with the same condition.
+  // The squared distance of each of `segments` from this replica's snapshot of `round`, with the
+  // same exception.
   Status Measure(const std::vector<Delivery>& segments, const OwnRound& round,
                  const Weights& weights, std::vector<double>* differences);
+  // Whether this replica's own move accounts for the `distance` in the `far` segments.
   Status ExplainsDistance(const std::vector<Delivery>& far, double distance, const Weights& weights,
                           bool* explains);
-  // Tells the guard how the sources have moved since the last segments were taken from them.
+  // After repeated jumps, tells the JumpGuard how far the sources have moved. If they move as far,
+  // such moves are normal now.
   Status WatchSources(const Weights& weights);
 
   const LocalModel& model_;
@@ -71,10 +88,10 @@ class RoundGuard {
   OwnRound newest_;
   OwnRound previous_;
   JumpGuard guard_;
-  // By segment: the difference at which a jump made the replica take it. 0: it was not taken.
+  // By segment: the distance at which this replica took the peer's values after its own jump, or 0.
   std::vector<double> taken_;
   uint64_t taken_round_ = 0;
-  // Of the round that is mixed.
+  // What the current round has shown.
   JumpGuard::Finding finding_ = JumpGuard::Finding::kCalm;
   Anomaly anomaly_ = Anomaly::kNone;
   // In a consensus, by segment: how far the last training has moved the weights. Empty: unknown.

@@ -1,5 +1,10 @@
-// Session: a replica's connection to its daemon, from one attach to the next: the socket, the arena
-// and the waits on them. Used by the handle's thread.
+// Session: a replica's connection to its local daemon. Each *attach* opens it anew, as after a
+// restart of the daemon. It bundles the socket, the shared memory, and the waits for the daemon's
+// answers, and is used on the trainer's thread.
+//
+// The *arena* is the memory that the trainer shares with its daemon. It has *slots* for this
+// replica's snapshots, an *inbox* for the peers', and the *control page*, through which the two
+// talk. The trainer posts *commands* there, and each side wakes the other through an eventfd.
 #pragma once
 
 #include <algorithm>
@@ -32,11 +37,12 @@ class Session {
  public:
   // Call it once, before Open. `model` must outlive this.
   void Prepare(const LocalModel& model);
-  // Ends the last attach, and makes one as AttachReplica does.
+  // Closes the previous connection, and attaches anew. `reply` receives the daemon's answer.
   Status Open(const AttachPlan& plan, attach::AttachReply* reply);
 
   DaemonLink& link() { return link_; }
   AttachChannel& channel() { return link_.channel(); }
+  // Calls the trainer's progress callback during waits.
   ProgressCaller& progress() { return channel().progress(); }
   ArenaMapping& arena() { return arena_; }
   // Whether the daemon, which is alive, has ended the attachment. It does so if this replica stood
@@ -44,6 +50,7 @@ class Session {
   bool is_cut_off() const {
     return arena_.mapped() && page().rejoins.load(std::memory_order_acquire) != 0;
   }
+  // Whether Gone was called since the last Open.
   bool is_gone() const { return is_gone_; }
 
   // All others REQUIRE that the last Open was OK.
@@ -53,11 +60,13 @@ class Session {
   AttachedId id() const { return id_; }
   // Posts a command, and wakes the daemon.
   void Send(control_page::CommandKind kind, uint64_t round, uint32_t slot = 0);
-  // Reports how the mix of the pull in `row` has ended.
+  // Tells the daemon how the averaging of one received slice has ended. `row` is its place in the
+  // control page's table.
   void WriteMixed(size_t row, const SegmentMix& mix);
   // Notes that the daemon has ended the session. Returns ALONE, with the reason.
   Status Gone();
-  // Whether all replicas follow the exact tree. The daemon then judges their progress.
+  // Whether all replicas have entered the present exact average. The daemon then judges its
+  // progress.
   bool all_have_met() const { return page().all_have_met.load(std::memory_order_acquire) != 0; }
 
   // From `end` on, progress no longer prolongs a wait. time_point::max(): it always does.
@@ -65,7 +74,7 @@ class Session {
   // Waits until `is_done`: until `deadline()`, and after it while the daemon shows that it works.
   Wake Await(const std::function<bool()>& is_done,
              const std::function<Clock::time_point()>& deadline);
-  // The same, for as long as a collect may take. Adds the time to result->wait_seconds.
+  // The same, with the daemon's own time limit for a round. Adds the time to result->wait_seconds.
   Wake AwaitAnswer(const std::function<bool()>& is_answered, weightmesh_round* result);
 
  private:
@@ -75,7 +84,7 @@ class Session {
   std::optional<CommandRing> commands_;
   TransferReport report_;
   Clock::time_point follows_until_;
-  bool follows_progress_ = false;  // the trainer has given no round deadline
+  bool follows_progress_ = false;  // progress extends waits, as the trainer has set no deadline
   bool is_gone_ = false;
 };
 

@@ -1,6 +1,11 @@
-// Sends a copy of this replica's weights or state to a joiner, on a background thread (donor.h).
-// The thread frees the copy itself, because the trainer's next call of the library may be a long
-// time away.
+// Sends a copy of this replica's weights, or of its trainer's state, to a replica that joins the
+// run. The joiner *invites* this replica with the id of a Transfer, whose low byte says what it
+// wants.
+//
+// The trainer's thread makes the copy, and a background thread sends it while the training goes on.
+// The data is described as Parts: numbered byte strings with callbacks to read them. The thread
+// frees the copy itself, because the trainer's next call of the library may be a long time away.
+// Most failures are ignored here, because the joiner then asks another replica.
 #include "client/src/transfer/donor.h"
 
 #include <pthread.h>
@@ -18,6 +23,7 @@
 namespace weightmesh::client {
 namespace {
 
+// The background thread. It keeps the transfer alive until the copy is ready, and then sends it.
 void RunDonor(const std::shared_ptr<Transfer>& transfer, std::future<Parts> opened) {
   sigset_t all;  // signals are for the trainer's threads
   sigfillset(&all);
@@ -28,7 +34,11 @@ void RunDonor(const std::shared_ptr<Transfer>& transfer, std::future<Parts> open
       status = transfer->KeepAlive();
     }
     const Parts parts = opened.get();
-    status.ok() ? (void)transfer->Run(parts) : parts.end(status);
+    if (status.ok()) {
+      (void)transfer->Run(parts);
+    } else {
+      parts.end(status);
+    }
   } catch (const std::exception&) {
     // There are no parts, or no memory. As after any failure, the joiner asks again.
   }
@@ -36,12 +46,14 @@ void RunDonor(const std::shared_ptr<Transfer>& transfer, std::future<Parts> open
 
 }  // namespace
 
+// Asks the trainer for the callbacks that read or write its state. `is_brief` allows a shortened
+// state, for a slow link. `parts` stays empty if the trainer declines.
 Status OpenState(const AttachPlan& plan, bool sends, bool is_brief, Parts* parts) {
   auto given = WEIGHTMESH_INIT(weightmesh_transfer);
   given.parts = plan.state_parts;
   given.is_brief = is_brief ? 1 : 0;
   if (plan.open_state(sends ? 1 : 0, &given, plan.progress_context) != 0) return {};
-  given.parts = plan.state_parts;
+  given.parts = plan.state_parts;  // the callback must not change this
   Status status = PartsOf(given, parts);
   if (!status.ok()) parts->end(status);
   return status;
@@ -57,6 +69,7 @@ Donor::~Donor() {
   if (thread_.joinable()) thread_.join();
 }
 
+// Sends one of the equal ranges in which a joiner fetches the weights. One with NaN is not sent.
 Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights) {
   if (!IsInvited(transfer_id)) return {};
   return Send(model.plan, transfer_id, 1, [&](Parts* parts) {
@@ -77,17 +90,21 @@ Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const W
 
 Status Donor::SendState(uint64_t transfer_id, const AttachPlan& plan) {
   if (!IsInvited(transfer_id)) return {};
-  const bool is_brief = (transfer_id & (kOfJoiner | UINT8_MAX)) == (kOfJoiner | kBriefState);
+  const bool is_from_joiner = (transfer_id & kOfJoiner) != 0;
+  const bool is_brief = is_from_joiner && static_cast<uint8_t>(transfer_id) == kBriefState;
   return Send(plan, transfer_id, plan.state_parts,
               [&](Parts* parts) { return OpenState(plan, /*sends=*/true, is_brief, parts); });
 }
 
+// Starts the thread, and only then makes the copy with `open`. So the joiner hears from this
+// replica at once, however long the copy takes.
 Status Donor::Send(const AttachPlan& plan, uint64_t transfer_id, uint64_t parts,
                    const std::function<Status(Parts*)>& open) {
   served_ = transfer_id;
   if (thread_.joinable()) thread_.join();
   try {
-    // The joiner is there already, unless it has just given up.
+    // The higher rank sends, and the joiner has 0. The patience is short, because the joiner is
+    // waiting already, unless it has just given up.
     auto transfer =
         std::make_shared<Transfer>(plan,
                                    transfer::Request{.transfer_id = transfer_id,

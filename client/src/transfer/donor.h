@@ -1,5 +1,8 @@
-// Donor: sends weights or state to a replica that joins, on a thread of its own, while the trainer
-// goes on. It serves one at a time, so it holds one copy at most. Used by the handle's thread.
+// Donor: sends a copy of this replica's weights, or of its trainer's state, to a replica that joins
+// the run. The joiner *invites* it: the daemon shows the id of a Transfer in shared memory, and the
+// trainer finds it at its next step. The Donor then makes a copy, and sends it on a thread of its
+// own while the training goes on. It serves one joiner at a time, so it holds at most one copy. Its
+// methods run on the trainer's thread.
 #pragma once
 
 #include <algorithm>
@@ -13,17 +16,19 @@
 
 namespace weightmesh::client {
 
-// A joiner asks for the weights in this many transfers, so that a donor copies little at a time.
-// The low byte of a transfer_id names the stretch.
+// A joiner fetches the weights in this many equal parts, so that a donor copies little at a time.
+// The low byte of the transfer's id says which part.
 inline uint32_t JoinStretches(uint64_t parameters) {
   return std::clamp<uint64_t>(parameters / 1'500'000, 1, 16);
 }
 
-// Each transfer_id of a joiner has this bit. With this low byte the joiner asks for brief state.
+// The id of a joiner's transfer has this bit. In a transfer of state, the low byte kBriefState asks
+// for a shortened state, because the joiner's link is slow.
 constexpr uint64_t kOfJoiner = uint64_t{1} << 63;
 constexpr uint64_t kBriefState = 1;
 
-// Calls options.open_state. Leaves `parts` without sizes if the trainer does without the transfer.
+// Asks the trainer (options.open_state) for the callbacks that read or write its state. `parts`
+// stays without sizes if the trainer declines.
 Status OpenState(const AttachPlan& plan, bool sends, bool is_brief, Parts* parts);
 
 class Donor {
@@ -34,20 +39,22 @@ class Donor {
   Donor(const Donor&) = delete;
   Donor& operator=(const Donor&) = delete;
 
-  // Whether `transfer_id`, from the control page, is new and can be served now.
+  // Whether `transfer_id` is a new invitation, and no other transfer is under way.
   bool IsInvited(uint64_t transfer_id) const {
     return transfer_id != 0 && transfer_id != served_ && job_.expired();
   }
-  // Both do nothing unless IsInvited. A shortage is no failure: the joiner asks another replica.
+  // Both do nothing unless IsInvited. A lack of memory or threads is no error, because the joiner
+  // then asks another replica.
   Status SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights);
   Status SendState(uint64_t transfer_id, const AttachPlan& plan);
 
  private:
-  // The joiner meets this replica while `open` makes the copy, however long that takes.
+  // Starts the thread, and then calls `open` to make the copy. So the joiner hears from this
+  // replica at once, however long the copy takes.
   Status Send(const AttachPlan& plan, uint64_t transfer_id, uint64_t parts,
               const std::function<Status(Parts*)>& open);
 
-  uint64_t served_ = 0;
+  uint64_t served_ = 0;          // the id of the last invitation
   std::weak_ptr<Transfer> job_;  // the thread owns it
   std::thread thread_;
 };

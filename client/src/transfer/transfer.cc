@@ -1,7 +1,14 @@
-// A trainer's side of an exact copy of bytes between trainers (transfer.h, proto/transfer.h). It
-// does the daemon's tasks of reading, verifying and writing chunks in shared memory. Each chunk has
-// a checksum against damage on one hop, and each part has one from its first sender to its last
-// receiver.
+// A trainer's side of an exact copy of bytes between trainers, such as an optimizer's state for a
+// replica that joins. The member with the highest rank is the *winner*, and the others get its
+// bytes. The bytes are numbered *parts*, which the trainer's callbacks read and write.
+//
+// 1. Each member hashes its parts into a *manifest* of sizes and checksums (Describe).
+// 2. The winner's manifest is sent first, as part 0. So on the wire, the trainer's part k is k + 1.
+// 3. Each member tells its daemon which parts differ from its own (Compare).
+// 4. The daemons move those in *chunks*, through the slots of a shared-memory *window*. They give
+//    the trainer a *task* for each chunk: to Fill it, or to verify and Take it.
+//
+// Each chunk has a checksum against damage on one hop, and each part has one from end to end.
 #include "client/src/transfer/transfer.h"
 
 #include <algorithm>
@@ -26,6 +33,7 @@ uint64_t ChunkChecksum(const transfer::Task& task, std::span<const std::byte> ch
   return XXH3_64bits_withSeed(chunk.data(), chunk.size(), task.offset + task.part);
 }
 
+// Turns the return value of a trainer's callback into a status.
 Status Called(const char* callback, int result) {
   if (result == 0) return {};
   return {WEIGHTMESH_INTERRUPTED, std::string("transfer.") + callback + " ended the transfer"};
@@ -44,6 +52,7 @@ Status CheckTransferField(const char* name, uint64_t value, uint64_t least, uint
                  std::to_string(least) + " to " + std::to_string(most));
 }
 
+// Validates the trainer's C struct, and wraps its callbacks.
 Status PartsOf(const weightmesh_transfer& given, Parts* parts) {
   if (given.end != nullptr) {
     parts->end = [given](const Status& status) {
@@ -77,9 +86,13 @@ Status PartsOf(const weightmesh_transfer& given, Parts* parts) {
   return CheckTransferField("sizes[]", std::ranges::max(parts->sizes), 0, transfer::kPartBytesMax);
 }
 
+// The Parts of a member that has one empty part, and receives the winner's into `stage`.
 Parts PartInto(std::span<float> stage, bool* has_come) {
   Parts parts{{0}};
-  parts.wants = [=](uint64_t, uint64_t size) { return *has_come = size == stage.size_bytes(); };
+  parts.wants = [=](uint64_t, uint64_t size) {
+    *has_come = size == stage.size_bytes();
+    return *has_come;
+  };
   parts.write = [stage](uint64_t, uint64_t offset, std::span<const std::byte> from) {
     std::memcpy(&stage[offset / sizeof(float)], from.data(), from.size());
     return Status{};
@@ -87,6 +100,7 @@ Parts PartInto(std::span<float> stage, bool* has_come) {
   return parts;
 }
 
+// The running checksum of the part that is being read or received, in order from offset 0.
 class Transfer::PartHash {
  public:
   // Returns size and checksum of the part up to the end of `bytes`.
@@ -127,6 +141,7 @@ Transfer::~Transfer() {
   if (!window_.empty() && !channel_.in_child()) UnmapHostMemory(window_.data(), window_.size());
 }
 
+// Connects to the daemon, sends the request, and maps the window.
 Status Transfer::Open() {
   const Clock::time_point deadline = Clock::now() + kDaemonAnswerTime;
   if (Status status = channel_.Connect(socket_path_); !status.ok()) return status;
@@ -147,6 +162,7 @@ Status Transfer::Open() {
   return status;
 }
 
+// The status for the daemon's final reply. An empty `reply` stands for a violation of the protocol.
 Status Transfer::StatusOfEnd(const std::string& reply) const {
   attach::AttachReply end;
   switch (attach::Decode(reply, &end) ? end.code : attach::ReplyCode::kInvalid) {
@@ -164,6 +180,7 @@ Status Transfer::StatusOfEnd(const std::string& reply) const {
   }
 }
 
+// Opens the transfer if necessary, and tells the daemon once a second that the trainer is busy.
 Status Transfer::KeepAlive() {
   if (window_.empty()) return Open();
   if (channel_.progress().EndsWait()) return Interrupted();
@@ -185,6 +202,7 @@ Status Transfer::Run(const Parts& parts) {
   return status;
 }
 
+// Does the daemon's tasks until its final reply.
 Status Transfer::DoTasks() {
   PartHash filled;
   PartHash taken;
@@ -201,40 +219,47 @@ Status Transfer::DoTasks() {
     transfer::Task task;
     if (type != attach::MessageType::kTransferTask || payload.size() < sizeof task) continue;
     std::memcpy(&task, payload.data(), sizeof task);
-    if (task.slot >= window_.size() / transfer::kSlotBytes || task.bytes > transfer::kChunkBytes ||
-        task.part > own_.size() || (task.part == 0 && task.bytes != std::span(own_).size_bytes())) {
-      return StatusOfEnd("");
-    }
+    const bool fits_window =
+        task.slot < window_.size() / transfer::kSlotBytes && task.bytes <= transfer::kChunkBytes;
+    const bool is_manifest = task.part == 0;
+    const bool fits_parts =
+        is_manifest ? task.bytes == std::span(own_).size_bytes() : task.part <= own_.size();
+    if (!fits_window || !fits_parts) return StatusOfEnd("");
     const std::span<std::byte> chunk =
         window_.subspan(task.slot * transfer::kSlotBytes, task.bytes);
-    if (task.arrival == 0) status = Fill(task, chunk, &filled);
+    // Chunks that have arrived are numbered from 1, and must be taken in that order. 0 asks for a
+    // chunk to send. In both cases the checksum follows the chunk.
+    const bool is_outgoing = task.arrival == 0;
+    const bool is_next = task.arrival == arrivals + 1;
+    if (is_outgoing) status = Fill(task, chunk, &filled);
     const uint64_t checksum = ChunkChecksum(task, chunk);
     std::byte* const trailer = chunk.data() + chunk.size();
-    if (task.arrival == 0) {
+    if (is_outgoing) {
       std::memcpy(trailer, &checksum, sizeof checksum);
-    } else if (task.arrival == arrivals + 1 &&
-               std::memcmp(trailer, &checksum, sizeof checksum) == 0) {
+    } else if (is_next && std::memcmp(trailer, &checksum, sizeof checksum) == 0) {
       ++arrivals;
       damaged = 0;
       status = Take(task, chunk, &taken);
     } else {
-      damaged += task.arrival == arrivals + 1 ? 1 : 0;
+      if (is_next) ++damaged;
       status = Send({Report::Kind::kRejected});
       continue;
     }
     if (status.ok()) status = Send({Report::Kind::kDone});
-    if (status.ok() && task.part == 0) status = Compare();
+    if (status.ok() && is_manifest) status = Compare();
   }
   if (!status.ok()) return status;
   return Alone("data arrives damaged again and again: look for a faulty network card or memory");
 }
 
+// Reads a *piece*, which is as much of a part as one call of the trainer's callback delivers.
 Status Transfer::ReadPiece(uint64_t part, uint64_t offset) {
   piece_.resize(std::min(parts_->piece_bytes_max, parts_->sizes[part] - offset));
   piece_used_ = 0;
   return parts_->read(part, offset, piece_);
 }
 
+// Computes this member's manifest.
 Status Transfer::Describe(PartHash* hash) {
   own_.resize(parts_->sizes.size());
   for (size_t part = 0; part < own_.size(); ++part) {
@@ -249,6 +274,8 @@ Status Transfer::Describe(PartHash* hash) {
   return {};
 }
 
+// Copies the next bytes of a part into `chunk`. If the part no longer has the checksum of the
+// manifest, it is still sent, so that the receiver finds that out, too.
 Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, PartHash* hash) {
   if (task.part == 0) {
     std::memcpy(chunk.data(), own_.data(), chunk.size());
@@ -268,6 +295,7 @@ Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, Pa
   return {};
 }
 
+// Passes a verified chunk to the trainer. The last one of a part must complete the part's checksum.
 Status Transfer::Take(const transfer::Task& task, std::span<const std::byte> chunk,
                       PartHash* hash) {
   if (task.part == 0) {
@@ -286,18 +314,25 @@ Status Transfer::Take(const transfer::Task& task, std::span<const std::byte> chu
   return status;
 }
 
+// Asks the trainer about each part that differs from the winner's, and tells the daemon the
+// answers.
 Status Transfer::Compare() {
   Report report{Report::Kind::kCompared};
   for (uint32_t part = 0; part < own_.size(); ++part) {
-    const uint64_t size = report.sizes.emplace_back(manifest_[part].bytes);
+    const uint64_t size = manifest_[part].bytes;
+    report.sizes.push_back(size);
     if (size > transfer::kPartBytesMax) {
       return Refused(
           "the winner names a part of over 2^48 bytes: give all trainers the same release");
     }
     if (own_[part] == manifest_[part]) continue;
     const bool is_wanted = parts_->wants(part, size);
-    (is_wanted ? report.differences.wanted : report.differences.ignored).push_back(part + 1);
-    if (is_wanted) bytes_wanted_ += size;
+    if (is_wanted) {
+      report.differences.wanted.push_back(part + 1);
+      bytes_wanted_ += size;
+    } else {
+      report.differences.ignored.push_back(part + 1);
+    }
     if (Status status = KeepAlive(); !status.ok()) return status;
   }
   return Send(report);

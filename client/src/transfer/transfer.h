@@ -1,5 +1,11 @@
-// Transfer: a trainer's side of one transfer, in the protocol of proto/transfer.h. It does the
-// daemon's tasks: it reads, verifies and writes. Used by one thread, except for Cut.
+// Transfer: a trainer's side of one exact copy of bytes between trainers, such as an optimizer's
+// state for a replica that joins. One thread uses it, except for Cut.
+//
+// All *members* of a transfer give the same id. The one with the highest rank is the *winner*, and
+// the others get its bytes where theirs differ. The bytes are numbered *parts*, which the
+// *manifest* lists with their sizes and checksums. The daemons move them in *chunks* through a
+// *window* of shared memory, and give the trainers the tasks of reading, verifying and writing
+// those chunks (proto/transfer.h).
 #pragma once
 
 #include <cstddef>
@@ -16,10 +22,11 @@
 
 namespace weightmesh::client {
 
-// Replicas that have just met in their run wait this long for each other.
+// How long replicas wait for each other in a transfer that they all begin at about the same time.
 constexpr std::chrono::milliseconds kRendezvousTimeout{15'000};
 
-// The bytes of one member. The functions are those of weightmesh_transfer.
+// The bytes of one member, and the callbacks that reach them. `wants` is asked about each part in
+// which the winner differs, and `end` gets the result.
 struct Parts {
   std::vector<uint64_t> sizes;
   std::function<Status(uint64_t part, uint64_t offset, std::span<std::byte> to)> read = {};
@@ -28,19 +35,21 @@ struct Parts {
   };
   std::function<Status(uint64_t part, uint64_t offset, std::span<const std::byte> from)> write = {};
   std::function<void(const Status&)> end = [](const Status&) {};
-  // Of one read or write. Few calls matter where each must wait for an interpreter's lock.
+  // The most bytes in one read or write. It is large, because each call may wait for Python's GIL.
   uint64_t piece_bytes_max = 4 << 20;
 };
 
-// INVALID names a wrong field among those that describe the parts.
+// Converts the trainer's C struct. INVALID names a wrong field among those that describe the parts.
 Status PartsOf(const weightmesh_transfer& given, Parts* parts);
 Status CheckTransferField(const char* name, uint64_t value, uint64_t least, uint64_t most);
-// One part that fills `stage`, if it has that size. `*has_come` says so.
+// The Parts of a member that only receives one part, into `stage`. It accepts that part only if it
+// has the size of `stage`, and sets `*has_come` then.
 Parts PartInto(std::span<float> stage, bool* has_come);
 
 class Transfer {
  public:
-  // Asked about once a second. `done` is "" or says for people how much has arrived.
+  // Called about once a second, and ends the transfer if it returns true. `done` is empty, or a
+  // text for the user that says how much has arrived.
   using EndsWait = std::function<bool(const std::string& done)>;
 
   // `plan` gives the socket and the names of `request`. `ends_wait` may be empty.
@@ -51,7 +60,7 @@ class Transfer {
   Status KeepAlive();
   // The statuses are those of weightmesh_transfer_state. Calls parts.end.
   Status Run(const Parts& parts);
-  // Any thread that holds the lock. Ends every wait.
+  // Ends every wait. Any thread that holds the lock may call it.
   void Cut(const ForkLock& lock) { channel_.Cut(lock); }
 
  private:
@@ -59,9 +68,12 @@ class Transfer {
 
   Status Open();
   Status DoTasks();
+  // Reads all own parts once, to compute own_.
   Status Describe(PartHash* hash);
+  // These two handle one chunk to send, and one that has arrived.
   Status Fill(const transfer::Task& task, std::span<std::byte> chunk, PartHash* hash);
   Status Take(const transfer::Task& task, std::span<const std::byte> chunk, PartHash* hash);
+  // Tells the daemon which of the winner's parts this member wants.
   Status Compare();
   // Reads the piece that begins at `offset` into piece_.
   Status ReadPiece(uint64_t part, uint64_t offset);
@@ -74,14 +86,16 @@ class Transfer {
   AttachChannel channel_;
   std::span<std::byte> window_;
   const Parts* parts_ = nullptr;
-  std::vector<transfer::ManifestEntry> own_;
+  std::vector<transfer::ManifestEntry> own_;       // this member's manifest
   std::vector<transfer::ManifestEntry> manifest_;  // the winner's
-  std::vector<std::byte> piece_;
+  std::vector<std::byte> piece_;                   // the result of the last read
   size_t piece_used_ = 0;
   uint64_t bytes_wanted_ = 0;
   uint64_t bytes_taken_ = 0;
   Clock::time_point heartbeat_at_;
-  Status changed_;  // not OK: an own part has changed. Its reader must get it, to find that out.
+  // Not OK if an own part has changed while it was sent. The transfer goes on, so that the receiver
+  // finds the wrong checksum, and Run reports this at the end.
+  Status changed_;
 };
 
 }  // namespace weightmesh::client
