@@ -1,5 +1,7 @@
-// Finds out how many background threads the trainer's process can afford (spare_cores.h), from its
-// CPU affinity and from the CPU quota of its container, in both cgroup v1 and v2.
+// Finds out how many low-priority background threads the library can start without slowing the
+// training. That is normally one per core of the CPU affinity. But a container's CPU quota
+// throttles all its threads, whatever their priority, so under a quota only half of it is used. The
+// quota is read from cgroup v1 and v2.
 #include "client/src/base/spare_cores.h"
 
 #include <fcntl.h>
@@ -16,15 +18,18 @@
 namespace weightmesh::client {
 namespace {
 
-// Empty if it cannot be read.
+// Returns a small file's content, or "" if it cannot be read.
 std::string ReadSystemFile(const std::string& path) {
   const UniqueFd file(open(path.c_str(), O_RDONLY | O_CLOEXEC));
   std::string text(8192, '\0');
-  text.resize(file.valid() ? std::max<ssize_t>(read(file.get(), text.data(), text.size()), 0) : 0);
+  const ssize_t bytes = file.valid() ? read(file.get(), text.data(), text.size()) : 0;
+  text.resize(std::max<ssize_t>(bytes, 0));
   return text;
 }
 
-// In cores. Without a quota the files begin with "max" or "-1".
+// The quota of one cgroup in cores, or infinity. v2 has "quota period" in one file, and v1 has them
+// in two. Only one version's files exist, so their concatenation reads alike. Without a quota it
+// begins with "max" or "-1".
 double QuotaIn(const std::string& folder) {
   const std::string text = ReadSystemFile(folder + "/cpu.max") +
                            ReadSystemFile(folder + "/cpu.cfs_quota_us") +
@@ -35,9 +40,10 @@ double QuotaIn(const std::string& folder) {
   return quota > 0 && period > 0 ? quota / period : INFINITY;
 }
 
-// Of the cgroup whose line has `mark`, and of its parents. A container may see only the top one.
-double LeastQuota(const std::string& mount, const std::string& lines, const std::string& mark) {
-  const size_t line = lines.find(mark);
+// The lowest quota of this process's cgroup and its parents. `lines` is /proc/self/cgroup, and
+// `line_key` selects the line. A container may see only the top folder, `mount`.
+double LeastQuota(const std::string& mount, const std::string& lines, const std::string& line_key) {
+  const size_t line = lines.find(line_key);
   const size_t first = lines.find('/', line);
   if (first == std::string::npos) return INFINITY;
   double least = QuotaIn(mount);
@@ -58,8 +64,9 @@ uint32_t AllowedCores() {
 uint32_t SpareCores(uint32_t allowed, const std::string& root) {
   const std::string lines = ReadSystemFile(root + "/proc/self/cgroup");
   double quota = LeastQuota(root + "/sys/fs/cgroup", lines, "0::");
-  for (const char* mark : {":cpu:", ":cpu,", ",cpu:"})
-    quota = std::min(quota, LeastQuota(root + "/sys/fs/cgroup/cpu", lines, mark));
+  // In v1 the cpu controller has its own line, which it may share with other controllers.
+  for (const char* line_key : {":cpu:", ":cpu,", ",cpu:"})
+    quota = std::min(quota, LeastQuota(root + "/sys/fs/cgroup/cpu", lines, line_key));
   return std::max(quota < allowed ? static_cast<uint32_t>(quota / 2) : allowed, 1U);
 }
 

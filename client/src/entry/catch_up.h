@@ -1,5 +1,10 @@
-// CatchUp: one attempt of a joining replica to copy the others' newest weights, and to wait for its
-// first round. It runs on the trainer's thread.
+// CatchUp: one attempt of a replica that joins a running job to copy the others' newest weights,
+// and to wait for its first sync round. It runs on the trainer's thread.
+//
+// The daemon *pulls* the model into shared memory in slices (*segments*), from the snapshots that
+// the other replicas publish anyway. Each *pass* pulls all segments once, and passes are repeated
+// until all have arrived and are recent. Only then are the trainer's weights overwritten, so they
+// stay intact if the join fails.
 #pragma once
 
 #include <cstdint>
@@ -24,37 +29,44 @@ class CatchUp {
         prefaulter_({session->arena().Inbox(0), session->arena().Slot(kKeepSlot)},
                     session->arena().layout().snapshot_bytes) {}
 
-  // Copies the newest weights of the others into `weights`, and waits until shortly before the
-  // first round of this replica, `*first_round`. START_TIMEOUT: some segments did not arrive within
-  // `limit`. REFUSED: the trainer has overwritten the arena. ALONE: the daemon is gone.
-  // INTERRUPTED: options.progress ended the wait. After a failure filled_in() says whether
-  // `weights` were replaced. If keeps_weights(), it only waits until the daemon has named the
-  // round. In a run that streams, the weights come from FragmentStream::stage. Otherwise `exact`
-  // may hold older weights that are not rounded; they are taken as far as the newest ones agree
-  // with them.
+  // Copies the others' newest weights into `weights`, and waits until shortly before this replica's
+  // first round, `*first_round`. There are three variants:
+  // - If keeps_weights(), it only waits until the daemon has named that round.
+  // - If snapshots hold only a fragment, the caller has already fetched the whole model into
+  //   FragmentStream::stage, and the weights come from there.
+  // - If snapshots are quantized, `exact` may hold older weights that are not. They are taken as
+  //   far as the newest ones agree with them.
+  //
+  // START_TIMEOUT: some segments did not arrive within `limit`. REFUSED: the trainer has
+  // overwritten the shared memory. ALONE: the daemon is gone. INTERRUPTED: options.progress ended
+  // the wait. After a failure, filled_in() says whether `weights` were replaced.
   Status Run(const Weights& weights, std::span<const float> exact, WaitLimit limit,
              uint64_t* first_round);
 
-  // After Run: the blob of another replica, see weightmesh_set_blob.
+  // After Run: the small state that another trainer has stored for joiners (weightmesh_set_blob).
   const std::string& blob() const { return blob_; }
   // Whether Run has replaced the weights by those of the others.
   bool filled_in() const { return filled_in_; }
-  // Whether the replica has asked to join, and its own weights are the most trained.
+  // Whether the daemon has found this replica's own weights to be the most trained, so that it
+  // takes none.
   bool keeps_weights() const {
     return model_.plan.counts_steps() &&
            session_.step_page().keeps_weights.load(std::memory_order_acquire) != 0;
   }
 
  private:
-  // The replica has not published yet, so all of its slots are free.
+  // The snapshot buffer (slot) in which the segments are collected. The replica has not published
+  // yet, so all its slots are free.
   static constexpr uint32_t kKeepSlot = 1;
 
-  // Pulls all segments once, as round `round`. Sets the key in `taken` of each that arrived.
+  // One pass, numbered `round`. For each segment that arrives, it enters the sender and the round
+  // in `taken`.
   Status PullOnce(uint64_t round, std::vector<SealKey>* taken, Wake* wake);
-  // Pulls until all segments are there, and new. `*pass` names the last pass.
+  // Repeats passes until all segments are there and recent. `*pass` is the number of the last one.
   Status PullNewest(WaitLimit* limit, std::vector<SealKey>* taken, uint64_t* pass);
-  // Keeps the delivered segments in a free slot. The weights change only after all have arrived.
+  // Verifies the segments of a pass, and copies them into kKeepSlot.
   Status KeepDelivered(std::vector<SealKey>* taken);
+  // Overwrites the trainer's weights with what has been collected.
   Status FillIn(const std::vector<SealKey>& taken, std::span<const float> exact,
                 const Weights& weights);
   Status AwaitFirstRound(Clock::time_point deadline, uint64_t* first_round);

@@ -1,8 +1,13 @@
-// The trainer's side of equalizing the initial weights at a run's start (first_copy.h).
+// Gives all replicas that start a run together (its *founders*) bitwise equal initial weights, much
+// as DDP broadcasts those of rank 0. The daemons choose whose weights *win*.
 //
-// The daemon assigns tasks through the control page. The winning trainer writes its weights into
-// the shared-memory arena, and the others verify and take the copy that their daemon has pulled. If
-// the arena is too small for the model, as with fragments, a Transfer moves the weights instead.
+// The trainer shares memory with its daemon: the *arena* for weights, and the *control page*, in
+// which the daemon assigns tasks. On kOffer the trainer writes its weights into the arena. On kTake
+// it verifies the copy that its daemon has fetched, and overwrites its weights. kEnd ends the copy.
+//
+// A run that *streams* (with fragments or local_steps="auto") has an arena too small for the model.
+// Its tasks then only tell the trainer whether it has won, and a Transfer moves the weights
+// afterwards.
 #include "client/src/entry/first_copy.h"
 
 #include <algorithm>
@@ -22,11 +27,14 @@ using control_page::CopyTask;
 constexpr int kTakesMax = 32;
 constexpr char kForFirstWeights[] = "waits until all replicas have the first weights";
 
-// The checksums of the copy name the weights, and not the replica that has offered them.
+// The seed of a segment's checksums. It identifies the weights and not their sender, so that any
+// replica that has them can pass them on.
 SealKey FirstWeightsKey(const control_page::ControlPage& page, size_t segment) {
   return {0, page.copy_tag.load(std::memory_order_acquire), 0, segment};
 }
 
+// The task kTake. It reports each segment's outcome to the daemon, and replaces the weights only if
+// all are intact. Otherwise it clears `*is_good`.
 Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* copier,
                         const Weights& weights, bool* is_good) {
   std::vector<Delivery> deliveries(model.segments());
@@ -47,9 +55,10 @@ Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* co
   return *is_good ? copier->Replace(deliveries, weights) : Status{};
 }
 
-// `*has_lost`: another founder's weights have won.
+// Does the daemon's tasks until kEnd. It sets `*has_lost` if another founder's weights have won.
 Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& weights,
                    WaitLimit limit, bool* has_lost) {
+  // The copy is exact, so it has its own layout in fp32, whatever format the run's syncs use.
   ModelLayout layout;
   if (!model.plan.streams()) {
     layout.arena = FirstCopyLayout(model.plan.request.segment_bounds);
@@ -60,14 +69,15 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
   const control_page::ControlPage& page = session.page();
   std::unique_ptr<Processor> copier;
   Status status = !model.plan.streams() ? model.processor->ForLayout(&layout, &copier) : Status{};
-  uint64_t done = 0;  // the last task
-  uint64_t moving_pulses = 0;
+  uint64_t done = 0;           // the word of the last task
+  uint64_t moving_pulses = 0;  // a counter that the daemon raises while data is on its way
   limit.NoteProgress();
   for (int bad_takes = 0; status.ok() && bad_takes < kTakesMax;) {
     const uint64_t word = page.copy_task.load(std::memory_order_acquire);
     const CopyTask task = control_page::CopyTaskOf(word);
     if (task == CopyTask::kEnd) return {};
-    if (std::exchange(done, word) != word) {
+    if (word != done) {
+      done = word;
       bool is_good = true;
       if (task != CopyTask::kOffer) {
         *has_lost = true;
@@ -75,7 +85,7 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
       } else if (!model.plan.streams()) {
         status = copier->Publish(FirstWeightsKey(page, 0), weights, session.arena().Slot(0));
       }
-      bad_takes += is_good ? 0 : 1;
+      if (!is_good) ++bad_takes;
       if (status.ok()) session.Send(control_page::CommandKind::kCopyTaskDone, word);
       continue;
     }
@@ -98,7 +108,8 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
       "and for a write out of bounds in a trainer");
 }
 
-// A founder that has the weights may not have heard of one that lacks them, so all take part.
+// Moves the first weights of a run that streams. `lacks` says that this founder needs them. The
+// others take part, too, because they cannot know whether anyone does.
 Status TransferFirstWeights(const LocalModel& model, Session& session, const Weights& weights,
                             Clock::time_point end, bool lacks) {
   const auto founders = static_cast<uint32_t>(session.page().view_replicas.load());
@@ -110,7 +121,8 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
     return model.flat->Read(weights, offset / sizeof(float),
                             {reinterpret_cast<float*>(to.data()), to.size() / sizeof(float)});
   };
-  // Trainers use the lineage itself, as weightmesh_joined.start_id.
+  // The transfer's id must be the same on all founders. It is the inverted id of this start (the
+  // *lineage*), because trainers use that id itself for their own transfer of state.
   const uint64_t lineage =
       model.plan.counts_steps() ? ReadReceived(session.step_page()).lineage : 0;
   const transfer::Request request = {.transfer_id = ~lineage,

@@ -1,6 +1,13 @@
-// Fetches a joiner's state and exact weights by transfers from a running replica, the donor
-// (join_fetcher.h). A donor answers only at its next step and may die, so each fetch is retried
-// with the donor that the daemon names next, as retry_policy.h allows.
+// Fetches what a replica that joins a running job cannot get from ordinary sync rounds: the
+// trainer's state, such as the optimizer's, and the exact weights.
+//
+// The daemon names a running replica as the *donor*. The joiner *invites* it to a Transfer, which
+// the donor notices at its next step. A donor may be slow or die, so each fetch is repeated with
+// the one that the daemon names next, as retry_policy.h allows.
+//
+// The low byte of the transfer's id tells the donor what to send: which part of the weights, or
+// whether a shortened (*brief*) state will do. The `page` is memory shared with the daemon, and the
+// *lineage* identifies the run's weights.
 #include "client/src/entry/join_fetcher.h"
 
 #include <algorithm>
@@ -19,6 +26,7 @@ constexpr std::chrono::seconds kStateAgeMax{60};
 
 }  // namespace
 
+// Fetches the state through the trainer's callbacks, unless a recent attempt has already done so.
 Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
   const uint64_t lineage = session_.step_page().lineage.load();
   if (lineage != 0 && lineage == state_lineage_ && Clock::now() < state_at_ + kStateAgeMax)
@@ -38,6 +46,7 @@ Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
                "waits for the run's state", run, limit);
 }
 
+// Fetches the model into `stage` in several parts, so that the donor copies only one at a time.
 Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
   const uint32_t ranges = JoinStretches(stage.size());
   Status status;
@@ -56,12 +65,18 @@ Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
   return status;
 }
 
+// Repeats `run` with one donor after the other, until it succeeds or `limit` is over. `waits_for`
+// is the progress text for the user.
 Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_for,
                           const std::function<Status(Transfer*)>& run, WaitLimit* limit) {
   const control_page::ControlPage& page = session_.page();
   const bool is_state = request.is_for_weights == 0;
-  const bool is_optional = !is_state && !model_.plan.streams();  // the rounded weights will do
+  // Exact weights are optional if the rounds carry the whole model, because the quantized ones will
+  // do.
+  const bool is_optional = !is_state && !model_.plan.streams();
   const weightmesh_setback reason = is_optional ? WEIGHTMESH_NO_EXACT_WEIGHTS : WEIGHTMESH_NO_DONOR;
+  // Polled during the transfer. `done` is empty until data arrives. A transfer of state that has
+  // begun survives the end of the session, since the next attempt to join can use its result.
   const auto ends_wait = [&](const std::string& done) {
     session_.progress().SetText(waits_for + done);
     if (!done.empty()) limit->NoteProgress();
@@ -72,25 +87,27 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
   session_.progress().SetText(waits_for);
   std::random_device random;
   for (FailedTries tries;;) {
-    const uint64_t newest = page.mesh_newest_round.load();
+    const uint64_t newest_round = page.mesh_newest_round.load();
     patience_ = std::max(patience_, DecideNextTry(reason, tries).patience);
-    request.patience_ms =
-        (is_state ? patience_ : std::min(patience_, limit->Left() / (is_optional ? 4 : 1))).count();
-    request.transfer_id = kOfJoiner | uint64_t{random()} << 31 | uint64_t{random()} << 8 |
-                          static_cast<uint8_t>(request.transfer_id);
+    // A wait for optional weights leaves most of the time for joining without them.
+    const std::chrono::milliseconds time_left = limit->Left() / (is_optional ? 4 : 1);
+    request.patience_ms = (is_state ? patience_ : std::min(patience_, time_left)).count();
+    // Each try gets a new random id, with the same low byte.
+    const uint64_t random_bits = uint64_t{random()} << 31 | uint64_t{random()} << 8;
+    request.transfer_id = kOfJoiner | random_bits | static_cast<uint8_t>(request.transfer_id);
     request.invitee = page.donor.load();
     if (request.invitee == 0) request.patience_ms = 0;
     Transfer transfer(model_.plan, request, ends_wait);
     Status status = run(&transfer);
     if (session_.link().IsGone()) return session_.Gone();
     if (session_.progress().EndsWait()) return Interrupted();
-    // While the others train, the next call of a donor will come.
-    if (status.ok() ||
-        (status.code == WEIGHTMESH_START_TIMEOUT && newest != page.mesh_newest_round.load()))
-      limit->NoteProgress();
+    // As long as the others train, some donor will answer in the end, so the limit is extended.
+    const bool do_others_train =
+        status.code == WEIGHTMESH_START_TIMEOUT && newest_round != page.mesh_newest_round.load();
+    if (status.ok() || do_others_train) limit->NoteProgress();
     if (status.ok() || status.code == WEIGHTMESH_REFUSED || status.code == WEIGHTMESH_INVALID)
       return status;
-    tries.count += request.invitee != 0 || is_optional ? 1 : 0;
+    if (request.invitee != 0 || is_optional) ++tries.count;
     const NextTry next = DecideNextTry(reason, tries);
     if (limit->IsOver() || !next.again) {
       return {WEIGHTMESH_START_TIMEOUT,

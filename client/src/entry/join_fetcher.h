@@ -1,6 +1,7 @@
-// JoinFetcher: fetches from another replica (the *donor*) what a joiner cannot get from ordinary
-// sync rounds: the trainer's state, and the exact weights if rounds carry only quantized values or
-// a fragment. The daemon names the donor. It runs on the trainer's thread.
+// JoinFetcher: fetches what a replica that joins a running job cannot get from ordinary sync
+// rounds. That is the trainer's state, such as the optimizer's, and the exact weights if rounds
+// carry only quantized values or a fragment. The daemon names a running replica as the *donor*,
+// which sends a copy at its next step. It runs on the trainer's thread.
 #pragma once
 
 #include <cstdint>
@@ -20,14 +21,17 @@ class JoinFetcher {
   // Both must outlive this.
   JoinFetcher(const LocalModel* model, Session* session) : model_(*model), session_(*session) {}
 
-  // Both REQUIRE an open session, and try one donor after the other. START_TIMEOUT: none has
-  // answered. ALONE: the session has ended. REFUSED: the donor is of an earlier release.
+  // Both try one donor after the other, and REQUIRE an open session with the daemon. START_TIMEOUT:
+  // no donor has answered. ALONE: the session has ended. REFUSED: the donor is of an earlier
+  // release.
   //
-  // A link that breaks ends the session, but not this transfer. The next try keeps its result.
-  // `is_brief`: as in weightmesh_transfer.
+  // FetchState delivers the state through the trainer's callbacks. It goes on even if a broken link
+  // ends the session, and the next attempt to join reuses its result. `is_brief` asks the donor for
+  // a shortened state, because the link is slow.
   Status FetchState(WaitLimit* limit, bool is_brief);
+  // Fills `stage` with the flattened model.
   Status FetchWeights(std::span<float> stage, WaitLimit* limit);
-  // The trainer has taken the state.
+  // Call it when the trainer has used the state, so that a later join fetches a new one.
   void ForgetState() { state_lineage_ = 0; }
 
  private:
@@ -36,9 +40,11 @@ class JoinFetcher {
 
   const LocalModel& model_;
   Session& session_;
-  uint64_t state_lineage_ = 0;  // of the state that was fetched; 0: there is none
-  Clock::time_point state_at_;
-  std::chrono::milliseconds patience_{};  // only grows: the donors' steps stay as long as they are
+  uint64_t state_lineage_ = 0;  // identifies the run whose state was fetched; 0: none
+  Clock::time_point state_at_;  // when that was
+  // How long to wait for a donor. It only grows, because it reflects how long the donors' steps
+  // take.
+  std::chrono::milliseconds patience_{};
 };
 
 }  // namespace weightmesh::client

@@ -1,6 +1,18 @@
-// Gets a replica into its run, and back in after it has lost its daemon (participation.h). A
-// replica either starts the run with the others (Found), or joins a running one and copies its
-// weights and state (Join). Failed attempts are repeated as retry_policy.h decides.
+// Gets a replica into its run, and back in after it has lost its daemon.
+//
+// A replica either *founds* the run together with others, which then all get the same initial
+// weights (Found), or *joins* a running one and copies its weights and state (Join). Failed
+// attempts are repeated as retry_policy.h decides. Without a daemon the replica is *alone*: the
+// trainer trains on, and later calls try to Rejoin. The daemon *cuts off* a replica that has paused
+// while the others trained on, and that one rejoins at once.
+//
+// Terms:
+// - A run *counts steps* if trainers report their step, so that the most trained weights win.
+// - The *lineage* is an id of weights that descend from the same start.
+// - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join
+//   later.
+// - `outside_steps` are steps of the replica's weights that do not count against the run's.
+// - The *global model* is the shared copy of the weights under local_steps="auto".
 #include "client/src/entry/participation.h"
 
 #include <algorithm>
@@ -17,8 +29,8 @@ namespace {
 
 using attach::ReplyCode;
 
-// The launcher says so if the job may have trained already. To begin alone would train a second
-// model.
+// The launcher sets this variable if the job may have trained already. The replica must then wait
+// for its daemon, because beginning alone would train a second model.
 bool MustJoin() {
   const char* const value = std::getenv("WEIGHTMESH_MUST_JOIN");
   return value != nullptr && std::string_view(value) == "1";
@@ -29,6 +41,7 @@ constexpr std::chrono::seconds kLeaveGrace{5};
 
 }  // namespace
 
+// Prepares the model, enters the run, and sets the state by the outcome.
 Status Participation::Enter(Entry entry, const weightmesh_options* options,
                             const weightmesh_tensor* tensors, const weightmesh_weights* given,
                             Weights* weights, weightmesh_joined* joined) {
@@ -54,8 +67,9 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
   return status;
 }
 
-// The daemon may have started after the run, and may not know the run yet. The run may also end
-// while the replica joins it. So try until the deadline.
+// Tries to found the run, and joins it if it has begun already, as far as `entry` allows. The
+// daemon may have started after the run, and may not know the run yet. The run may also end while
+// the replica joins it. So try until the deadline.
 Status Participation::EnterPatiently(Entry entry, const Weights& weights,
                                      weightmesh_joined* joined) {
   const Clock::time_point deadline = StartLimit().end();
@@ -70,8 +84,8 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
     if (entry == Entry::kFoundOnly && !awaits_daemon(status)) return status;
     const bool is_late =
         last.reply == ReplyCode::kTooLate && (entry == Entry::kEither || entry == Entry::kYielding);
-    if (entry == Entry::kJoin || is_late ||
-        (last.was_interrupted_by_run && entry != Entry::kFoundOnly)) {
+    const bool was_left_behind = last.was_interrupted_by_run && entry != Entry::kFoundOnly;
+    if (entry == Entry::kJoin || is_late || was_left_behind) {
       AttachPlan plan = plan_;
       if (entry == Entry::kYielding) plan.request.outside_steps = plan.request.step;
       status = Join(std::move(plan), weights, StartLimit(), &last, joined);
@@ -80,6 +94,7 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
     const Clock::time_point now = Clock::now();
     const bool is_not_ready = last.reply == ReplyCode::kNoRun || awaits_daemon(status) ||
                               (last.was_interrupted_by_run && plan_.counts_steps());
+    // The daemons may not know yet that this replica's predecessor of the same name has died.
     const bool name_may_come_free =
         last.reply == ReplyCode::kNameInUse && last.joins && plan_.counts_steps();
     if (status.ok() || !(is_not_ready || name_may_come_free)) return status;
@@ -104,6 +119,7 @@ bool Participation::PauseBeforeRetry(Clock::duration pause, Clock::time_point de
   return true;
 }
 
+// Opens a new session with the daemon, and records the daemon's reply in `last`.
 Status Participation::Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply) {
   rounds_.reset();
   if (model_.global != nullptr) model_.global->Close();
@@ -116,6 +132,7 @@ Status Participation::Attach(const AttachPlan& plan, Try* last, attach::AttachRe
   return status;
 }
 
+// Attaches as a founder. If the options ask for it, all founders then get the same weights.
 Status Participation::Found(const Weights& weights, Try* last, weightmesh_joined* joined) {
   attach::AttachReply reply;
   Status status = Attach(plan_, last, &reply);
@@ -139,6 +156,8 @@ Status Participation::Found(const Weights& weights, Try* last, weightmesh_joined
   return status.ok() ? OpenGlobalModel(&weights) : status;
 }
 
+// Starts syncing the global model, if there is one. It begins as `weights`, or is fetched from the
+// others if they are null.
 Status Participation::OpenGlobalModel(const Weights* weights) {
   if (model_.global == nullptr) return {};
   const StepRecord run = ReadReceived(session_.step_page());
@@ -153,6 +172,8 @@ Status Participation::OpenGlobalModel(const Weights* weights) {
                               .joins = weights == nullptr});
 }
 
+// Attaches as a joiner, and waits for its first round. Unless its own weights are the most trained,
+// it first fetches the others' state, and then their newest weights.
 Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
                            weightmesh_joined* joined) {
   plan.request.joins = 1;
@@ -184,6 +205,9 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
   return status;
 }
 
+// Fetches from a running replica (the *donor*) what ordinary rounds do not carry: the trainer's
+// state, and the exact weights if rounds are quantized or hold a fragment. If the whole model
+// travels quantized, the join goes on with that when no donor answers.
 Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact) {
   if (plan_.prepare_join != nullptr) {
     Status status = AskForBlob(&session_.channel(), &joined_blob_);
@@ -197,7 +221,9 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
   if (model_.global != nullptr) return FetchGlobalModel(limit);
   Status status =
       plan_.open_state != nullptr ? fetcher_.FetchState(limit, /*is_brief=*/false) : Status{};
-  if (!status.ok() || !rounds_->agrees_after_barrier()) return status;
+  if (!status.ok()) return status;
+  const bool are_rounds_inexact = rounds_->agrees_after_barrier();
+  if (!are_rounds_inexact) return status;
   if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
   exact->resize(model_.flat->size());
   status = fetcher_.FetchWeights(*exact, limit);
@@ -207,7 +233,8 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
   return {};
 }
 
-// The rounded model shows how fast the link is, so it comes before the state.
+// A joiner's fetch under local_steps="auto". An 8-bit copy of the model comes first, because it
+// shows whether the link is so slow that a shortened (*brief*) state must do.
 Status Participation::FetchGlobalModel(WaitLimit* limit) {
   bool is_brief = false;
   Status status = OpenGlobalModel(nullptr);
@@ -235,12 +262,15 @@ void Participation::LoseDaemon(std::string why) {
   AwaitDaemon(/*at_once=*/was_cut_off);
 }
 
+// Makes later calls look for the daemon, unless the trainer has turned that off.
 void Participation::AwaitDaemon(bool at_once) {
   awaits_daemon_ = plan_.rejoin_timeout_ms != WEIGHTMESH_NEVER_REJOIN;
   next_rejoin_ = Clock::now();
   if (!at_once) next_rejoin_ += DecideNextTry(WEIGHTMESH_STILL_ALONE, {}).pause;
 }
 
+// Tries to join the run again, if the replica is alone and the pause since the last try is over.
+// Returns whether it is back.
 bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
   const Clock::time_point begun = Clock::now();
   if (state_ != State::kAlone || !awaits_daemon_ || begun < next_rejoin_) return false;
@@ -250,16 +280,17 @@ bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
   if (plan.counts_steps()) model_.steps.DescribeReturn(&plan.request);
   const WaitLimit limit(begun, std::chrono::milliseconds(plan.rejoin_timeout_ms),
                         plan.rejoin_timeout_is_hard);
-  // The daemon of a replica that was cut off is there, and only needs a moment.
+  // Normally one failure ends the attempt, so that the training goes on. But the daemon of a
+  // replica that was cut off is there, and needs only a moment.
   const bool insists = plan.counts_steps() && session_.is_cut_off();
   weightmesh_joined joined = {};
   Status status;
   Try last;
   for (;;) {
     status = Join(plan, weights, limit, &last, &joined);
-    const bool may_pass = last.reply == ReplyCode::kNoRun || last.reply == ReplyCode::kNameInUse ||
-                          last.was_interrupted_by_run;
-    if (status.ok() || !insists || !may_pass || limit.IsOver()) break;
+    const bool is_transient = last.reply == ReplyCode::kNoRun ||
+                              last.reply == ReplyCode::kNameInUse || last.was_interrupted_by_run;
+    if (status.ok() || !insists || !is_transient || limit.IsOver()) break;
     const NextTry next = DecideNextTry(WEIGHTMESH_STALE_NEWS, {.elapsed = Clock::now() - begun});
     if (!next.again || !PauseBeforeRetry(next.pause, limit.end())) break;
   }
@@ -302,15 +333,17 @@ Status Participation::CheckAttached() const {
                  "): detach it and attach again");
 }
 
+// Reacts to a failed sync. DRAINED means that the daemon is shutting down in order.
 void Participation::HandleFailure(const Status& status) {
   if (session_.is_gone()) LoseDaemon(status.message);
   if (status.code == WEIGHTMESH_GPU_FAILED) End(State::kAlone, status.message);
   if (status.code != WEIGHTMESH_DRAINED) return;
   (void)Leave();
   why_ = status.message;
-  AwaitDaemon(/*at_once=*/false);  // after an upgrade it comes back
+  AwaitDaemon(/*at_once=*/false);  // it comes back after an upgrade
 }
 
+// Leaves the run in order, after the peers have got what they still need from this replica.
 Status Participation::Leave() {
   awaits_daemon_ = false;
   if (Status status = CheckAttached(); !status.ok()) return status;

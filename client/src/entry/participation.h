@@ -1,8 +1,11 @@
-// Participation: the state machine by which a replica enters its run, loses its daemon, and
-// rejoins. retry_policy.h decides when it tries again. It runs on the trainer's thread.
+// Participation: the state machine by which a replica enters its run, loses its daemon, and joins
+// again. A replica either *founds* the run together with others, or *joins* it later and takes over
+// the others' weights. Without a daemon it is *alone*, and the trainer trains on by itself. A
+// Session is one connection to the daemon. retry_policy.h decides when to try again. It runs on the
+// trainer's thread.
 //
 //   kNew       Enter has not ended.
-//   kAttached  The session is open, and rounds() is not null. A daemon that dies or drains,
+//   kAttached  The session is open, and rounds() is not null. A daemon that dies or stops,
 //              a failed GPU and Leave lead to kAlone.
 //   kAlone     The socket is closed. With awaits_daemon(), Rejoin leads back to kAttached.
 //   kRefused   The socket is closed for good.
@@ -37,7 +40,8 @@ class Participation {
   Status Leave();
   // OK if the replica is attached. Otherwise ALONE or INVALID, with the reason.
   Status CheckAttached() const;
-  // Reacts to the status of a round if the daemon is gone or drains, or if the GPU has failed.
+  // Call it with the status of each sync. It reacts if the daemon is gone or is shutting down
+  // (*drains*), or if the GPU has failed.
   void HandleFailure(const Status& status);
   // The daemon died. Later calls look for it again.
   void LoseDaemon(std::string why);
@@ -45,17 +49,17 @@ class Participation {
   // whether that worked. `result->rejoined` is 1 if the others' weights have replaced `weights`.
   // That may happen although joining failed, if the daemon died again just before the first round.
   bool Rejoin(const Weights& weights, weightmesh_round* result);
-  // Rejoin, if `status` is that of a round that failed because the daemon has cut off this replica,
-  // which had stood still.
+  // Calls Rejoin if `status` shows that the daemon has cut this replica off, as it does with one
+  // that has paused while the others trained on. Returns whether the replica is back.
   bool RejoinsAtOnce(const Status& status, const Weights& weights, weightmesh_round* result);
 
   bool is_attached() const { return state_ == State::kAttached; }
   bool awaits_daemon() const { return awaits_daemon_; }
-  // Of the last session; null if that has not opened.
+  // Runs the sync rounds of the last session; null if that has not opened.
   RoundDriver* rounds() const { return rounds_.get(); }
-  // Of this replica, for replicas that join. A new daemon gets it, too.
+  // The small state that this trainer offers to replicas that join. A new daemon gets it, too.
   std::string& blob() { return blob_; }
-  // Of the last join; "" if there is none.
+  // The warning of the last join, or "".
   std::string TakeWarning() { return std::exchange(warning_, ""); }
 
  private:
@@ -64,10 +68,11 @@ class Participation {
   struct Try {
     attach::ReplyCode reply = attach::ReplyCode::kOk;
     bool joins = false;
-    bool has_taken_weights = false;       // the others' have replaced the trainer's
-    bool was_interrupted_by_run = false;  // the daemon lives, and another try may succeed
+    bool has_taken_weights = false;       // the others' weights have replaced the trainer's
+    bool was_interrupted_by_run = false;  // the run has changed meanwhile, so another try may work
   };
 
+  // Founds or joins, and repeats that while the failure may pass.
   Status EnterPatiently(Entry entry, const Weights& weights, weightmesh_joined* joined);
   // Returns false if the trainer has ended the wait.
   bool PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline);
@@ -78,9 +83,11 @@ class Participation {
   // win, and waits for the first round.
   Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
               weightmesh_joined* joined);
-  // Fetches what the slots do not hold. `exact` is as in CatchUp::Run.
+  // Fetches from a running replica what ordinary rounds do not carry: the trainer's state, and
+  // exact weights. If rounds carry the whole model quantized, `exact` receives those weights.
   Status FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact);
-  // For a global model, if there is one: it begins as `weights`, or if null comes from the others.
+  // With local_steps="auto", starts syncing the shared model. That begins as `weights`, or comes
+  // from the others if they are null. In other modes it does nothing.
   Status OpenGlobalModel(const Weights* weights);
   Status FetchGlobalModel(WaitLimit* limit);
   WaitLimit StartLimit() const;
@@ -99,7 +106,7 @@ class Participation {
   bool awaits_daemon_ = false;  // kAlone: the daemon died or drained, and may come back
   Clock::time_point next_rejoin_;
   std::string blob_;
-  std::string joined_blob_;  // of another replica, received by Join
+  std::string joined_blob_;  // another replica's blob, received by Join
   std::string warning_;
 };
 

@@ -1,6 +1,7 @@
-// Prefaulter: lets the kernel allocate the pages of an arena on another thread, while a joiner
-// waits for the network. First writes would otherwise take seconds for each gigabyte, at the end of
-// the join. It changes no byte, and does nothing for a GPU's memory or before Linux 5.14.
+// Prefaulter: has the kernel allocate the pages of some shared-memory buffers on a background
+// thread. A replica that joins a run uses it while it waits for the network. The first writes to
+// those buffers would otherwise take seconds for each gigabyte, at the end of the join. It changes
+// no byte, and does nothing for a GPU's memory or before Linux 5.14.
 #pragma once
 
 #include <pthread.h>
@@ -19,7 +20,7 @@ namespace weightmesh::client {
 
 class Prefaulter {
  public:
-  // Each of `buffers` has `bytes`.
+  // Starts the thread, unless the buffers are small. Each of them has `bytes`.
   Prefaulter(const std::vector<const std::byte*>& buffers, size_t bytes) {
     if (bytes >= kPieceBytes) done_ = std::async(&Prefaulter::Run, this, buffers, bytes);
   }
@@ -35,7 +36,8 @@ class Prefaulter {
     sigfillset(&all);
     pthread_sigmask(SIG_BLOCK, &all, nullptr);
     for (const std::byte* buffer : buffers) {
-      // An arena aligns to 4 KiB, and ARM has larger pages.
+      // madvise needs the start of a page. The buffers are aligned to 4 KiB, but ARM has larger
+      // pages.
       const size_t before = reinterpret_cast<uintptr_t>(buffer) % sysconf(_SC_PAGESIZE);
       for (size_t done = 0; done < before + bytes; done += kPieceBytes) {
         auto* const piece = const_cast<std::byte*>(buffer - before + done);

@@ -1,6 +1,13 @@
-// Decides for each kind of failure whether a replica tries again to enter its run, and when
-// (retry_policy.h). It also exports that decision as the C function weightmesh_next_try, so that
-// Python follows the same policy.
+// Decides for each kind of failure whether a replica tries again to enter its run, after what
+// pause, and with what timeout. It also exports that decision as the C function
+// weightmesh_next_try, so that Python follows the same policy.
+//
+// Terms:
+// - A *founder* is one of the replicas that start a run together, and a *joiner* comes later.
+// - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join
+//   later.
+// - A *donor* is the running replica that sends a joiner its weights and state.
+// - A replica is *alone* while it has lost its daemon, and trains on by itself.
 #include "client/src/entry/retry_policy.h"
 
 #include <algorithm>
@@ -31,9 +38,10 @@ constexpr seconds kAlonePauseMax{10};
 // shards got weights of different steps. The limits turn a persistent fault into an error.
 constexpr uint64_t kStartsMax = 3;
 constexpr uint64_t kShardJoinsMax = 5;
-// A trainer of the Python package stores its first blob right after its entry.
+// A Python trainer stores its first blob right after it has entered, so a joiner waits this long.
 constexpr seconds kBlobTime{10};
-// A donor answers in its next step, which may be long. So each try waits twice as long.
+// A donor answers only at its next step, which may take long. So each try waits twice as long as
+// the one before, within these limits.
 constexpr seconds kDonorTimeoutMin{5};
 constexpr seconds kDonorTimeoutMax{120};
 // If quantized weights will do, a joiner gives up on the exact ones after this many attempts.
@@ -52,19 +60,20 @@ milliseconds DonorTimeout(uint64_t failures) {
 
 }  // namespace
 
+// Each result is {try again, pause, timeout}.
 NextTry DecideNextTry(weightmesh_setback reason, const FailedTries& tries) {
   switch (reason) {
     case WEIGHTMESH_NO_DAEMON:
       return {tries.elapsed < kDaemonTime, kDaemonPause};
     case WEIGHTMESH_RUN_NOT_READY:
       return {true, kShortPause};
-    case WEIGHTMESH_STALE_NEWS:
+    case WEIGHTMESH_STALE_NEWS:  // the daemons may still list a replica or run that is gone
       return {tries.elapsed < kNewsTime, kShortPause};
     case WEIGHTMESH_STILL_ALONE:
       return {true, AlonePause(tries.last_try), milliseconds(kRejoinTimeoutDefaultMs)};
     case WEIGHTMESH_FOUNDER_LOST:
       return {tries.count < kStartsMax};
-    case WEIGHTMESH_SHARDS_APART:
+    case WEIGHTMESH_SHARDS_APART:  // the shards of one replica have joined at different steps
       return {tries.count < kShardJoinsMax};
     case WEIGHTMESH_NO_BLOB:
       return {tries.elapsed < kBlobTime, kShortPause};

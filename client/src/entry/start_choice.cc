@@ -1,7 +1,14 @@
-// Chooses the checkpoint from which a job resumes (start_choice.h). Each starting replica reports
-// what it holds, as a weightmesh_holder. ChooseStart first picks the job that the files point to,
-// or refuses if that is ambiguous. It then picks that job's most trained file, and marks the
-// replicas that must give up their own weights.
+// Chooses the checkpoint from which a job resumes. The replicas that start it (its *founders*) may
+// hold different files, or files of another job that used the same folder. Each reports what it
+// holds, as a Holder, and all run this code on the same list.
+//
+// ChooseStart first picks the job that the files point to, or refuses if that is ambiguous. It then
+// picks that job's most trained file, and marks the founders that *yield*, which means that they
+// give up their own weights.
+//
+// A *job* is one training from its first step on, and has a number. Each start of it is a *run*,
+// and has a name. A file's `shared_step` is the last step at which its replica was in sync with the
+// others. A founder's `entered_step` is the step that it has told its daemon.
 #include "client/src/entry/start_choice.h"
 
 #include <algorithm>
@@ -44,6 +51,7 @@ Holders Holding(const Holders& holders, weightmesh_holding what) {
   });
 }
 
+// Those whose file belongs to `job`.
 Holders OfJob(const Holders& holders, uint64_t job) {
   return Filter(holders, [job](const Holder& one) { return one.job == job; });
 }
@@ -67,8 +75,9 @@ bool MayPrecede(const Holders& files, const Holder& newest) {
   });
 }
 
-// Returns the files of the job that has the newest file, or none if another job has more files, as
-// many, or the first machine's. REQUIRES: `files` is not empty.
+// Returns the files of the job that has the newest file. It returns none if another job disputes
+// that, by having more files, as many, or the first machine's. Damaged files (`unusable`) count as
+// votes, too. REQUIRES: `files` is not empty.
 Holders Undisputed(const Holders& files, const Holders& unusable) {
   const Holder& newest = **std::ranges::max_element(files, {}, &Holder::saved_at_ms);
   Holders chosen = OfJob(files, newest.job);
@@ -84,7 +93,8 @@ Holders Undisputed(const Holders& files, const Holders& unusable) {
   return chosen;
 }
 
-// As Undisputed, but files that carry this run's name settle a dispute.
+// Like Undisputed, but also considers the files that a run with the present name has written. They
+// settle a dispute, and they veto a job that has none of them.
 Holders FilesOfJob(const Holders& files, const Holders& unusable) {
   Holders undisputed = Undisputed(files, unusable);
   const Holders of_run = Filter(files, [](const Holder& one) { return one.is_of_run != 0; });
@@ -135,8 +145,8 @@ class Chooser {
   }
 
  private:
-  // --start-over holds until some founder has a model of the job that this request has begun. So
-  // repeating the same command resumes that job.
+  // Handles the user's --start-over. That holds only until some founder has a model of the job that
+  // this request has begun. So repeating the same command resumes that job.
   StartChoice FollowRequest(const Holders& asking) const {
     const uint64_t request = asking.front()->starts_over;
     if (std::ranges::any_of(asking, [&](const auto* one) { return one->starts_over != request; })) {
@@ -153,6 +163,7 @@ class Chooser {
     return usable.empty() ? Refuse(WEIGHTMESH_NONE_USABLE, begun) : Resume(usable);
   }
 
+  // Those whose weights the daemons may have given to all.
   Holders ChosenByDaemons(const Holders& holders) const {
     return Filter(holders, [this](const Holder& one) { return one.entered_step == run_step_; });
   }
@@ -165,7 +176,8 @@ class Chooser {
     });
   }
 
-  // Resumes from the best of `files`.
+  // Resumes from the best of `files`. A worse file yields if its step is so high that the daemons
+  // could prefer it, and so does every founder outside of `files`.
   StartChoice Resume(const Holders& files) const {
     const Holder* best = *std::ranges::max_element(files, {}, TrainingScore);
     const auto yields = [&](const Holder* one) {
@@ -191,6 +203,7 @@ class Chooser {
     return Make(verdict, causes.front(), [](const Holder*) { return true; });
   }
 
+  // Builds the result. `yields` says for each founder whether it gives up its weights.
   template <typename Predicate>
   StartChoice Make(weightmesh_start_verdict verdict, const Holder* best, Predicate yields) const {
     StartChoice choice{verdict, static_cast<size_t>(best - all_.front())};
@@ -208,10 +221,13 @@ StartChoice ChooseStart(std::span<const weightmesh_holder> founders, uint64_t ru
   return Chooser(founders, run_step).Choose();
 }
 
+// How many steps of its file a replica may claim when it joins a run that already trains. The
+// weights with the most steps win, so only a file that continues this job claims any.
 uint64_t CountSteps(const weightmesh_holder& joiner, const weightmesh_holder& run) {
   const bool is_checkpoint = joiner.holds == WEIGHTMESH_HOLDS_CHECKPOINT;
   if (!is_checkpoint && joiner.holds != WEIGHTMESH_HOLDS_NAMED_FILE) return 0;
-  // A script may name an earlier file of its job under a new name of the run, to go back to it.
+  // A file that the script has named counts only under the same run name. With a new name, the user
+  // may be going back to an earlier file on purpose.
   const bool continues = joiner.job == run.job && (is_checkpoint || joiner.is_of_run != 0);
   // A machine that has lost its file may have begun the run again before the others were back.
   const bool was_begun_again = joiner.is_of_run != 0 && run.holds == WEIGHTMESH_HOLDS_NOTHING &&

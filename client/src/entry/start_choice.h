@@ -1,5 +1,6 @@
 // Decides which checkpoint a job resumes from, when the replicas that start it (its *founders*)
-// hold different files. weightmesh/resume.h defines the inputs and the verdicts.
+// hold different files. Each founder describes its file in a weightmesh_holder
+// (weightmesh/resume.h), and all call ChooseStart with the same list, so all get the same answer.
 //
 // A wrong guess would train the wrong model. So if the files belong to several jobs, one is resumed
 // only if all signs agree: it has the newest file, the most files, and the first machine's file.
@@ -16,16 +17,19 @@
 namespace weightmesh::client {
 
 struct StartChoice {
+  // resume, begin a new job, or refuse to start.
   weightmesh_start_verdict verdict = WEIGHTMESH_BEGIN;
-  size_t best = 0;
-  bool enters_again = false;
-  std::vector<bool> yields = {};  // for each founder
+  size_t best = 0;                // the index of the founder whose weights all take
+  bool enters_again = false;      // the daemons have chosen other weights, so all must enter again
+  std::vector<bool> yields = {};  // by founder: its own weights do not count
 };
 
-// REQUIRES: there is a founder, and no step is above kStepMax.
+// `run_step` is the step of the weights that the daemons have given all founders, which is simply
+// the highest. REQUIRES: there is a founder, and no step is above kStepMax.
 StartChoice ChooseStart(std::span<const weightmesh_holder> founders, uint64_t run_step);
 
-// As weightmesh_count_steps.
+// How many steps of its checkpoint a replica may claim when it joins a run that already trains. The
+// weights with the most steps win, so a file of another job claims none.
 uint64_t CountSteps(const weightmesh_holder& joiner, const weightmesh_holder& run);
 
 }  // namespace weightmesh::client

@@ -1,6 +1,10 @@
-// The trainer's side of the mailbox protocol (proto/mail.h), by which a global model's datagrams
-// pass through the daemon. It opens the connection, maps the shared memory, and validates the
-// daemon's notes.
+// The trainer's side of the *mailbox*, through which it sends datagrams to other replicas by way of
+// its daemon. local_steps="auto" moves all its weight updates that way.
+//
+// The bytes lie in a *window* of shared memory, which has `slots` outgoing buffers and as many
+// incoming ones. Short *notes* on a socket pass those slots back and forth (proto/mail.h). This
+// file opens the connection, maps the window, and validates the daemon's notes. ALONE means that
+// the daemon is gone.
 #include "client/src/link/mailbox.h"
 
 #include <poll.h>
@@ -24,6 +28,7 @@ void Mailbox::Close() {
   if (window_ != nullptr) UnmapHostMemory(std::exchange(window_, nullptr), request_.window_bytes());
 }
 
+// Requests a mailbox, and waits for both its memory and the first list of the run's replicas.
 Status Mailbox::Open(const std::string& socket_path, const mail::Request& request, News* news) {
   Close();
   request_ = request;
@@ -39,6 +44,8 @@ Status Mailbox::Open(const std::string& socket_path, const mail::Request& reques
   return status;
 }
 
+// Handles one message of the daemon: the window's descriptor, a refusal, the list of replicas, or
+// notes. Other types are ignored.
 Status Mailbox::ReceiveOne(News* news) {
   attach::MessageType type;
   std::string payload;
@@ -60,6 +67,7 @@ Status Mailbox::ReceiveOne(News* news) {
     news->membership = mail::Decode<mail::Member>(payload);
   if (type != attach::MessageType::kMailNotes) return {};
   for (const mail::Note& note : mail::Decode<mail::Note>(payload)) {
+    // kSent returns an outgoing slot. Other notes announce a datagram, which must fit its slot.
     const bool is_valid = note.kind == mail::Note::Kind::kSent
                               ? note.slot < request_.slots
                               : note.slot < 2 * request_.slots && note.bytes <= request_.slot_bytes;

@@ -1,6 +1,8 @@
-// Explains why a trainer cannot connect to its daemon's Unix socket, with advice for the user
-// (socket_trouble.h). It examines the socket file, the permissions of its folders, the kernel's
-// list of listening sockets, and the note that a failed daemon leaves behind.
+// Explains why a trainer cannot connect to its daemon's Unix socket, with advice for the user. The
+// errno alone does not tell a daemon that was never started from one that has crashed, or from a
+// container that has mounted the wrong thing. So this file examines the socket file, the
+// permissions of its folders, the kernel's list of listening sockets, and the note that a failed
+// daemon leaves beside its socket.
 #include "client/src/link/socket_trouble.h"
 
 #include <fcntl.h>
@@ -31,7 +33,7 @@ std::string FolderOf(const std::string& path) {
   return path.substr(0, std::max<size_t>(slash, 1));
 }
 
-// Always false before Linux 5.8.
+// Whether something is mounted at `path`. It is always false before Linux 5.8.
 bool IsMountPoint(const std::string& path) {
   constexpr unsigned kMountRoot = 0x2000;  // STATX_ATTR_MOUNT_ROOT, which old headers lack
   struct statx found {};
@@ -63,7 +65,8 @@ bool HasListener(const std::string& path) {
   return false;
 }
 
-// What the last daemon has left in its failure note; empty if there is none.
+// A daemon that fails writes the reason into a file beside its socket. This returns a message with
+// that reason, without control characters, or "" if there is no such file.
 std::string LastFailure(const std::string& socket_path) {
   const std::string path = socket_path + failure_note::kEnding;
   const UniqueFd note(open(path.c_str(), O_RDONLY | O_CLOEXEC | O_NONBLOCK | O_NOFOLLOW));
@@ -113,6 +116,7 @@ std::string WhatIsWrongWith(const std::string& path, const struct stat& file) {
 
 }  // namespace
 
+// Checks the possible causes from the most specific to the most general.
 std::string WhyNobodyAnswers(const std::string& socket_path) {
   struct stat file {};
   const bool exists = stat(socket_path.c_str(), &file) == 0;
@@ -140,6 +144,7 @@ std::string WhyNobodyAnswers(const std::string& socket_path) {
   return "there is no folder " + folder + ": " + kStartIt + "; in a container, mount that folder";
 }
 
+// Finds out whether the socket's own mode or one of its folders bars this user.
 std::string WhyAccessIsDenied(const std::string& socket_path) {
   const std::string user = "user " + std::to_string(geteuid());
   struct stat file {};

@@ -1,5 +1,6 @@
-// Looks at the path of the attach socket after a connect has failed, and says what is wrong there
-// and what to do. Any thread.
+// Explains why a trainer could not connect to its daemon's Unix socket. After a failed connect,
+// these functions inspect the socket's path, and return a text for the user that says what is wrong
+// there and what to do. Any thread may call them.
 #pragma once
 
 #include <string>

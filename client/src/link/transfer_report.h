@@ -1,5 +1,7 @@
-// TransferReport: says how far the transfers are for which a call waits. Used by the handle's
-// thread.
+// TransferReport: builds the progress text that the user sees while a call of the library waits for
+// weights, as in a join or a slow sync. The daemon counts the bytes, and writes them into the
+// memory that it shares with the trainer (the *control page*). This class derives the rate and the
+// remaining time. It is used on the trainer's thread.
 #pragma once
 
 #include <cstdint>
@@ -12,18 +14,19 @@ namespace weightmesh::client {
 
 class TransferReport {
  public:
-  // Call it about once a second during a wait. "12 of 100 MB, 95 Mbit/s, 7.4 s left"; empty if no
-  // data is awaited, or none has come.
+  // Call it about once a second during a wait. It returns a text such as "12 of 100 MB, 95 Mbit/s,
+  // 7.4 s left", or "" if no data is awaited or none has come.
   std::string Describe(const control_page::ControlPage& page, Clock::time_point now);
 
  private:
+  // The daemon's counters at one time.
   struct Look {
     Clock::time_point at;
-    uint64_t pulses = 0;
-    uint64_t landed = 0;
+    uint64_t pulses = 0;  // rises while the daemon keeps the counters current
+    uint64_t landed = 0;  // the bytes that have arrived
   };
 
-  Look first_;  // at the present transfers
+  Look first_;  // the first one of the present wait
   Look last_;
 };
 

@@ -1,6 +1,9 @@
-// The trainer's side of `weightmesh stop`, `checkpoint` and `status` (operator_link.h). It reads
-// operators' requests from the control page, and sends the daemon a report with the last checkpoint
-// and the trainer's timings whenever that changes.
+// The trainer's side of the commands `weightmesh stop`, `checkpoint` and `status`.
+//
+// The daemon writes an operator's request into shared memory (RequestWords), with a rising number,
+// its *ticket*. The trainer polls for it, saves, and answers with that ticket. The answer is part
+// of the *report*, which also has the last checkpoint, the progress, and the timings (the
+// *effort*). The report is sent whenever it changes, and anew after the replica has reconnected.
 #include "client/src/replica/operator_link.h"
 
 #include <algorithm>
@@ -15,23 +18,28 @@ namespace {
 
 // A daemon that reads nothing for so long counts as lost.
 constexpr std::chrono::seconds kReportWait{3};
-// The first steps are reported more often, so that a short run has a speed, too.
+// The timings are reported once in this many seconds. The first steps are reported more often, so
+// that a short run has a speed, too.
 constexpr double kEffortSecondsMax = 1;
 
 std::string AtMost(const char* text, size_t bytes_max) { return {text, strnlen(text, bytes_max)}; }
 
 }  // namespace
 
+// Whether the replica is connected to a daemon that takes reports. Older daemons do not.
 bool OperatorLink::IsHeard() const {
   return participation_.is_attached() && !session_.channel().in_child() &&
          steering::RequestWords(&session_.page()).takes_reports();
 }
 
+// Returns the pending requests. The first call also tells the daemon that this trainer follows
+// them.
 Status OperatorLink::Poll(weightmesh_requests* requests) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
     return status;
   }
-  has_changed_ |= !std::exchange(report_.is_steerable, true);
+  if (!report_.is_steerable) has_changed_ = true;
+  report_.is_steerable = true;
   Send();
   if (!IsHeard()) return {};
   const steering::Request request = steering::RequestWords(&session_.page()).Get();
@@ -41,25 +49,29 @@ Status OperatorLink::Poll(weightmesh_requests* requests) {
   return {};
 }
 
-// After a failed write the trainer trains on.
+// Whether a stop is in force. One that was answered with a failed write is void, so that the
+// trainer does not lose its model.
 bool OperatorLink::IsStopped(const steering::Request& request) const {
   return request.stops && (request.ticket > report_.answered || report_.error.empty());
 }
 
+// Whether an operator has stopped the run although it had further steps to go after `step`.
 bool OperatorLink::CutsRunShort(uint64_t step) const {
   return step < report_.run_steps && IsHeard() &&
          IsStopped(steering::RequestWords(&session_.page()).Get());
 }
 
+// Reports a written checkpoint or an `error`, and thereby answers the ticket `request`.
 Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const char* path,
                                       const char* error) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
     return status;
   }
-  if (error == nullptr ? path == nullptr || *path == '\0' : *error == '\0') {
+  const char* const required_text = error == nullptr ? path : error;
+  if (required_text == nullptr || *required_text == '\0') {
     return Invalid("path or error is empty: name the checkpoint, or say why it was not written");
   }
-  Send();  // a new attachment begins without answers
+  Send();  // after a reconnection this clears the answers, so it must come first
   report_.error = error == nullptr ? "" : AtMost(error, steering::kErrorBytesMax);
   const std::optional<uint64_t> resume_step = std::exchange(next_resume_step_, std::nullopt);
   if (error == nullptr) {
@@ -68,7 +80,8 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
     report_.resume_step = resume_step;
     saved_at_ = Clock::now();
   }
-  // A higher ticket is one of an earlier daemon.
+  // A ticket above the daemon's newest is from before its restart, and must not answer a future
+  // one.
   if (IsHeard() && request <= steering::RequestWords(&session_.page()).Get().ticket) {
     report_.answered = std::max(report_.answered, request);
   }
@@ -77,6 +90,8 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
   return {};
 }
 
+// The next reported file holds only weights, and a restart goes on from the script's own checkpoint
+// of `step`.
 Status OperatorLink::ReportResumeStep(uint64_t step) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
     return status;
@@ -99,20 +114,24 @@ Status OperatorLink::Tell(uint32_t fact, double value) {
   return {};
 }
 
+// Counts a step of a trainer that lets the library schedule its syncs (it *follows a course*).
 void OperatorLink::ReportStep(uint64_t run_step, uint64_t run_steps, uint64_t local_steps) {
-  if (!std::exchange(follows_course_, true)) meter_.Restart();  // rounds of the entry are no steps
-  has_changed_ |= std::exchange(report_.run_steps, run_steps) != run_steps;
-  has_changed_ |= std::exchange(report_.local_steps, local_steps) != local_steps;
+  if (!follows_course_) meter_.Restart();  // the rounds so far were no training steps
+  follows_course_ = true;
+  if (report_.run_steps != run_steps || report_.local_steps != local_steps) has_changed_ = true;
+  report_.run_steps = run_steps;
+  report_.local_steps = local_steps;
   CountStep(run_step);
 }
 
+// Other trainers do not report their steps, so each sync round counts as one.
 void OperatorLink::ReportRound(uint64_t run_step) {
   if (!follows_course_) CountStep(run_step);
 }
 
 void OperatorLink::CountStep(uint64_t run_step) {
   if (!IsHeard()) return;
-  Send();  // a new attachment begins without steps
+  Send();  // after a reconnection this restarts the meter, so it must come first
   meter_.CountStep(run_step);
   if (Clock::now() < effort_due_) return;
   ReportEffort();
@@ -128,6 +147,8 @@ void OperatorLink::ReportEffort() {
   Send();
 }
 
+// Sends the report if it has changed. After a reconnection it is sent in any case, without the
+// answers and timings that belonged to the previous connection.
 void OperatorLink::Send() {
   if (!IsHeard()) return;
   steering::RequestWords words(&session_.page());

@@ -1,5 +1,13 @@
-// Runs a replica's health checks around each sync, and words their warnings (watches.h). A call can
-// return only one warning, so further ones are queued for the following calls.
+// Runs a replica's health checks around each sync, and words their warnings. In a sync *round*, a
+// replica *publishes* its weights, and then *mixes* (averages) the peers' into its own. It warns
+// of:
+// - an *anomaly*: weights with NaN, or an implausible jump;
+// - a *shortfall*: the daemon reports that little arrives from the peers;
+// - a *waiter*: another replica waits for this one in an exact average (a *consensus*);
+// - identical batches on all replicas, and an int8 format that is too coarse;
+// - weights *out of reach*: too far from a peer's for the formats mod4 and mod8 to decode.
+//
+// A call can return only one warning, so further ones are queued for the following calls.
 #include "client/src/replica/watches.h"
 
 #include <algorithm>
@@ -13,7 +21,8 @@ namespace {
 constexpr size_t kQueuedWarningsMax = 8;
 // An anomaly that comes back sooner gets no second warning.
 constexpr std::chrono::seconds kAnomalyQuiet{10};
-// The share that is out of reach is judged over this many exchanges of the model, and rounds.
+// There is a warning if more than kOutOfReachMax of the weights are out of reach, averaged over
+// this many syncs of the whole model, and at least this many rounds.
 constexpr uint32_t kReachExchanges = 4;
 constexpr uint32_t kReachRoundsMin = 10;
 constexpr double kOutOfReachMax = 0.5;
@@ -23,6 +32,8 @@ constexpr char kSameBatches[] =
     "nothing from each other: give each its own order of the data. In Python shuffle with "
     "mesh.seed, in C with a seed from the replica's name";
 
+// A run that `streams` (with fragments or "auto") restores its own last synced weights. Any other
+// takes a peer's.
 std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
   const std::string fix = streams ? "so those of the last exchanges have replaced them"
                                   : "so those of other replicas have replaced them";
@@ -42,6 +53,7 @@ std::string DescribeAnomaly(Anomaly anomaly, bool streams) {
   return "";
 }
 
+// The warnings of local_steps="auto".
 std::string DescribeProblem(global::SyncProblem problem) {
   switch (problem) {
     case global::SyncProblem::kNoSteps:
@@ -102,6 +114,7 @@ void Watches::AfterPublish(const Weights& weights, const RoundDriver& rounds,
   if (rounds.anomaly() != Anomaly::kNone) Warn(NewAnomaly(rounds.anomaly()), result);
 }
 
+// Runs most checks. An anomaly or a shortfall is reported first, then a waiter, and then the queue.
 void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
                        weightmesh_round* result) {
   if (result->round != 0) ++rounds_mixed_;
@@ -119,10 +132,15 @@ void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
   queued_.erase(queued_.begin());
 }
 
+// Reports what the sync of local_steps="auto" has found.
 void Watches::AfterGlobalStep(const global::Progress& found, weightmesh_round* result) {
   if (found.anomaly != Anomaly::kNone) Warn(NewAnomaly(found.anomaly), result);
   std::string problem = DescribeProblem(found.problem);
-  result->warning == nullptr ? Warn(std::move(problem), result) : WarnLater(std::move(problem));
+  if (result->warning == nullptr) {
+    Warn(std::move(problem), result);
+  } else {
+    WarnLater(std::move(problem));
+  }
   if (model_.global->TakeSameBatches()) WarnLater(kSameBatches);
 }
 
@@ -137,17 +155,21 @@ void Watches::WarnLater(std::string warning) {
     queued_.push_back(std::move(warning));
 }
 
+// These three return a warning, or "" if the user has been told already.
 std::string Watches::NewAnomaly(Anomaly anomaly) {
   const Clock::time_point now = Clock::now();
-  const bool is_old = std::exchange(anomaly_seen_at_, now) > now - kAnomalyQuiet;
-  if (std::exchange(last_anomaly_, anomaly) == anomaly && is_old) return "";
+  const bool is_repeat = anomaly == last_anomaly_ && anomaly_seen_at_ > now - kAnomalyQuiet;
+  anomaly_seen_at_ = now;
+  last_anomaly_ = anomaly;
+  if (is_repeat) return "";
   return "in step " + std::to_string(model_.steps.own().step) + " the weights of replica " +
          plan_.request.replica_name + " " + DescribeAnomaly(last_anomaly_, plan_.streams());
 }
 
 std::string Watches::NewShortfall() {
   const Shortfall shortfall = ShortfallOfWord(session_.page().shortfall.load());
-  if (std::exchange(last_shortfall_, shortfall.cause) == shortfall.cause) return "";
+  if (shortfall.cause == last_shortfall_) return "";
+  last_shortfall_ = shortfall.cause;
   return DescribeShortfall(shortfall,
                            model_.layout.arena.peers * model_.layout.arena.snapshot_bytes,
                            plan_.request.round_deadline_ms);
@@ -156,20 +178,27 @@ std::string Watches::NewShortfall() {
 std::string Watches::NewWaiter() {
   PackedName waiter;
   for (size_t k = 0; k < waiter.size(); ++k) waiter[k] = session_.step_page().waiter[k].load();
-  if (std::exchange(last_waiter_, waiter)[0] != 0 || waiter[0] == 0) return "";
+  // A name is empty if its first word is 0.
+  const bool is_new = waiter[0] != 0 && last_waiter_[0] == 0;
+  last_waiter_ = waiter;
+  if (!is_new) return "";
   return "replica " + UnpackName(waiter) +
          " waits in a consensus or a save, and this one trains on without it. Call that on all "
          "replicas, in Python when mesh.consensus_is_due is true. To save alone, give "
          "average=False";
 }
 
-// After a sudden distance the reach widens within a few exchanges, so a single miss is no trouble.
+// Warns once if most weights stay out of reach. After a sudden distance the formats widen their
+// range within a few syncs, so single rounds are no cause for that.
 void Watches::WatchReach(double out_of_reach) {
   if (has_warned_of_reach_) return;
   out_of_reach_ += out_of_reach;
-  if (++rounds_of_reach_ < std::max(kReachRoundsMin, kReachExchanges * plan_.request.fragments))
+  ++rounds_of_reach_;
+  if (rounds_of_reach_ < std::max(kReachRoundsMin, kReachExchanges * plan_.request.fragments))
     return;
-  const double share = std::exchange(out_of_reach_, 0) / std::exchange(rounds_of_reach_, 0);
+  const double share = out_of_reach_ / rounds_of_reach_;
+  out_of_reach_ = 0;
+  rounds_of_reach_ = 0;
   if (share <= kOutOfReachMax) return;
   has_warned_of_reach_ = true;
   WarnLater(std::to_string(std::lround(100 * share)) +
@@ -179,14 +208,19 @@ void Watches::WatchReach(double out_of_reach) {
             (plan_.request.wire == WireFormat::kMod4 ? "mod8" : "bf16"));
 }
 
-// Weights that were not mixed would look like those of a replica with the same batches.
+// Feeds the detector of identical batches. It skips a round in which many weights were not mixed,
+// because those would seem to equal the peer's. The detector pauses at times, and is stricter after
+// its first session.
 void Watches::WatchData(const Weights& weights, const weightmesh_round& round, Anomaly anomaly) {
   const bool has_watched = same_data_watch_.is_watching();
   const double mixed = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
   const double mixed_min = (same_data_watch_.is_first_session() ? 0.75 : 0.95) * round.segments;
   if (has_watched && mixed > mixed_min && round.uneven == nullptr && anomaly == Anomaly::kNone) {
-    turn_sampler_.has_value() ? turn_sampler_->ShowTurn(weights, &same_data_watch_)
-                              : model_.stream->ShowTurn(weights, &same_data_watch_);
+    if (turn_sampler_.has_value()) {
+      turn_sampler_->ShowTurn(weights, &same_data_watch_);
+    } else {
+      model_.stream->ShowTurn(weights, &same_data_watch_);
+    }
   }
   weightmesh_totals totals = {};
   model_.steps.Describe(&totals);
@@ -195,7 +229,7 @@ void Watches::WatchData(const Weights& weights, const weightmesh_round& round, A
       same_data_watch_.EndRound({.step = totals.step,
                                  .echo = is_async ? plan_.request.alpha : 0,
                                  .is_ahead = totals.heard_step < totals.shared_step});
-  if (!has_watched) Reset(weights);
+  if (!has_watched) Reset(weights);  // if the detector's pause has just ended, sampling starts here
   if (has_found) WarnLater(kSameBatches);
 }
 
