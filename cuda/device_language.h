@@ -1,5 +1,7 @@
-// Declares CUDA's additions to C++ for tools that read a header of device code by itself, such as
-// clang-tidy. It is empty for nvcc and for the test double, which define them.
+// Declares the CUDA keywords, types and intrinsics that this folder's kernels use, so that tools
+// such as clang-tidy can parse a header of device code as plain C++. Nothing here is ever linked.
+// The file is empty for nvcc, and for the tests' mock GPU, which runs the kernels on the CPU and
+// has its own definitions.
 #pragma once
 
 #if !defined(__CUDACC__) && !defined(__device__)

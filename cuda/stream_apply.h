@@ -1,6 +1,19 @@
-// The CUDA kernels that end the sync round of one fragment of the model: they decode the peers'
-// values, average them, and apply the outer step. client/src/weights/streamer.h has the formulas,
-// and host_streamer.cc there gives the same bits on the CPU. Included by kernels.cu.
+// The CUDA kernels that end a sync round in a run that sends one *fragment* of the model per round.
+// VerifyStreamBlock checks the peers' data. ApplyRange then decodes it, averages, and takes the
+// outer optimizer's step. client/src/weights/streamer.h has the formulas, and host_streamer.cc
+// there gives the same bits on the CPU. Included by kernels.cu.
+//
+// Terms:
+// - x is the trainer's weights, y the fragment as it was published, and s the *outer buffer*: the
+//   outer optimizer's state, one value per weight, which trails the average.
+// - For the transfer, a fragment is cut into *segments*, each fetched separately, and those into
+//   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
+//   quantization header, and a *piece* is the part of one tensor in a range.
+// - The *wire* is the number format on the network. The *modulo* wires (mod8, mod4) send only the
+//   low bits of each quantized weight, and the receiver takes the high bits from its own. That
+//   works only if the two are within a distance called the *reach*.
+// - A *pull* is Q(y) - Q(y_peer), where Q is the wire's rounding. A *code* is a weight's wire bits.
+// - A *row* describes one segment of one peer. Its *seal word* names the sender and the round.
 #pragma once
 
 #include "cuda/block_checksum.h"
@@ -9,7 +22,8 @@
 
 namespace weightmesh::gpu {
 
-// Verifies one block of one peer: element blockIdx.x of `blocks_bad`.
+// Verifies the checksum of one block of one peer, and writes element blockIdx.x of `blocks_bad`.
+// The first block of a segment also fetches the seal word.
 __device__ __forceinline__ void VerifyStreamBlock(const StreamCall& call) {
   __shared__ HashMemory memory;
   const Block block = ReadElement(call.blocks + blockIdx.x / call.peers);
@@ -18,25 +32,27 @@ __device__ __forceinline__ void VerifyStreamBlock(const StreamCall& call) {
   if (peer == nullptr) return;
   const uint64_t seal_word =
       __ldcs(reinterpret_cast<const unsigned long long*>(peer + ReadElement(&row->seal)));
-  const uint64_t right = __ldcs(reinterpret_cast<const unsigned long long*>(peer + block.checksum));
+  const uint64_t stored_checksum =
+      __ldcs(reinterpret_cast<const unsigned long long*>(peer + block.checksum));
   uint4 words[kWords];
   ReadWords(peer + block.data, block.bytes, words);
   const uint64_t seed = ReadElement(&row->seed) + block.index * kSeedStep;
   const uint64_t checksum = Checksum(words, block.bytes, seed, &memory);
   if (threadIdx.x != 0) return;
   if (block.index == 0) WriteElement(&row->found_seal_word, seal_word);
-  __stcs(call.blocks_bad + blockIdx.x, checksum == right ? 0 : 1);
+  __stcs(call.blocks_bad + blockIdx.x, checksum == stored_checksum ? 0 : 1);
 }
 
 // The range of one peer, in shared memory. Its wire data is fetched once, because it may have to
 // cross PCIe.
 struct FetchedRange {
-  // Of the kStreamRangeParameters parameters among which the range lies.
+  // The block's words, at their index modulo this size. A range has at most this many.
   uint32_t words[kStreamRangeParameters];
   RangeHeader header;
 };
 
-// The round for range blockIdx.x. A thread has every kRangeThreads-th parameter.
+// Averages the range blockIdx.x, and takes its outer step. Each thread handles every
+// kRangeThreads-th parameter.
 class RangeRound {
  public:
   __device__ __forceinline__ RangeRound(const StreamCall& call, FetchedRange* peers)
@@ -46,7 +62,8 @@ class RangeRound {
         own_(ReadElement(call.own_ranges + blockIdx.x)),
         peers_(peers) {}
 
-  // All threads must call it.
+  // Fetches the peers' data, sums the pulls of those that are usable, and steps each piece. All
+  // threads must call it.
   __device__ __forceinline__ void Run() {
     __shared__ float pulls[kStreamRangeParameters];
     uint32_t intact = 0;  // a bit for each peer
@@ -72,13 +89,15 @@ class RangeRound {
  private:
   static constexpr uint32_t kPerThread = kStreamRangeParameters / kRangeThreads;
 
-  // Returns false if the peer's block has not arrived intact.
+  // Copies the `nth` peer's range into shared memory. Returns false if its block has not arrived
+  // intact.
   __device__ __forceinline__ bool Fetch(uint32_t nth) const {
     const Segment row = ReadElement(call_.rows + nth * call_.segments + block_.segment);
     if (row.peer == nullptr || row.found_seal_word != row.seal_word) return false;
     if (__ldcs(call_.blocks_bad + range_.block * call_.peers + nth) != 0) return false;
     const uint8_t* const data = row.peer + block_.data;
-    // Whole rows of 64 bytes, in words of 16 bytes.
+    // A modulo wire interleaves its codes within 64 bytes (512 bits). So the range is widened to
+    // multiples of that, and counted in loads of 16 bytes.
     const uint32_t begin = range_.first * call_.bits / 512 * 4;
     const uint32_t end = ((range_.first + range_.parameters) * call_.bits + 511) / 512 * 4;
     for (uint32_t word = begin + threadIdx.x; word < end; word += kRangeThreads) {
@@ -96,18 +115,20 @@ class RangeRound {
     return true;
   }
 
-  // `parameter` counts from the start of the block, here and below.
+  // Extracts one weight's code. `parameter` counts from the start of the block, here and below.
   __device__ __forceinline__ uint32_t CodeOf(const FetchedRange& peer, uint32_t parameter) const {
     const uint32_t place = call_.is_modulo != 0
                                ? CodePlace(call_.bits, parameter, block_.parameters)
                                : parameter * call_.bits;
-    return peer.words[place / 32 % kStreamRangeParameters] >> place % 32 & ~0u >> (32 - call_.bits);
+    const uint32_t word = peer.words[place / 32 % kStreamRangeParameters];
+    const uint32_t mask = ~0u >> (32 - call_.bits);
+    return (word >> (place % 32)) & mask;
   }
   __device__ __forceinline__ float YOf(uint32_t parameter) const {
     return __ldcs(call_.y + block_.first + parameter);
   }
 
-  // Q(y) - Q(y_peer), with a wire that is not modulo.
+  // The pull of one weight in fp32, bf16 or int8.
   __device__ __forceinline__ float PlainPull(const FetchedRange& peer, uint32_t parameter) const {
     const uint32_t code = CodeOf(peer, parameter);
     const float y = YOf(parameter);
@@ -120,28 +141,30 @@ class RangeRound {
                      Int8ValueOf(Int8RangeOf(peer.header), static_cast<int8_t>(code)));
   }
 
-  // Adds the peer's pulls to `pulls` if it is to be mixed. All threads must call it.
+  // Computes one peer's pulls, and adds them to `pulls` if they are usable. On a modulo wire each
+  // is half the difference, and they are usable only if the decoded high bits match the check in
+  // the peer's header. All threads must call it.
   __device__ __forceinline__ RangeComparison Compare(const FetchedRange& peer, float* pulls) const {
     const bool is_modulo = call_.is_modulo != 0;
     const ModuloGrid ours = GridOfScale(own_.header.scale);
     const ModuloGrid theirs = GridOfScale(peer.header.scale);
     RangeTotals totals = NoTotals();
-    float found[kPerThread];
+    float own_pulls[kPerThread];
 #pragma unroll
     for (uint32_t k = 0; k < kPerThread; ++k) {
       const uint32_t parameter = range_.first + threadIdx.x + k * kRangeThreads;
-      found[k] = 0;
+      own_pulls[k] = 0;
       if (parameter >= range_.first + range_.parameters) continue;
       if (is_modulo) {
         const float y = YOf(parameter);
         const uint32_t whole = NearestWhole(theirs, call_.bits, CodeOf(peer, parameter), y);
-        found[k] = __fsub_rn(HalfValueOf(ours, WholeOf(ours, y)), HalfValueOf(theirs, whole));
+        own_pulls[k] = __fsub_rn(HalfValueOf(ours, WholeOf(ours, y)), HalfValueOf(theirs, whole));
         totals.check += CheckTerm(call_.bits, parameter, whole);
       } else {
-        found[k] = PlainPull(peer, parameter);
+        own_pulls[k] = PlainPull(peer, parameter);
       }
-      totals.largest = LargerOf(totals.largest, MagnitudeBits(found[k]));
-      totals.squared += SquareOf(found[k]);
+      totals.largest = LargerOf(totals.largest, MagnitudeBits(own_pulls[k]));
+      totals.squared += SquareOf(own_pulls[k]);
     }
     totals = TotalsOfThreads(totals);
     const float largest = Fp32FromBits(static_cast<uint32_t>(totals.largest));
@@ -152,11 +175,13 @@ class RangeRound {
 #pragma unroll
     for (uint32_t k = 0; k < kPerThread; ++k) {
       const uint32_t i = threadIdx.x + k * kRangeThreads;
-      if (i < range_.parameters) pulls[i] = __fadd_rn(pulls[i], found[k]);
+      if (i < range_.parameters) pulls[i] = __fadd_rn(pulls[i], own_pulls[k]);
     }
     return comparison;
   }
 
+  // Updates x and s of one piece. A *statistic*, such as a running variance, is only averaged. The
+  // pull of a *distant* peer, which is on a slow link, gets no momentum.
   __device__ __forceinline__ void StepPiece(const StreamPiece& piece, const float* pulls) const {
     float* const weights = WeightsOf(call_, piece);
     const OuterStep outer_step = ReadElement(call_.outer + piece.tensor);
@@ -192,7 +217,7 @@ class RangeRound {
   const Block block_;
   const OwnRange own_;
   FetchedRange* const peers_;
-  uint32_t mixed_ = 0;  // a bit for each peer
+  uint32_t mixed_ = 0;  // a bit for each peer whose pulls are used
 };
 
 __device__ __forceinline__ void ApplyRange(const StreamCall& call) {

@@ -1,8 +1,19 @@
-// The CUDA kernels that publish one fragment of the model: they measure its ranges, and quantize
-// the weights into the snapshot that peers read. client/src/weights/host_streamer.cc gives the same
-// bits on the CPU. Included by kernels.cu.
+// The CUDA kernels that *publish* one fragment of the model, in a run that sends one fragment per
+// sync round. They quantize its weights into the buffer that peers read (the *slot*).
+// client/src/weights/host_streamer.cc gives the same bits on the CPU. Included by kernels.cu.
 //
-// The host chooses the headers of the ranges between MeasurePiece and the other two kernels.
+// First MeasurePiece runs, from whose results the host chooses each range's quantization header.
+// CheckRange then completes the headers, and EncodeStreamBlock writes the data.
+//
+// Terms:
+// - x is the trainer's weights, y the fragment as it was published, and s the *outer buffer*: the
+//   outer optimizer's state, one value per weight, which trails the average.
+// - For the transfer, a fragment is cut into *segments*, each fetched separately, and those into
+//   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
+//   quantization header, and a *piece* is the part of one tensor in a range.
+// - The *wire* is the number format on the network, and a *code* is a weight's bits in it. The
+//   *modulo* wires (mod8, mod4) send only the low bits of each weight's integer (its *whole*). A
+//   *check* of the high bits lets the receiver verify that it has restored them correctly.
 #pragma once
 
 #include "cuda/block_checksum.h"
@@ -12,7 +23,7 @@
 
 namespace weightmesh::gpu {
 
-// Copies piece blockIdx.x to y, and measures it.
+// Copies the piece blockIdx.x from x to y, and finds its extremes and its distance from s.
 __device__ __forceinline__ void MeasurePiece(const StreamCall& call) {
   const StreamPiece piece = ReadElement(call.pieces + blockIdx.x);
   const uint64_t first = ReadElement(&call.blocks[piece.block].first) + piece.first;
@@ -33,7 +44,8 @@ __device__ __forceinline__ void MeasurePiece(const StreamCall& call) {
                PieceMeasure{totals.largest, totals.move, totals.squared, __ldcs(x), totals.extent});
 }
 
-// Copies the samples of part blockIdx.x.
+// Copies a few hundred weights of one tensor's part of the fragment, by which the host chooses its
+// outer step.
 __device__ __forceinline__ void SamplePart(const StreamCall& call) {
   const StreamPart part = ReadElement(call.parts + blockIdx.x);
   const float* const x = ReadElement(call.tensors + part.tensor) + part.offset;
@@ -42,7 +54,7 @@ __device__ __forceinline__ void SamplePart(const StreamCall& call) {
   }
 }
 
-// Puts the check into the header of range blockIdx.x. Only for a modulo wire.
+// Computes the check of the range blockIdx.x, and puts it into its header. Only for a modulo wire.
 __device__ __forceinline__ void CheckRange(const StreamCall& call) {
   const StreamRange range = ReadElement(call.ranges + blockIdx.x);
   OwnRange* const own = call.own_ranges + blockIdx.x;
@@ -60,11 +72,12 @@ __device__ __forceinline__ void CheckRange(const StreamCall& call) {
 
 // The ranges of a block, in shared memory.
 struct BlockRanges {
-  uint32_t ends[kInt8RangesMax];  // number of the parameter after each
+  uint32_t ends[kInt8RangesMax];  // the index in the block at which each range ends
   OwnRange own[kInt8RangesMax];
 };
 
-// Gives one thread the wire data of a block, 32 bits at a time.
+// Computes any 32-bit word of a block's data, so that each thread can produce the words that it
+// will checksum. A block is its codes, and then two words for each range's header.
 class BlockEncoder {
  public:
   __device__ __forceinline__ BlockEncoder(const StreamCall& call, const Block& block,
@@ -84,6 +97,8 @@ class BlockEncoder {
       const RangeHeader& header = ranges_->own[range].header;
       return number % 2 == 0 ? header.scale : header.check;
     }
+    // A word has `fields` codes. A modulo wire interleaves them: in each whole row of 16 words,
+    // weight i is in word i mod 16. All other codes simply follow each other.
     const uint32_t fields = 32 / bits_;
     const uint32_t row_first = number / kModuloRowWords * kModuloRowWords * fields;
     const bool in_row = is_modulo_ && row_first + kModuloRowWords * fields <= parameters_;
@@ -91,7 +106,7 @@ class BlockEncoder {
     uint32_t word = 0;
 #pragma unroll 1
     for (uint32_t field = 0; field < fields && parameter < parameters_; ++field) {
-      word |= Code(parameter) << field * bits_;
+      word |= Code(parameter) << (field * bits_);
       parameter += in_row ? kModuloRowWords : 1;
     }
     return word;
@@ -107,6 +122,7 @@ class BlockEncoder {
     return is_finite_ ? WholeOf(grid_, y) & ((1u << bits_) - 1) : 0;
   }
 
+  // Finds the parameter's range by binary search, and caches its quantization.
   __device__ __forceinline__ void FindRange(uint32_t parameter) {
     uint32_t low = 0;
     for (uint32_t high = ranges_count_ - 1; low < high;) {
@@ -135,7 +151,7 @@ class BlockEncoder {
   const uint32_t first_header_word_;
   const uint32_t ranges_count_;
   const BlockRanges* const ranges_;
-  // Of the range of the last parameter.
+  // The range of the last parameter.
   uint32_t begin_ = 0;
   uint32_t end_ = 0;
   bool is_finite_ = false;
@@ -143,8 +159,8 @@ class BlockEncoder {
   Int8Encoder encoder_ = {};
 };
 
-// Writes block blockIdx.x into the slot, with its checksum. The first block of a segment also
-// writes the seal word.
+// Writes the block blockIdx.x into the slot, with its checksum. The first block of a segment also
+// writes the *seal word*, which names the replica and the round.
 __device__ __forceinline__ void EncodeStreamBlock(const StreamCall& call) {
   __shared__ HashMemory memory;
   __shared__ BlockRanges ranges;

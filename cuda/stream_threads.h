@@ -1,6 +1,8 @@
-// Device functions that the kernels of stream_publish.h and stream_apply.h share. They find a
-// thread's part of a fragment in the tables, and sum values over the threads of one range. Included
-// by kernels.cu.
+// Device functions that the kernels of stream_publish.h and stream_apply.h share. Those kernels
+// sync one fragment of the model per round. Each of their CUDA blocks has kRangeThreads threads,
+// and works on a *range* of up to 2,048 weights, or on a *piece*, which is one tensor's part of a
+// range. The functions here read the tables that describe those, and reduce values over the threads
+// of a block. Included by kernels.cu.
 #pragma once
 
 #include "cuda/device_language.h"
@@ -8,7 +10,8 @@
 
 namespace weightmesh::gpu {
 
-// Reads and writes an element of a table, 32 bits at a time.
+// These two copy a struct from and to a table in global memory. They go 32 bits at a time, because
+// the streaming loads and stores (__ldcs, __stcs) take only basic types.
 template <typename Element>
 __device__ __forceinline__ Element ReadElement(const Element* address) {
   uint32_t words[sizeof(Element) / 4];
@@ -37,13 +40,14 @@ __device__ __forceinline__ float* WeightsOf(const StreamCall& call, const Stream
 
 __device__ __forceinline__ int32_t LargerOf(int32_t a, int32_t b) { return a > b ? a : b; }
 
-// What threads find out together. Each kernel uses some of the members.
+// The values that are reduced over the threads of a block. Each kernel uses some of them. Floats
+// whose extremes are wanted are held as integers that sort the same way.
 struct RangeTotals {
-  uint32_t check;
-  int32_t largest;
-  int32_t move;
-  float squared;
-  Int8Extent extent;
+  uint32_t check;     // a checksum of the high bits that the formats mod4 and mod8 do not send
+  int32_t largest;    // the largest magnitude
+  int32_t move;       // the largest distance from the outer optimizer's buffer
+  float squared;      // a sum of squares
+  Int8Extent extent;  // the lowest and the highest weight
 };
 __device__ __forceinline__ RangeTotals NoTotals() { return {0, 0, 0, 0, Int8ExtentOfNone()}; }
 
@@ -56,7 +60,8 @@ __device__ __forceinline__ void AddTotals(const RangeTotals& more, RangeTotals* 
   if (more.extent.high > totals->extent.high) totals->extent.high = more.extent.high;
 }
 
-// All kRangeThreads threads must call it, and all get the result.
+// Reduces in two stages and in a fixed order, so the float sum is reproducible. All kRangeThreads
+// threads must call it, and all get the result.
 __device__ __forceinline__ RangeTotals TotalsOfThreads(const RangeTotals& own) {
   constexpr uint32_t kGroups = 8;
   __shared__ RangeTotals of_threads[kRangeThreads];

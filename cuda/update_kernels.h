@@ -1,7 +1,12 @@
-// The CUDA kernels of the global model: one encodes the difference between the trainer's weights
-// and the global model, and one applies outer steps. They give exactly the bits of the CPU
-// reference in proto/update_passes.h. One CUDA block works on one piece of a segment, and each of
-// its warps on one quantization block at a time.
+// The CUDA kernels of local_steps="auto". There, every replica keeps a copy g of one shared model,
+// besides its own weights x. EncodePiece quantizes x - g, which is the replica's *update*.
+// ApplyToPiece adds *steps*, the replicas' averaged updates, to x, and subtracts its own update,
+// which they contain. Both give exactly the bits of the CPU reference in proto/update_passes.h.
+//
+// A *pass* describes that work for one *piece*, which is a tile of a tensor. One CUDA block runs
+// one pass, and each of its warps handles one quantization block of 128 values at a time. A
+// *statistic* is a buffer such as a running variance. Its update and its step are the value itself,
+// and not a difference.
 #pragma once
 
 #include "cuda/device_language.h"
@@ -10,8 +15,10 @@
 
 namespace weightmesh::update_code {
 
+// How many values all warps of a CUDA block handle together.
 constexpr uint32_t kValuesAtOnce = kPassThreads / kLanes * kBlock;
 
+// The first value of this warp's first quantization block.
 __device__ __forceinline__ uint32_t FirstOfWarp() { return threadIdx.x / kLanes * kBlock; }
 
 __device__ __forceinline__ float* WeightAt(const Tile& tile, uint32_t index) {
@@ -33,7 +40,8 @@ __device__ __forceinline__ void StoreWeights(const Tile& tile, uint32_t first,
 
 __device__ __forceinline__ bool IsZero(float value) { return (Fp32Bits(value) & kMagnitude) == 0; }
 
-// As ApplySteps.
+// x += steps - own update, for the quantization block that begins at `first`. Without `global`, the
+// one step replaces x. With `moves_global`, g is a copy on the GPU, which gets the steps, too.
 __device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& tile,
                                             uint32_t first) {
   const uint32_t count = Least(kBlock, tile.count - first);
@@ -45,7 +53,7 @@ __device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& t
     return StoreWeights(tile, first, x);
   }
   LoadWeights(tile, first, x);
-  // g may lie beyond the bus, so a lane reads only the values that it needs.
+  // g may be in host memory, across the bus, so a lane reads only the values that it needs.
   LaneValues g;
 #pragma unroll
   for (uint32_t k = 0; k < kOfLane; ++k) {
@@ -64,6 +72,7 @@ __device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& t
   }
   if (moves_global) StoreInWarp(g, count, pass.global + first);
   LaneValues own = {};
+  // The first byte is its bits, and 0 means no values.
   if (pass.own != nullptr && __ldcs(pass.own) != 0) {
     DecodeInWarp(pass.own, first, count, own);
   } else if (is_statistic) {
@@ -71,7 +80,11 @@ __device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& t
   }
 #pragma unroll
   for (uint32_t k = 0; k < kOfLane; ++k) {
-    const float gain = is_statistic ? g[k] : IsZero(x[k]) && g[k] != sum[k] ? own[k] : sum[k];
+    // A weight that the script has set to 0 stays 0, unlike one that was always 0.
+    const bool is_pruned = IsZero(x[k]) && g[k] != sum[k];
+    const float step = is_pruned ? own[k] : sum[k];
+    const float gain = is_statistic ? g[k] : step;
+    // A statistic stays between its old value and g. A weight does not pass the script's clamps.
     const float low = Least(x[k], is_statistic ? g[k] : pass.low);
     const float high = Most(x[k], is_statistic ? g[k] : pass.high);
     x[k] = Least(high, Most(low, x[k] + (gain - own[k])));
@@ -79,14 +92,17 @@ __device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& t
   StoreWeights(tile, first, x);
 }
 
-// `pass` stays in the table: a copy would need a stack frame, because a loop indexes its steps.
+// `pass` is a reference into the table. A copy would need a stack frame, because a loop indexes its
+// steps.
 __device__ __forceinline__ void ApplyToPiece(const ApplyPass& pass) {
   const Tile tile = pass.tile;
   for (uint32_t first = FirstOfWarp(); first < tile.count; first += kValuesAtOnce)
     ApplyInWarp(pass, tile, first);
 }
 
-// As EncodeUpdate. All lanes must call it.
+// Encodes one quantization block of x - g, or of x itself if there is no `global`. A weight that is
+// exactly 0 gets the special value kPruned. Returns the block's norm and extremes. All lanes must
+// call it.
 __device__ __forceinline__ Measure EncodeUpdateInWarp(const EncodePass& pass, uint32_t first) {
   const uint32_t count = Least(kBlock, pass.tile.count - first);
   LaneValues values;
@@ -105,9 +121,11 @@ __device__ __forceinline__ Measure EncodeUpdateInWarp(const EncodePass& pass, ui
   }
   const Magnitudes found =
       EncodeInWarp(values, count, pass.bits, pass.code + BlockOffset(first, pass.bits));
+  // The minimum over the warp is computed as the maximum of the inverted bits.
   return {found.largest, found.squared, ~WarpMost(~low), WarpMost(high), 1, 1};
 }
 
+// Encodes a piece, and writes its norm and extremes to `result`.
 __device__ __forceinline__ void EncodePiece(EncodePass pass, Measure* result) {
   __shared__ Measure of_blocks[kPieceMax / kBlock];
   for (uint32_t first = FirstOfWarp(); first < pass.tile.count; first += kValuesAtOnce) {
@@ -116,7 +134,7 @@ __device__ __forceinline__ void EncodePiece(EncodePass pass, Measure* result) {
   }
   __syncthreads();
   if (threadIdx.x != 0) return;
-  // In the CPU's order, because the sum of the squares is rounded.
+  // One thread adds up the blocks in the CPU's order, because a float sum depends on the order.
   Measure sum = NoMeasure();
   for (uint32_t k = 0; k * kBlock < pass.tile.count; ++k) sum = Joined(sum, of_blocks[k]);
   *result = sum;

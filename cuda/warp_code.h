@@ -1,7 +1,13 @@
-// One block of proto/update_code.h in the registers of a warp. Device code for kernels.cu.
+// Quantizes and decodes one *block* of 128 values in the registers of a warp, for the kernels of
+// local_steps="auto". It gives the same bits as the CPU reference in proto/update_code.h.
+//
+// An encoded block is a scale of 2 bytes, and then a *code* of 2, 4 or 8 bits for each value. With
+// 32 bits it is just the floats. In a *sparse* block the levels are whole multiples of the scale,
+// and the code 0 stands for kPruned, a weight that is exactly 0. A dense block (2 bits only) has
+// the levels ±0.5 and ±1.5. A *piece* is a header followed by the blocks of one tile of a tensor.
 //
 // Lane j has the values j, j + 32, j + 64 and j + 96. So a warp reads and writes adjacent
-// addresses, and each byte of the code belongs to one lane.
+// addresses, and each byte of the block belongs to one lane.
 #pragma once
 
 #include "cuda/device_language.h"
@@ -11,7 +17,7 @@ namespace weightmesh::update_code {
 
 constexpr uint32_t kLanes = 32;
 constexpr uint32_t kAllLanes = 0xffffffff;
-constexpr uint32_t kOfLane = kBlock / kLanes;
+constexpr uint32_t kOfLane = kBlock / kLanes;  // the values of one lane
 
 using LaneValues = float[kOfLane];
 
@@ -20,7 +26,8 @@ __device__ __forceinline__ uint32_t InBlock(uint32_t k) {
   return threadIdx.x % kLanes + k * kLanes;
 }
 
-// All lanes must call these two, and all get the result.
+// The sum and the maximum over the warp. All lanes must call them, and all get the result. Before
+// compute capability 8.0 there is no instruction for that.
 #if defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 800
 __device__ __forceinline__ int32_t WarpSum(int32_t value) {
   for (int bit = kLanes / 2; bit > 0; bit /= 2) value += __shfl_xor_sync(kAllLanes, value, bit);
@@ -40,12 +47,12 @@ __device__ __forceinline__ int32_t WarpMost(int32_t value) {
 }
 #endif
 
-// Of the block that begins with value `first`, in the code of its piece.
+// Where the block that begins with value `first` lies in its piece.
 __device__ __forceinline__ size_t BlockOffset(uint32_t first, uint32_t bits) {
   return sizeof(Header) + size_t{first / kBlock} * BlockBytes(bits);
 }
 
-// The values from `count` on become 0.
+// These two move `count` floats. LoadInWarp pads the block with zeros.
 __device__ __forceinline__ void LoadInWarp(const float* from, uint32_t count, LaneValues& values) {
 #pragma unroll
   for (uint32_t k = 0; k < kOfLane; ++k)
@@ -58,6 +65,7 @@ __device__ __forceinline__ void StoreInWarp(const LaneValues& values, uint32_t c
   }
 }
 
+// Writes the scale, and rounds each value to its code, in fixed point with 9 fractional bits.
 template <uint32_t kBits>
 __device__ __forceinline__ void PackInWarp(const LaneValues& values, const Sizes& sizes,
                                            uint32_t count, uint8_t* block) {
@@ -77,7 +85,9 @@ __device__ __forceinline__ void PackInWarp(const LaneValues& values, const Sizes
     __stcs(block + 2 + InBlock(k), static_cast<uint8_t>(bytes[k]));
 }
 
-// As EncodeBlock. All lanes must call it.
+// Encodes a block, and returns its largest magnitude and its sum of squares. The scale is chosen
+// from the *sizes*, which are the magnitudes as integers of at most 1024. Integer sums are exact in
+// any order. Nothing is quantized if a value is not finite. All lanes must call it.
 __device__ __forceinline__ Magnitudes EncodeInWarp(const LaneValues& values, uint32_t count,
                                                    uint32_t bits, uint8_t* block) {
   int32_t top = 0;
@@ -87,7 +97,8 @@ __device__ __forceinline__ Magnitudes EncodeInWarp(const LaneValues& values, uin
   top = WarpMost(top);
   if (bits == 32) StoreInWarp(values, count, reinterpret_cast<float*>(block));
   if (top > kLargest) return {top, 0};
-  // The sum of the sizes stays below this, so the bits above it can count the zeros.
+  // The sum of the sizes stays below this. So the bits above it can count the zeros, which saves
+  // one reduction.
   constexpr int32_t kZero = 1 << 20;
   const float factor = SizeFactor(top);
   int32_t sum = 0;
@@ -108,6 +119,7 @@ __device__ __forceinline__ Magnitudes EncodeInWarp(const LaneValues& values, uin
   return MagnitudesOf(sizes);
 }
 
+// The inverse of PackInWarp.
 template <uint32_t kBits>
 __device__ __forceinline__ void UnpackInWarp(const uint8_t* block, LaneValues& values) {
   constexpr uint32_t kBytes = kBits * kOfLane / 8;
@@ -124,7 +136,8 @@ __device__ __forceinline__ void UnpackInWarp(const uint8_t* block, LaneValues& v
   }
 }
 
-// As DecodeBlock.
+// Decodes the block that begins with value `first`. The piece's first byte gives its bits per
+// value, and 0 bits decode as zeros.
 __device__ __forceinline__ void DecodeInWarp(const uint8_t* piece, uint32_t first, uint32_t count,
                                              LaneValues& values) {
   const uint32_t bits = __ldcs(piece);

@@ -1,6 +1,11 @@
-// Tests the GPU kernels of the global model at startup (coder_trial.h). The CPU and the GPU encode
-// and apply the same small sample, with every kind of tile and bit width. If any bit differs, the
-// replica warns and falls back to the CPU, because all replicas must compute identical values.
+// Tests the GPU kernels of local_steps="auto" at startup. All replicas must compute identical bits,
+// so if the GPU differs from the CPU on a small sample, the replica warns and falls back to the
+// CPU.
+//
+// The kernels are behind the interface Coder, and work on *tiles* of the trainer's weights x. An
+// *encode* pass quantizes x - g into a *code*, where g is the *global model* that all replicas
+// share. An *apply* pass adds codes to x as *steps*, or replaces x with one. The sample covers each
+// kind of tile, pass and bit width.
 #include "client/src/gpu/coder_trial.h"
 
 #include <algorithm>
@@ -16,6 +21,7 @@ namespace {
 constexpr size_t kSampleValues = 4096;
 constexpr uint8_t kSampleBits[] = {2, 4, 8, 32};
 
+// The inputs and all outputs of the test. Some weights are exactly 0, which has its own code.
 struct TrialSample {
   TrialSample() {
     for (size_t i = 0; i < kSampleValues; ++i) {
@@ -34,11 +40,18 @@ struct TrialSample {
 Status ExchangeTile(Coder* coder, const Weights& weights, const update_code::Tile& tile,
                     float* global, TrialSample* sample) {
   std::vector<update_code::EncodePass> encodes;
-  update_code::ApplyPass apply = {tile, global, 1, 0, {}, nullptr, -1, 1};
+  update_code::ApplyPass apply = {.tile = tile,
+                                  .global = global,
+                                  .moves_global = 1,
+                                  .step_count = 0,
+                                  .steps = {},
+                                  .own = nullptr,
+                                  .low = -1,  // bounds that some weights reach
+                                  .high = 1};
   for (const uint8_t bits : kSampleBits) {
     uint8_t* const code =
         sample->codes.emplace_back(update_code::PieceBytes(bits, tile.count)).data();
-    code[0] = bits;
+    code[0] = bits;  // the header's first byte
     encodes.push_back({tile, tile.is_statistic != 0 ? nullptr : global, code, bits});
     apply.steps[apply.step_count++] = code;
   }
@@ -48,23 +61,37 @@ Status ExchangeTile(Coder* coder, const Weights& weights, const update_code::Til
   if (Status status = coder->Run(weights, {}, encodes, measures); !status.ok()) return status;
   for (const update_code::EncodePass& pass : encodes)
     BestCodeKernels().add_step(pass.code, tile.count, tile.is_statistic != 0, global);
-  // Another exact update shows whether the coder's own g has followed.
+  // A final exact encode shows whether the GPU's copy of g has received the steps, too.
   return coder->Run(weights, {&apply, 1}, std::span(encodes).last(1), measures.last(1));
 }
 
-// `x` is where the coder reaches the sample's weights.
+// Runs all passes with one coder. `x` is the address at which that coder reaches the sample's
+// weights.
 Status ExchangeSample(Coder* coder, const Weights& weights, float* x, TrialSample* sample) {
-  // The matrix has gaps, more blocks than a kernel has warps, and its g in whole pages.
-  const update_code::Tile matrix = {x + 1501, 57, 50, 650, 0};
-  const update_code::Tile statistic = {x, 40, 40, 40, 1};
+  // This tile has gaps between its rows, and more blocks than a kernel has warps. Its part of g
+  // lies in whole pages, which the GPU can read in place.
+  const update_code::Tile matrix = {
+      .weights = x + 1501, .stride = 57, .columns = 50, .count = 650, .is_statistic = 0};
+  // A buffer such as a running mean, whose code holds x itself.
+  const update_code::Tile statistic = {
+      .weights = x, .stride = 40, .columns = 40, .count = 40, .is_statistic = 1};
   Status status = ExchangeTile(coder, weights, matrix, &sample->global[1501], sample);
   if (status.ok()) status = ExchangeTile(coder, weights, statistic, sample->global.data(), sample);
   if (!status.ok()) return status;
-  const update_code::ApplyPass replace = {{x + 100, 9, 8, 40, 0},        nullptr, 0, 1,
-                                          {sample->codes.back().data()}, nullptr, 0, 0};
+  // Without `global`, the pass overwrites the tile with its one step.
+  const update_code::ApplyPass replace = {
+      .tile = {.weights = x + 100, .stride = 9, .columns = 8, .count = 40, .is_statistic = 0},
+      .global = nullptr,
+      .moves_global = 0,
+      .step_count = 1,
+      .steps = {sample->codes.back().data()},
+      .own = nullptr,
+      .low = 0,
+      .high = 0};
   return coder->Run(weights, {&replace, 1}, {}, {});
 }
 
+// Copies the sample to the GPU, runs the passes there, and copies the weights back.
 Status ExchangeOnGpu(const Gpu* gpu, CUstream stream, weightmesh_memory memory,
                      TrialSample* sample) {
   const auto copy = [&](const float* from, float* to) {

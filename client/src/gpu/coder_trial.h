@@ -1,13 +1,17 @@
-// A self-test of the GPU kernels that encode and apply the global model's updates. It runs once,
-// before they touch the trainer's weights, on the trainer's thread.
+// A self-test of the GPU kernels that local_steps="auto" uses to quantize the trainer's weight
+// updates and to apply the averaged ones. All replicas must compute identical bits, so a faulty GPU
+// or driver would corrupt the run. The test runs once on the trainer's thread, before the kernels
+// touch any real weights.
 #pragma once
 
 #include "client/src/gpu/gpu_coder.h"
 
 namespace weightmesh::client {
 
-// As MakeGpuCoder, if such a coder gives the CPU's bits for a small sample. Otherwise it makes a
-// CopyingCoder and sets `warning`. The trial runs on `stream`.
+// Creates a Coder, the object that runs those kernels, like MakeGpuCoder does. If it does not give
+// the CPU's bits for a small sample, this creates a slower one that computes on the CPU, and sets
+// `warning`. The test runs on `stream`. `global` is the replicas' shared model, and `memory` says
+// whether the GPU keeps a copy of that.
 Status MakeTriedCoder(const Gpu* gpu, CUstream stream, std::span<const float> global,
                       weightmesh_memory memory, std::unique_ptr<Coder>* coder,
                       std::string* warning);

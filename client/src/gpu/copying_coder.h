@@ -1,5 +1,10 @@
-// CopyingCoder: the Coder for a GPU whose kernels are wrong. The CPU works on a copy of each tile.
-// Used by the handle's thread.
+// CopyingCoder: the slow fallback for a GPU whose kernels have failed the self-test at startup
+// (coder_trial.h). It is used on the trainer's thread.
+//
+// With local_steps="auto", a Coder makes two kinds of *pass* over the trainer's weights: one adds
+// the replicas' averaged steps, and one quantizes the replica's own update. Each pass covers one
+// *tile* of a tensor. This class copies each tile to host memory, has the CPU run the pass, and
+// copies the tile back if it has changed.
 #pragma once
 
 #include "client/src/gpu/gpu_memory.h"
@@ -33,9 +38,11 @@ class CopyingCoder : public Coder {
     }
     return status;
   }
+  // The CPU reads the shared model in place, so there is no cache to invalidate.
   void Invalidate(std::span<const float> /*global*/) override {}
 
  private:
+  // The same pass, redirected to the host copy, in which the tile's rows have no gaps.
   template <typename Pass>
   Pass OnCopy(Pass pass) const {
     pass.tile.weights = copy_.get();
@@ -43,6 +50,7 @@ class CopyingCoder : public Coder {
     return pass;
   }
 
+  // Copies a tile between the GPU and the host copy, row by row, and waits for that.
   Status Copy(const Weights& weights, const update_code::Tile& tile, bool to_host) const {
     QueuedWork work(*gpu_, weights.stream);
     for (size_t row = 0; row < tile.count / tile.columns; ++row) {

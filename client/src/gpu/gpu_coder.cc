@@ -1,8 +1,13 @@
-// GpuCoder: launches the kernels of cuda/update_kernels.h on the trainer's stream.
+// GpuCoder: runs the two passes of local_steps="auto" over weights x that are on a GPU, with the
+// kernels of cuda/update_kernels.h on the trainer's stream. g is the *global model* that all
+// replicas share, in host memory. An *apply* pass adds quantized *steps* to one *piece* (tile) of
+// x. An *encode* pass quantizes x - g of one piece. Quantized values are called *codes*.
 //
-// A *batch* of passes is one copy to the GPU, two kernels, one copy back, and one wait. The kernels
-// read g in locked host memory, or in a copy on the GPU that follows by the steps. Values of g that
-// are in neither place travel with the batch.
+// Passes are grouped into *batches*, and a batch is one copy to the GPU, two kernels, one copy
+// back, and one wait. The kernels reach g in one of three ways:
+// - in place, in page-locked host memory, which is the default;
+// - in a copy on the GPU, which the apply passes keep current by adding the same steps;
+// - otherwise the values travel with the batch.
 #include "client/src/gpu/gpu_coder.h"
 
 #include <algorithm>
@@ -28,8 +33,9 @@ constexpr size_t kBatchAlignment = 16;
 // What a pass takes beside its codes and g: its rows in the tables, and all gaps for alignment.
 constexpr size_t kPassExtraBytes = 512;
 
-// A batch holds the largest pass. Beyond that it takes less of the GPU than a gossip run with 10
-// fragments does, so that a trainer that fits with those also fits with a global model.
+// The size of a batch. It holds at least the largest pass. Beyond that it takes 3/8 of a byte per
+// parameter, a little less than one of 10 fragments in fp32. So a trainer that fits on its GPU with
+// fragments=10 also fits with "auto".
 size_t BatchBytes(size_t parameters) {
   const size_t piece = update_code::PieceBytes(
       32, std::clamp<size_t>(parameters, update_code::kBlock, update_code::kPieceMax));
@@ -37,6 +43,7 @@ size_t BatchBytes(size_t parameters) {
   return AlignUp(std::clamp(parameters * 3 / 8, pass + (1 << 16), kBatchBytesMax), kBatchAlignment);
 }
 
+// The size of a code, whose first byte gives its bits per value.
 size_t CodeBytes(const uint8_t* code, const update_code::Tile& tile) {
   return code != nullptr ? update_code::PieceBytes(code[0], tile.count) : 0;
 }
@@ -54,13 +61,15 @@ class GpuCoder : public Coder {
   }
 
  private:
-  // A piece of g that comes with the batch. A copy straight from g would wait, as g is pageable.
-  struct Renewal {
+  // A piece of g that comes with the batch, and is then copied into the GPU's copy of g. Copying
+  // straight from g would block, because g is in pageable memory.
+  struct CacheFill {
     const float* from;
     size_t count;
     float* to;
   };
 
+  // Whether the batch can take one more pass, even if its piece of g must travel, too.
   bool HasRoom(const ApplyPass& pass) const {
     size_t bytes = CodeBytes(pass.own, pass.tile);
     for (const uint8_t* step : pass.steps) bytes += CodeBytes(step, pass.tile);
@@ -75,17 +84,19 @@ class GpuCoder : public Coder {
                           encodes_.size() * (sizeof(EncodePass) + sizeof(Measure));
     return sent_ + fetched_ + tables + pass <= capacity_;
   }
-  // The batch has what goes to the GPU at its front, and what comes back at its end.
+  // The batch has what goes to the GPU at its front, and what comes back at its end. Send and
+  // RoomToFetch append to those two, and return the address on the GPU.
   template <typename Value>
   Value* Send(const Value* values, size_t count);
   uint8_t* RoomToFetch(size_t bytes) {
     fetched_ += AlignUp(bytes, kBatchAlignment);
     return device_.get() + (capacity_ - fetched_);
   }
+  // The host's counterpart of an address in the batch.
   const uint8_t* OnHost(const void* in_batch) const {
     return host_.get() + (static_cast<const uint8_t*>(in_batch) - device_.get());
   }
-  float* ReachGlobal(const float* values, size_t count);
+  float* GlobalForKernels(const float* values, size_t count);
   void Add(ApplyPass pass);
 
   const Gpu* const gpu_;
@@ -96,11 +107,11 @@ class GpuCoder : public Coder {
   // Only one of these two is in use.
   LockedValues host_global_{gpu_};
   GpuArray<float> device_global_{gpu_};
-  // The pieces of g that the GPU has, as far as x has had their steps.
+  // The pieces of g, by their host address, for which the GPU's copy has all steps that x has had.
   std::set<const float*> valid_;
 
-  // Of the batch, with addresses for kernels.
-  std::vector<Renewal> renewals_;
+  // The current batch. Its passes have the addresses that kernels use.
+  std::vector<CacheFill> cache_fills_;
   std::vector<ApplyPass> applies_;
   std::vector<EncodePass> encodes_;
   size_t sent_ = 0;
@@ -127,35 +138,39 @@ Status GpuCoder::Prepare(weightmesh_memory memory, std::string* warning) {
 template <typename Value>
 Value* GpuCoder::Send(const Value* values, size_t count) {
   if (values == nullptr) return nullptr;
-  const size_t offset =
-      std::exchange(sent_, AlignUp(sent_ + count * sizeof(Value), kBatchAlignment));
+  const size_t offset = sent_;
+  sent_ = AlignUp(sent_ + count * sizeof(Value), kBatchAlignment);
   std::memcpy(host_.get() + offset, values, count * sizeof(Value));
   return reinterpret_cast<Value*>(device_.get() + offset);
 }
 
-float* GpuCoder::ReachGlobal(const float* values, size_t count) {
+// Returns the address at which kernels find these values of g, and arranges for them to be there.
+float* GpuCoder::GlobalForKernels(const float* values, size_t count) {
   if (values == nullptr) return nullptr;
   if (float* const in_place = host_global_.Reach(values, count)) return in_place;
   if (device_global_.get() == nullptr) return Send(values, count);
   float* const copy = device_global_.get() + (values - global_.data());
-  if (valid_.insert(values).second) renewals_.push_back({Send(values, count), count, copy});
+  if (valid_.insert(values).second) cache_fills_.push_back({Send(values, count), count, copy});
   return copy;
 }
 
+// Appends an apply pass to the batch. The kernel adds the steps to g only if that is a valid copy
+// on the GPU. In all other cases it reads values that have the steps already.
 void GpuCoder::Add(ApplyPass pass) {
   if (pass.moves_global == 0) valid_.erase(pass.global);
   pass.moves_global = valid_.contains(pass.global) ? 1 : 0;
-  pass.global = ReachGlobal(pass.global, pass.tile.count);
+  pass.global = GlobalForKernels(pass.global, pass.tile.count);
   for (const uint8_t*& step : pass.steps) step = Send(step, CodeBytes(step, pass.tile));
   pass.own = Send(pass.own, CodeBytes(pass.own, pass.tile));
   applies_.push_back(pass);
 }
 
+// Runs batches until all passes are done. All applies come before any encode.
 Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
                      std::span<const EncodePass> encodes, std::span<Measure> measures) {
   while (!applies.empty() || !encodes.empty()) {
     QueuedWork work(*gpu_, weights.stream);
-    renewals_.clear();
+    cache_fills_.clear();
     applies_.clear();
     encodes_.clear();
     sent_ = fetched_ = 0;
@@ -164,7 +179,7 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
     while (applies.empty() && encodes_.size() < encodes.size() &&
            HasRoom(encodes[encodes_.size()])) {
       EncodePass pass = encodes[encodes_.size()];
-      pass.global = ReachGlobal(pass.global, pass.tile.count);
+      pass.global = GlobalForKernels(pass.global, pass.tile.count);
       pass.code = RoomToFetch(CodeBytes(pass.code, pass.tile));
       encodes_.push_back(pass);
     }
@@ -172,13 +187,14 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
     const EncodePass* const encode_table = Send(encodes_.data(), encodes_.size());
     uint8_t* const results = RoomToFetch(encodes_.size() * sizeof(Measure));
     work.Copy(host_.get(), sent_, device_.get());
-    for (const Renewal& each : renewals_) work.Copy(each.from, each.count, each.to);
+    for (const CacheFill& each : cache_fills_) work.Copy(each.from, each.count, each.to);
     work.Launch(gpu_->kernels().apply_steps, applies_.size(), update_code::kPassThreads,
                 apply_table);
     work.Launch(gpu_->kernels().encode_updates, encodes_.size(), update_code::kPassThreads,
                 encode_table, reinterpret_cast<Measure*>(results));
     work.Copy(results, fetched_, host_.get() + (capacity_ - fetched_));
     if (Status status = work.Wait("exchanging with the global model"); !status.ok()) return status;
+    // Delivers the results. The caller has already written each code's header.
     for (size_t k = 0; k < encodes_.size(); ++k) {
       constexpr size_t kHeader = sizeof(update_code::Header);
       std::memcpy(encodes[k].code + kHeader, OnHost(encodes_[k].code) + kHeader,

@@ -1,5 +1,8 @@
-// Creates the Coder (weights/coder.h) for a trainer whose weights are on a GPU. It encodes the
-// global model's updates and applies its steps with CUDA kernels.
+// Creates the Coder (weights/coder.h) for a trainer whose weights are on a GPU.
+//
+// With local_steps="auto", every replica keeps a copy of one shared *global model* in host memory.
+// The Coder's CUDA kernels quantize the weights' difference from that model, which is the replica's
+// update, and add the replicas' averaged steps to the weights.
 #pragma once
 
 #include <memory>
@@ -11,9 +14,10 @@
 
 namespace weightmesh::client {
 
-// `gpu` and `global` must outlive the coder, which takes all its memory now. `memory` is
-// weightmesh_options.global_memory. RESOURCES if the GPU has too little. Sets `warning` if the
-// driver cannot lock `global`.
+// `global` is the global model. It and `gpu` must outlive the coder, which allocates all its memory
+// now. If `memory` is WEIGHTMESH_CUDA, the GPU keeps a copy of `global`. Otherwise the kernels read
+// it in page-locked host memory, and `warning` is set if the driver cannot lock it. RESOURCES: the
+// GPU has too little memory.
 Status MakeGpuCoder(const Gpu* gpu, std::span<const float> global, weightmesh_memory memory,
                     std::unique_ptr<Coder>* coder, std::string* warning);
 

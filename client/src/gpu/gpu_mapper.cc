@@ -1,11 +1,17 @@
-// The fallback of a GpuMapper for host memory that the driver refuses to page-lock: it reserves a
-// staging buffer through which the data is copied instead, and warns the user about that.
+// The fallback for a trainer on a GPU if the CUDA driver refuses to page-lock host memory.
+//
+// Normally kernels read and write the weights' snapshots directly in the memory that the trainer
+// shares with its daemon, which a GpuMapper locks and maps for them. If the driver refuses, the
+// mapper is *staged*: kernels then work on a staging buffer on the GPU, and the data is copied.
+// This file allocates that buffer, and words the warning.
 #include "client/src/gpu/gpu_mapper.h"
 
 #include <algorithm>
 
 namespace weightmesh::client {
 
+// Each user of the buffer reserves what it needs. The largest size is remembered, but is allocated
+// only while the mapper is staged.
 Status GpuMapper::ReserveStaging(uint64_t bytes) {
   reserved_bytes_ = std::max(reserved_bytes_, bytes);
   if (!is_staged_ || reserved_bytes_ <= staging_bytes_) return {};
@@ -14,6 +20,7 @@ Status GpuMapper::ReserveStaging(uint64_t bytes) {
   return status;
 }
 
+// Prepares a warning for the user, at the first refusal only.
 void GpuMapper::NoteRefusal(uint64_t bytes, CUresult result) {
   if (std::exchange(has_warned_, true)) return;
   warning_ = "the CUDA driver cannot lock " + std::to_string(bytes) + " bytes of host memory (" +

@@ -1,8 +1,22 @@
-// GpuStreamer: launches the kernels of cuda/stream_publish.h and cuda/stream_apply.h on the
-// trainer's stream. They fill the tables of a StreamLedger, which decides on the host.
+// GpuStreamer: the GPU arithmetic of a run that syncs one fragment of the model per round.
 //
-// A publish waits for the stream twice, and each other call once. Where host memory cannot be
-// locked, the kernels work on copies of one fragment.
+// Background: with `fragments`, the model is split into equal parts, and each sync *round* carries
+// one of them while the training continues, as in streaming DiLoCo. A replica *publishes* its
+// fragment in shared memory, the daemon fetches the peers' copies, and an *outer step* then moves
+// the weights to their average and, by momentum, a little beyond.
+//
+// This file launches the kernels of cuda/stream_publish.h and cuda/stream_apply.h on the trainer's
+// stream. They fill the tables of a StreamLedger, which makes the decisions on the host. Kernels
+// reach s and the shared memory in place. If the driver cannot page-lock those, they are *staged*:
+// the kernels work on copies of one fragment.
+//
+// Terms:
+// - x is the trainer's weights, y the fragment as it was published, and s the *outer buffer*: the
+//   outer optimizer's state, one value per weight, which trails the average.
+// - For the transfer, a fragment is cut into *segments*, each fetched separately, and those into
+//   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
+//   quantization header, and a *piece* is the part of one tensor in a range.
+// - A *row* describes one segment of one peer.
 #include "client/src/gpu/gpu_streamer.h"
 
 #include <algorithm>
@@ -48,12 +62,12 @@ class GpuStreamer : public Streamer {
   size_t tensors() const { return model_->tensor_parameters.size(); }
   Status Allocate(size_t ranges, size_t pieces);
   Status CopyAll(const Weights& weights, bool to_outer);
-  // For the fragment of the ledger.
+  // The kernels' argument for the current fragment.
   gpu::StreamCall MakeCall() const;
   // Copies the fragment's part of s to staged_s_ or back, if there is such a copy.
   void StageOuter(bool to_gpu, QueuedWork* work);
-  // The address by which kernels reach the snapshot of a row.
-  const std::byte* ReachDelivery(size_t row, const std::byte* snapshot, QueuedWork* work);
+  // The address at which kernels find the peer's data of a row. It queues a copy if that is staged.
+  const std::byte* DeliveryForKernels(size_t row, const std::byte* snapshot, QueuedWork* work);
 
   const Gpu* const gpu_;
   GpuMapper* const mapper_;
@@ -82,6 +96,7 @@ class GpuStreamer : public Streamer {
   GpuArray<uint32_t> blocks_bad_{gpu_};
 };
 
+// Allocates all memory at the start, since the trainer may fill the GPU later.
 Status GpuStreamer::Allocate(size_t ranges, size_t pieces) {
   size_t samples = 1;
   for (const FragmentPlan& plan : ledger_.plans()) {
@@ -113,6 +128,7 @@ Status GpuStreamer::Allocate(size_t ranges, size_t pieces) {
                      "mapping the outer buffer");
 }
 
+// Copies the tables that describe the fragments to the GPU. They never change.
 Status GpuStreamer::Prepare(CUstream stream) {
   for (const FragmentPlan& plan : ledger_.plans()) {
     first_range_.push_back(first_range_.back() + plan.ranges.size());
@@ -131,6 +147,7 @@ Status GpuStreamer::Prepare(CUstream stream) {
   return work.Wait("copying the tables of the fragments");
 }
 
+// Copies the whole model from x to s, or from s to x.
 Status GpuStreamer::CopyAll(const Weights& weights, bool to_outer) {
   QueuedWork work(*gpu_, weights.stream);
   float* s = s_.get();
@@ -175,8 +192,8 @@ void GpuStreamer::StageOuter(bool to_gpu, QueuedWork* work) {
   work->Copy(to_gpu ? s : staged_s_.get(), count, to_gpu ? staged_s_.get() : s);
 }
 
-const std::byte* GpuStreamer::ReachDelivery(size_t row, const std::byte* snapshot,
-                                            QueuedWork* work) {
+const std::byte* GpuStreamer::DeliveryForKernels(size_t row, const std::byte* snapshot,
+                                                 QueuedWork* work) {
   if (!mapper_->is_staged()) return mapper_->ForGpu(snapshot);
   std::byte* const copy = mapper_->staging() + row / segments() * model_->arena.snapshot_bytes;
   const SegmentPlace& place = model_->arena.segments[row % segments()];
@@ -184,6 +201,9 @@ const std::byte* GpuStreamer::ReachDelivery(size_t row, const std::byte* snapsho
   return copy;
 }
 
+// Writes a fragment into `slot`, where the peers read it. It waits for the GPU twice: the first
+// kernel copies x to y and measures it, the host then chooses the quantization, and more kernels
+// encode.
 Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights& weights,
                             std::byte* slot, Move* move) {
   ledger_.Begin(fragment);
@@ -208,6 +228,8 @@ Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights
   }
   work.Copy(host_rows_.data(), segments(), rows_.get());
   work.Copy(ledger_.own_ranges().data(), plan.ranges.size(), own_ranges_.get());
+  // The formats mod4 and mod8 send only low bits, and put a checksum of the high bits into each
+  // header.
   if (IsModulo(model_->wire)) {
     work.Launch(kernels.stream_check, plan.ranges.size(), gpu::kRangeThreads, call);
   }
@@ -219,6 +241,7 @@ Status GpuStreamer::Publish(uint32_t fragment, const SealKey& key, const Weights
   return work.Wait("publishing a fragment");
 }
 
+// Fetches the few hundred values of each tensor by which the outer step is chosen.
 Status GpuStreamer::Sample(const Weights& weights, float* samples) {
   const std::vector<StreamPart>& parts = ledger_.plan().parts;
   QueuedWork work(*gpu_, weights.stream);
@@ -229,6 +252,8 @@ Status GpuStreamer::Sample(const Weights& weights, float* samples) {
   return work.Wait("sampling a fragment");
 }
 
+// Ends the round: one kernel verifies the peers' blocks, and one averages them and takes the outer
+// step.
 Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
                           std::span<const OuterStep> outer, const Weights& weights,
                           std::span<SegmentMix> results, ReachCount* reach) {
@@ -239,9 +264,10 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
     const Delivery& delivery = deliveries[row];
     if (delivery.snapshot == nullptr) continue;
     host_rows_[row] = MakeSegmentRow(model_->arena.segments[row % segments()], delivery.key,
-                                     ReachDelivery(row, delivery.snapshot, &work));
+                                     DeliveryForKernels(row, delivery.snapshot, &work));
   }
   for (size_t k = 0; k < segments(); ++k) {
+    // A *distant* peer is on a slow link and syncs rarely. Averaging with it gets no momentum.
     host_rows_[k].has_distant_partner = ledger_.HasDistantPartner(deliveries, k) ? 1 : 0;
   }
   const FragmentPlan& plan = ledger_.plan();
@@ -261,6 +287,7 @@ Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
 
   for (size_t row = 0; row < deliveries.size(); ++row) {
     if (deliveries[row].snapshot == nullptr) continue;
+    // A segment's *seal word* names its sender and round, and says whether its values are finite.
     results[row] = CheckSealWord(model_->arena.segments[row % segments()], deliveries[row].key,
                                  host_rows_[row].found_seal_word);
   }

@@ -1,5 +1,6 @@
-// LockedValues: page-locks an array in host memory, so that kernels read it in place. Used by the
-// handle's thread.
+// LockedValues: page-locks an existing array in host memory for as long as this object lives, so
+// that CUDA kernels can read it in place. The library uses it for the replicas' shared copy of the
+// model, which then needs no memory on the GPU. It is used on the trainer's thread.
 #pragma once
 
 #include <sys/mman.h>
@@ -26,11 +27,14 @@ class LockedValues {
   LockedValues(const LockedValues&) = delete;
   LockedValues& operator=(const LockedValues&) = delete;
 
-  // Call it once. It leaves out the pages at the two ends, which hold other data, too. `values`
-  // must keep their pages while this lives. A forked process finds zeros there.
+  // Call it once. It locks only the whole pages within `values`, because those at the two ends hold
+  // other data, too. The array must not be freed while this lives. A forked process finds zeros in
+  // the locked pages.
   CUresult Lock(std::span<const float> values) {
+    // Both are in floats: the size of a page, and the distance to the first page boundary.
     const size_t page = static_cast<size_t>(sysconf(_SC_PAGESIZE)) / sizeof(float);
-    const size_t head = -(reinterpret_cast<uintptr_t>(values.data()) / sizeof(float)) % page;
+    const size_t past_boundary = reinterpret_cast<uintptr_t>(values.data()) / sizeof(float) % page;
+    const size_t head = (page - past_boundary) % page;
     if (values.size() < head + page) return CUDA_SUCCESS;
     const std::span pages(const_cast<float*>(&values[head]), (values.size() - head) / page * page);
     const Gpu::Current current(*gpu_);
@@ -52,8 +56,8 @@ class LockedValues {
 
  private:
   const Gpu* const gpu_;
-  std::span<float> pages_;
-  CUdeviceptr for_gpu_ = 0;
+  std::span<float> pages_;   // the locked part of the array
+  CUdeviceptr for_gpu_ = 0;  // its address for kernels
 };
 
 }  // namespace weightmesh::client

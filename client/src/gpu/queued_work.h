@@ -1,5 +1,6 @@
-// QueuedWork: copies and kernels on a stream. After the first failure it queues no more. Used by
-// the handle's thread.
+// QueuedWork: queues a series of copies and kernel launches on a CUDA stream, with one error check
+// at the end. After the first failure it queues no more, and Wait reports that failure. The GPU's
+// context is current for as long as the object lives. It is used on the trainer's thread.
 #pragma once
 
 #include <cstddef>
@@ -17,7 +18,7 @@ class QueuedWork {
         stream_(static_cast<CUstream>(stream)),
         result_(current_.error()) {}
 
-  // Either side may be on the GPU. Both must stay until Wait has returned.
+  // Either side may be on the GPU. Both must stay valid until Wait has returned.
   template <typename Element>
   void Copy(const Element* from, size_t count, Element* to) {
     if (result_ != CUDA_SUCCESS || count == 0) return;
@@ -35,7 +36,8 @@ class QueuedWork {
                                          1, 1, 0, stream_, arguments, nullptr);
   }
 
-  // Waits also after a failure: nothing may still run when the call returns.
+  // Waits for the stream, also after a failure, so that nothing still runs when the library returns
+  // to the trainer. `what` names the work in the error message, such as "copying weights".
   Status Wait(const char* what) {
     if (current_.error() != CUDA_SUCCESS) return gpu_.Check(current_.error(), what);
     const CUresult ended = gpu_.driver().StreamSynchronize(stream_);
