@@ -1,5 +1,13 @@
-// Renders weightmeshctl's table of a global model's owners: how much of the model each replica
-// owns, and how its updates fare.
+// Renders a table for the command-line tool weightmeshctl, about runs with local_steps="auto". In
+// those, each slice of the model has one replica as its *owner*, which averages all replicas'
+// weight updates to it. The table has a row for each replica:
+//
+//   OWNS         its share of the model
+//   LOCAL STEPS  the training steps between two of its updates of a slice
+//   BITS         per weight in an update
+//   UPDATES      how many of its updates are in the model
+//   LATE         how many of those have missed their first average
+//   REPAIRS      how many slices it had to copy from another replica
 #include <functional>
 #include <string>
 
@@ -11,7 +19,9 @@
 namespace weightmesh::ctl {
 namespace {
 
-// `details` gives the message of a replica that has its name and its part.
+// Returns "" if no replica uses "auto". Two replies of the daemon list replicas, and nest the
+// fields differently. So `details` returns the message of a replica that has name() and
+// global_part().
 template <typename Replicas, typename Details>
 std::string OwnersTable(const Replicas& replicas, const Details& details) {
   Table table({{"RUN"},

@@ -1,5 +1,8 @@
-// Renders the progress of each run for weightmeshctl: a headline with the step and speed, what
-// limits the run, and a table of its machines. It also renders the traffic between daemons.
+// Renders two of the daemon's replies as text for the command-line tool weightmeshctl.
+//
+// RenderProgress shows each training run: a headline with the step and the speed, what limits the
+// run and how to cure that, other problems, and a table of its machines. The daemon has already put
+// those *findings* into words. RenderTraffic shows the matrix of rates between the daemons.
 #include <algorithm>
 #include <string>
 
@@ -18,6 +21,7 @@ constexpr int kTrafficColumnsMax = 8;
 
 std::string Percent(double share) { return absl::StrFormat("%.1f %%", 100 * share); }
 std::string Mbit(double bytes_a_second) { return absl::StrFormat("%.2f", 8e-6 * bytes_a_second); }
+// The text may come from another machine, so control characters are removed.
 std::string AsLine(const std::string& text) { return CleanText(text, text.size()) + "\n"; }
 
 std::string Headline(const v1::RunProgress& run) {
@@ -36,20 +40,24 @@ std::string Headline(const v1::RunProgress& run) {
   return text;
 }
 
+// The lost machines, and the current or past problems (*incidents*) other than the main bottleneck.
 std::string OtherFindings(const v1::RunProgress& run) {
   std::string text;
   for (const v1::LostMachine& lost : run.lost_machines()) text += AsLine("  " + lost.finding());
   const v1::Bottleneck& shown = run.bottleneck();
   for (const v1::Incident& incident : run.incidents()) {
     const v1::Bottleneck& found = incident.bottleneck();
-    if (found.kind() == shown.kind() && found.node_id() == shown.node_id() &&
-        found.is_stall() == shown.is_stall() && found.is_awaited() == shown.is_awaited())
-      continue;
+    const bool is_shown = found.kind() == shown.kind() && found.node_id() == shown.node_id() &&
+                          found.is_stall() == shown.is_stall() &&
+                          found.is_awaited() == shown.is_awaited();
+    if (is_shown) continue;
     text += AsLine((incident.is_current() ? "  also " : "  earlier ") + found.finding());
   }
   return text;
 }
 
+// SHARE is a machine's part of the run's training, and WAITS the part of its time that it waits.
+// OWNS is the part of the model for which it averages everybody's updates.
 std::string MachineTable(const v1::RunProgress& run) {
   std::vector<Column> columns = {{"MACHINE"}};
   for (const char* title : {"REPLICAS", "STEPS", "SHARE", "STEPS/S", "WAITS", "OWNS", "MBIT/S OUT",
@@ -57,6 +65,7 @@ std::string MachineTable(const v1::RunProgress& run) {
     columns.push_back({title, Align::kRight, /*is_optional=*/true});
   Table table(columns);
   for (const v1::MachineProgress& machine : run.machines()) {
+    // Rates are shown only for a machine that is training.
     const auto if_steps = [&machine](const std::string& text) {
       return machine.steps_per_second() > 0 ? text : "-";
     };
@@ -86,6 +95,7 @@ std::string RenderProgress(const v1::Progress& progress) {
   return text.empty() ? "no trainer has come\n" : text;
 }
 
+// One row for each receiving daemon, with its total, and then a column for each sender.
 std::string RenderTraffic(const v1::Topology& topology) {
   if (topology.traffic().empty() || topology.nodes_size() < 2) return "";
   const int sources = topology.nodes_size() <= kTrafficColumnsMax ? topology.nodes_size() : 0;
@@ -94,7 +104,7 @@ std::string RenderTraffic(const v1::Topology& topology) {
     columns.push_back({CleanText(ShortId(topology.nodes(k).info().node_id()), 8), Align::kRight});
   Table table(columns);
   for (const v1::Traffic& row : topology.traffic()) {
-    std::vector<std::string> cells = {ShortId(row.node_id()), ""};
+    std::vector<std::string> cells = {ShortId(row.node_id()), ""};  // the total is filled in below
     double sum = 0;
     for (int k = 0; k < std::min(topology.nodes_size(), row.bytes_per_second_size()); ++k) {
       const bool is_own = topology.nodes(k).info().node_id() == row.node_id();

@@ -1,5 +1,8 @@
-// Renders weightmeshctl's table of sites, the groups of machines that share an uplink, with the
-// bytes that have crossed between them.
+// Renders the table of *sites* for the command-line tool weightmeshctl. A site is a group of
+// machines that share a slow uplink, and the daemons try to keep traffic within it. The table lets
+// an operator check that: for each run and site, it sums the bytes that the replicas have received
+// from within, and have exchanged with other sites. If a run ignores its sites, the daemon's reason
+// follows.
 #include <cstdint>
 #include <map>
 #include <set>
@@ -16,17 +19,18 @@ namespace weightmesh::ctl {
 namespace {
 
 struct SiteTotals {
-  int replicas = 0;  // in the view
+  int replicas = 0;  // those that take part in the run now
   double from_own_site = 0;
   double from_other_sites = 0;
   double to_other_sites = 0;
 };
 
-// A daemon of a release without sites counts nothing.
+// 0 is shown as a dash, because it may only mean that the daemon is too old to count.
 std::string BytesOrDash(double bytes) { return bytes > 0 ? FormatBytes(bytes) : "-"; }
 
 }  // namespace
 
+// Returns "" if no replica names a site.
 std::string RenderSites(const v1::Topology& topology) {
   std::map<std::pair<std::string, std::string>, SiteTotals> sites;  // by run and site
   std::set<std::string> runs_with_sites;
@@ -34,7 +38,7 @@ std::string RenderSites(const v1::Topology& topology) {
   for (const v1::Replica& replica : topology.replicas()) {
     const v1::ReplicaDetails& info = replica.info();
     SiteTotals& totals = sites[{replica.run_id(), info.site()}];
-    totals.replicas += replica.rank() >= 0 ? 1 : 0;
+    if (replica.rank() >= 0) ++totals.replicas;  // one that does not take part has no rank
     totals.from_own_site += static_cast<double>(info.bytes_from_own_site());
     totals.from_other_sites += static_cast<double>(info.bytes_from_other_sites());
     totals.to_other_sites += static_cast<double>(info.bytes_to_other_sites());

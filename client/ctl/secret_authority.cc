@@ -1,6 +1,7 @@
-// Builds a self-signed certificate authority whose Ed25519 key is a secret from a file
-// (secret_authority.h). Its name is derived from the public key, so that all machines with that
-// secret issue certificates that the others accept.
+// Builds a TLS certificate authority from a secret that all machines of a job share, such as its
+// token. The secret is the authority's Ed25519 private key, and the authority's name is derived
+// from the public key. So each machine can create the same authority by itself and issue its own
+// certificate, which all others accept. No certificate has to be copied between machines.
 #include "client/ctl/secret_authority.h"
 
 #include <openssl/crypto.h>
@@ -23,12 +24,15 @@ namespace weightmesh::ctl {
 namespace {
 
 constexpr size_t kSecretBytes = 32;
+// How many bytes of the public key appear in the authority's name.
 constexpr size_t kKeyBytesInName = 8;
 
 const unsigned char* BytesOf(const std::string& text) {
   return reinterpret_cast<const unsigned char*>(text.data());
 }
 
+// Reads the 32 bytes of the secret, which the file holds as hexadecimal digits. Errors never quote
+// the file's content.
 absl::StatusOr<std::string> ReadSecret(const std::string& path) {
   std::ifstream file(path);
   if (!file) return absl::ErrnoToStatus(errno, absl::StrCat("cannot read ", path));
@@ -37,10 +41,11 @@ absl::StatusOr<std::string> ReadSecret(const std::string& path) {
   file >> std::setw(2 * kSecretBytes) >> digits;
   std::string secret(kSecretBytes, '\0');
   size_t size = 0;
-  if (file >> more ||
-      OPENSSL_hexstr2buf_ex(reinterpret_cast<unsigned char*>(secret.data()), secret.size(), &size,
-                            digits.c_str(), '\0') != 1 ||
-      size != kSecretBytes) {
+  const bool has_more_text = static_cast<bool>(file >> more);
+  const bool is_hexadecimal =
+      !has_more_text && OPENSSL_hexstr2buf_ex(reinterpret_cast<unsigned char*>(secret.data()),
+                                              secret.size(), &size, digits.c_str(), '\0') == 1;
+  if (!is_hexadecimal || size != kSecretBytes) {
     return absl::InvalidArgumentError(absl::StrCat(
         path, " must hold 64 hexadecimal digits and nothing else; `weightmesh token` prints such"));
   }
@@ -70,6 +75,8 @@ bool AddExtension(int kind, const char* value, X509* certificate) {
   return extension != nullptr && X509_add_ext(certificate, extension.get(), -1) == 1;
 }
 
+// Fills in and signs the authority's own certificate. It may sign certificates, but not further
+// authorities (pathlen:0). Returns false at the first call of OpenSSL that fails.
 bool SignItself(EVP_PKEY* key, ValidTime valid, X509* draft) {
   return X509_set_version(draft, X509_VERSION_3) == 1 &&
          ASN1_INTEGER_set_int64(X509_get_serialNumber(draft), 1) == 1 &&

@@ -1,5 +1,12 @@
-// Implements weightmeshctl's commands checkpoint, stop, evict, admit and undrain (steer.h). Each
-// makes one gRPC call to the daemon, and renders the answer for each replica or machine as text.
+// Implements the commands with which an operator *steers* a running job from the command-line tool
+// weightmeshctl. Each makes one gRPC call to a daemon, and renders the answer for each replica or
+// machine as text.
+//
+//   checkpoint  all replicas save, and train on
+//   stop        all replicas save, and end
+//   evict       a machine leaves the job, and is kept out
+//   admit       an evicted machine may join again
+//   undrain     a daemon that was emptied of trainers (drained) accepts them again
 #include "client/ctl/steer.h"
 
 #include <algorithm>
@@ -17,6 +24,7 @@
 namespace weightmesh::ctl {
 namespace {
 
+// The text may come from another machine, so control characters are removed.
 std::string CleanLine(const std::string& line) { return CleanText(line, line.size()) + "\n"; }
 
 template <typename Request>
@@ -35,6 +43,7 @@ Request RequestForMachine(const CommandLine& line) {
   return request;
 }
 
+// Renders a reply with `describe`, or as JSON if the command line asks for that.
 template <typename Reply>
 absl::StatusOr<SteerOutcome> OutcomeOf(const CommandLine& line, const absl::StatusOr<Reply>& reply,
                                        SteerOutcome (*describe)(Command, const Reply&)) {
@@ -46,22 +55,25 @@ absl::StatusOr<SteerOutcome> OutcomeOf(const CommandLine& line, const absl::Stat
   return SteerOutcome{*std::move(json), outcome.is_complete};
 }
 
-// Ends the summary of a stop at `step`. Only some machines may know of the script's last
-// checkpoint.
+// The end of the summary of a stop at `step`: what a restart will do. Some scripts resume only from
+// checkpoints that they write themselves, and the stop has then saved only their weights. Not all
+// machines know of the script's last checkpoint, so the highest reported step counts.
 std::string DescribeResume(const v1::SaveReply& reply, uint64_t step) {
-  std::optional<uint64_t> own;
+  std::optional<uint64_t> script_step;
   for (const v1::ReplicaSave& save : reply.replicas()) {
-    if (save.is_weights_only()) own = std::max(own.value_or(0), save.resume_step());
+    if (save.is_weights_only()) script_step = std::max(script_step.value_or(0), save.resume_step());
   }
-  if (!own.has_value()) return "; start the trainers again to resume";
+  if (!script_step.has_value()) return "; start the trainers again to resume";
   std::string text = ". That file has only the weights: the script ";
-  text += *own == 0 ? "has written no checkpoint of its own, so it starts from the beginning"
-                    : absl::StrCat("resumes from its own checkpoint of step ", *own);
-  if (*own >= step) return text;
-  return absl::StrCat(text, ", and repeats ",
-                      *own + 1 == step ? "step " : absl::StrCat("steps ", *own + 1, " to "), step,
-                      ". `stop --at-next-save` avoids that",
-                      *own == 0 ? ", if the script writes checkpoints" : "");
+  text += *script_step == 0
+              ? "has written no checkpoint of its own, so it starts from the beginning"
+              : absl::StrCat("resumes from its own checkpoint of step ", *script_step);
+  if (*script_step >= step) return text;
+  return absl::StrCat(
+      text, ", and repeats ",
+      *script_step + 1 == step ? "step " : absl::StrCat("steps ", *script_step + 1, " to "), step,
+      ". `stop --at-next-save` avoids that",
+      *script_step == 0 ? ", if the script writes checkpoints" : "");
 }
 
 }  // namespace
@@ -78,9 +90,11 @@ SteerOutcome DescribeSaves(Command command, const v1::SaveReply& reply) {
   int unable = 0;
   for (const v1::ReplicaSave& save : reply.replicas()) {
     const bool has_saved = save.state() == v1::SAVE_STATE_SAVED;
-    saved += has_saved ? 1 : 0;
-    unable += save.state() == v1::SAVE_STATE_UNABLE ? 1 : 0;
+    if (has_saved) ++saved;
+    if (save.state() == v1::SAVE_STATE_UNABLE) ++unable;  // its trainer takes no such requests
     if (has_saved) steps.insert(save.step());
+    // The shards of a sharded model are separate runs, so a replica of another run is named with
+    // it.
     const std::string shard = save.run_id() == reply.run_id() ? "" : " of " + save.run_id();
     table.AddRow({save.name() + shard, save.host_name().empty() ? "-" : save.host_name(),
                   has_saved ? absl::StrCat(save.step()) : "-",

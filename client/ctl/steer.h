@@ -1,4 +1,11 @@
-// The commands of weightmeshctl that steer a job: checkpoint, stop, evict, admit and undrain.
+// The commands with which an operator *steers* a running job from the command-line tool
+// weightmeshctl:
+//
+//   checkpoint  all replicas save, and train on
+//   stop        all replicas save, and end
+//   evict       a machine leaves the job, and is kept out
+//   admit       an evicted machine may join again
+//   undrain     a daemon that was emptied of trainers (drained) accepts them again
 #pragma once
 
 #include <string>
@@ -10,17 +17,19 @@
 namespace weightmesh::ctl {
 
 struct SteerOutcome {
-  std::string text;
-  bool is_complete = false;
+  std::string text;          // to print
+  bool is_complete = false;  // the command has worked wherever it could
 };
 
+// Whether `command` is one of these five.
 bool IsSteering(Command command);
 
-// `command` is the one that has got the reply.
+// These render the daemon's reply to `command`: the first for checkpoint and stop, and the second
+// for the other three.
 SteerOutcome DescribeSaves(Command command, const v1::SaveReply& reply);
 SteerOutcome DescribeMachines(Command command, const v1::MachineReply& reply);
 
-// Waits for the daemon's answer. The text is JSON if `line` asks for that.
+// Sends the command, and waits for the daemon's answer. The text is JSON if `line` asks for that.
 // REQUIRES: IsSteering(line.command).
 absl::StatusOr<SteerOutcome> Steer(const CommandLine& line, MeshClient* client);
 

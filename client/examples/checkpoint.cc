@@ -1,5 +1,8 @@
-// Writes and reads the example trainer's checkpoint file (checkpoint.h). The library's
-// weightmesh_record is stored with its size, because a later release may make it longer.
+// Writes and reads the checkpoint file of letter_trainer, the example trainer in C++. The file is a
+// CheckpointHead followed by the raw weights.
+//
+// The header ends with a weightmesh_record, the state of the library's sync schedule. That struct
+// begins with its own size, and a later release may make it longer, so the header's length varies.
 #include "client/examples/checkpoint.h"
 
 #include <algorithm>
@@ -14,13 +17,22 @@
 
 namespace letter {
 
+namespace {
+
+// The header's length in the file. An unused record has the size 0, and only that field is stored.
+size_t HeadBytes(const CheckpointHead& head) {
+  return offsetof(CheckpointHead, record) + std::max(head.record.struct_size, sizeof(size_t));
+}
+
+}  // namespace
+
+// Writes a temporary file and renames it, so that no reader sees a partial one. Returns an error
+// message, or "".
 std::string WriteCheckpoint(const std::string& path, const CheckpointHead& head,
                             std::span<const float> weights) {
   const std::string draft = path + "." + std::to_string(std::random_device()());
   std::ofstream file(draft, std::ios::binary);
-  file.write(reinterpret_cast<const char*>(&head),
-             static_cast<std::streamsize>(offsetof(CheckpointHead, record) +
-                                          std::max(head.record.struct_size, sizeof(size_t))));
+  file.write(reinterpret_cast<const char*>(&head), static_cast<std::streamsize>(HeadBytes(head)));
   file.write(reinterpret_cast<const char*>(weights.data()),
              static_cast<std::streamsize>(weights.size_bytes()));
   file.close();
@@ -30,6 +42,8 @@ std::string WriteCheckpoint(const std::string& path, const CheckpointHead& head,
   return "cannot write '" + path + "': " + reason + "; give another path with --checkpoint";
 }
 
+// Returns false if there is no file. The size of the weights is known, so the header is all that
+// comes before them. `head` brings the present options, which must match the file's.
 bool ReadCheckpoint(const std::string& path, CheckpointHead* head, std::span<float> weights) {
   const std::ifstream file(path, std::ios::binary);
   if (!file && errno == ENOENT) return false;
@@ -37,8 +51,7 @@ bool ReadCheckpoint(const std::string& path, CheckpointHead* head, std::span<flo
   const size_t head_bytes = bytes.size() - std::min(bytes.size(), weights.size_bytes());
   CheckpointHead found;
   bytes.copy(reinterpret_cast<char*>(&found), std::min(head_bytes, sizeof found));
-  const bool is_whole = head_bytes == offsetof(CheckpointHead, record) +
-                                          std::max(found.record.struct_size, sizeof(size_t));
+  const bool is_whole = head_bytes == HeadBytes(found);
   if (!is_whole || found.seed != head->seed || found.rounds != head->rounds) {
     throw std::runtime_error(
         "checkpoint '" + path +

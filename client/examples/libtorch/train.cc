@@ -1,4 +1,7 @@
-// Trains a small libtorch model on several replicas. It is the README's script in C++.
+// An example of weightmesh's C++ interface: it trains a small libtorch model on several *replicas*,
+// each a process with its own copy of the model and its own batches. The library syncs their
+// weights in the background, and at the end gives all of them the exact average. The model learns
+// whether a point's two coordinates have the same sign.
 //
 // Usage: weightmesh run --local 2 ./train
 #include <torch/nn/modules/activation.h>
@@ -21,8 +24,9 @@ constexpr uint64_t kSteps = 300;
 constexpr int64_t kPoints = 10000;
 constexpr int64_t kBatch = 64;
 
-// The mesh changes these tensors in place, so they must be contiguous float32. A model with
-// BatchNorm would add its running means and variances as WEIGHTMESH_STATISTIC.
+// Describes the parameters to the library. It changes them in place, so they must be contiguous
+// float32. A model with BatchNorm would add its running means and variances as
+// WEIGHTMESH_STATISTIC.
 std::vector<weightmesh::Tensor> TensorsOf(const torch::nn::Module& model) {
   std::vector<weightmesh::Tensor> tensors;
   for (const auto& parameter : model.named_parameters()) {
@@ -47,14 +51,15 @@ void Train() {
   torch::optim::Adam optimizer(model->parameters(), /*defaults=*/0.01);
 
   const std::vector<weightmesh::Tensor> tensors = TensorsOf(*model);
-  weightmesh::Options options;  // the launcher gives the names and the socket
-  options.copy_first_weights = true;
-  options.requires_daemon = true;
-  weightmesh::CourseOptions course;
-  course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  weightmesh::Options options;                       // the launcher gives the names and the socket
+  options.copy_first_weights = true;                 // all replicas begin with the same weights
+  options.requires_daemon = true;                    // fail instead of training alone
+  weightmesh::CourseOptions course;                  // the sync schedule
+  course.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;  // sync as often as the links allow
   auto replica = weightmesh::Replica::Enter(options, course, tensors);
   torch::manual_seed(replica.DataSeed());  // different batches on each replica
 
+  // The library counts the steps, because a slow or late replica skips some to end with the others.
   while (replica.Plan().step < kSteps) {
     const torch::Tensor batch = torch::randint(kPoints, {kBatch}, torch::kLong);
     const torch::Tensor scores = model->forward(points.index_select(0, batch));
@@ -62,9 +67,10 @@ void Train() {
     optimizer.zero_grad();
     loss.backward();
     optimizer.step();
-    replica.Report("loss", loss.item<double>());
+    replica.Report("loss", loss.item<double>());     // for `weightmesh status`
     Warn(replica.Advance(tensors, kSteps).warning);  // syncs with the other replicas
   }
+  // Takes the exact average of all replicas. The last argument is the distance that may remain.
   const weightmesh::Agreement average = replica.ConsensusAt(tensors, kSteps, 1e-6);
   Warn(average.warning);
   if (!average.agreed) Warn("there was no global average, so this model is the replica's own");
