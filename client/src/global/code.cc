@@ -38,6 +38,7 @@ size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float note, Co
   return offset;
 }
 
+// Serializes all values of a segment with `bits` each. With 32 bits they are copied exactly.
 SharedCode EncodeSegment(const Segment& segment, std::span<const float> values, uint32_t bits) {
   auto code = std::make_shared<Code>();
   code->reserve(segment.CodeBytes(bits));

@@ -24,6 +24,7 @@ constexpr double kVotePauseMax = 10;
 
 }  // namespace
 
+// Starts a consensus of that many `members`, and tells the peers that this replica takes part.
 void ConsensusExchange::Begin(uint64_t key, uint32_t members) {
   WEIGHTMESH_INVARIANT(key != 0);
   // A slower member may still ask for this replica's vote in the previous consensus.

@@ -55,8 +55,8 @@ std::optional<double> ScoreCorrelation(std::span<const float> matrix, size_t col
   }
   const auto count = static_cast<double>(units.size());
   if (count < 2 || !std::isfinite(squared_cosines)) return std::nullopt;
-  // Two random vectors have a mean squared cosine of 1 / length, and there are count·(count - 1) /
-  // 2 pairs. So a random matrix scores about 0.
+  // Two random vectors have a mean squared cosine of 1 / length. With count·(count - 1) / 2 pairs,
+  // a random matrix therefore scores about 0.
   return squared_cosines * static_cast<double>(length) / (count - 1) - count / 2;
 }
 

@@ -47,6 +47,17 @@ void AddCodes(const Segment& segment, const std::vector<PieceCode>& codes,
   }
 }
 
+// Removes the oldest steps, until the codes of the rest take at most `room` bytes.
+void KeepNewestSteps(double room, std::vector<StepMessage>* steps) {
+  auto first_kept = steps->end();
+  while (first_kept != steps->begin()) {
+    room -= static_cast<double>(std::prev(first_kept)->code->size());
+    if (room < 0) break;
+    --first_kept;
+  }
+  steps->erase(steps->begin(), first_kept);
+}
+
 }  // namespace
 
 GlobalModel::GlobalModel(const Layout* layout)
@@ -167,6 +178,7 @@ bool GlobalModel::IsLongPast(uint32_t segment, uint64_t training) const {
   return earlier.size() == kStepsRemembered && training < earlier.front().training;
 }
 
+// Adds an outer step to g, enters it in the segment's record and history, and queues it for x.
 void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
   WEIGHTMESH_INVARIANT(step.parent.id == VersionOf(step.segment).id);
   const Segment& segment = layout_.segments[step.segment];
@@ -185,17 +197,10 @@ void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
   });
   state.steps.push_back(step);
   // Keeps the newest steps that fit into the history's memory budget.
-  const double least = is_owner ? kOwnersHistoryBytes : kOthersHistoryBytes;
-  double room = kMessageHeaderBytesMax +
-                segment.size * std::clamp(kFreeHistoryBytes / static_cast<double>(values_.size()),
-                                          least, kHistoryBytesMax);
-  auto kept = state.steps.end();
-  while (kept != state.steps.begin()) {
-    room -= static_cast<double>(kept[-1].code->size());
-    if (room < 0) break;
-    --kept;
-  }
-  state.steps.erase(state.steps.begin(), kept);
+  const double bytes_per_parameter =
+      std::clamp(kFreeHistoryBytes / static_cast<double>(values_.size()),
+                 is_owner ? kOwnersHistoryBytes : kOthersHistoryBytes, kHistoryBytesMax);
+  KeepNewestSteps(kMessageHeaderBytesMax + segment.size * bytes_per_parameter, &state.steps);
   // Queues the step for x. Pieces with an abnormally large update are noted, so that a trainer that
   // has rolled back can skip them.
   if (!is_followed_) return;

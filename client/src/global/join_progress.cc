@@ -36,6 +36,7 @@ bool JoinProgress::IsExactStateQuick() const {
   return exact_seconds <= std::max(kExactJoinSteps * step_seconds_, kExactJoinSeconds);
 }
 
+// Moves to the next stage once every segment has values, and to kDone once all are exact.
 void JoinProgress::Advance() {
   if (context_.model.missing() != 0) return;
   if (stage_ == Stage::kQuantized) {

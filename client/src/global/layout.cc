@@ -2,13 +2,18 @@
 // segment to an *owner*. The owner is the replica that averages all updates to that segment. Every
 // replica computes both results by itself, so they must be deterministic.
 //
-// Each tensor is first cut into *pieces*: a matrix into roughly square tiles, and any other tensor
-// into ranges. Tiles are square because owners orthogonalize their updates, as the Muon optimizer
-// does. A large piece is a segment by itself, and small pieces share one. Segments are then spread
-// over the owners by their size on the wire at 2 bits per value, which is the usual format.
+// There are three stages:
+// 1. CutIntoPieces cuts each tensor into *pieces*: a matrix into roughly square *tiles*, and any
+//    other tensor into ranges. Tiles are square because owners orthogonalize their updates, as the
+//    Muon optimizer does, which gains little from a few long rows.
+// 2. Layout::Fill gives each large piece a segment of its own, and packs small pieces together.
+// 3. AssignOwners spreads the segments over the replicas, so that each gets about equal traffic.
 //
-// A *table* is an embedding table or an output layer. A *statistic* is a buffer such as a running
-// mean, which no optimizer trains.
+// Terms:
+// - A *table* is an embedding table or an output layer.
+// - A *statistic* is a buffer such as a running mean, which no optimizer trains.
+// - Values are sent quantized, in *blocks* of 128 (update_code::kBlock) that share one scale. A
+//   partial block is padded, so pieces of whole blocks waste nothing.
 #include "client/src/global/layout.h"
 
 #include <algorithm>
@@ -36,6 +41,10 @@ constexpr uint64_t kOwnersMin = 4;
 constexpr uint64_t kMatrixAspectMax = 16;
 constexpr uint64_t kMatrixExtentMin = 8;
 
+// Segments are compared by their size on the network with this many bits per value, which is the
+// usual format.
+constexpr uint32_t kSizingBits = 2;
+
 uint64_t DivideRoundingUp(uint64_t total, uint64_t part) { return (total + part - 1) / part; }
 
 // How many tiles a matrix has in each direction.
@@ -44,8 +53,10 @@ struct TileCounts {
   uint64_t down = 1;
 };
 
-// Chooses the grid with the fewest tiles of at most `size_max` values. Tiles that are far from
-// square cost extra. A width of whole quantization blocks gets a discount of 10 %.
+// Chooses the grid of tiles with at most `size_max` values each. It tries every number of tiles
+// across, and takes the cheapest grid. The cost is the number of tiles, plus 5 % if their sides are
+// 2:1 and 20 % if they are 4:1. It is 10 % lower if their width is a whole number of blocks,
+// because no block is then split between two rows.
 TileCounts ChooseTiles(uint64_t rows, uint64_t columns, uint64_t size_max) {
   const uint64_t across_min = DivideRoundingUp(columns, size_max);
   const uint64_t across_max = DivideRoundingUp(columns, kMatrixExtentMin);
@@ -71,8 +82,9 @@ std::vector<Piece> CutIntoPieces(const TensorShape& tensor, uint64_t size_max) {
   uint64_t rows = tensor.rows;
   uint64_t columns = tensor.parameters / rows;
   // A shard of a tensor is judged by the shape of the whole tensor.
-  const auto [shorter, longer] =
-      std::minmax({std::max(rows, tensor.whole[0]), std::max(columns, tensor.whole[1])});
+  const uint64_t whole_rows = std::max(rows, tensor.whole[0]);
+  const uint64_t whole_columns = std::max(columns, tensor.whole[1]);
+  const auto [shorter, longer] = std::minmax({whole_rows, whole_columns});
   const bool is_matrix =
       !tensor.is_statistic && shorter >= kMatrixExtentMin && longer <= kMatrixAspectMax * shorter;
   if (!is_matrix) {  // it is cut like one long row
@@ -94,7 +106,8 @@ std::vector<Piece> CutIntoPieces(const TensorShape& tensor, uint64_t size_max) {
                         .columns = static_cast<uint32_t>(std::min(width, columns - left)),
                         .is_matrix = is_matrix && !tensor.is_table,
                         .is_statistic = tensor.is_statistic});
-      // The owner treats a table row by row, so it needs the length of the rows in this piece.
+      // The owner treats a table row by row, so it needs the length of the rows in this piece. A
+      // tile has its own width, and a range has the table's.
       if (tensor.is_table && shorter >= kMatrixExtentMin)
         pieces.back().table_columns =
             is_matrix ? pieces.back().columns : tensor.parameters / tensor.rows;
@@ -109,14 +122,16 @@ uint64_t BusiestOwnersBytes(const Layout& layout, uint64_t replicas) {
   std::iota(ids.begin(), ids.end(), 0);
   const std::vector<uint64_t> owners = AssignOwners(layout, ids);
   std::vector<uint64_t> loads(replicas);
-  for (uint32_t k = 0; k < layout.count(); ++k) loads[owners[k]] += layout.segments[k].CodeBytes(2);
+  for (uint32_t k = 0; k < layout.count(); ++k)
+    loads[owners[k]] += layout.segments[k].CodeBytes(kSizingBits);
   return std::ranges::max(loads);
 }
 
 }  // namespace
 
-// Returns the whole rows within the piece. A range of a table may begin and end in the middle of a
-// row, and those partial rows are left out.
+// Returns the whole rows within the piece, as the index of their first value, their number and
+// their length. A tile consists of whole rows. A range of a table may begin and end in the middle
+// of a row, and those partial rows are left out. Any other piece has no rows.
 Piece::Rows Piece::Grid() const {
   if (is_matrix || table_columns == columns) return {0, rows, columns};
   if (table_columns == 0) return {};
@@ -125,13 +140,15 @@ Piece::Rows Piece::Grid() const {
   return {begin, (columns - begin) / table_columns, table_columns};
 }
 
-// Statistics are never quantized. Neither is a piece whose floats take no more room than one
-// quantized block.
+// The bits per value of this piece, if its segment is sent with `bits`. Statistics stay in fp32,
+// and so does a piece whose floats take no more room than one block of 4 bits. 0 bits mean that no
+// values are sent at all.
 uint32_t Piece::BitsFor(uint32_t bits) const {
   const bool is_tiny = size() * sizeof(float) <= update_code::BlockBytes(4);
   return bits != 0 && (is_statistic || is_tiny) ? 32 : bits;
 }
 
+// The segment's size on the network with `bits` per value.
 uint32_t Segment::CodeBytes(uint32_t bits) const {
   uint32_t bytes = 0;
   for (const Piece& piece : pieces)
@@ -170,16 +187,16 @@ void Layout::Fill(std::span<const TensorShape> tensors, uint64_t size_max) {
   segments.clear();
   piece_refs_.clear();
   pieces = 0;
-  const uint32_t bytes_max = update_code::PieceBytes(2, size_max);
+  const uint32_t bytes_max = update_code::PieceBytes(kSizingBits, size_max);
   std::optional<size_t> shared;  // the segment that collects small tensors
   uint64_t flat_first = 0;       // the index of tensor k's first value in the flattened model
   for (uint32_t k = 0; k < tensors.size(); ++k) {
     if (tensors[k].parameters == 0) continue;
     for (Piece piece : CutIntoPieces(tensors[k], size_max)) {
-      const uint32_t bytes = update_code::PieceBytes(piece.BitsFor(2), piece.size());
+      const uint32_t bytes = update_code::PieceBytes(piece.BitsFor(kSizingBits), piece.size());
       const bool is_small = 4 * bytes <= bytes_max;
       const bool fits_shared =
-          shared.has_value() && segments[*shared].CodeBytes(2) + bytes <= bytes_max;
+          shared.has_value() && segments[*shared].CodeBytes(kSizingBits) + bytes <= bytes_max;
       if (!is_small || !fits_shared) {
         if (is_small) shared = segments.size();
         segments.emplace_back();
@@ -226,7 +243,7 @@ uint64_t Affinity(uint64_t replica, uint64_t segment) {
 // about equal bytes, and most segments keep their owner when a replica comes or goes.
 std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_t> replicas) {
   std::vector<uint64_t> bytes;
-  for (const Segment& segment : layout.segments) bytes.push_back(segment.CodeBytes(2));
+  for (const Segment& segment : layout.segments) bytes.push_back(segment.CodeBytes(kSizingBits));
   const uint64_t share = std::reduce(bytes.begin(), bytes.end()) / replicas.size();
   std::vector<uint32_t> order(bytes.size());
   std::iota(order.begin(), order.end(), 0);
@@ -234,14 +251,17 @@ std::vector<uint64_t> AssignOwners(const Layout& layout, std::span<const uint64_
   std::vector<uint64_t> loads(replicas.size());
   std::vector<uint64_t> owners(bytes.size());
   for (const uint32_t segment : order) {
-    // The lowest rank wins. All loads up to 1/32 above an equal share count as equal, so the hash
-    // decides among those replicas. If all would exceed that, the least loaded one wins.
+    // The replica with the lowest rank gets the segment. A rank is the replica's load with this
+    // segment, and then its hash. All loads up to 1/32 above an equal share count as the same, so
+    // the hash decides among those replicas. If all would exceed that, the least loaded one wins.
     const auto rank = [&](size_t k) {
       return std::pair(std::max(loads[k] + bytes[segment], share + share / 32),
                        Affinity(replicas[k], segment));
     };
     size_t best = 0;
-    for (size_t k = 1; k < replicas.size(); ++k) best = rank(k) < rank(best) ? k : best;
+    for (size_t k = 1; k < replicas.size(); ++k) {
+      if (rank(k) < rank(best)) best = k;
+    }
     loads[best] += bytes[segment];
     owners[segment] = replicas[best];
   }

@@ -86,8 +86,8 @@ struct Layout {
   uint32_t pieces = 0;  // their number in all segments
 
  private:
-  // Cuts the tensors into segments of at most `most` parameters.
-  void Fill(std::span<const TensorShape> tensors, uint64_t most);
+  // Cuts the tensors into segments of at most `size_max` parameters.
+  void Fill(std::span<const TensorShape> tensors, uint64_t size_max);
 
   std::vector<PieceRef> piece_refs_;  // by Piece::number
 };

@@ -283,6 +283,8 @@ size_t WriteDatagram(const Datagram& datagram, uint64_t lineage, std::span<uint8
   return out.next - to.data();
 }
 
+// Parses a datagram from a peer. If its checksum or any of its messages is wrong, all of it is
+// discarded, as if the network had lost it.
 std::optional<Datagram> ReadDatagram(std::span<const uint8_t> bytes, uint64_t lineage,
                                      const Layout& layout) {
   DatagramReader in{bytes};

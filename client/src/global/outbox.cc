@@ -30,6 +30,7 @@ void Outbox::PostFirst(PeerId to, const HelloMessage& message) {
   queue.messages.emplace_front(0, message);
 }
 
+// Removes the obsolete messages among those that have not left yet.
 void Outbox::Withdraw(PeerId to, const std::function<bool(const Message&)>& is_obsolete) {
   const auto found = queues_.find(to);
   if (found == queues_.end()) return;
@@ -78,6 +79,7 @@ std::optional<std::pair<PeerId, Datagram>> Outbox::Take(uint32_t ticket, const L
   return std::pair(to, std::move(datagram));
 }
 
+// The datagram is no longer in flight, so its values stop counting as unsent.
 void Outbox::Sent(uint32_t ticket) {
   const auto to = tickets_.extract(ticket);
   const auto found = to.empty() ? queues_.end() : queues_.find(to.mapped());

@@ -39,6 +39,7 @@ constexpr uint64_t kLeadStepsMax = 8;
 
 }  // namespace
 
+// Gives a new update its tag, keeps it as open, and sends it.
 void OwnUpdates::Submit(UpdateMessage update) {
   const uint32_t segment = update.segment;
   WEIGHTMESH_INVARIANT(!open_.contains(segment));

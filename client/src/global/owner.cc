@@ -6,20 +6,27 @@
 // global model) to the replica that *owns* the segment. The owner averages the updates into an
 // *outer step*, which all replicas add to their copies.
 //
-// One cycle of a segment, an *exchange*, is: Hold for each update, Close when enough are there,
-// Reduction::Compute on another thread, Finish, and SendStep.
+// One cycle of a segment, an *exchange*, has these stages:
+// 1. Hold keeps each update that arrives. The segment then is a *candidate* for stage 2.
+// 2. Close checks whether enough updates are there, and packs them into a Reduction.
+// 3. Another thread computes the outer step from that Reduction.
+// 4. Finish takes the result back, and SendStep broadcasts it.
+//
+// Machines behind one slow uplink form a *site*. For each segment, one replica there is the
+// *delegate*. It runs the same stages for its site alone, and sends the mean to the owner as one
+// *sum*. A replica *gathers* a segment if it is its owner or a delegate.
 //
 // Terms:
-// - A *site* is a group of machines behind one slow uplink. For each segment, one replica there is
-//   the *delegate*, which sends the mean of the site's updates to the owner as one *sum*.
-// - An update is *open* until an outer step includes or drops it, and then it is *settled*.
-// - A *tag* identifies one update by its sender and a sequence number.
+// - An update is *settled* once an outer step has included or dropped it. The segment's *record*
+//   lists those by their *tags*, which are a sender and a sequence number.
 // - After a network partition, a segment's history has two *branches*. A *merge* is an update that
 //   adds the losing branch's training to the winning branch.
-// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce. A nonzero
-//   *key* identifies it, and the key 0 means ordinary training.
+// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce. A message's
+//   field `consensus` holds its id, and is 0 in ordinary training.
 // - A peer *follows* a segment while it has been sent every outer step, and only then gets the next
-//   one. StopServing ends that for all segments at once, by starting a new *epoch*.
+//   one. StopServing ends that for all segments at once, by advancing a counter, the *epoch*.
+// - A peer is *silent* if it has not replied in time, and *left out* if its link is much slower
+//   than most.
 #include "client/src/global/owner.h"
 
 #include <utility>
@@ -33,11 +40,11 @@ namespace {
 // repetitions do not fill a slow uplink, and is limited because the whole site waits meanwhile.
 constexpr double kSumPauseMax = 30;
 // A peer with this many steps of one segment still queued cannot keep up. More would only take
-// memory and delay it further, so it is left to ask for a copy.
+// memory and delay it further, so it is left to ask for a copy of the whole segment.
 constexpr uint32_t kUnsentStepsMax = 3;
 
-// Whether the delegate has dropped that replica's update from its sum. Its tag then has a count of
-// 0.
+// Whether the delegate has dropped that replica's update from its sum, which it marks by a count of
+// 0 in the update's tag.
 bool IsDroppedIn(const UpdateMessage& update, PeerId id) {
   const auto found = std::ranges::find(update.senders, static_cast<uint32_t>(id));
   return found != update.senders.end() && update.tags[found - update.senders.begin()].count == 0;
@@ -262,9 +269,9 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   }
   // The divisor of the mean: the contributors, and all others whose update can still be expected.
   reduction.replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
-    const Peer& peer = each.second;
-    return senders.contains(each.first) ||
-           (peer.trains() && peer.step + context_.IdleStepsMax() >= reduction.result.run_step);
+    const auto& [id, peer] = each;
+    const bool has_sent_lately = peer.step + context_.IdleStepsMax() >= reduction.result.run_step;
+    return senders.contains(id) || (peer.trains() && has_sent_lately);
   });
   reduction.momentum_steps = context_.trainer.momentum_steps;
   reduction.given = context_.trainer.given;
@@ -300,8 +307,9 @@ bool Owner::Finish(Reduction* reduction) {
   const bool has_role =
       result.is_sum() ? is_delegate : is_owner && context_.membership.Gathers(segment);
   if (!has_role || result.version != context_.model.VersionOf(segment)) return false;
-  // The sum of a consensus may be replaced by a larger one. Its quantization error is then never
-  // applied, so it must not be fed back.
+  // Keeps the outer optimizer's momentum, and the quantization error, which it adds to the next
+  // result. The exception is the sum of a consensus: a larger sum may replace it, and the error of
+  // a sum that was never applied must not be added.
   if (!result.is_sum() || result.consensus == 0) exchange.state = std::move(reduction->state);
   exchange.reset_at = context_.model.RecordOf(segment).LastReset();
   if (!result.is_sum()) return true;
@@ -334,8 +342,8 @@ void Owner::SendStep(const StepMessage& step) {
       context_.outbox.Post(id, step);
       continue;
     }
-    // A peer that is known for its slow link stops following all segments, and any other only this
-    // one.
+    // The peer misses this step, so it stops following this segment. If it is known for its slow
+    // link, it stops following all others, too.
     if (follows && membership.IsLeftOut(peer)) StopServing(id);
     follows_since = 0;
     if ((follows && !peer.is_slow) || has_update_here) {

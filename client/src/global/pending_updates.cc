@@ -9,8 +9,9 @@
 // The rules are:
 // - Ordinary training waits for all replicas, or for a majority and a grace period.
 // - A *reset* (weights that a script has loaded, as in a rollback) waits until most replicas have
-//   sent one, too. Other weights that a script has set wait until all updates are from that step
-//   on.
+//   sent one, too. Any other update with weights that a script has set waits until no replica's
+//   update is from an earlier training step, because that replica may be about to set its weights,
+//   too.
 // - A *consensus* (an exact average of all replicas, identified by a nonzero key) waits for all its
 //   members.
 //

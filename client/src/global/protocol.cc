@@ -11,7 +11,8 @@
 //
 // Three conditions take a replica's segments away, and this file detects them:
 // - A peer is *silent* if it has not replied in time. Any datagram from it ends that.
-// - This replica is *slow* while most of its updates miss their outer step.
+// - This replica is *slow* while most of its updates miss their outer step. If most others are
+//   fast, it is then *left out*, and nobody waits for its updates.
 // - This replica is *quantized* while it joins and has only an 8-bit copy of the model.
 // Each datagram tells its receiver the last two. A *hello* is a message that only serves to do
 // that, or to ask for a sign of life.
@@ -48,6 +49,7 @@ constexpr size_t kHeldMessagesMax = 32;
 
 }  // namespace
 
+// Advances the protocol's clock, and runs the timers if they are due.
 void Protocol::SetTime(double now) {
   const double elapsed = now - clock_;
   clock_ = now;
@@ -229,6 +231,7 @@ bool Protocol::Unpin() {
   return true;
 }
 
+// Passes a message to the Handle for its type, or holds it back.
 void Protocol::Dispatch(PeerId from, const Message& message) {
   // A pinned segment must not change, so its steps and copies wait. So does a VersionMessage,
   // because it may mark the end of a series of steps, and must not overtake them.

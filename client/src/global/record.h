@@ -7,9 +7,14 @@
 // *outer step*, which all replicas add to their copies.
 //
 // An owner can die, and replicas then resend their updates to the next one. The record ensures that
-// each update is still applied at most once. An update is *settled* when an outer step has included
-// it or has dropped it, and a settled update is never taken again. Every replica enters each outer
-// step in its own record, and a replica that fetches a whole segment gets the record with it.
+// each update is still applied at most once. An outer step either *includes* an update in its
+// average, or *drops* it, for example because it is too stale. In both cases the update is
+// *settled*, and is never taken again. Every replica enters each outer step in its own record, and
+// a replica that fetches a whole segment gets the record with it.
+//
+// Example: an outer step includes update 7 of replica A, so A's entry gets `last` = 7. The owner
+// dies before A has received that step, and A sends update 7 again. The new owner has received the
+// step, so HasSettled is true there, and it ignores the update.
 //
 // Invariants:
 // - Replicas with the same Version::id have the same record.
@@ -39,9 +44,11 @@ struct Version {
 struct Tag {
   uint32_t sender = 0;  // a random id that a replica draws when it connects
   uint32_t number = 0;  // counts that sender's updates of the segment, from 1
-  // 1 for a normal update, and 0 if the owner has dropped it. After a fork, one update can bring
-  // back several from the losing branch. It then has the sender's new total of included updates
-  // here.
+  // What the update adds to its sender's Record::Sender::included:
+  // - 1 is the normal case, and adds one.
+  // - 0 adds nothing, because the update was dropped.
+  // - A larger value is the new total. It occurs after a fork, when one update brings back the
+  //   training of several that were on the losing branch.
   uint32_t count = 1;
 
   friend bool operator==(const Tag&, const Tag&) = default;
@@ -52,15 +59,17 @@ struct Tag {
 constexpr uint32_t kTagsMax = 4096;
 
 // A matrix's *peak* is the largest change that one outer step has made to it, relative to its norm.
-// The owner uses it to tell fine-tuning, which stays below the first value, from training from
-// scratch, which exceeds the second.
+// The owner's optimizer must treat fine-tuning more gently than training from scratch, and tells
+// the two apart by the peak. Up to this peak, a matrix counts as being fine-tuned.
 constexpr double kTuningPeak = 0.01;
+// From this peak on, it counts as being trained from scratch.
 constexpr double kTrainingPeak = 0.04;
 
 struct Record {
-  // A record remembers twice as many senders as its fullest outer step had updates, plus this many.
-  // More would enlarge every transfer of a segment. With fewer, a replica that pauses would be
-  // forgotten sooner, and its unsettled update would be dropped.
+  // Replicas come and go, so a record must forget old senders to stay small. It keeps twice as many
+  // as its fullest outer step had updates, plus this many. More would enlarge every transfer of a
+  // segment. With fewer, a replica that pauses would be forgotten sooner, and its unsettled update
+  // would be dropped.
   static constexpr uint32_t kSpareSenders = 64;
   static constexpr uint32_t kSendersMax = kTagsMax + kSpareSenders;
 
@@ -76,7 +85,8 @@ struct Record {
   };
   // The state of one *piece*, which is the part of one tensor that lies in the segment.
   struct Piece {
-    // See kTuningPeak. Values outside of 0 to 1 say that the kind of training is known (regime.h).
+    // The peak as defined above, between 0 and 1. A value above 1 says that the run is known to
+    // train from scratch, and one below 0 that it is known to fine-tune.
     float peak = 0;
     // When the scripts last loaded other weights, as in a rollback. Older updates are dropped.
     uint64_t reset_at = 0;

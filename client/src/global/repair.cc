@@ -121,6 +121,8 @@ void Repair::CloseRequest(uint32_t segment, bool is_copy) {
       std::clamp(is_quick ? requests_max_ + 1 : requests_max_ - 1, kRequestsMin, kRequestsMax);
 }
 
+// Asks a peer for what follows this replica's version of the segment. If this replica has an update
+// that still waits for its outer step, the request also asks whether that was lost.
 void Repair::SendRequest(PeerId to, uint32_t segment) {
   const GlobalModel& model = context_.model;
   RepairRequest request = {.segment = segment,
@@ -325,6 +327,8 @@ void Repair::FindSource(uint32_t segment) {
   OnVersionChanged(segment);
 }
 
+// Sets whether quantized values will do (kQuantized), are replaced gradually (kRefining), or must
+// become exact before the segment sends updates (kExact).
 void Repair::SetPrecision(Precision precision) {
   if (precision == precision_) return;
   // Exact copies are four times as large, so a slow link starts again with the smallest window.

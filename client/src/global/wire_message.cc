@@ -155,6 +155,7 @@ WireMessage ToWire(const Message& message) {
   return wire;
 }
 
+// The inverse of ToWire. It ignores the fields and flags that the message's type does not have.
 Message FromWire(WireMessage wire) {
   switch (wire.kind) {
     case Kind::kHello:

@@ -63,6 +63,8 @@ double UnexplainedSquares(std::vector<float> sample, const float* global, const 
 
 }  // namespace
 
+// The script has overwritten the tensors whose byte is not 0, or with null all. Judge classifies
+// those loads later.
 void LoadTracker::Note(const uint8_t* tensors) {
   for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
     for (const Piece& piece : layout_.segments[segment].pieces) {

@@ -124,6 +124,7 @@ void Passes::Touch(Ranges ranges, bool writes) const {
   }
 }
 
+// Runs all queued passes. The protocol's lock is released meanwhile, so that the network goes on.
 Status Passes::Run() {
   if (applies_.empty() && encodes_.empty()) return {};
   Status status;

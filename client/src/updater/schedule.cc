@@ -76,6 +76,7 @@ constexpr double kUsualTagBytes = 6;
 
 Schedule::Schedule(const Layout* layout) : layout_(*layout), queue_(layout->count()) {}
 
+// The trainer's weights equal the global model, so all segments begin anew at `step`.
 void Schedule::Restart(uint64_t step) {
   queue_ = UpdateQueue(layout_.count());
   ranked_for_.reset();
@@ -126,6 +127,8 @@ double Schedule::RateAllowed(const Membership& membership) const {
   return inputs_.rate_max > 0 ? inputs_.rate_max : INFINITY;
 }
 
+// Chooses the interval, the bits and the window after a training step, and tells the protocol the
+// trainer's progress.
 void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
   // A slow replica skips steps of the run, so the step may rise by more than 1.
   now_ += static_cast<double>(inputs.step > inputs_.step ? inputs.step - inputs_.step : 1);
@@ -137,6 +140,7 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
   // The seconds of each training step that encoding and waiting may take.
   allowance_ = step_seconds_floored *
                std::clamp(kCostSharePerReplica * replicas, kCostShareMin, kCostShareMax);
+  // The longest interval that still gives the run kRunExchangesMin exchanges.
   steps_max_ = std::clamp(std::floor(run_steps / kRunExchangesMin) - kResultSteps, kIntervalMin,
                           kLocalStepsMax);
 
@@ -146,6 +150,7 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
       std::min({encoding_interval, kEncodingIntervalMax, std::floor(run_steps / kRunExchanges)}),
       kIntervalMin);
   encoding_steps_ = interval_;
+  // Updates get 4 bits if the link has room for them, and otherwise 2.
   const bool has_room = ExchangeBytes(4, membership) <=
                         RateFor(0) * step_seconds_floored * std::max(interval_, kFourBitStepsMax);
   const uint32_t automatic_bits = has_room ? 4 : 2;
@@ -157,6 +162,7 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
   cap_steps_ = inputs.rate_max > 0 ? bytes_per_second / inputs.rate_max : 0;
   interval_ = std::max(interval_, bytes_per_second / RateAllowed(membership));
   interval_ = std::min(std::ceil(interval_), steps_max_);
+  // local_steps_ is the measured interval. Until there is a measurement, this is the best guess.
   if (sent_ == 0) local_steps_ = std::max(interval_, now_);
   ChooseWindow(membership);
   context->trainer = {
@@ -199,8 +205,8 @@ void Schedule::NoteCost(double seconds, uint64_t parameters) {
   ++cost_count_;
 }
 
-// Brings one segment's entry in the queue up to date: its rank, and whether its update is still
-// open.
+// Brings one segment's entry in the queue up to date: its *rank* (lower ones send first), and
+// whether its update is still open.
 void Schedule::Follow(Protocol& protocol, uint32_t segment) {
   const Context& context = protocol.context();
   const SegmentTiming& timing = queue_.Of(segment);
@@ -239,6 +245,7 @@ void Schedule::Follow(Protocol& protocol) {
   queue_.Fit(context.is_left_out() ? 1 + slow_window / owners : window_);
 }
 
+// Returns the segments that must send an update now, and marks them as open.
 std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
   Follow(protocol);
   for (const uint32_t segment : queue_.Due(now_, interval_)) {

@@ -74,6 +74,8 @@ std::pair<float, float> UpdateMonitor::FindBounds(const Move& move) const {
           bound(now.high, last.high, now.blocks_at_high, INFINITY)};
 }
 
+// Classifies a move. Whether it is large or far is judged against all pieces, and whether it is
+// unusual against its own piece.
 UpdateMonitor::Magnitude UpdateMonitor::Judge(const Move& move) const {
   const History& history = pieces_[move.piece];
   const update_code::Measure& now = move.measure;
@@ -90,6 +92,7 @@ UpdateMonitor::Magnitude UpdateMonitor::Judge(const Move& move) const {
   return is_unusual ? Magnitude::kUnusual : Magnitude::kUsual;
 }
 
+// Adds a move to what counts as normal for its piece, and renews the piece's clamps.
 void UpdateMonitor::Learn(const Move& move) {
   if (move.span.steps == 0) return;
   History& history = pieces_[move.piece];

@@ -50,6 +50,7 @@ void UpdateQueue::CountIfIdle(uint32_t segment, int change) {
   }
 }
 
+// Replaces the segment's times, as when it sends an update or gets the answer.
 void UpdateQueue::Set(uint32_t segment, const SegmentTiming& timing) {
   CountTimes(segment, -1);
   CountIfIdle(segment, -1);

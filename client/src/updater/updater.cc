@@ -103,6 +103,7 @@ UpdateMonitor::Span Updater::SpanOf(uint32_t segment) const {
   return {taken_.steps - before.steps, taken_.rates - before.rates};
 }
 
+// Counts a training step, and lets the Schedule choose what to send after it.
 void Updater::BeginStep(const StepInputs& inputs, Protocol& protocol) {
   ++taken_.steps;
   if (std::isfinite(inputs.learning_rate)) taken_.rates += std::abs(inputs.learning_rate);
@@ -111,6 +112,8 @@ void Updater::BeginStep(const StepInputs& inputs, Protocol& protocol) {
   sync_monitor_.BeginStep(protocol.context(), schedule_.interval());
 }
 
+// Makes every segment send one update for the consensus with that `key`, and chooses their bits.
+// `is_outdated` says that this replica is far behind the others.
 void Updater::BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, Protocol& protocol) {
   if (is_outdated) {
     bits_ = 0;  // the replica contributes nothing
@@ -293,6 +296,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     update.consensus = protocol.consensus().key();
     update.consensus_members = protocol.consensus().members();
   }
+  // The segment's next update begins here.
   local = {.taken = taken_,
            .since = training,
            .far_updates = local.far_updates,
@@ -312,9 +316,11 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     const bool is_habit =
         loads_.IsLoaded(piece) && !loads_.Holds(piece) && IsTrained(piece, weights);
     if ((draft.flags[k] & kTrusted) != 0 && !is_habit) continue;
-    if (!monitor_.is_calibrated())
-      update.reach =
-          std::max(update.reach, std::sqrt(move.measure.squared / static_cast<float>(move.size)));
+    // Until the monitor knows the normal size, the update's own size stands in for it.
+    if (!monitor_.is_calibrated()) {
+      const float size = std::sqrt(move.measure.squared / static_cast<float>(move.size));
+      update.reach = std::max(update.reach, size);
+    }
     squared += move.measure.squared;
     monitor_.Learn(move);
   }
@@ -324,6 +330,8 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
   protocol.updates().Submit(std::move(update));
 }
 
+// The three steps at the top of this file. Before and after them, the SyncMonitor samples x, to see
+// whether the script undoes the outer steps.
 Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* progress,
                         const Unlocked& unlocked) {
   Passes passes = PassesOn(weights, unlocked);
