@@ -99,9 +99,9 @@ typedef struct weightmesh_options {
   uint32_t wire;         /* weightmesh_format [WEIGHTMESH_FP32] */
   uint32_t replicas_min; /* the first round waits for this many [$WEIGHTMESH_REPLICAS_MIN, or 1] */
   double alpha;          /* the weight of a peer in the mix, in (0, 1] [0.5] */
-  /* The longest wait of a round. [No fixed limit: a round ends when no data has moved for about 5
-   * s, or when only peers are left that need over three times as long as the others. A replica with
-   * this default may be in one run with replicas that give 5000.] */
+  /* The longest wait of a round. [No fixed limit: a round ends when no data has moved for about
+   * five seconds, or when only peers are left that need over three times as long as the others. A
+   * replica with this default may be in one run with replicas that give 5000.] */
   uint64_t round_deadline_ms;
   /* Number of equal slices of the flattened model, which holds tied weights once. Give
    * WEIGHTMESH_SEGMENTS_AUTO. [18, or the number of parameters if that is smaller] */

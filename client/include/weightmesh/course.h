@@ -109,7 +109,7 @@ typedef struct weightmesh_plan {
   uint64_t wants_record;
   uint64_t advice;  /* after WEIGHTMESH_EVENT_BEFORE_CONSENSUS: a weightmesh_advice */
   char notice[512]; /* not empty: show it to the user */
-  uint64_t is_news; /* 1: the notice is no warning */
+  uint64_t is_news; /* not used; always 0 */
 } weightmesh_plan;
 
 /* weightmesh_enter for a replica that follows a course. It sets options.counts_steps, and puts the

@@ -1,19 +1,24 @@
 // Implements weightmesh_course_enter, _step and _consensus. With these calls, a trainer in C or C++
 // lets the library decide when to sync. That schedule is called the *course*.
 //
-// Each call describes what has happened as an *event* for the SyncPlanner, a pure state machine,
-// whose answer is the *plan*. A CourseDriver runs that exchange, and calls OnStage for the real
-// work. That work goes through the Attachment, which is the replica's connection to its run.
+// Every call works in the same way:
+// 1. It describes what has happened as an *event*, such as "a training step was taken".
+// 2. Drive passes that to the SyncPlanner, a pure state machine, whose answer is the *plan*.
+// 3. If the plan says that a sync is due, the CourseDriver calls OnStage for each stage of it.
+// 4. OnStage does the work through the Attachment, which is the replica's connection to its run,
+//    and reports the outcome as the next event.
 //
 // Terms:
 // - A *round* is one sync, in which each replica exchanges weights with a few peers.
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 // - The *stop* is the step at which the trainer's loop ends, if the trainer says so.
-// - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join
-//   later.
-// - A *record* is the planner's saved state. The library appends it to the trainer's blob, so that
-//   a joiner's planner can continue from it.
-// - The *marks* are a few words that travel with each round, and are merged by their maximum.
+// - A replica *rejoins* when the run's weights replace its own, as after a pause. It is *alone*
+//   while it has no daemon, and then trains on by itself.
+// - A *record* is the planner's saved state. A replica that joins needs another one's, so the
+//   library appends it to the *blob*: up to 64 KiB of the trainer's own data, which any replica can
+//   fetch.
+// - The *marks* (MaxRegisters) are a few numbers that travel with each round. Each replica keeps
+//   the largest values that it has seen, so a request in one reaches all replicas.
 #include "client/src/api/course_calls.h"
 
 #include <algorithm>
@@ -35,9 +40,10 @@ constexpr std::chrono::milliseconds kRecordPause{500};
 // longer record, so the trailer gives its size.
 struct RecordTrailer {
   uint64_t record_bytes = sizeof(weightmesh_record);
-  uint64_t magic = 0x657372756f636d77;
+  uint64_t magic = 0x657372756f636d77;  // "wmcourse", which shows that there is a record
 };
 
+// A `stop` of 0 means that the trainer has given none.
 weightmesh_event EventOf(weightmesh_event_kind kind, uint64_t stop = 0) {
   weightmesh_event event = {};
   event.kind = kind;
@@ -46,7 +52,8 @@ weightmesh_event EventOf(weightmesh_event_kind kind, uint64_t stop = 0) {
   return event;
 }
 
-// Whether a call with this status has reached the run, even if it has brought nothing.
+// Whether the replica is still connected after a call with this status. A wait that was
+// interrupted, or a consensus that has failed, does not end the connection.
 bool IsConnected(const Status& status) {
   return status.ok() || status.code == WEIGHTMESH_INTERRUPTED ||
          status.code == WEIGHTMESH_NO_CONSENSUS;
@@ -95,11 +102,14 @@ std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
   RecordTrailer trailer;
   if (*bytes < sizeof trailer) return std::nullopt;
   const char* const first = static_cast<const char*>(*blob);
-  const size_t before = *bytes - sizeof trailer;
-  std::memcpy(&trailer, first + before, sizeof trailer);
-  if (trailer.magic != RecordTrailer().magic || trailer.record_bytes > before) return std::nullopt;
-  *bytes = before - trailer.record_bytes;
+  const size_t trailer_offset = *bytes - sizeof trailer;
+  std::memcpy(&trailer, first + trailer_offset, sizeof trailer);
+  const bool has_record =
+      trailer.magic == RecordTrailer().magic && trailer.record_bytes <= trailer_offset;
+  if (!has_record) return std::nullopt;
+  *bytes = trailer_offset - trailer.record_bytes;
   if (*bytes == 0) *blob = nullptr;
+  // A record of another release may be shorter or longer. Missing fields stay 0.
   weightmesh_record record = {};
   std::memcpy(&record, first + *bytes, std::min<size_t>(trailer.record_bytes, sizeof record));
   if (record.step >= MaxRegisters::kStepEnd) return std::nullopt;
@@ -128,12 +138,15 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   plan_ = planner_.Plan();
   status = attachment_->Enter(Entry::kEither, &completed, tensors, weights, joined);
   if (!status.ok() && status.code != WEIGHTMESH_ALONE) return status;
+  // Without a daemon the replica trains alone. If the run needs several, the first Step warns of
+  // that.
   if (const uint32_t wanted = attachment_->replicas_min(); !status.ok() && wanted > 1) {
     pending_ = "the run needs " + std::to_string(wanted) + " replicas, but " + status.message +
                ". Set options.requires_daemon to make this an error";
   }
 
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ENTRY);
+  // Only a joiner has a first round, and only the replicas that start a run get a start id.
   event.rejoined = joined->round != 0;
   event.has_founded = joined->start_id != 0;
   event.rounds_before = joined->rounds_before;
@@ -142,13 +155,16 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
     // The blob was fetched before the wait for the first round, so its record may be outdated.
     if (const auto newer = FetchRecord(); newer.has_value()) record_ = newer;
   } else if (event.has_founded == 0) {
-    // Describe reads the marks from the attachment, so that must first get the planner's.
+    // No other replica has supplied a step or marks. Describe reads both from the attachment, so
+    // the attachment gets the planner's own first.
     (void)Prepare();
   }
   Describe(status, &event);
   weightmesh_round rounds = {};
   if (Status driven = Drive(event, weights, &rounds); !driven.ok()) status = driven;
+  // The seed for the replica's data depends on the step at which it has entered.
   attachment_->set_entry_step(plan_.step);
+  // A daemon that is shutting down (DRAINED) leaves the replica alone, like one that is absent.
   return status.code == WEIGHTMESH_DRAINED ? Alone(status.message) : status;
 }
 
@@ -158,10 +174,11 @@ Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
   const SyncPlanner before = planner_;
   // Tells the daemon where the loop stands, for operators and for replicas that wait.
-  (void)attachment_->SetPlan(stop, plan_.step + 1, stop < MaxRegisters::kStepEnd ? stop : 0,
-                             plan_.local_steps);
+  const uint64_t run_steps = stop < MaxRegisters::kStepEnd ? stop : 0;  // 0: unknown
+  (void)attachment_->SetPlan(stop, plan_.step + 1, run_steps, plan_.local_steps);
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
-  // A round also sends state to a joiner that waits for it. Between rounds, this call does that.
+  // A joiner may be waiting for this replica's weights and optimizer state. A round would have sent
+  // them. If no round has just run, Serve does it.
   const bool is_between_rounds = plan_.steps_taken != 0;
   if (status.ok() && is_between_rounds) status = attachment_->Serve(weights);
   if (status.code == WEIGHTMESH_INVALID) {
@@ -231,7 +248,8 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
   return {};
 }
 
-// Runs one round, and describes its outcome in `event`.
+// Runs one round, and describes its outcome in `event`. The round either blocks until the peers'
+// weights have arrived, or goes on in the background.
 Status CourseCalls::Exchange(weightmesh_event* event) {
   if (Status status = Prepare(); !status.ok()) return status;
   weightmesh_round round = {};
@@ -245,28 +263,34 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
   Describe(round_status_, event);
   event->has_arrived = round.pulls[WEIGHTMESH_ARRIVED] != 0;
   event->transfer_seconds = round.transfer_seconds;
-  if (round.rejoined != 0) share_at_ = {};
+  if (round.rejoined != 0) share_at_ = {};  // the record has changed, so it is shared at once
   AddRound(round, sum_);
   return {};
 }
 
-// Runs a consensus. If the others were waiting in one of an earlier step (`is_early`), it calls
-// again, to meet them at this replica's stop.
+// Runs a consensus. The others may be waiting in one that they have called at an earlier step
+// (`is_early`). This replica completes that one, and then calls again, so that it also meets them
+// at its own stop. A `timeout_ms` of 0 sets no limit for those repetitions.
 Status CourseCalls::Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                               uint64_t timeout_ms, weightmesh_agreement* result) {
   const WaitLimit limit(Clock::now(),
                         std::chrono::milliseconds(std::min<uint64_t>(timeout_ms, UINT32_MAX)),
                         /*is_hard=*/true);
   Status status = ConsensusOnce(weights, stop, epsilon, timeout_ms, result);
-  while (status.ok() && result->is_early != 0 && (timeout_ms == 0 || !limit.IsOver())) {
-    status =
-        ConsensusOnce(weights, stop, epsilon, timeout_ms == 0 ? 0 : limit.Left().count(), result);
+  while (status.ok() && result->is_early != 0) {
+    if (timeout_ms != 0 && limit.IsOver()) break;
+    const uint64_t left_ms = timeout_ms == 0 ? 0 : limit.Left().count();
+    status = ConsensusOnce(weights, stop, epsilon, left_ms, result);
   }
   result->step = plan_.step;
   return status;
 }
 
-// Asks the planner whether the consensus still lies ahead, runs it, and reports the outcome.
+// Runs one consensus, and reports its outcome to the planner. The planner first gives its advice,
+// because waiting would be pointless in three cases:
+// - ALREADY_EQUAL: the replicas have had equal weights since the stop.
+// - MISSED: the run is already past the stop.
+// - LOOP_LAGS: the loop gives no stop, and the run has already had the consensus that it means.
 Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                                   uint64_t timeout_ms, weightmesh_agreement* result) {
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, stop), nullptr, nullptr);

@@ -5,8 +5,8 @@
 //
 //   _init       creates the planner
 //   _tell       gives it one *event*, such as a training step, and returns its *plan*
-//   _drive      does the same, and also runs the syncs that are due, with a callback at each
-//   *stage* _record     returns its state (a *record*), for checkpoints and for replicas that join
+//   _drive      does the same, and runs the syncs that are due, with a callback at each *stage*
+//   _record     returns its state (a *record*), for checkpoints and for replicas that join
 //   _streaming  returns the outer optimizer's settings
 //
 // The caller's structs may be of another release, so ReadStruct and ResultStruct copy them by their
@@ -107,6 +107,8 @@ Status ReadEvent(const weightmesh_event* given, weightmesh_event* event,
   return ReadStruct("record", callers_record, record);
 }
 
+// Gives the planner one event. `plan` is filled first, so that it is valid even if the event is
+// not.
 Status SubmitEvent(const weightmesh_event* given, SyncPlanner* course, weightmesh_plan* plan) {
   *plan = course->Plan();
   weightmesh_event event;

@@ -41,6 +41,8 @@ Status CheckSight(const weightmesh_outer& outer, const weightmesh_outer_sight& s
   return {};
 }
 
+// Validates the caller's structs, lets the OuterRule judge the tensor, and converts its answer into
+// the terms of the formula above.
 Status ChooseOuterStep(weightmesh_outer* outer, const weightmesh_streaming* given_settings,
                        const weightmesh_outer_sight* given_sight, weightmesh_outer_step* result) {
   if (given_settings == nullptr || given_sight == nullptr) {

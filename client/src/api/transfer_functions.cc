@@ -30,6 +30,7 @@ uint64_t DefaultWaitMs(const Parts& parts) {
   return std::min(kRendezvousTimeout.count() * (1000 + megabytes) / 1000, kStartTimeoutMaxMs);
 }
 
+// Validates the caller's structs, and blocks until the transfer has ended.
 Status TransferState(const weightmesh_options* given_options, const weightmesh_transfer* given) {
   if (given_options == nullptr || given == nullptr) {
     return Invalid("options or transfer is null: pass both");

@@ -69,6 +69,7 @@ Status CheckWithoutLocalSteps(const CourseSettings& settings) {
   return Invalid(std::string(name) + " is for training with local steps: set local_steps, too");
 }
 
+// Validates the options of a run with local steps, and reports the first wrong one.
 Status CheckLocalSteps(const CourseSettings& settings) {
   const std::string steps = std::to_string(settings.local_steps);
   const std::string fragments = std::to_string(settings.fragments);
@@ -102,6 +103,8 @@ Status CheckLocalSteps(const CourseSettings& settings) {
 
 }  // namespace
 
+// Validates `given` and `options`, and fills `settings`. It also completes `options`, and puts the
+// text that the daemons compare into `text`, followed by the trainer's own options->settings.
 Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_options* options,
                           CourseSettings* settings, std::string* text) {
   constexpr uint64_t kAllGiven =

@@ -12,7 +12,9 @@
 // travel with each round and are merged by their maximum, so the largest need sets everyone's
 // stride.
 //
-// A *record* is a planner's saved state, from a checkpoint or from another replica.
+// The StepTracker holds the replica's step and the registers, and `tracker.last()` describes its
+// last sync. There, `in_mesh` says that it was connected, and `round_step` is the step of the run's
+// last round. A *record* is a planner's saved state, from a checkpoint or from another replica.
 #include "client/src/course/fragment_planner.h"
 
 #include <algorithm>
@@ -75,6 +77,8 @@ bool FragmentPlanner::NeedsLastRise(const StepTracker& tracker) const {
 StrideCounter FragmentPlanner::Plan(const weightmesh_event& event, double speed,
                                     uint64_t steps_taken, StepTracker& tracker,
                                     Decision* decision) {
+  // The caller has already fetched the record, if it wants one. A joiner that is still in its first
+  // rounds asks again later.
   if (NeedsLastRise(tracker)) {
     may_have_missed_rise_ = tracker.rounds_since_join() < kRoundsAfterJoin && !lacks_record_;
   }
@@ -100,13 +104,14 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
   if (event.has_arrived != 0 && steps_taken != 0) {
     const double step_seconds = event.train_seconds / static_cast<double>(steps_taken);
     const double run_step_seconds = std::max(step_seconds * speed, 1e-6);
-    double stride = event.transfer_seconds / run_step_seconds;
+    double need = event.transfer_seconds / run_step_seconds;
     if (settings_.is_auto()) {
-      stride = std::max({kEmptyRoundRoom * event.transfer_seconds /
-                             std::max(run_step_seconds, kJudgedStepSeconds),
-                         static_cast<double>(event.local_steps) / kEmptyRoundsPerSync});
+      const double for_duration =
+          kEmptyRoundRoom * event.transfer_seconds / std::max(run_step_seconds, kJudgedStepSeconds);
+      const double for_traffic = static_cast<double>(event.local_steps) / kEmptyRoundsPerSync;
+      need = std::max(for_duration, for_traffic);
     }
-    needs_[need_count_ % needs_.size()] = stride / static_cast<double>(peers_in_flight_);
+    needs_[need_count_ % needs_.size()] = need / static_cast<double>(peers_in_flight_);
     ++need_count_;
   }
   peers_in_flight_ = Peers();

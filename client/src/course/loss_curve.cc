@@ -25,6 +25,7 @@ constexpr double kFallMin = 0.05;
 
 }  // namespace
 
+// Restores a saved curve. It stays empty if the record has none, or an impossible one.
 LossCurve::LossCurve(const weightmesh_record& record) {
   if (record.loss_stretch == 0 || record.loss_mean_count >= means_.size()) return;
   first_ = record.first_loss;
@@ -40,6 +41,7 @@ void LossCurve::Save(weightmesh_record* record) const {
   std::copy_n(means_.begin(), count_, record->loss_means);
 }
 
+// Adds a loss to the current window. One that is not finite, as from an overflow, is ignored.
 void LossCurve::Add(double loss) {
   if (!std::isfinite(loss)) return;
   sum_ += loss;

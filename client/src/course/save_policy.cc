@@ -11,6 +11,10 @@
 //    save.
 // 6. An operator's request for a checkpoint, or an outdated file: save this replica's own weights.
 // 7. The periodic save.
+//
+// The *script* is the user's own training code, which may write checkpoints of its own
+// (`script_saves`). An *operator* runs `weightmesh stop` or `weightmesh checkpoint`. Machines that
+// were lost and are back can rejoin such a script only through a restart (`may_restart`).
 #include "client/src/course/save_policy.h"
 
 #include <algorithm>
@@ -45,6 +49,7 @@ bool IsDue(const Facts& facts) {
 SavePlan SaveAtOnce(weightmesh_sequel sequel) { return {false, WEIGHTMESH_LAST_WRITE, sequel}; }
 SavePlan SaveAverage(weightmesh_sequel sequel) { return {true, WEIGHTMESH_LAST_WRITE, sequel}; }
 
+// The plan after a step, by the list at the top of this file.
 SavePlan PlanStep(const Facts& facts) {
   if (facts.signal != 0) {
     return SaveAtOnce(facts.has_handler != 0 ? WEIGHTMESH_CALL_HANDLER : WEIGHTMESH_EXIT);
@@ -63,6 +68,7 @@ SavePlan PlanStep(const Facts& facts) {
   if (facts.may_restart != 0 && facts.script_saves == 0 && !has_just_failed) {
     return SaveAverage(WEIGHTMESH_RESTART);
   }
+  // The remaining writes are not urgent, so they never start while an earlier one is under way.
   if (facts.is_writing != 0) return {};
   if ((facts.checkpoint != 0 && facts.stop == 0) || facts.is_outdated != 0) {
     return {.write = WEIGHTMESH_OWN_WRITE};
@@ -72,6 +78,9 @@ SavePlan PlanStep(const Facts& facts) {
 
 }  // namespace
 
+// At the end of an epoch, an evaluation may follow during which no signal is handled, so a pending
+// one saves now. At the end of the run there is always a final save, and after it only a signal or
+// Ctrl-C causes another.
 SavePlan PlanSave(const Facts& facts) {
   const bool must_hurry = facts.signal != 0 || facts.is_interrupted != 0;
   switch (facts.boundary) {

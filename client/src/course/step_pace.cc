@@ -9,6 +9,9 @@
 // The *level* is a step time on a logarithmic scale. It is inverted, so that the fastest replica
 // wins the maximum. The *search* is the first step of the current period of a few rounds. So newer
 // words beat older ones, and a replica that has left or slowed down is soon forgotten.
+//
+// The ratio is the *slowness*. Each own step takes as long as that many steps of the run, which are
+// *owed* until they have been counted.
 #include "client/src/course/step_pace.h"
 
 #include <algorithm>
@@ -92,7 +95,10 @@ void StepPace::EndRound(const Round& round, uint64_t word, bool has_arrived) {
   Judge();
 }
 
-// Recomputes the slowness, which is this replica's step time over the fastest one's.
+// Recomputes the slowness, which is this replica's step time over the fastest one's. The fastest
+// time is from an earlier search, in which this replica took `compared_seconds_`. If it has slowed
+// down since then, the others may have, too. So it does not begin to skip for that until the delay
+// adds up.
 void StepPace::Judge() {
   double own = times_.Usual();
   // How much time this replica has lost since it became slower than it was in the last search.

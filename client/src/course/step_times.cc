@@ -27,6 +27,7 @@ constexpr double kFasterMin = 1.1;
 
 }  // namespace
 
+// Records a step's duration, and renews the estimate. That stays 0 until there are enough steps.
 void StepTimes::Add(double seconds) {
   std::shift_right(seconds_.begin(), seconds_.end(), 1);
   seconds_[0] = seconds;

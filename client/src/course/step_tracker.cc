@@ -15,6 +15,12 @@
 // - The *registers* (`marks` in the C interface) are a few words that travel with each round. Every
 //   replica keeps the largest value that it has seen, so all come to agree without a leader.
 // - A *record* is a planner's saved state, from a checkpoint or from another replica.
+// - An *event* reports a sync to the planner. `in_mesh` says that the replica is connected to its
+//   run, and `rejoined` that the others' weights have replaced its own. `heard_step` is the highest
+//   step among the peers' weights that have arrived, or 0.
+// - The *founders* start a run together. A *joiner* copies their weights later, and its step may be
+//   too low until its first round (has_joined_).
+// - "auto" is the mode local_steps="auto", in which rounds carry no weights.
 #include "client/src/course/step_tracker.h"
 
 #include <algorithm>
@@ -130,6 +136,7 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
       late_calls_.BeginAt(step_);
     }
   }
+  // The rest notes what this sync has shown, for the planners and for the next one.
   if (counts_itself_) FollowSurplus(event, step_before, round_step, steps_taken, decision);
   if (is_round) ++rounds_since_join_;
   last_ = {.kind = event.kind,
@@ -173,6 +180,8 @@ uint64_t StepTracker::StepToCatchUp(const weightmesh_event& event, uint64_t roun
                                     uint64_t steps_taken) const {
   const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
   uint64_t target = std::min(round_step, stop);
+  // A joiner catches up even without a stop. Before its first step, it goes only as far as it has
+  // heard.
   if (has_joined_ && steps_taken == 0) {
     target = event.heard_step;  // the others may not have reached round_step yet
   } else if (has_joined_ && event.heard_step > stop) {

@@ -10,6 +10,7 @@
 //   replica keeps the largest value that it has seen, so all come to agree without a leader.
 // - The *stop* is the step at which the trainer's loop ends, if the trainer says so.
 // - The *founders* are the replicas that start a run, and a *joiner* copies their weights later.
+// - A loop with its own counter does not notice a jump, and so has a *surplus* of iterations.
 //
 // A replica is in one of three states:
 //
@@ -21,11 +22,12 @@
 //            run. If the run's weights then replace its own, it is joined, and otherwise as before.
 //
 // Invariants, which tests/client/course checks:
-// - Only a resume, the start of a run, a join, a consensus and a Surplus can lower the step.
+// - Only a resume, the start of a run, a join, a consensus and a surplus can lower the step.
 // - A replica that cannot know the step of a round stays behind. Replicas take the highest step
 //   that they receive, so one that is ahead would make all others skip.
-// - With "auto" a replica can miss a change of the interval between rounds, and publish a round at
-//   another step than the others. If nobody has passed it, it then trains up to their next round.
+// - With local_steps="auto", a replica can miss a change of the interval between rounds, and
+//   publish a round at another step than the others. If nobody has passed it, it then trains up to
+//   their next round.
 #pragma once
 
 #include <cstdint>

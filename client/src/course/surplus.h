@@ -55,12 +55,13 @@ class Surplus {
   uint64_t Follow(uint64_t step, const Others& others) {
     heard_step_ = std::max(heard_step_, others.heard_step);
     end_.reset();
-    if (others.waits_at.has_value() &&
-        heard_step_ <= *others.waits_at + kStridesUnaware * others.stride) {
+    const bool others_wait = others.waits_at.has_value() &&
+                             heard_step_ <= *others.waits_at + kStridesUnaware * others.stride;
+    if (others_wait) {
       end_ = others.waits_at;
     } else if (others.have_stopped) {
       end_ = heard_step_;
-    } else if (others.heard_step != 0) {
+    } else if (others.heard_step != 0) {  // they train on
       const uint64_t behind = std::min(Excess(others.round_step, step), spent_);
       steps_ += behind;
       spent_ -= behind;

@@ -16,8 +16,11 @@
 // - The *registers* (`marks` in the C interface) are a few words that travel with each round. Every
 //   replica keeps the largest value that it has seen, so all come to agree without a leader.
 // - A *record* is a planner's saved state, from a checkpoint or from another replica.
+// - With *fragments*, each round carries one part of the model, and otherwise all of it.
 // - With local_steps="auto", weights travel by another path. Rounds are then empty, and only keep
 //   the replicas at the same step.
+// - An event's `in_mesh` says that the replica is connected to its run, `has_founded` that it has
+//   started the run, and `rejoined` that the others' weights have replaced its own.
 #include "client/src/course/sync_planner.h"
 
 #include <algorithm>
@@ -61,6 +64,9 @@ SyncPlanner::SyncPlanner(const CourseSettings& settings, uint64_t step,
   Resume(step, record);
 }
 
+// Passes the event to the component that it concerns, and returns the resulting plan. `offered_`
+// collects register values that go only with the next sync, and `decision` the answers that concern
+// only this event.
 Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   if (Status status = CheckEvent(event); !status.ok()) return status;
   offered_ = {};
@@ -129,6 +135,7 @@ bool SyncPlanner::FollowCalls(weightmesh_event* event) {
     step_pace_.AddStep(event->train_seconds);
   }
   event->train_seconds += calls_.seconds;
+  // The kinds from AFTER_ENTRY on report a sync that has ended, and MEASURED follows each of them.
   if (event->kind < WEIGHTMESH_EVENT_AFTER_ENTRY) return false;
   if (event->kind != WEIGHTMESH_EVENT_MEASURED) {
     // An entry, a consensus, a lost connection or a rejoin ends the round early.
@@ -145,6 +152,7 @@ bool SyncPlanner::FollowCalls(weightmesh_event* event) {
   return std::exchange(calls_.keeps_round, false);
 }
 
+// The plan for the current state. The loss is wanted only while it decides when local steps begin.
 weightmesh_plan SyncPlanner::Plan() const {
   auto plan = WEIGHTMESH_INIT(weightmesh_plan);
   plan.step = tracker_.step();
@@ -181,6 +189,7 @@ weightmesh_streaming SyncPlanner::Streaming() const {
   return streaming;
 }
 
+// The state to store in a checkpoint, or to give to a replica that joins. Resume reads it back.
 weightmesh_record SyncPlanner::Record() const {
   auto record = WEIGHTMESH_INIT(weightmesh_record);
   record.step = tracker_.step();
@@ -243,6 +252,7 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
   calls_.keeps_round = calls_.is_due && !stride_.is_over();
 }
 
+// Tells the user, once, that this replica takes only `share` of every `steps` steps.
 void SyncPlanner::NoteSlowness(uint64_t share, uint64_t steps, Decision* decision) {
   if (std::exchange(has_logged_slowness_, true)) return;
   decision->notice = "this replica is slower than others, so it takes " + std::to_string(share) +
