@@ -116,6 +116,8 @@ bool HaveSameBits(const std::vector<Element>& a, const std::vector<Element>& b) 
 
 }  // namespace
 
+// Runs the sample on the CPU and on the GPU. It returns the GPU's Coder if all bits are equal, and
+// otherwise one that copies the weights to the CPU.
 Status MakeTriedCoder(const Gpu* gpu, CUstream stream, std::span<const float> global,
                       weightmesh_memory memory, std::unique_ptr<Coder>* coder,
                       std::string* warning) {

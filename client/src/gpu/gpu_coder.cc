@@ -118,6 +118,8 @@ class GpuCoder : public Coder {
   size_t fetched_ = 0;
 };
 
+// Allocates the batch's buffers, and then either a copy of g on the GPU or a lock on g's pages. If
+// the lock is refused, g travels with each batch, and `warning` says so.
 Status GpuCoder::Prepare(weightmesh_memory memory, std::string* warning) {
   Status status = host_.Allocate(capacity_);
   if (status.ok()) status = device_.Allocate(capacity_);

@@ -5,15 +5,20 @@
 // fragment in shared memory, the daemon fetches the peers' copies, and an *outer step* then moves
 // the weights to their average and, by momentum, a little beyond.
 //
-// Publish begins a round, and Apply ends it. The Streamer does the arithmetic, and this file makes
-// the decisions:
-// - A fragment with NaN, or one that has moved implausibly far, is not published. All weights first
-//   return to the outer buffer.
-// - Each tensor's outer step is chosen by an OuterRule from a few hundred *samples* of its values.
-//
 // The *outer buffer* is the outer optimizer's only state, one value per weight. It trails the
-// replicas' average, and the gap between the two acts as momentum. A *part* is the part of one
-// tensor that lies in a fragment.
+// replicas' average, and the gap between the two acts as momentum.
+//
+// Publish begins a round, and Apply ends it. The Streamer does the arithmetic, and this file makes
+// two decisions:
+// - Whether the fragment may be published. Its *move* is its distance from the outer buffer. If
+//   that is NaN or implausibly large, all weights first return to the outer buffer.
+// - Which outer step each *part* gets, which is the part of one tensor in the fragment. An
+//   OuterRule chooses that from a few hundred *samples* of its values. They are taken at three
+//   times: after the previous round (History::left), at the publish (published_), and at the end of
+//   the round (now_).
+//
+// Before any access to the weights, `flat_->Touch` tells the trainer which range is read or
+// written.
 #include "client/src/model/fragment_stream.h"
 
 #include <algorithm>
@@ -29,11 +34,12 @@ namespace {
 
 // The result of a round may replace the weights, which discards the steps taken while it was in
 // flight. With fewer fragments or local steps than this, that would be too large a share of the
-// training, so the result is added to the weights instead.
+// training. The result's difference from the published weights is then added to them instead.
 constexpr uint32_t kReplacingFragmentsMin = 6;
 
 }  // namespace
 
+// Describes the model for the Streamer, and gives each fragment an empty History.
 FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
                                const FlatWeights* flat)
     : flat_(flat), peers_(plan.request.peers) {
@@ -47,8 +53,9 @@ FragmentStream::FragmentStream(const AttachPlan& plan, const ArenaLayout& arena,
   model_.arena = arena;
   histories_.resize(model_.fragments);
   steps_.resize(model_.tensor_parameters.size());
-  // Registers each fragment's parts with the OuterRule. A run without fragments uses this class
-  // only for the wire formats mod4 and mod8. It has no outer step, so this loop does nothing there.
+  // Registers each fragment's parts with the OuterRule. A run without fragments also uses this
+  // class, as one fragment, if it sends only the low bits of each weight (the formats mod4 and
+  // mod8). Such a run has no outer step, so this loop does nothing there.
   for (uint32_t fragment = 0; fragment < plan.request.fragments; ++fragment) {
     History& history = histories_[fragment];
     history.parts = PartsOf(model_, fragment);
@@ -70,7 +77,8 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
   }
   terms_ = options;
   peers_max_ = settings.peers;
-  // Tells the streamer which slow peers sync so rarely that averaging with them gets no momentum.
+  // A peer on a slow link takes part in only 1 of 2^h rounds, and h is its number of *halvings*.
+  // From some h on it is *distant*: too far away for the step towards it to be used as momentum.
   streamer_->SetDistantHalvings(DistantHalvings(options));
   return {};
 }
@@ -89,8 +97,8 @@ Status FragmentStream::Reset(const Weights& weights) {
 // the outer buffer and the samples by as much, so that the momentum is kept.
 void FragmentStream::Shift(uint64_t first, std::span<const float> before,
                            std::span<const float> after) {
-  // The order of the terms keeps a momentum of 0 exactly 0. A value that was not finite becomes the
-  // new weight.
+  // Keeps the distance of `value` from the weight. Subtracting first keeps a distance of 0 exactly
+  // 0. If the distance was not finite, `value` becomes the new weight.
   const auto shift = [&](size_t i, float* value) {
     const float shifted = after[i] + (*value - before[i]);
     if (std::isfinite(after[i])) *value = std::isfinite(shifted) ? shifted : after[i];
@@ -113,6 +121,7 @@ void FragmentStream::SampleOuterBuffer() {
   for (History& history : histories_) SampleOuterBuffer(history, &history.left);
 }
 
+// Samples the outer buffer within one fragment.
 void FragmentStream::SampleOuterBuffer(const History& history, std::vector<float>* samples) const {
   samples->resize(history.left.size());
   for (const StreamPart& part : history.parts) {
@@ -130,7 +139,8 @@ Status FragmentStream::TakeStaged(const Weights& weights) {
 
 // Begins a round by writing its fragment into `slot`. That pass also measures how far the fragment
 // has moved from the outer buffer. If the move is unusable, all weights return to the outer buffer,
-// because a bad batch spoils all of them, and the fragment is written again.
+// because a bad batch spoils all of them, and the fragment is written again. `key` names the
+// replica and the round. `step` is empty if no training has preceded the round.
 Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
                                const Weights& weights, std::byte* slot, Anomaly* anomaly) {
   const auto fragment = static_cast<uint32_t>(key.round % model_.fragments);
@@ -144,6 +154,8 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
     history.step = *step;
     history.guard.BeginRound(history.stride);
   }
+  // The guard knows how far this fragment usually moves. There are three cases: a normal move, from
+  // which the guard learns; a far one by pruning or clamping, which passes; and an unusable one.
   const bool is_normal = move_.is_finite && !history.guard.IsFar(move_.squared);
   bool is_clipped = false;
   if (move_.is_finite && !is_normal) status = FindCut(fragment, weights, &is_clipped);
@@ -194,7 +206,8 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
   OuterOptions options = terms_;
   options.has_begun &= has_outer_step;
-  // A round takes the same share of the local steps as of the model, but at least one step.
+  // The round was in flight for 1 / fragments of the local steps, but for at least one step. Only
+  // if that is a small share may its result replace the weights.
   const bool is_round_short =
       model_.fragments >= kReplacingFragmentsMin &&
       (options.local_steps == 0 || options.local_steps >= kReplacingFragmentsMin);
@@ -230,12 +243,12 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   Status status = Sample(weights, history, &now_);
   if (!status.ok()) return status;
   ChooseSteps(history, has_outer_step, weights);
-  // A replica on a slow link takes part in 1 of 2^halvings rounds. The rule warns if that is too
-  // rare.
+  // The rule warns the user if this replica or a peer is distant, and so adds little to the run.
   for (const Delivery& delivery : deliveries) {
     const uint32_t halvings = std::max(delivery.halvings.own, delivery.halvings.source);
     rule_.NoteShare(std::min(halvings, kHalvingsMax), terms_);
   }
+  // ShowTurn needs samples from before and after the outer step.
   ended_ = &history;
   left_before_ = history.left;
   SampleOuterBuffer(history, &outer_before_);
@@ -244,9 +257,11 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   return status.ok() ? Sample(weights, history, &history.left) : status;
 }
 
-// Passes samples of the round that has just ended to the detector of identical batches. That needs
-// the *pull*: the replicas' average minus this replica's published weights. The average is not
-// stored, but the outer buffer has moved towards it by the known share `rate`, which gives it back.
+// Passes samples of the round that has just ended to `watch`, which warns if the replicas train on
+// identical batches. It needs the *pull*, which is the replicas' average minus this replica's
+// published weights. The average is not stored, but follows from the outer buffer:
+//
+//   outer_after = outer_before + rate · (average - outer_before)
 void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (ended_ == nullptr) return;
   std::vector<float> pulls = outer_after_;
@@ -256,8 +271,9 @@ void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) cons
     if (weights.untrained != nullptr && weights.untrained[part.tensor] != 0) continue;
     const size_t count = SamplesOf(part.parameters);
     for (size_t i = part.first_sample; i < part.first_sample + count; ++i) {
-      const float outer = outer_before_[i];
-      pulls[i] = (pulls[i] - outer) / steps_[part.tensor].rate - (published_[i] - outer);
+      const float average_minus_outer =
+          (outer_after_[i] - outer_before_[i]) / steps_[part.tensor].rate;
+      pulls[i] = average_minus_outer - (published_[i] - outer_before_[i]);
     }
     const auto samples_of_part = [&](std::span<const float> all) {
       return all.subspan(part.first_sample, count);

@@ -82,8 +82,7 @@ class FragmentStream {
     std::vector<float> left;        // samples of the weights as its last round has left them
   };
 
-  // Renews History::left of all fragments. Call it when the weights equal the outer
-  // buffer.
+  // Renews History::left of all fragments. Call it when the weights equal the outer buffer.
   void SampleOuterBuffer();
   void SampleOuterBuffer(const History& history, std::vector<float>* samples) const;
   // Finds out whether the fragment's change is mostly due to pruning or clamping. No bad batch does

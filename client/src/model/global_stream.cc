@@ -60,6 +60,7 @@ global::Layout LayOutGlobalModel(const AttachPlan& plan) {
 GlobalStream::GlobalStream(const AttachPlan* plan, const FlatWeights* flat)
     : plan_(*plan), flat_(*flat), layout_(LayOutGlobalModel(*plan)) {}
 
+// Creates the Updater, and the Coder that does its arithmetic on the trainer's device.
 Status GlobalStream::Prepare(Processor* processor) {
   if (Status status = processor->MakeCoder(model_.values(), &coder_); !status.ok()) return status;
   const auto touch = [this](uint64_t first, uint64_t count, bool writes) {
@@ -235,9 +236,9 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   course_seconds_ += inputs.step_seconds;
   real_seconds_ += Seconds(begun - stepped_at_).count();
   worker_->set_rate_max(inputs.rate_max * std::max(course_seconds_ / real_seconds_, 1.0));
-  const bool is_wait_cheap =
-      schedule.allowance() >=
-      kWaitShareMin * (Seconds(begun - stepped_at_).count() - result->wait_seconds);
+  const double training_seconds = Seconds(begun - stepped_at_).count() - result->wait_seconds;
+  const bool is_wait_cheap = schedule.allowance() >= kWaitShareMin * training_seconds;
+  // This step's allowance is added to what earlier steps have left of theirs.
   spare_seconds_ =
       std::clamp(spare_seconds_, 0.0, kSavedStepsMax * schedule.allowance()) + schedule.allowance();
 
@@ -257,6 +258,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
     }
     if (now >= wait_ends) timed_out_at_ = answered;
     if (!context.may_update() || context.is_left_out() || timed_out_at_ == answered) break;
+    // A replica that is behind the others, or that they await in a consensus, need not wait.
     if (schedule.IsOverdue(is_behind() || context.is_awaited())) {
       goes_on = Await(lock, Clock::time_point::max(), ends_wait);
     } else if (is_wait_cheap && schedule.IsLate()) {
@@ -265,6 +267,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
       goes_on = false;
     }
   }
+  // The rest accounts for the time of this call.
   worker_->set_bits(schedule.bits());
   // One sync passes over each parameter twice, to encode its update and to apply its outer step.
   schedule.NoteCost(pass_seconds, progress.parameters / 2);
@@ -371,6 +374,7 @@ Status GlobalStream::Show(const Weights& weights, bool is_shown) {
                      : status;
 }
 
+// Fills in the statistics for the trainer.
 void GlobalStream::Describe(weightmesh_totals* totals) {
   totals->local_steps = std::lround(updater_->schedule().local_steps());
   totals->bits = updater_->schedule().bits();
@@ -388,6 +392,7 @@ void GlobalStream::Describe(weightmesh_totals* totals) {
   totals->owned_parameters = report.owned_parameters;
 }
 
+// Fills in the timings by which `weightmesh status` names the run's bottleneck.
 void GlobalStream::Describe(steering::Effort* effort) {
   const global::Schedule& schedule = updater_->schedule();
   effort->local_steps = schedule.local_steps();

@@ -46,6 +46,8 @@ void Reducers::Stop() {
   has_work_.notify_all();
 }
 
+// Each thread calls this, and it returns after Stop. `on_result` runs under the lock after each
+// outer step, so that the caller can send it.
 void Reducers::Run(const std::function<void()>& on_result) {
   // A thread with SCHED_BATCH does not preempt others when it wakes up. Otherwise it would take the
   // core from the trainer that has just woken it.

@@ -1,15 +1,19 @@
-// StepKeeper: the version of a replica's weights. After a crash or a network partition, that
-// decides whose weights and whose checkpoint win. It runs on the trainer's thread, and survives a
-// reconnection to the daemon. It keeps:
-// - the *step*, and the *registers* (`marks`): a few words that all replicas merge by their
-//   maximum.
-// - the *generation* (`lineage`): an id of weights that descend from the same start.
+// StepKeeper: tracks how much shared training a replica's weights contain. After a crash or a
+// network partition, that decides whose weights and whose checkpoint win: those that the majority
+// of the run has trained for longest. It runs on the trainer's thread, and survives a reconnection
+// to the daemon. It keeps:
+// - the *step*, and the *registers* (`marks`): a few words that travel with each sync, and that all
+//   replicas merge by their maximum.
+// - the *generation* (`lineage`): an id of weights that descend from the same start. kOwnLineage
+//   means that they have only been trained alone.
 // - the *shared step*: the last step at which the replica has synced with its run. Steps after it
 //   were trained alone, so checkpoints are ranked by the shared step first.
 // - whether the replica is *apart*, which means cut off from the majority of its run. The shared
 //   step then stands still.
 //
-// A *consensus* is an exact average of all replicas, as before the final save.
+// A *consensus* is an exact average of all replicas, as before the final save. A *census* is how
+// many replicas share this model, and how many the run has. JudgeModel says whether they are a
+// minority, exactly half, or a majority.
 #pragma once
 
 #include <algorithm>
@@ -58,10 +62,12 @@ class StepKeeper {
   uint64_t stop() const { return stop_; }
   // A new connection to the daemon begins.
   void Attach() { is_back_ = false; }
-  // The daemon says that the replica is one of `replicas` of `generation`, and whether these are
-  // apart. A daemon that has restarted does not know the earlier run. So if the replica finds
-  // itself in a newly started run, this compares that run's size with the earlier one's. Only a
-  // majority of the earlier size counts as being *back*.
+  // The daemon reports that the replica is one of `replicas` of `generation`, and whether they are
+  // apart. But a daemon that has restarted does not know the earlier run, so this also checks by
+  // itself whether the replica is *back* in that run:
+  // - It is if the generation is still its own, unless only half of the run was there before.
+  // - Otherwise it is back once the new run has a majority of the earlier run's size. With less
+  //   than half, it counts as apart.
   void See(uint64_t generation, uint64_t replicas, bool is_apart) {
     if (generation == generation_ && JudgeModel(census_) != ModelOf::kHalf) is_back_ = true;
     if (!is_back_) {
@@ -73,7 +79,7 @@ class StepKeeper {
     if (!is_apart_ && is_back_) shared_replicas_ = replicas;
     LimitSharedStep();
   }
-  // That comparison, for as long as the replica is not back.
+  // The new run's size and the earlier one's, for as long as the replica is not back.
   Census census() const { return census_; }
   bool is_apart() const { return is_apart_; }
   // The run's weights have replaced the replica's own.

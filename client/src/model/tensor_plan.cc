@@ -97,6 +97,7 @@ Status CheckName(const std::string& what, const char* name) {
   return {};
 }
 
+// Validates and enters each tensor. It also checks that the names are unique, and the model's size.
 Status PlanTensors(const weightmesh_tensor* tensors, size_t tensor_count, AttachPlan* plan) {
   if (tensors == nullptr || tensor_count == 0) {
     return Invalid("tensors is empty: describe at least one tensor of the model");

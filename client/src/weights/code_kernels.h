@@ -95,6 +95,7 @@ struct CodeKernels {
   void (*scale)(float factor, float negligible, float* values, size_t count);
   // sum = a·x + b·y, where `sum` may be x.
   void (*combine)(float a, const float* x, float b, const float* y, float* sum, size_t count);
+  // Amplifies the small singular values of a matrix, by the formula at Spectrum.
   void (*filter_spectrum)(const Spectrum& of);
 };
 

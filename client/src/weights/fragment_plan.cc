@@ -128,6 +128,7 @@ void CopySamples(const float* values, uint64_t parameters, float* samples) {
   }
 }
 
+// Builds the tables of all fragments, in one walk through the model.
 std::vector<FragmentPlan> PlanFragments(const FragmentedModel& model) {
   std::vector<FragmentPlan> plans(model.fragments);
   TensorCursor at;

@@ -300,6 +300,7 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
   return run.weights;
 }
 
+// Extracts one weight's bits from a block. A modulo wire interleaves them, and CodePlace knows how.
 uint32_t HostStreamer::CodeOf(const Block& block, const std::byte* data, uint32_t parameter) const {
   const uint32_t place =
       IsModulo(model_->wire) ? CodePlace(bits_, parameter, block.parameters) : parameter * bits_;
@@ -327,7 +328,8 @@ void HostStreamer::StepStatistics(const StreamPiece& piece, std::span<const Peer
   }
 }
 
-// Verifies the peers' copies of one block, and takes the outer step in each of its ranges.
+// Verifies the peers' copies of one block by their checksums, and takes the outer step in each of
+// its ranges. A peer whose copy is missing or damaged is left out of the average.
 void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
   const FragmentPlan& plan = ledger_.plan();
   const Block& block = plan.blocks[number];

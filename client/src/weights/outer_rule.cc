@@ -87,6 +87,8 @@ Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* opti
                  ": give a rate above 0 and at most 2, and a momentum from 0 to less than 1");
 }
 
+// The step for a tensor of that `strength`. The user's values are taken as they are. Otherwise the
+// gain rises from 1 with the logarithm of the local steps, and is full from kFewSteps on.
 OuterStep OuterStepFor(const OuterOptions& options, double strength) {
   if (!options.has_begun) return {};
   if (IsGiven(options)) {

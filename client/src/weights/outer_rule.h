@@ -3,9 +3,9 @@
 //
 //   e = w - s;   s += rate · e;   weights = w + lead · e
 //
-// That is momentum with a single buffer. It multiplies steady progress by the *gain* rate / (rate -
-// lead). Unless the user gives the values, the full gain follows from the number of local steps,
-// and two watches reduce it for each tensor:
+// That is momentum with a single buffer. It multiplies steady progress by the *gain*, which is
+// rate / (rate - lead). Unless the user gives the values, the full gain follows from the number of
+// local steps, and two watches reduce it for each tensor:
 // - OvershootWatch gives a *strength* from 0 to 1, which falls while the step overshoots.
 // - ChangeWatch turns the step off for a change that no optimizer has made.
 #pragma once

@@ -29,7 +29,10 @@ class StretchReach {
   void BeginRound() { round_ = {}; }
   void AddMove(float move) { round_.move = std::max<double>(round_.move, move); }
 
-  // The unit for codes of `bits` bits. The slowest receiver takes part in one of `period` rounds.
+  // The unit for codes of `bits` bits. The reach covers the drift, the distance that was last seen,
+  // and a margin for this round's moves. Before any distance is known, three moves stand in for the
+  // last two. The slowest receiver takes part in one of `period` rounds, and is further away the
+  // longer that is.
   float Unit(uint32_t bits, uint32_t period) const {
     const double seen = std::max(any_.seen, far_.seen);
     const double margin = std::max(round_.move, seen / 2);
