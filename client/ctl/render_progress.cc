@@ -24,6 +24,7 @@ std::string Mbit(double bytes_a_second) { return absl::StrFormat("%.2f", 8e-6 * 
 // The text may come from another machine, so control characters are removed.
 std::string AsLine(const std::string& text) { return CleanText(text, text.size()) + "\n"; }
 
+// The run's phase, step, speed and loss in one line. Values that are not known yet are left out.
 std::string Headline(const v1::RunProgress& run) {
   std::string text = absl::StrCat("run ", run.run_id(), ": ",
                                   EnumWord(v1::RunPhase_Name(run.phase()), "RUN_PHASE_"));

@@ -83,6 +83,8 @@ bool IsSteering(Command command) {
          command == Command::kEvict || command == Command::kAdmit || command == Command::kUndrain;
 }
 
+// Renders the reply to `checkpoint` or `stop`: a row for each replica, and a summary. The command
+// is complete if every replica that is able to save has done so, and there is at least one.
 SteerOutcome DescribeSaves(Command command, const v1::SaveReply& reply) {
   Table table({{"REPLICA"}, {"HOST"}, {"STEP", Align::kRight}, {"CHECKPOINT"}});
   std::set<uint64_t> steps;
@@ -113,6 +115,8 @@ SteerOutcome DescribeSaves(Command command, const v1::SaveReply& reply) {
   return {table.ToText() + CleanLine(summary), is_complete};
 }
 
+// Renders the reply to `evict`, `admit` or `undrain`: a line for each daemon, with the result or
+// its problem.
 SteerOutcome DescribeMachines(Command command, const v1::MachineReply& reply) {
   const char* result = " accepts trainers";
   if (command == Command::kEvict) result = " is evicted until you admit it";

@@ -101,6 +101,8 @@ class ConsensusReport {
 
 }  // namespace
 
+// Runs the four phases. `epsilon` is the distance between the replicas that may remain. With a
+// `timeout_ms` of 0, the call goes on for as long as it makes progress.
 Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t timeout_ms,
                       weightmesh_agreement* result) {
   if (!std::isfinite(epsilon) || epsilon < 0) {
@@ -122,6 +124,7 @@ Status Consensus::Run(const weightmesh_weights* given, double epsilon, uint64_t 
   Weights weights;
   Status status = EndTraining(given, limit, &weights, result);
   if (status.ok()) status = DescribeCaller(weights);
+  // `agreed_` is the result of the previous consensus. Only a success sets it again.
   const auto last = std::exchange(replica_.agreed_, std::nullopt);
   if (status.ok()) status = Average(weights, epsilon, &limit, result);
   // Nothing has changed since the last consensus, and the others have not called, so its result
@@ -151,6 +154,7 @@ Status Consensus::EndTraining(const weightmesh_weights* given, const WaitLimit& 
   // Pulls that still make progress are awaited. If only one side of a pair mixed, the mean would
   // shift.
   while (status.ok() && rounds()->HasPendingRound()) {
+    // Only outside of lockstep mode can a round stay in flight after a mix.
     const bool lets_run = plan_.request.mode != attach::Mode::kLockstep && !limit.IsOver() &&
                           !session_.progress().EndsWait();
     status = replica_.MixRound(*weights, &round, lets_run ? OpenPulls::kLetRun : OpenPulls::kEnd);
@@ -211,10 +215,8 @@ Status Consensus::Average(const Weights& weights, double epsilon, WaitLimit* lim
     if (status.ok() || status.code == WEIGHTMESH_GPU_FAILED) return status;
     // A replica may have left since the barrier. The next one is without it.
     caller_.is_unchanged = false;
-    if (tries < kExactTriesMax && status.code != WEIGHTMESH_NO_CONSENSUS && !limit->IsOver() &&
-        !session_.progress().EndsWait()) {
-      continue;
-    }
+    const bool may_try_again = tries < kExactTriesMax && status.code != WEIGHTMESH_NO_CONSENSUS;
+    if (may_try_again && !limit->IsOver() && !session_.progress().EndsWait()) continue;
     if (Clock::now() >= for_mean->hard_end()) {
       return {WEIGHTMESH_NO_CONSENSUS,
               "the replicas have met in weightmesh_consensus, but the timeout has ended their "
@@ -259,6 +261,7 @@ Status Consensus::EndConsensus(const Weights& weights, const weightmesh_agreemen
   if (Status status = model_.processor->FindNonFinite(weights, non_finite); !status.ok())
     return status;
   if (std::ranges::count(non_finite, 1) == 0) {
+    // `has_side_runs` says that the daemon supports the mean run.
     const bool keeps_momentum = plan_.request.fragments != 0 && session_.page().has_side_runs == 1;
     return keeps_momentum ? Status{} : model_.ResetOuter(weights);
   }
@@ -283,6 +286,7 @@ bool Consensus::MeanOutlastsTimeout() const {
 // Returns when `limit` ends. If it has just ended, and the replicas that are there go on to
 // average, it is extended once.
 Clock::time_point Consensus::EndOf(WaitLimit* limit) {
+  // kOfSome: the daemon ends the wait for the missing replicas, and lets the others average.
   const bool averages = meeting().state == ConsensusState::kOfSome ||
                         (MeanOutlastsTimeout() && session_.all_have_met());
   if (limit->IsOver() && averages && !std::exchange(has_extended_, true)) {
@@ -333,6 +337,7 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
       Call(limit);
       continue;
     }
+    // Once all have called, every round is progress. Before that, only a falling distance is.
     const bool in_tree = status.ok() && session_.all_have_met();
     const bool is_progress = wanted_distance == epsilon && (in_tree || convergence.Add(round));
     if (is_progress) limit->NoteProgress();
@@ -354,6 +359,7 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
     goes_on = status.ok() && !rounds()->HasAgreed() && Clock::now() < limit->end() + time_to_end &&
               !session_.progress().EndsWait();
   }
+  // The rest fills `result`. To *heal* is to replace values that are not finite with a peer's.
   const bool has_healed = rounds() != nullptr && rounds()->has_healed();
   if (has_healed || result->joined != 0 || result->healed != 0) result->rejoined |= 1;
   if (rounds() == nullptr) return status;  // the replica is alone
@@ -434,6 +440,7 @@ Status Consensus::AverageExactly(const Weights& weights, double epsilon, WaitLim
   result->consensus_distance = 0;
   if (session_.page().agreed_replicas.load() < 2) return {};
   weights_ = &weights;
+  // A replica that is far behind the others takes their mean, and adds nothing to it.
   only_receives_ |= rounds()->was_outdated();
   if (model_.global != nullptr) return AverageGlobally(weights, limit, result);
   const FlatWeights& flat = *model_.flat;

@@ -143,6 +143,8 @@ Status TransferFirstWeights(const LocalModel& model, Session& session, const Wei
 
 }  // namespace
 
+// Blocks until this founder has the winning weights. `*must_join` says that the others have begun
+// without it, so that it should join them instead.
 Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights& weights,
                         WaitLimit limit, bool* must_join) {
   session->progress().SetText(kForFirstWeights);

@@ -52,6 +52,7 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
     status = Invalid("options.lineage is set: it is for weightmesh_join");
   }
   if (status.ok()) status = EnterPatiently(entry, *weights, joined);
+  // With `requires_daemon`, having no daemon is an error, so the message loses its reassuring end.
   if (status.code == WEIGHTMESH_ALONE && plan_.requires_daemon) {
     status = Refused(status.message.substr(0, status.message.rfind("; training goes on alone")));
   }
@@ -67,9 +68,12 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
   return status;
 }
 
-// Tries to found the run, and joins it if it has begun already, as far as `entry` allows. The
-// daemon may have started after the run, and may not know the run yet. The run may also end while
-// the replica joins it. So try until the deadline.
+// Tries to found the run, and joins it instead if it has begun already, as far as `entry` allows.
+// Some failures pass by themselves, so it tries again until the deadline:
+// - The daemon has started after the run, and does not know it yet (kNoRun).
+// - The run has changed or ended during the attempt.
+// - The launcher's daemon is not up yet (MustJoin).
+// - The daemons still list a dead replica of the same name (kNameInUse).
 Status Participation::EnterPatiently(Entry entry, const Weights& weights,
                                      weightmesh_joined* joined) {
   const Clock::time_point deadline = StartLimit().end();
@@ -87,6 +91,7 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
     const bool was_left_behind = last.was_interrupted_by_run && entry != Entry::kFoundOnly;
     if (entry == Entry::kJoin || is_late || was_left_behind) {
       AttachPlan plan = plan_;
+      // A replica that *yields* claims none of its steps, so the run's weights always win.
       if (entry == Entry::kYielding) plan.request.outside_steps = plan.request.step;
       status = Join(std::move(plan), weights, StartLimit(), &last, joined);
       if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
@@ -192,6 +197,7 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
   last->was_interrupted_by_run |=
       session_.is_gone() && !session_.channel().in_child() && session_.is_cut_off();
   last->has_taken_weights = catch_up.filled_in();
+  // Unless the others' weights have been *filled in*, the replica goes on with its own.
   if (!catch_up.filled_in()) return status.ok() ? model_.ResetOuter(weights) : status;
   fetcher_.ForgetState();
   joined->round = first_round;
@@ -314,6 +320,7 @@ bool Participation::RejoinsAtOnce(const Status& status, const Weights& weights,
   return status.code == WEIGHTMESH_ALONE && session_.is_cut_off() && Rejoin(weights, result);
 }
 
+// Returns OK if the replica can sync now. Otherwise it gives the reason.
 Status Participation::CheckAttached() const {
   if (session_.channel().in_child()) {
     return Invalid(

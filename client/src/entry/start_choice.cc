@@ -8,7 +8,8 @@
 //
 // A *job* is one training from its first step on, and has a number. Each start of it is a *run*,
 // and has a name. A file's `shared_step` is the last step at which its replica was in sync with the
-// others. A founder's `entered_step` is the step that it has told its daemon.
+// others. A founder's `entered_step` is the step that it has told its daemon. A file is *quantized*
+// if its replica trained from an 8-bit copy of the model, as after a join over a slow link.
 #include "client/src/entry/start_choice.h"
 
 #include <algorithm>
@@ -32,8 +33,9 @@ uint64_t Discounted(const Holder& one, uint64_t steps) {
   return one.is_quantized != 0 ? steps / kQuantizedStepsPerExactStep : steps;
 }
 
-// Weights that a framework has loaded are gone once the daemons have chosen others. So quantized
-// ones enter with their discounted step. If they are replaced, they report that they hold nothing.
+// Whether the founder has told its daemon a lower step than it has, because its weights are
+// quantized. A framework's loaded weights are gone once the daemons have chosen others, so their
+// discount must apply before that choice.
 bool HasEnteredDiscounted(const Holder& one) {
   return one.is_quantized != 0 && one.entered_step < one.step;
 }

@@ -17,7 +17,7 @@
 namespace weightmesh::client {
 
 struct StartChoice {
-  // resume, begin a new job, or refuse to start.
+  // Whether to resume, to begin a new job, or to refuse to start.
   weightmesh_start_verdict verdict = WEIGHTMESH_BEGIN;
   size_t best = 0;                // the index of the founder whose weights all take
   bool enters_again = false;      // the daemons have chosen other weights, so all must enter again

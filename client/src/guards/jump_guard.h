@@ -85,7 +85,8 @@ class JumpGuard {
 
   // What a round has shown.
   enum class Finding : uint8_t { kCalm, kOwnJump, kOtherIsFar };
-  // `largest`: the largest difference of the segments that were mixed.
+  // Moves between the states at the top of this file, and learns from a calm round. `largest` is
+  // the largest difference of the segments that were averaged, or 0 if there were none.
   void EndRound(Finding finding, double largest) {
     if (finding == Finding::kOtherIsFar) {
       // A slow source may deliver the same weights in several rounds, and those count only once.

@@ -60,7 +60,8 @@ constexpr uint64_t kSessionTurnsMax = 512;
 constexpr uint64_t kAgePerPause = 4;
 constexpr uint64_t kPauseTurnsMax = 1024;
 
-// Estimates the quantization step of these weights on an int8, mod8 or mod4 wire. Otherwise 0.
+// Estimates the quantization step of these weights. In int8 it follows from their range, and in the
+// formats mod8 and mod4, which send only the low bits, from their largest move. Otherwise it is 0.
 float WireStep(WireFormat wire, const SampledTurn& turn) {
   if (wire == WireFormat::kInt8) {
     const auto [low, high] = std::minmax_element(turn.before.begin(), turn.before.end());
@@ -192,6 +193,8 @@ void SameDataWatch::PauseIfDue() {
   session_.first_round = rounds_ + pause * terms_.fragments;
 }
 
+// Counts a sync round. When all `fragments` of the model have had their turn, it runs both tests,
+// and returns whether one has a finding.
 bool SameDataWatch::EndRound(const WatchedRound& round) {
   const bool has_watched = is_watching();
   ++rounds_;

@@ -52,6 +52,8 @@ void AddMultiple(float factor, std::span<const float> from, std::span<float> to)
 
 }  // namespace
 
+// Adds a turn to the history, and returns the estimate. Returns nothing if there are too few turns
+// or weights. `scratch` only saves allocations.
 std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, double alpha,
                                                       std::vector<float>* scratch) {
   constexpr size_t kRows = 2 * (kFittedTurns + 1);

@@ -100,6 +100,7 @@ Status OperatorLink::ReportResumeStep(uint64_t step) {
   return {};
 }
 
+// Records something that only the trainer knows: a loss, the time of a collective, or a failure.
 Status OperatorLink::Tell(uint32_t fact, double value) {
   if (fact == WEIGHTMESH_TELL_LOSS) {
     meter_.AddLoss(value);
@@ -129,6 +130,7 @@ void OperatorLink::ReportRound(uint64_t run_step) {
   if (!follows_course_) CountStep(run_step);
 }
 
+// Adds a step to the timings, and sends them if that is due.
 void OperatorLink::CountStep(uint64_t run_step) {
   if (!IsHeard()) return;
   Send();  // after a reconnection this restarts the meter, so it must come first

@@ -45,12 +45,14 @@ RoundingWatch::RoundingWatch(const FlatWeights* flat, uint32_t fragments)
   }
 }
 
+// Begins a check if the number of rounds so far is the next power of two.
 void RoundingWatch::After(const Weights& weights, uint64_t rounds_mixed) {
   if (rounds_mixed > next_round_) next_round_ *= 2;
   sample_.clear();
   if (rounds_mixed == next_round_) flat_->Sample(weights, ranges_, &sample_);
 }
 
+// Completes a check that After has begun. Returns the warning, or "".
 std::string RoundingWatch::Before(const Weights& weights) {
   if (sample_.empty()) return "";
   std::vector<float> now;

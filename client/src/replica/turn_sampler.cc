@@ -22,6 +22,7 @@ constexpr uint64_t kSampleSizeMax = 512;
 
 }  // namespace
 
+// Chooses the ranges to sample, among the tensors that an optimizer can train.
 TurnSampler::TurnSampler(const AttachPlan& plan, const FlatWeights* flat) : flat_(flat) {
   std::vector<std::pair<size_t, ParameterRange>> all;
   uint64_t first = 0;
@@ -68,6 +69,7 @@ void TurnSampler::AfterMix(const Weights& weights) {
   }
 }
 
+// Passes the last complete turn to the detector, without the tensors that are frozen at present.
 void TurnSampler::ShowTurn(const Weights& weights, SameDataWatch* watch) const {
   if (before_.empty()) return;
   size_t first = 0;

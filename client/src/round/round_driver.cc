@@ -12,7 +12,8 @@
 // During an *agreement* (the exact average of weightmesh_consensus), rounds run without training,
 // and the trainer *meets* the daemon before each to learn how things stand. The daemons then
 // arrange the rounds as a *tree*. If snapshots are quantized or partial, the rounds are only a
-// *barrier*. With local_steps="auto" (`model_.global`), all rounds are empty.
+// *barrier*. With local_steps="auto" (`model_.global`), all rounds are empty. A run that sends one
+// *fragment* of the model per round has `model_.stream`.
 #include "client/src/round/round_driver.h"
 
 #include <bit>
@@ -41,6 +42,7 @@ RoundDriver::RoundDriver(LocalModel* model, Session* session)
 // pending, so no later mix needs that snapshot.
 bool RoundDriver::TryTakeSlot(uint64_t round, uint32_t* slot) {
   for (;;) {
+    // The round is in the high bits of a slot's word, so the lowest word is the oldest.
     uint64_t oldest = ~uint64_t{0};
     for (uint32_t k = 0; k < session_.arena().slots(); ++k) {
       const uint64_t word = session_.page().slot_words[k].load();
@@ -59,7 +61,8 @@ bool RoundDriver::TryTakeSlot(uint64_t round, uint32_t* slot) {
   }
 }
 
-// Waits for a free slot. kRung means that it has one.
+// Waits for a free slot, and adds the time to `result`. Returns kRung if it has one, and otherwise
+// why the wait has ended.
 Wake RoundDriver::TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* result) {
   if (TryTakeSlot(round, slot)) return Wake::kRung;
   control_page::ControlPage& page = session_.page();
@@ -92,6 +95,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   OwnRound next;
   next.round =
       std::max(session_.page().next_round.load(std::memory_order_acquire), newest_round_ + 1);
+  // A daemon that is shutting down (it *drains*) names the round from which this replica is out.
   const uint64_t leaves_at = session_.page().leaves_at.load(std::memory_order_acquire);
   if (leaves_at != 0 && next.round >= leaves_at) {
     return {WEIGHTMESH_DRAINED,
@@ -117,6 +121,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   }
 
   model_.flat->TouchUnfragmented(/*writes=*/false);
+  // The key seeds the snapshot's checksums, so that a peer can tell whose round it has received.
   const SealKey key = {session_.id().high ^ salt_, session_.id().low, next.round, 0};
   std::byte* const slot = session_.arena().Slot(next.slot);
   const uint64_t step = model_.plan.counts_steps() ? model_.steps.own().step : next.round;
@@ -133,6 +138,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
   // the slot now belongs to the daemon, which keeps it until the peers have read it.
   const bool is_withheld = guard_.withholds() && !agreement_.has_value();
   const bool is_held = model_.plan.request.mode == attach::Mode::kLockstep && !is_withheld;
+  // A run *counts steps* if trainers report their step, which then travels with the snapshot.
   if (model_.plan.counts_steps()) {
     session_.step_page().published[next.slot] = model_.steps.own();
     session_.page().stop.store(model_.steps.stop(), std::memory_order_relaxed);
@@ -255,6 +261,8 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
     result->mixed_count = is_mixed_.size();
     if (model_.plan.counts_steps()) {
       model_.steps.Mixed(ReadReceived(session_.step_page()), pending_.step);
+      // A replica that was far behind is far from its peers, which must not count as the usual
+      // distance.
       anomaly_ = guard_.EndRound(was_outdated_ ? 0 : largest_difference_);
       if (anomaly_ != Anomaly::kNone && anomaly_ != Anomaly::kOtherIsFar) result->healed = 1;
     }

@@ -19,6 +19,7 @@
 
 namespace weightmesh::client {
 
+// A round begins. The guard remembers the last two snapshots, to compare them if a segment is far.
 void RoundGuard::Published(const OwnRound& round) {
   guard_.BeginRound(round.step - std::min(round.step, newest_.step));
   previous_ = newest_;
@@ -61,6 +62,7 @@ Status RoundGuard::Guard(const Weights& weights) {
   Status status;
   if (distance != 0 && !is_own_fault)
     status = ExplainsDistance(own, distance, weights, &is_own_fault);
+  // The peers have jumped, so this undoes the mix of the far segments.
   if (distance != 0 && !is_own_fault) {
     finding_ = JumpGuard::Finding::kOtherIsFar;
     for (size_t segment = 0; segment < own.size(); ++segment) {
@@ -70,6 +72,8 @@ Status RoundGuard::Guard(const Weights& weights) {
     }
     return status.ok() ? model_.processor->Replace(own, weights) : status;
   }
+  // This replica is at fault. After a jump it takes every segment that has arrived, and after NaN
+  // alone only the affected ones.
   if (distance != 0) {
     finding_ = JumpGuard::Finding::kOwnJump;
     if (anomaly_ == Anomaly::kNone) anomaly_ = Anomaly::kJumped;

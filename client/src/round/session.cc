@@ -19,6 +19,7 @@ void Session::Prepare(const LocalModel& model) {
       [this] { return arena_.mapped() ? report_.Describe(page(), Clock::now()) : ""; });
 }
 
+// Closes the previous connection, if any, and makes a new one.
 Status Session::Open(const AttachPlan& plan, attach::AttachReply* reply) {
   channel().Close();
   arena_.Unmap();

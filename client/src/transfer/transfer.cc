@@ -119,6 +119,8 @@ class Transfer::PartHash {
   XXH3_state_t state_ = {};
 };
 
+// During waits, `ends_wait` is asked about once a second whether to give up, and is told how much
+// has arrived.
 Transfer::Transfer(const AttachPlan& plan, transfer::Request request, EndsWait ends_wait)
     : socket_path_(plan.socket_path),
       ends_wait_(std::move(ends_wait)),
