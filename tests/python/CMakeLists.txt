@@ -1,15 +1,15 @@
 # Tests of the Python package, most with a real daemon.
 weightmesh_python_tests(QUICK curves ddp_rules folder launched_example library pages)
 weightmesh_python_tests(
-  QUICK checkpoint_file counting course epochs exact_mean global_model keeper local_steps mesh own_checkpoint
+  QUICK checkpoint_file counting course epochs exact_mean global_model saver local_steps mesh own_checkpoint
         progress recorded reports restart steering streaming transfer trees writes
   CI daemon_name global_daemons job launched_slow_link launcher launcher_checkpoint launcher_networks launcher_output
-     launcher_words machines meeting outer_step phases same_data signals slow_link whose_model
+     launcher_command_line machines consensus_calls outer_step phases same_data signals slow_link whose_model
   LONG join_faults launcher_bottleneck launcher_job launcher_steering launcher_supervisor sites
   ALL grpc_clients huge_state shares sites_timing
   NEEDS module:numpy)
 weightmesh_python_tests(
-  CI checkpoint_module ddp_edits ddp_scripts edits encoding getting_started global_step global_torch group keeper_torch
+  CI checkpoint_module ddp_edits ddp_scripts edits encoding getting_started global_step global_torch group saver_torch
      loops master_weights module order outer_step_torch output_moments outside pitfalls readme regime replaced_weights resume_model resume_state
      several_models shadows sickness slowness streaming_torch training updates whole_state
   LONG chaos ddp_faults examples launcher_findings launcher_torchrun tutorial undoing

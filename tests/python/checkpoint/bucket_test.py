@@ -19,7 +19,7 @@ import fsspec
 import numpy
 
 from checkpoint.buckets import Bucket
-from checkpoint.keeper_test import CheckpointTest, full_disk, new_model, stored
+from checkpoint.saver_test import CheckpointTest, full_disk, new_model, stored
 from launcher.launcher_test import FIRST, LauncherTest, python
 from launcher.launches import eventually
 from meshes import SECONDS_MAX

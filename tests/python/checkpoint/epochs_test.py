@@ -6,7 +6,7 @@ read a peer's batches.
 
 import unittest
 
-from checkpoint.keeper_test import CheckpointTest, new_model, stored
+from checkpoint.saver_test import CheckpointTest, new_model, stored
 from meshes import Scheduler
 
 from weightmesh._state.parts import State

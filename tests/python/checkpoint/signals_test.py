@@ -9,7 +9,7 @@ import subprocess
 import sys
 import unittest
 
-from checkpoint.keeper_test import CheckpointTest, stored
+from checkpoint.saver_test import CheckpointTest, stored
 from meshes import PATIENT, SECONDS_MAX
 
 import weightmesh

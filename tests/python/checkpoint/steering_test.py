@@ -10,7 +10,7 @@ import unittest
 import urllib.request
 from unittest import mock
 
-from checkpoint.keeper_test import CheckpointTest, full_disk, new_model, stored
+from checkpoint.saver_test import CheckpointTest, full_disk, new_model, stored
 from daemons import BUILD
 from meshes import Scheduler, in_threads
 

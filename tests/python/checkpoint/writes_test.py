@@ -13,7 +13,7 @@ from unittest import mock
 
 import numpy
 
-from checkpoint.keeper_test import CheckpointTest, new_model, stored
+from checkpoint.saver_test import CheckpointTest, new_model, stored
 from meshes import SECONDS_MAX, in_threads
 
 from weightmesh._checkpoint import capture, lease
