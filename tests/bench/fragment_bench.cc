@@ -1,9 +1,10 @@
-// fragment_bench: publish and mix of a run that streams, compared with loops that only read and
-// write as much memory.
+// fragment_bench: measures the CPU time of gossip with *fragments*, where each round syncs one part
+// of the model. It times two passes: *publish* encodes a fragment in a *wire* (number) format, and
+// *mix* averages it with two peers' copies and takes the outer optimizer's step.
 //
-// One thread takes the fragments of a model in turn, so no fragment is in cache when its turn
-// comes. The mix has two peers and includes the outer step. The times are those of the thread's
-// CPU.
+// The baseline of each pass is a loop that only reads and writes as much memory. A result is the
+// loop's time divided by the pass's, and its `bar` is the least acceptable value. One thread takes
+// the fragments in turn, so no fragment is in cache when its turn comes.
 #include <algorithm>
 #include <cstdio>
 #include <cstdlib>
@@ -29,7 +30,7 @@ constexpr uint32_t kFragments = 10;
 constexpr uint32_t kFragmentSegments = 4;
 constexpr uint32_t kFragmentPeers = 2;
 constexpr SealKey kFragmentKey = {1, 2, 3, 0};
-// The outer steps of many local steps, and of few.
+// The outer steps that are typical with many local steps, and with few.
 constexpr client::OuterStep kReplacingStep = {0.55f, 0.4f, true};
 constexpr client::OuterStep kAddingStep = {.rate = 0.25f, .lead = 0.2f};
 
@@ -43,7 +44,7 @@ struct FragmentTimes {
   double mix = std::numeric_limits<double>::infinity();
 };
 
-// One replica. Its peers have published the same weights, which makes no loop shorter.
+// One replica. Its peers' data are copies of its own, which does not change the amount of work.
 class StreamingSubject {
  public:
   StreamingSubject(uint64_t fragment_parameters, WireFormat wire)
@@ -58,8 +59,8 @@ class StreamingSubject {
     Require(streamer_->Restart({&tensor_}).ok());
   }
 
-  // A turn of every fragment. Before each pass other fragments' weights go through the caches,
-  // as the trainer's steps would.
+  // Times publish and mix of every fragment once. Before each pass, other fragments' weights go
+  // through the caches, as they would in the trainer's steps.
   void Stream(const client::OuterStep& step, FragmentTimes* times) {
     std::vector<client::Delivery> deliveries;
     for (uint32_t row = 0; row < model_.arena.rows(); ++row) {
@@ -85,7 +86,7 @@ class StreamingSubject {
     }
   }
 
-  // The same with the loops that only read and write.
+  // Like Stream, but times the baseline loops.
   void Loop(FragmentTimes* times) {
     const size_t bytes = WireBytes(model_.wire, count_) / 4 * 4;
     for (uint32_t fragment = 0; fragment < kFragments; ++fragment) {
@@ -104,14 +105,14 @@ class StreamingSubject {
   }
 
  private:
-  // Changes every cache line of half of the fragments, but not of this one.
+  // Evicts `fragment` from the caches, by changing every cache line of the next five fragments.
   void Train(uint32_t fragment) {
     for (uint32_t k = 1; k <= kFragments / 2; ++k) {
       float* const x = tensor_ + (fragment + k) % kFragments * count_;
       for (size_t i = 0; i < count_; i += 16) x[i] += 1e-4f;
     }
   }
-  // Buffer 0 is the own slot.
+  // Buffer 0 holds what this replica publishes, and buffers 1 and 2 what its peers have sent.
   uint32_t* Words(uint32_t buffer) {
     return memory_.data() + buffer * model_.arena.snapshot_bytes / sizeof(uint32_t);
   }
@@ -119,7 +120,7 @@ class StreamingSubject {
 
   const size_t count_;
   std::vector<float> x_;
-  std::vector<float> y_;  // of the loops
+  std::vector<float> y_;  // the baseline's copy of the published fragment
   float* const tensor_;
   client::FragmentedModel model_;
   std::vector<uint32_t> memory_;

@@ -3,6 +3,11 @@
 //
 // The model has layers of GPT-2, and is larger than the caches. The passes work on the tiles of its
 // layout, and the loops on contiguous memory. The times are those of one thread's CPU.
+//
+// With "auto", all replicas share a *global model*. The pass *encode* quantizes the difference
+// between the trainer's weights and that model, and *apply* adds a quantized change of the model to
+// the weights. A result is the loop's time divided by the pass's, and its `bar` is the least
+// acceptable value. The layout splits the model into *segments*, and those into *pieces*.
 #include <cmath>
 #include <cstdio>
 #include <cstdlib>
@@ -47,6 +52,7 @@ struct PassTimes {
   double loop = INFINITY;
 };
 
+// A model and its global model. The weights differ from it by 2 % noise, as after some training.
 class GlobalSubject {
  public:
   explicit GlobalSubject(const std::vector<global::TensorShape>& shapes)

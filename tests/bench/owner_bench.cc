@@ -1,5 +1,11 @@
 // owner_bench: how fast the library's threads reduce and orthogonalize the updates of two replicas,
 // on two cores and on one. The owner has the machine to itself. The times are those of the clock.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. This benchmark
+// checks that the owner's work scales: two cores should be at least 1.7 times as fast as one. The
+// model is one square matrix, and there is no network.
 #include <sched.h>
 
 #include <cstdio>
@@ -53,7 +59,8 @@ class OwnerSubject {
   }
 
  private:
-  // The other replica says that it is quantized, so this one owns all segments.
+  // Gives the owner two updates for every segment. The other replica claims to hold only a
+  // quantized copy of the model, which bars it from owning, so this replica owns all segments.
   void SubmitUpdates() {
     protocol_.context().outbox.Forget(2);
     ++number_;

@@ -2,6 +2,12 @@
 //
 // One replica of four runs the real protocol, and the others answer at once. Each segment has four
 // weights, so no time goes into arithmetic. The times are those of one thread's CPU.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. A large model
+// has about 100,000 segments, so the bookkeeping alone could slow down each training step, or the
+// *join* in which a new replica fetches a copy of every segment.
 #include <deque>
 #include <optional>
 #include <vector>
@@ -19,7 +25,7 @@ namespace global = client::global;
 
 constexpr uint32_t kSegmentWeights = 4;
 constexpr global::PeerId kSelf = 1;
-// 100 Mbit/s carry so many exchanges of real segments in a step of a second.
+// About this many real segments can be exchanged at 100 Mbit/s during a step of one second.
 constexpr size_t kExchangesOfStep = 500;
 
 global::Layout TinySegments(uint32_t count) {
@@ -53,7 +59,8 @@ class ProtocolSubject {
     return seconds;
   }
 
-  // The mean of the schedule's decisions and one tick. The messages are not counted.
+  // Returns the mean time that one training step spends on choosing the segments to send and on the
+  // protocol's timers. Message handling is not timed, and `steps` more steps come first to warm up.
   double StepSeconds(uint64_t steps) {
     SetMembership(/*joins=*/false);
     global::Schedule schedule(&layout_);

@@ -1,5 +1,9 @@
 // StreamDaemon: a test fixture with just the parts of a daemon that the gRPC stream transport
 // needs, namely the transport, a gRPC server on a free port, and a client.
+//
+// It implements Transport by forwarding to the real one, so that the tests which all transports
+// must pass also run over real gRPC on loopback. A *pipe* is one bidirectional gRPC call that
+// carries frames between two daemons, and a *pull* is a request for a peer's data.
 #pragma once
 
 #include <atomic>
@@ -18,7 +22,8 @@
 
 namespace weightmesh {
 
-// Tests give a transport no node_id. So it learns its own from the others' links to its address.
+// A pipe's greeting needs the daemon's node_id, but the tests do not tell a transport its id. So
+// the fixtures share this table, which learns the ids from the links that other transports open.
 class NodesByAddress {
  public:
   void Learn(const PeerLink& link) {
@@ -38,7 +43,7 @@ class NodesByAddress {
 
 class StreamDaemon final : public Transport, private PipeHandler {
  public:
-  // `gatekeeper` is null for plaintext.
+  // `gatekeeper` checks TLS certificates, and is null for plaintext.
   StreamDaemon(std::shared_ptr<NodesByAddress> nodes, const std::shared_ptr<Gatekeeper>& gatekeeper,
                const TransportLimits& limits = {})
       : nodes_(std::move(nodes)), peers_({.gatekeeper = gatekeeper}) {

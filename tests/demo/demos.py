@@ -1,4 +1,7 @@
-"""What the demo's tests share. Import it first: it puts the demo's package on the path."""
+"""The base class and paths for tests of weightmesh_demo, which trains on several local daemons.
+
+Import this module before the demo's package, because it puts that package on the path.
+"""
 
 import os
 import pathlib
@@ -35,14 +38,15 @@ class DemoTest(unittest.TestCase):
         return demo
 
     def finish(self, demo, code=0):
-        """Returns standard output and standard error."""
+        """Waits for the exit `code`, checks that no child is left, and returns stdout and stderr.
+        """
         output, errors = demo.communicate()
         self.assertEqual(demo.returncode, code, output + errors)
         self.assertEqual(self.processes(), [])
         return output, errors
 
     def processes(self):
-        """The command lines that name the folder."""
+        """Returns the command lines of all running processes that name this test's folder."""
         found = []
         for name in filter(str.isdigit, os.listdir("/proc")):
             try:

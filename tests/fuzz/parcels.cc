@@ -1,9 +1,14 @@
-// Fuzz target: other replicas send arbitrary datagrams to the protocol of a global model, while its
-// trainer steps, loads weights and meets them.
+// Fuzz target: other replicas send arbitrary datagrams to the protocol of a global model, while the
+// local trainer steps, loads weights and takes part in exact averages (*consensuses*). The target
+// finds crashes, and aborts if the replica sends a datagram that cannot be parsed.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it.
 //
 // The input is a list of steps: each has a byte for its kind, and then its values. A datagram is
-// raw bytes with a right checksum, or a message whose small numbers often name what the replica
-// has.
+// either raw bytes or a well-formed message. Both get a correct checksum, so that they reach the
+// parser.
 #define XXH_INLINE_ALL
 #include <xxhash.h>
 
@@ -35,7 +40,7 @@ class Datagrams {
         reduction->Compute(&scratch_);
         protocol_.Finish(&*reduction);
       }
-      // Whatever it has heard, the replica sends only what fits a slot, and what others can read.
+      // Whatever the replica has received, its own datagrams must fit a buffer and be readable.
       while (const auto taken = protocol_.TakeDatagram(0, {1, [](auto) { return 4096; }})) {
         if (!ReadDatagram(Write(taken->second), 0, layout_).has_value()) std::abort();
         protocol_.Sent(0);
@@ -88,7 +93,8 @@ class Datagrams {
     (void)updater_.Advance(protocol_, weights_, &progress);
   }
 
-  // The low bits say who is there, and the next ones who is in another site.
+  // Sets the members from the ids 1 to 4. The low four bits say which are present, and the high
+  // four bits which are in a second site (a group of machines behind one uplink).
   void SetMembership(uint8_t bits) {
     std::vector<mail::Member> members;
     for (uint64_t id = 1; id <= 4; ++id) {
@@ -158,7 +164,7 @@ class Datagrams {
   }
 
   Input& input_;
-  // A matrix, a vector, a tiny one and a running statistic.
+  // The model has a matrix, a vector, a tiny tensor and a running statistic.
   const global::Layout layout_{
       std::vector<global::TensorShape>{{384, 16}, {700}, {3}, {8, 8, true}}, 3};
   std::vector<float> x_ = std::vector<float>(layout_.parameters, 1);

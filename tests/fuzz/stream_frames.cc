@@ -1,8 +1,11 @@
-// Fuzz target: peers send arbitrary frames over pipes, while this daemon pulls and sends.
+// Fuzz target for the gRPC stream transport: peers send arbitrary frames, while this daemon pulls
+// and sends. A *pipe* is one bidirectional gRPC call that carries frames between two daemons, and a
+// *pull* is a request for a peer's data. The pipes here are fakes. Every pull and every send must
+// end exactly once.
 //
-// The input is a list of steps: each has a byte for its kind, and then its values. Every landing
-// place is an allocation of its own, and is freed when its pull ends. So AddressSanitizer finds a
-// write beyond it, or after the end.
+// The input is a list of steps: each has a byte for its kind, and then its values. Each pull's
+// receive buffer (its *landing*) is a separate allocation, which is freed when the pull ends.
+// AddressSanitizer therefore finds any write beyond the buffer, or after the pull's end.
 #include <algorithm>
 
 #include "daemon/transport/sent_frame.h"
@@ -15,6 +18,7 @@ namespace {
 constexpr int kPipeStepsMax = 128;
 constexpr uint64_t kStreamPeers = 2;
 
+// Limits that a short input can reach.
 StreamOptions SmallLimits() {
   StreamOptions options;
   options.pulls_max = options.sends_max = 6;
@@ -58,7 +62,7 @@ class StreamFrames {
     request.request_id = RequestId{id};
     return request;
   }
-  // Small values, so that they often name something that exists.
+  // Returns an answer to one of the last four pulls, so that it often matches an open request.
   PullAnswer AnyAnswer() {
     const NodeId peer = Peer();
     const uint64_t id = pulls_ - input_.Byte() % 4;

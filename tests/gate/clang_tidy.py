@@ -1,4 +1,8 @@
-"""Runs clang-tidy on sources and headers, without a build. Remembers what has passed."""
+"""Runs clang-tidy on sources and headers, without a build. Remembers what has passed.
+
+lint.py calls `check`. clang-tidy is slow, so files with the same flags are checked as one
+translation unit, and a unit is skipped if its preprocessed text has passed before.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from pathlib import Path
 
 CPP = ["-xc++", "-std=c++20", "-Wno-pragma-once-outside-header"]
 LANGUAGES = {".c": ["-xc", "-std=c11"], ".cc": CPP, ".h": CPP, ".hpp": CPP}
-# Holds an empty file for each text that has passed. All clones share it.
+# The cache: one empty file for each unit that has passed, named by its hash. All clones share it.
 PASSED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weightmesh/tidy")
 COMMAND = ["clang-tidy", "--quiet", "--config-file=.clang-tidy"]
 
@@ -69,7 +73,10 @@ def findings(files: list[Path], flags: list[str], rules: bytes) -> str:
 
 
 def check_together(files: list[Path], flags: list[str], rules: bytes) -> bool:
-    """Files may fail together and pass alone, if they give one name to different things."""
+    """Checks the files as one unit, and bisects after a failure.
+
+    Files may fail together and pass alone, if they give one name to different things.
+    """
     found = findings(files, flags, rules)
     if not found:
         return True

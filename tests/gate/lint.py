@@ -25,6 +25,7 @@ PARTLY_TYPED_LIBRARIES = ("lightning", "torch", "transformers")
 
 
 def read_unlinted() -> set[Path]:
+    """Returns the older files that are exempt. Each line has a folder, and then names in it."""
     files: set[Path] = set()
     for line in (GATE / "unlinted.txt").read_text().splitlines():
         if line and not line.startswith("#"):
@@ -57,6 +58,7 @@ def check_types(files: list[Path], unlinted: set[Path]) -> bool:
 
 
 def is_test(file: Path) -> bool:
+    """Tests are exempt from mypy. The scripts in tests/gate are not tests."""
     return file.parts[0] == "tests" and (file.parent != GATE or file.stem.endswith("_test"))
 
 

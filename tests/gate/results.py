@@ -43,6 +43,8 @@ class Results:
         self.skipped: dict[str, list[str]] = defaultdict(list)  # by reason
 
     def add(self, run: str, test: ElementTree.Element) -> None:
+        """Counts one CTest test, by parsing its output for the cases that passed or were skipped.
+        """
         name = f"{run} {test.get('name')}"
         output = test.findtext("system-out", "")
         if test.find("skipped[@message='SKIP_RETURN_CODE=77']") is not None:
@@ -63,6 +65,7 @@ class Results:
 
 
 def read_allowed() -> list[str]:
+    """Returns the patterns of tests that may be skipped. Each line is `pattern | reason`."""
     patterns = []
     for line in ALLOWED.read_text().splitlines():
         if line and not line.startswith("#"):

@@ -7,12 +7,12 @@
 namespace weightmesh::gpu_double {
 
 struct Counts {
-  uint64_t waits = 0;            // for a stream
-  uint64_t pageable_copies = 0;  // CUDA may wait in each of them
+  uint64_t waits = 0;            // times that the thread has waited for a stream
+  uint64_t pageable_copies = 0;  // copies of pageable memory, in which CUDA may wait
   uint64_t bus_bytes = 0;        // between the host and a GPU, by copies and by kernels
 };
 
-// No function of CUDA. The counts of the calling thread.
+// Returns the counts of the calling thread. Only the mock driver has this function.
 extern "C" Counts* cuDoubleCounts();
 
 }  // namespace weightmesh::gpu_double

@@ -1,6 +1,7 @@
-// The calls of CUDA's runtime that PyTorch needs for memory, copies, streams and events, on top of
-// the driver's double. Preload it. It launches no kernel: tests/python/torch_on_double.py computes
-// instead.
+// A mock of the CUDA runtime, so that tests can use PyTorch's CUDA tensors without a GPU. It has
+// the calls that PyTorch needs for memory, copies, streams and events, and forwards them to the
+// mock driver in this folder. Load it with LD_PRELOAD. It launches no kernels:
+// tests/python/torch_on_double.py computes PyTorch's operators instead.
 #include <cuda.h>
 #include <cuda_runtime_api.h>
 
@@ -13,7 +14,8 @@ namespace {
 
 thread_local int current_device = 0;
 
-// Unlike the true runtime it leaves no context current, so a library cannot lean on that.
+// Runs a driver call in the current device's primary context. Unlike the real runtime, it leaves no
+// context current afterwards, so tests notice if a library relies on that.
 template <typename Call>
 cudaError_t InContext(Call call) {
   static std::array<CUcontext, 8> contexts;
@@ -30,6 +32,7 @@ cudaError_t InContext(Call call) {
 
 CUdeviceptr Address(const void* pointer) { return reinterpret_cast<CUdeviceptr>(pointer); }
 
+// Stores a result in an output parameter, and reports success.
 template <typename Value, typename Given>
 cudaError_t Answer(Value* to, Given value) {
   *to = static_cast<Value>(value);
@@ -96,7 +99,7 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, cudaMemcpy
   const cudaError_t error =
       InContext([&] { return cuMemcpyAsync(Address(to), Address(from), bytes, stream); });
   if (error != cudaSuccess) return error;
-  --weightmesh::gpu_double::cuDoubleCounts()->waits;  // the true runtime does not wait here
+  --weightmesh::gpu_double::cuDoubleCounts()->waits;  // the real runtime does not wait here
   return cudaStreamSynchronize(stream);
 }
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, int) {

@@ -1,4 +1,5 @@
-// Setting: sets a variable of the mock driver (README.md) while it lives.
+// Setting: sets the environment variable WEIGHTMESH_GPU_DOUBLE_<name> for one scope of a test.
+// These variables configure the mock CUDA driver; README.md lists them.
 #pragma once
 
 #include <cstdlib>

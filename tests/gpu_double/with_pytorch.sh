@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs a command whose PyTorch gets two GPUs of the double in BUILD. With --nccl it gets eight, and the mock NCCL.
+# Runs a command whose PyTorch sees two mock GPUs, by preloading the mock CUDA libraries from the
+# build folder BUILD. With --nccl it sees eight, and gets the mock NCCL.
 #
 # Usage: tests/gpu_double/with_pytorch.sh BUILD [--nccl] COMMAND...
 set -eu

@@ -1,6 +1,10 @@
 """Checks the reference of Mesh and the list of warnings against the sources.
 
 Usage: manual.py ROOT
+
+The reference page must list exactly the public arguments, methods and attributes of Mesh, with
+their defaults. Each phrase on the page of warnings must occur in the sources, and each warning that
+the Python package logs must be on that page. Exits with 1 after printing any mismatch.
 """
 
 from __future__ import annotations
@@ -86,7 +90,8 @@ def reference_faults(root: Path) -> Iterator[str]:
 
 
 def logged_warnings(file: Path) -> Iterator[str]:
-    """The formats that have words of their own. The others pass on a text of the library."""
+    """Yields the format strings of a file's warnings, except those that only pass on another text.
+    """
     for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "_log.warning":
             text = getattr(node.args[0], "value", "")

@@ -1,4 +1,8 @@
-"""Kubernetes with one node in a virtual machine, which has the images that podman has here."""
+"""Cluster: a real one-node Kubernetes in a QEMU virtual machine, for testing the manifests.
+
+The container images come from this host's podman, so the cluster needs no registry. The machine is
+emulated and slow, which is why waits last up to PATIENCE_S seconds.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ def image_of(name: str) -> str:
 
 
 def save_images(names: list[str], folder: Path) -> None:
-    """Adds an image for the idle first process of each pod."""
+    """Exports the images into `folder`, along with a pause image, the idle process of each pod."""
     pause = "localhost/weightmesh-pause:1"
     with tarfile.open(folder / "pause", "w") as archive:
         archive.add(download() / "bin/busybox", "sleep")
@@ -80,7 +84,8 @@ class Cluster:
             raise AssertionError(f"{error}\n{self.kubectl('get pods,events -A')}") from None
 
     def apply(self, kustomization: str, change: Callable[[Any], None] = lambda _: None) -> None:
-        """As `kubectl apply -k`, but with the local images. `change` gets a Job's trainer."""
+        """Like `kubectl apply -k`, but with the local images. `change` edits each Job's container.
+        """
         text = self.kubectl(f"kustomize {CHECKOUT}/deploy/kubernetes/{kustomization}")
         text = re.sub(r"image: \S*/([a-z-]+)[@:]\S*", lambda m: f"image: {image_of(m[1])}", text)
         objects = list(yaml.safe_load_all(text.replace("PullPolicy: Always", "PullPolicy: Never")))

@@ -21,13 +21,16 @@ if not os.environ.get("WEIGHTMESH_TEST_INSTALLED"):  # set it to test a wheel th
 
 from weightmesh.launcher.daemon import Daemon  # noqa: E402
 
-# A daemon that the machine holds up is not taken for dead.
+# A failure-detection time of a minute, so that a daemon on a busy host is not declared dead.
 PATIENT = "--detection-target-ms=60000"
 _WATCH_SECONDS = 0.1
 
 
 class WatchedDaemon(Daemon):
-    """Sends SIGTERM to the test if it ends unasked. That signal also ends a wait of the library."""
+    """A daemon whose unexpected end sends SIGTERM to the test's main thread.
+
+    That signal also interrupts a test that is waiting inside the library.
+    """
 
     _may_end = None
 
@@ -37,6 +40,7 @@ class WatchedDaemon(Daemon):
         threading.Thread(target=self._watch, args=[self._may_end], daemon=True).start()
 
     def expect_end(self):
+        """Call this before ending the daemon on purpose. Fails if it has already died."""
         if self._may_end is not None:
             was_asked = self._may_end.is_set()
             self._may_end.set()
@@ -82,13 +86,17 @@ class DaemonTest(unittest.TestCase):
         return process
 
     def make_daemon(self, *arguments, **options):
-        """Takes the arguments of the launcher's Daemon. The caller starts the daemon."""
+        """Takes the arguments of the launcher's Daemon.
+
+        The caller starts it, and the cleanup kills it.
+        """
         daemon = WatchedDaemon(*arguments, **options)
         self.addCleanup(lambda: daemon.address and daemon.kill())
         return daemon
 
     def start_daemon(self, *options, programs=BUILD / "bin", http="none", folder=None, **more):
-        """On loopback. In the `folder` of an earlier daemon it is the same node."""
+        """Starts a daemon on loopback. With the `folder` of an earlier one, it keeps that identity.
+        """
         options = PATIENT, f"--http={http}", *options
         daemon = self.make_daemon(
             f"{programs}/weightmeshd", folder or self.new_folder(), *options, **more

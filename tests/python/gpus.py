@@ -1,6 +1,10 @@
 """The GPUs for a test: those of the mock CUDA driver if its runtime is preloaded, else real ones.
 
 Importing this does not initialize CUDA, so the test can still fork.
+
+The mock driver is called the *double*. Work and AllWork count the operations that would be slow on
+a real GPU, so that tests can limit them without measuring time. The *bus* is the link between host
+and GPU.
 """
 
 import ctypes
@@ -24,7 +28,7 @@ LAST = f"cuda:{COUNT - 1}"
 
 
 def old_driver():
-    """A patch under which the kernels cannot run."""
+    """Returns a patch that makes the driver look too old for weightmesh's kernels."""
     from weightmesh._model import devices
 
     devices._find_obstacle.cache_clear()
@@ -52,8 +56,10 @@ class Work(TorchDispatchMode):
 
 
 class AllWork(TorchDispatchMode):
-    """On the double: the waits and the bytes over the bus of this thread, with the library's. Each
-    copy of pageable memory counts as a wait."""
+    """Like Work, but includes the C++ library's calls of the driver. It works only on the double.
+
+    Each copy of pageable memory counts as a wait.
+    """
 
     waits = bus_bytes = operators = 0
 
@@ -73,7 +79,7 @@ class AllWork(TorchDispatchMode):
         self.bus_bytes += sign * bus_bytes
 
     def __torch_dispatch__(self, operator, types, arguments=(), named=None):
-        """torch_on_double does these without the driver."""
+        """The mock does these operators without the driver, so they are counted here."""
         result, name = operator(*arguments, **(named or {})), operator.overloadpacket.__name__
         self.operators += not operator.is_view
         if name in ("copy_", "_to_copy") and arguments[name == "copy_"].is_cuda != result.is_cuda:

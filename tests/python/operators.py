@@ -1,4 +1,8 @@
-"""Operator: plays a user who requests a checkpoint and then a stop while a test's trainers run."""
+"""Operator: plays a user who requests a checkpoint and then a stop while a test's trainers run.
+
+It runs the real weightmeshctl against the test's daemon. The commands wait in a shell until `begin`
+is called, so a forked trainer can trigger them at a chosen step.
+"""
 
 import json
 import subprocess
@@ -21,7 +25,10 @@ class Operator:
         self._process.stdin.write(b"\n")
 
     def saves(self):
-        """Waits for the end. Returns the steps and paths of the checkpoint, and of the stop."""
+        """Waits for both commands.
+
+        Returns, for each, the (step, path) that every replica has saved.
+        """
         self._test.assertEqual(self._process.wait(), 0)
         texts = [(self._folder / f"{each}.json").read_text() for each in ("checkpoint", "stop")]
         replies = [json.loads(text)["replicas"] for text in texts]

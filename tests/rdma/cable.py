@@ -1,4 +1,8 @@
-"""The cable between two virtual machines. It counts what it carries, and can lose packets."""
+"""Cable: the Ethernet link between the two QEMU machines of the RDMA tests.
+
+It relays their frames, and classifies each as TCP or as RDMA (RoCE). From its byte counts a test
+can prove which way the weights took. A test can also make it drop packets of chosen kinds.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,10 @@ READ_RESPONSES = (13, READ_MIDDLE, 15, 16)
 
 
 def kind_and_payload(frame: bytes) -> tuple[str, int]:
-    """The kind is "tcp", "read request", "read response", "other rdma" or "other"."""
+    """Returns a frame's kind and its payload's size.
+
+    The kind is "tcp", "read request", "read response", "other rdma" or "other".
+    """
     (ether_type,) = struct.unpack_from("!H", frame, 12)
     if ether_type == 0x8100:  # a VLAN's tag
         return kind_and_payload(frame[:12] + frame[16:])
@@ -38,7 +45,7 @@ def kind_and_payload(frame: bytes) -> tuple[str, int]:
 
 
 class Cable:
-    """Give each of `plugs` to one QEMU. `loses` is asked for each packet, with its kind."""
+    """Give each of `plugs` to one QEMU. A packet is dropped if loses(kind) returns true."""
 
     def __init__(self) -> None:
         self.loses: Callable[[str], bool] = lambda kind: False

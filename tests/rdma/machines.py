@@ -1,4 +1,7 @@
-"""An emulated machine with Soft-RoCE. Its only network is a Cable."""
+"""Machine: a QEMU virtual machine with software RDMA (Soft-RoCE), for tests without an RDMA card.
+
+Its only network is the socket `plug`, one end of a Cable (cable.py) to the other machine.
+"""
 
 from __future__ import annotations
 

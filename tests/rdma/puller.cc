@@ -1,10 +1,13 @@
-// Two of these pull from each other over a UcxTransport for RDMA, and check every byte.
+// A program for testing the UCX transport over RDMA without a daemon. Two of these run on two
+// machines. Each repeatedly requests (*pulls*) a buffer from the other, and checks every byte.
 //
 // Usage: rdma_puller IP OWN_FILE PEER_FILE KIB PATIENCE_MS
+//
 // It writes its address to OWN_FILE, and reads the peer's from PEER_FILE. It prints a line for each
-// pull: "landed", "WRONG", "failed", or "silent" if the pull has not ended within the patience.
-// After the last two it cuts the link and connects again, as a daemon does, but without a pause.
-// With a patience of 0 it only serves. SIGTERM makes it stop the transport and exit with 0.
+// pull: "landed" (intact), "WRONG", "failed", or "silent" if the pull has not ended within the
+// timeout PATIENCE_MS. After the last two it cuts the link and connects again, as a daemon does,
+// but without a pause. With a timeout of 0 it only serves. SIGTERM makes it stop the transport and
+// exit with 0.
 #include <unistd.h>
 
 #include <atomic>
@@ -71,7 +74,7 @@ class Puller : public TransportSink {
       std::puts(landing_ == source_ ? "landed" : "WRONG");
     } else {
       transport_->Disconnect(kPeer, /*force=*/true);
-      // The line is missing if the pull does not end even now.
+      // A cut link must end the pull. If it does not, no line is printed, and the test fails.
       if (!end.has_value()) Serve(std::chrono::hours(1));
       std::puts(end.has_value() ? "failed" : "silent");
       Connect();

@@ -1,4 +1,9 @@
-"""The base of all scenarios: the two machines, booted once, and the programs that run in them."""
+"""Scenario: the base class of the RDMA tests, which run real programs in two virtual machines.
+
+The machines have software RDMA, and boot once for all tests. A Cable between them counts packets
+and can drop them. The test programs verify every value that they receive, and print "WRONG" on a
+mismatch, which fails the test.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from machines import Machine, Process, wait_for
 
 HERE = Path(__file__).resolve().parent
 BIN = Path(os.environ.get("WEIGHTMESH_BUILD", HERE.parents[1] / "build/release")).resolve() / "bin"
-# UCX of Debian, and of the image for GPUs.
+# The versions of UCX in Debian, and in the container image for GPUs.
 OLD, NEW = "1.13", "1.22"
 SEGMENTS = 4  # as in trainer.cc
 MIB = 1 << 20
@@ -54,7 +59,7 @@ def pinned_bytes(process: Process) -> int:
 
 
 def queue_pairs(process: Process, state: str) -> int:
-    # The kernel names the thread that has made a queue pair.
+    # Counts the process's RDMA queue pairs in `state`. The kernel lists them by thread.
     threads = process.machine.run(f"ls /proc/{process.pid()}/task").split()
     listed = process.machine.run("rdma resource show qp")
     owners = re.findall(rf" state {state} .* pid (\d+) ", listed)
@@ -62,7 +67,8 @@ def queue_pairs(process: Process, state: str) -> int:
 
 
 class Daemon(Process):
-    """With `locked_kib` it has that limit of locked memory, and no capability that lifts it."""
+    """A weightmeshd in a machine. `locked_kib` sets a limit on locked memory that it cannot lift.
+    """
 
     def __init__(
         self,
@@ -79,7 +85,7 @@ class Daemon(Process):
         self.socket = f"/run/attach{number}"
         self.ctl_options = f"--daemon {self.address}"
         limit = f"prlimit --memlock={1024 * (locked_kib or 0)} setpriv --bounding-set -ipc_lock"
-        # The detection target allows for the pauses of an emulator.
+        # The long detection target keeps an emulator's pauses from looking like a death.
         super().__init__(
             machine,
             f"{environment(ucx)} exec {limit if locked_kib else ''} {BIN}/weightmeshd "
@@ -161,7 +167,7 @@ class Scenario(unittest.TestCase):
             trainer.wait_for(f"averaged {SEGMENTS}", rounds, after=position)
 
     def stop(self, processes: list[Process]) -> None:
-        """Each must still run, and must end in order."""
+        """Sends SIGTERM to each process. Each must still be running, and must exit with 0."""
         for process in processes:
             self.assertFalse(process.ended(), process.command)
             process.machine.type(f"kill {process.pid()}")

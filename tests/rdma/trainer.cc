@@ -3,6 +3,9 @@
 // Usage: rdma_trainer RUN_ID RANK SEGMENT_KIB
 // RANK is 0 or 1. For each round it prints "averaged N" with the number of segments that were
 // averaged exactly, or "WRONG". SIGTERM makes it leave the run and exit with 0.
+//
+// The RDMA tests run it to detect any corrupted or misplaced data. A *round* is one exchange of
+// weights, and the model travels in four slices, the *segments*.
 #include <atomic>
 #include <chrono>
 #include <csignal>
@@ -28,6 +31,7 @@ float Weight(uint64_t round, size_t position, unsigned added) {
   return static_cast<float>(4 * ((round * 104729 + position) % 1000003) + added);
 }
 
+// Counts the segments in which every weight equals Weight(round, position, added).
 size_t SegmentsThatHold(const std::vector<float>& weights, uint64_t round, unsigned added) {
   const size_t length = weights.size() / kSegments;
   size_t segments = 0;

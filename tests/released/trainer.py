@@ -1,6 +1,10 @@
-"""A trainer for the Python package of release 0.1. released_test.py says what it does.
+"""A trainer for the compatibility test (released_test.py). It uses only the API of release 0.1.
 
 Usage: trainer.py SOCKET RUN NAME VALUE [host | join]
+
+Without a role it is one of two replicas. It adds VALUE to all weights and syncs, four times, and
+prints the weights after each sync. The last sync is an exact average. A `host` starts a run alone
+at step 1000. With `join` it enters that run, and prints the weights that it has received.
 """
 import sys
 

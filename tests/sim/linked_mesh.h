@@ -1,4 +1,6 @@
-// Simulations over links of a given rate and distance, with the product's default settings.
+// Helpers for simulator tests of gossip over links with a given rate and round-trip time, with the
+// product's default settings. The simulator runs the daemons' real decision logic on one thread, in
+// virtual time. Each node has one simulated trainer.
 #pragma once
 
 #include <algorithm>
@@ -20,10 +22,12 @@ struct Setting {
   absl::Duration round_trip = absl::Milliseconds(1);
   Mode mode = Mode::kLockstep;
 
-  // What one model takes over the link.
+  // The time that the link needs to carry the whole model once.
   absl::Duration model_time() const { return absl::Seconds(model_bytes * 8e-6 / mbit); }
 };
 
+// Each node has a link to a central switch. A round trip crosses two links twice, so each link gets
+// a quarter of it as its delay.
 inline SimOptions OptionsOf(const Setting& setting) {
   SimOptions options;
   options.nodes = setting.replicas;
@@ -41,7 +45,8 @@ inline SimOptions OptionsOf(const Setting& setting) {
   return options;
 }
 
-// Runs until `holds` is true of each of the first `trainers`, by default of all.
+// Runs until `holds` has been true of each of the first `trainers`, by default of all. Returns
+// false if `limit` passes first.
 inline bool RunUntilAll(Simulator* sim, absl::Duration limit,
                         const std::function<bool(const SimTrainer&)>& holds,
                         uint32_t trainers = UINT32_MAX) {

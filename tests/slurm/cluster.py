@@ -13,7 +13,8 @@ NODES = "a", "b", "c"
 
 
 class Cluster:
-    """`machines` has one more than NODES. Each node has four cores and two GPUs, in name only."""
+    """`machines` has the login node and one for each of NODES. The nodes' cores and GPUs are fake.
+    """
 
     def __init__(self, machines, environment):
         self._machines = machines
@@ -41,7 +42,7 @@ class Cluster:
         )
 
     def start(self, line, node="login"):
-        """A line of bash, in the cluster's folder."""
+        """Starts a line of bash on a node, in the cluster's folder."""
         place = f"hostname {node}; mount --bind hosts /etc/hosts"
         machine = ("login", *NODES).index(node)
         return Launch(
@@ -82,8 +83,8 @@ class Cluster:
             "TaskPlugin": "task/none",
             "MpiDefault": "none",
             "MailProg": "/bin/true",
-            # The harshest that sites choose: a signal reaches every process of a task, and one
-            # task's end ends the others.
+            # The strictest settings that real clusters use: a signal reaches every process of a
+            # task, and one task's end ends the others.
             "ProctrackType": "proctrack/linuxproc",
             "KillOnBadExit": 1,
             "WaitTime": 1,

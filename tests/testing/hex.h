@@ -1,4 +1,5 @@
-// Reads hexadecimal digits. Abseil's function for this has another form in each of its releases.
+// Converts hexadecimal text to bytes, for tests. Abseil's function for this is not used, because
+// its signature differs between releases.
 #pragma once
 
 #include <cstddef>

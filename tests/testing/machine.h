@@ -1,4 +1,6 @@
-// Skips a test that needs more than this machine allows. machine.sh has the names of the needs.
+// Skips a C++ test if this machine lacks something that the test needs, such as network namespaces.
+// Write WEIGHTMESH_NEEDS("networks ipv6"), for example. machine.sh defines the names and tries
+// each.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -7,7 +9,7 @@
 
 namespace weightmesh {
 
-// Why one of `needs`, which spaces separate, is not met. Empty if all are.
+// Returns the reason why one of the space-separated `needs` is not met, or "" if all are.
 std::string MachineLacks(const std::string& needs);
 
 // For the body of a test, or for SetUp.

@@ -1,4 +1,8 @@
-"""Skips a test that needs more than this machine allows. machine.sh has the names of the needs."""
+"""Skips a Python test if this machine lacks something that the test needs.
+
+Write `@needs("networks", "module:torch")`, for example. machine.sh defines the names and tries
+each, so that all kinds of tests are skipped by the same rules.
+"""
 
 import functools
 import os
@@ -7,6 +11,7 @@ import subprocess
 import sys
 import unittest
 
+# The exit status of machine.sh for a need that is not met.
 _NOT_MET = 77
 
 
@@ -21,11 +26,11 @@ def _lack(need):
 
 
 def lack(*names):
-    """Why the first unmet need is not met. Empty if all are met."""
+    """Returns the reason why the first unmet need is not met, or "" if all are met."""
     return next(filter(None, map(_lack, names)), "")
 
 
 def needs(*names):
-    """A decorator for a test or its class."""
+    """Returns a decorator that skips a test or its class unless all needs are met."""
     reason = lack(*names)
     return unittest.skipIf(reason, reason)

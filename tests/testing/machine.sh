@@ -6,7 +6,7 @@
 set -u
 PATH=$PATH:/usr/sbin:/sbin
 
-# try WHAT COMMAND...
+# try WHAT COMMAND...: runs the command. If it fails, prints the reason and exits with 77.
 try() {
   local told
   told=$("${@:2}" 2>&1) && return
@@ -24,7 +24,7 @@ while [ $# -gt 0 ]; do
     mounts)
       try "mount namespaces" unshare --mount --ipc mount -t tmpfs none /tmp ;;
     networks)
-      # With a /run of its own, nothing stays behind.
+      # A private /run ensures that the trial's namespace leaves nothing behind.
       try "network namespaces" unshare --mount --net sh -ec '
         mount -t tmpfs none /run
         ip netns add tried

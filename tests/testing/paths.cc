@@ -1,5 +1,5 @@
-// The only file of the tests with paths in it. So the compiler cache serves all others to every
-// clone.
+// Returns absolute paths in the source tree and the build folder, for tests. Only this file is
+// compiled with those paths, so the compiler cache can share all other objects between clones.
 #include "tests/testing/paths.h"
 
 namespace weightmesh {

@@ -1,5 +1,9 @@
 // A test fixture for the gRPC stream transport without gRPC. It runs StreamLinks on the test's
 // thread, with fake pipes through which the test reads and injects frames.
+//
+// A *pipe* is one bidirectional gRPC call that carries frames between two daemons, and a *pull* is
+// a request for a peer's data. StreamLinks is the transport's logic. With a ScriptedPipe the test
+// plays the peer: Bring delivers a frame to the transport, and Drain collects those that it wrote.
 #pragma once
 
 #include <deque>
@@ -21,7 +25,7 @@ class ScriptedPipe final : public Pipe {
     incoming_.push_back(std::move(frame));
     wake_();
   }
-  // The other side has read everything.
+  // Returns the frames written so far, and acts as if the peer had read them all.
   std::vector<PipeFrame> Drain() {
     unsent_ = 0;
     wake_();
@@ -58,7 +62,7 @@ class ScriptedPipe final : public Pipe {
 
   bool trusted = true;
   bool outdated = false;
-  std::vector<size_t> messages;  // the number of frames in each
+  std::vector<size_t> messages;  // the number of frames in each flushed message
 
  private:
   std::function<void()> wake_ = [] {};
@@ -70,7 +74,7 @@ class ScriptedPipe final : public Pipe {
   std::optional<std::string> ended_;
 };
 
-// Checks that every pull and send ends once.
+// StreamLinks on scripted pipes. Records its callbacks, and checks that no pull or send ends twice.
 class ScriptedStream final : private TransportSink, private StreamLinks::Observer {
  public:
   explicit ScriptedStream(StreamOptions options)
@@ -81,7 +85,7 @@ class ScriptedStream final : private TransportSink, private StreamLinks::Observe
   std::shared_ptr<ScriptedPipe> NewPipe() {
     return pipes.emplace_back(std::make_shared<ScriptedPipe>());
   }
-  // Lets the links look at all pipes that have woken.
+  // Lets the transport handle every pipe that has news, until none is left.
   void Settle() {
     while (!woken_.empty()) links.Handle(links.Fetch(woken_.extract(woken_.begin()).value()));
     links.Flush();
@@ -121,7 +125,7 @@ class ScriptedStream final : private TransportSink, private StreamLinks::Observe
   StreamLinks links;
 };
 
-// A frame whose head is `head`, without a record.
+// Builds a frame from the raw bytes of the struct `head`, and a payload.
 template <typename Head>
 PipeFrame FrameOf(const Head& head, std::string data = "") {
   return {std::string(reinterpret_cast<const char*>(&head), sizeof head),

@@ -1,4 +1,9 @@
-"""A machine in QEMU with Debian's kernel. It sees the host's files read-only, and no network."""
+"""A machine in QEMU with Debian's kernel. It sees the host's files read-only, and no network.
+
+The RDMA and Kubernetes tests use it for kernel features that the host may lack. A shell in the
+machine reads commands from a serial port, the *keyboard*. Output and exit codes come back as files
+in a shared folder, which the machine sees as /mnt.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +67,7 @@ class Process:
         return int(self._file("exit"))
 
     def wait_for(self, text: str, more: int = 1, after: int = 0) -> None:
-        """Waits until the output from position `after` on holds `text` `more` times."""
+        """Waits until `text` occurs `more` times in the output from position `after` on."""
 
         def printed() -> bool:
             return self.output().count(text, after) >= more
@@ -146,6 +151,7 @@ class VirtualMachine:
 
 
 def make_initramfs(debian: Path, folder: Path, names: list[str]) -> None:
+    """Packs busybox, init.sh and the kernel modules `names`, with their dependencies in order."""
     modules = next(debian.glob("lib/modules/*"))
     needs = dict(line.split(":") for line in (modules / "modules.dep").read_text().splitlines())
     by_name = {Path(file).stem: file for file in needs}

@@ -6,6 +6,10 @@ It needs root, debootstrap, iproute2 and iptables. The roots have only Python an
 cache. It prints the time from `weightmesh run` to the first round, beyond the script's own start.
 """
 
+# The docstring above is the usage text. This script checks that the built wheels install and train
+# on minimal systems. A *root* is a Debian made by debootstrap, and a *machine* is a network
+# namespace that enters it by chroot. A *round* is one exchange of weights.
+
 import functools
 import os
 import pathlib
@@ -57,7 +61,7 @@ def bare_root(suite):
 
 
 class User:
-    """Has one home on all machines, and a /tmp on each."""
+    """An unprivileged user, who has one home on all machines, and a /tmp on each."""
 
     def __init__(self, machines, root):
         self._machines, self._root = machines, root
@@ -127,7 +131,7 @@ def train_on_three(user):
 
 
 def replace_the_first(user):
-    """It fails. Another one joins through the second machine, and at first with a wrong token."""
+    """Kills the first machine, and joins a new one through the second. A wrong token must fail."""
     first, *others = start_three(user)
     for launch in (first, *others):
         launch.events("mixed")

@@ -1,6 +1,10 @@
-"""The installed wheels on glibc 2.28, and in one job with a daemon that has Debian's libraries.
+"""Tests that the installed wheels work on old systems, and do not depend on the build machine.
 
-Usage: portable.py BUILD      installed.sh runs it in the wheels' environment
+Usage: portable.py BUILD
+
+installed.sh runs this in an environment that has the wheels. The old system is glibc 2.28, whose
+loader comes from conda-forge. BUILD has a daemon built with Debian's libraries, which must be able
+to train in one job with the wheel's daemon.
 """
 
 import os
@@ -85,7 +89,7 @@ class Portable(unittest.TestCase):
 
     def test_the_library_has_machine_code_from_the_v100_on(self):
         image, machine_code = LIBRARY.read_bytes(), 2
-        entry = image.index(b"\x50\xed\x55\xba\x01\x00\x10\x00") + 16  # the header of a fatbin
+        entry = image.index(b"\x50\xed\x55\xba\x01\x00\x10\x00") + 16  # the header of a CUDA fatbin
         end = entry + struct.unpack_from("<Q", image, entry - 8)[0]
         found = set()
         while entry < end:

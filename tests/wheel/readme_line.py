@@ -1,9 +1,11 @@
-"""The README's lines on a bare Debian without root, then its script on cuda:0 of the GPU's double.
+"""Tests the README's install commands and its script on a minimal Debian without a compiler.
 
-Usage: readme_line.py [SUITE]...      bullseye and trixie by default
+Usage: readme_line.py [SUITE]... (bullseye and trixie by default)
 
-It installs the last commit. It needs root, debootstrap, the headers of CUDA 13, and 15 GB.
-After a failure the user's home stays beside the root, until the next run.
+An unprivileged user installs the last commit in a debootstrap *root*. The README's script must then
+train on cuda:0 of the mock CUDA driver, the *double*. This test needs root, debootstrap, the
+headers of CUDA 13, and 15 GB. After a failure the user's home stays beside the root, until the next
+run.
 """
 
 import os
@@ -35,7 +37,7 @@ def run_as_user(root, folder, script, **options):
 
 
 def install(root, folder):
-    """Returns the seconds on the clock, and those of the processors."""
+    """Runs the README's install commands. Returns their wall-clock and CPU seconds."""
     for file in ("/etc/hosts", "/etc/resolv.conf", CERTIFICATES):  # this machine's network
         shutil.copy(file, f"{root}{file}")
     assert not [name for name in ("cc", "c++", "cmake", "ld") if (root / "usr/bin" / name).exists()]
@@ -49,7 +51,7 @@ def install(root, folder):
 
 
 def build_double(home):
-    """With the compiler that pip has fetched: this machine's glibc may be newer than the root's."""
+    """Builds the mock driver with the compiler that pip has fetched, to suit the root's glibc."""
     (compiler,) = home.glob(".cache/weightmesh/conda-forge/*/bin/*-linux-gnu-g++")
     sources, double = ROOT / "tests/gpu_double", home / "double"
     double.mkdir()

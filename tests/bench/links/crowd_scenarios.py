@@ -1,4 +1,12 @@
-"""Many machines with "auto" on slow links and few cores, by the launcher. For model_bench.py."""
+"""Benchmark: how a job with local_steps="auto" behaves with 16 to 64 machines on slow links.
+
+Each machine is a network namespace on this host. Each runs large_trainer.py under `weightmesh run`,
+so all share the few cores here. The results are the time to start and to average, the steps between
+syncs, the daemons' control traffic, and their warnings, of which there should be none.
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+"""
 
 from __future__ import annotations
 
@@ -35,7 +43,8 @@ class Crowd:
         results = list(map(json.loads, outputs))
         mean = {key: statistics.mean(each[key] for each in results) for key in results[0]}
         calls = mean["call_bytes"] / mean["clock"] / 1000
-        # The trainer's meter finds its daemon by a connection that it closes at once.
+        # The trainer finds its daemon's pid by a connection that it closes at once. The warning
+        # that this causes does not count.
         warnings = errors.count("weightmeshd: warning") - errors.count("closed its attach socket")
         figures = [
             ("start", mean["entry"], "s", None, "in `Mesh()`"),

@@ -1,4 +1,11 @@
-"""The example trainer in C++ with "auto", by the launcher over slow links. For model_bench.py."""
+"""Benchmark: the accuracy that the C++ example trainer reaches with "auto" over slow links.
+
+Sixteen network namespaces with links of 1 Mbit/s each run letter_trainer under `weightmesh run`. A
+step is paced to 100 ms, and the run ends with an exact average (a *consensus*).
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+"""
 
 from __future__ import annotations
 

@@ -14,15 +14,16 @@ from machines import Machines, address, becomes_ready, configure
 
 FAR_NEEDS = "networks", "program:vde_switch", "program:wirefilter", "program:iperf3"
 
-_QUEUE_PACKETS = 10_000  # so long that the tap devices and VDE's sockets drop nothing
+_QUEUE_PACKETS = 10_000  # long enough that the tap devices and VDE's sockets drop nothing
 _IPERF_SECONDS_MAX = 40
 
 
 class DelayingMachines(Machines):
-    """A base for networks in which some ports of the hub are far away."""
+    """Network namespaces on a bridge (the hub), where `_delay` makes a port slow and lossy."""
 
     def _delay(self, port: str, delay_ms: int, loss_percent: int = 0) -> None:
-        """Both figures apply to each direction."""
+        """Routes a port of the hub through wirefilter. The delay and loss apply to each direction.
+        """
         ip = f"ip -n {self._hub}"
         near_tap, far_tap, far = f"{port}-tap0", f"{port}-tap1", f"{port}-far"
         configure(
@@ -73,7 +74,7 @@ class FarMachines(DelayingMachines):
             configure(f"ip -n {name} route add {address(1 - k)} dev wire congctl bbr")
 
     def limit_socket_buffers(self, kib: int) -> None:
-        """No TCP connection of the two machines gets larger buffers."""
+        """Caps the buffers of every TCP connection on both machines."""
         for name in self._names:
             for setting in "tcp_rmem", "tcp_wmem":
                 limits = f"net.ipv4.{setting}=4096 {kib << 10} {kib << 10}"
@@ -81,7 +82,10 @@ class FarMachines(DelayingMachines):
 
 
 def iperf_mbit(machines: Machines) -> float:
-    """The slower direction while both send, without TCP's start. RuntimeError if iperf3 fails."""
+    """Measures TCP's rate in the slower direction while both machines send.
+
+    The first three seconds, TCP's slow start, are left out. Raises RuntimeError if iperf3 fails.
+    """
     server = "iperf3", "--server", "--one-off", "--forceflush", "--bind", address(1)
     machines.start_server(1, server, ready="listening")
     command = "iperf3", "--client", address(1), "--bidir", "--omit=3", "--time=6", "--json"

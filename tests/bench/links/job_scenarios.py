@@ -1,4 +1,12 @@
-"""Jobs as users start them: by `weightmesh run`, with default settings. For model_bench.py."""
+"""Benchmarks of gossip jobs as users start them: by `weightmesh run`, with default settings.
+
+Each machine is a network namespace on this host. Each runs measured_trainer.py. The results include
+the time of a *round* (one exchange of weights) against gloo's all-reduce on the same links, and the
+daemons' CPU time, memory and traffic. Other scenarios reuse SiteMachines and `outputs_of`.
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+"""
 
 from __future__ import annotations
 
@@ -21,7 +29,10 @@ _RUN_SECONDS_MAX = 600
 
 
 class SiteMachines(Machines):
-    """`sites` has the number of machines at each. A site has one uplink to the others."""
+    """Machines in groups (*sites*), each of which shares one uplink to the others.
+
+    `sites` has the number of machines in each. With `uplink_mbit` 0, all are on one switch.
+    """
 
     def __init__(self, sites: Sequence[int], mbit: int, uplink_mbit: int) -> None:
         super().__init__(sum(sites), mbit)
@@ -50,7 +61,7 @@ class SiteMachines(Machines):
         super()._limit(name, device, max(64, self._mbit // 4))
 
     def _fix_neighbours(self) -> None:
-        """All namespaces share one table of 1024 learnt neighbours. Fixed ones do not count."""
+        """Adds static ARP entries, because all namespaces share one table of 1024 learnt ones."""
         cards = [f"02:00:00:00:00:{k:02x}" for k in range(self.count)]
         lines = [f"neigh add {address(k)} lladdr {card} dev wire" for k, card in enumerate(cards)]
         for name, card in zip(self._names, cards):
@@ -64,7 +75,10 @@ def outputs_of(
     build: Path,
     seconds_max: float = _RUN_SECONDS_MAX,
 ) -> list[str]:
-    """Runs one command on each machine. Their errors go into the files `errors-*`."""
+    """Runs one command on each machine, and returns their standard outputs.
+
+    Standard error goes into the files `errors-*`. Raises RuntimeError after a failure or a timeout.
+    """
     environment = {
         **os.environ,
         "PYTHONPATH": sys.path[0],  # the package that the command line names
@@ -92,7 +106,8 @@ def outputs_of(
 
 
 def all_reduce_seconds(machines: Machines, build: Path, megabytes: float, steps: int) -> float:
-    """The ranks are in the order of the sites, which is best for a ring."""
+    """Times gloo's all-reduce. The ranks are in the order of the sites, which is best for a ring.
+    """
     ring = [sys.executable, _HERE.with_name("gloo_ring.py")]
     same = [machines.count, address(0), "wire", int(megabytes * 10**6 / 4), steps]
     commands = [[*ring, k, *same] for k in range(machines.count)]
@@ -101,7 +116,7 @@ def all_reduce_seconds(machines: Machines, build: Path, megabytes: float, steps:
 
 @dataclass(frozen=True)
 class Job:
-    """`rows` has the last word of each row's name, and its bar."""
+    """One job. `rows` selects the figures to report (see `measure`), and gives the bar of each."""
 
     name: str
     sites: tuple[int, ...]
@@ -111,7 +126,7 @@ class Job:
     uplink_mbit: int = 0
     steps: int = 5
     pause_seconds: float = 0  # stands for the GPU
-    settling_steps: int = 0  # without a pause, before all others: each pair opens its connection
+    settling_steps: int = 0  # unmeasured first steps, in which each pair opens its connection
 
     @property
     def needs(self) -> tuple[str, ...]:
@@ -167,6 +182,7 @@ class Job:
 
 
 def _size(count: int, start_bar: float | None) -> Iterator[Job]:
+    """Yields three jobs of `count` machines: idle from the start, idle later, and busy."""
     quiet = {"start": start_bar, "deaths": 0, "share": 1.0 if count > 4 else None, "memory": None}
     yield Job(f"job-{count}-quiet", (count,), 0.02, quiet, steps=6, pause_seconds=5)
     settled = {"share": quiet["share"], "traffic": None, "memory": None}

@@ -1,4 +1,12 @@
-"""A machine joins a job with 0.5 GB of weights and 1 GB of AdamW's state. For model_bench.py."""
+"""Benchmark: a machine joins a job with 0.5 GB of weights and 1 GB of AdamW's state.
+
+Two network namespaces run joining_trainer.py under `weightmesh run`: the *donor* trains, and sends
+its state to the *joiner*. The join should take at most 1.25 times as long as the link needs for the
+bytes, and at most 256 MB of extra memory.
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
-"""One machine of join_scenarios.py. The joiner prints its figures as JSON.
+"""The trainer of join_scenarios.py, which measures the time and the memory that a join takes.
 
 Usage: joining_trainer.py donor|joiner READY_FILE LOCAL_STEPS
+
+The donor starts the run, creates READY_FILE, and steps until that file is gone. The joiner waits
+for the file, receives the donor's weights and AdamW state, removes the file, and prints its figures
+as JSON.
 """
 
 import json
@@ -21,7 +25,11 @@ STEP_SECONDS = 0.2  # stands for the GPU
 
 
 def memory(daemon):
-    """The private bytes of both processes, and all shared mappings but the largest: the arena."""
+    """Returns the bytes in use by this process and its daemon.
+
+    The largest shared mapping is left out. It is the buffer for exchanging weights (the arena),
+    which a replica needs with or without a join.
+    """
     statuses = "".join(Path(f"/proc/{each}/status").read_text() for each in ("self", daemon))
     shared = re.findall(r"(?m)^(\w+)-(\w+) .*memfd:", Path("/proc/self/maps").read_text())
     private = 1024 * sum(map(int, re.findall(r"RssAnon:\s*(\d+)", statuses)))
@@ -43,6 +51,11 @@ def donate(model, optimizer, options, ready):
 
 
 def join(model, optimizer, options, ready):
+    """Joins while a thread samples the memory, and checks the optimizer's state.
+
+    After one step with gradients of 1, AdamW's moments are 0.1 and 0.001. With "auto" the donor may
+    send a *brief* state, which lacks the first moment.
+    """
     while not ready.exists():
         time.sleep(0.1)
     daemon = daemon_of(os.environ["WEIGHTMESH_SOCKET"])

@@ -1,4 +1,12 @@
-"""What "auto" costs with the shapes of large transformers, by the launcher. For model_bench.py."""
+"""Benchmarks of local_steps="auto" with the tensor shapes of large transformers.
+
+Each machine is a network namespace on this host. Each runs large_trainer.py under `weightmesh run`.
+The results are the CPU time and memory per weight, the slowdown of a step, and the time that a late
+machine needs to join the *founders*, which started the run.
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+"""
 
 from __future__ import annotations
 
@@ -15,6 +23,7 @@ from machines import Machines, address
 from rows import Row
 
 _QUEUE_MS = 100
+# A command prefix that waits until a file exists, and then runs the rest of the command.
 _AFTER_FILE = "sh", "-c", 'until [ -e "$0" ]; do sleep 0.2; done; exec "$@"'
 
 
@@ -26,7 +35,7 @@ class _BurstMachines(Machines):
 
 @dataclass(frozen=True)
 class Large:
-    """`rows` has the end of each row's name, and its bar."""
+    """One job. `rows` selects the figures to report (see `measure`), and gives the bar of each."""
 
     name: str
     load: Workload
@@ -79,7 +88,7 @@ class Large:
             yield [*wait, *launcher, option, trainer, role, begun, json.dumps(self.load)]
 
 
-# Times depend on the processor, so only another revision can judge them.
+# These figures depend on the processor, so they have no bar. Compare them with another revision.
 _TIMES = dict.fromkeys(["threads", "daemon", "local-steps", "consensus"])
 _GPT2 = Workload(layers=12, width=768, words=50257, step_seconds=1, steps=80)
 _JOINED = Workload(layers=3, width=256, words=2000, step_seconds=0.25, steps=400, has_joiner=True)

@@ -1,6 +1,10 @@
 """One machine of large_scenarios.py: a trainer under `weightmesh run`. It prints figures as JSON.
 
 Usage: large_trainer.py founder|joiner BEGUN_FILE WORKLOAD_JSON
+
+It pretends to train a transformer with local_steps="auto", and measures the time, memory and
+traffic that the sync costs. A *founder* starts the run. It creates BEGUN_FILE when it is time for
+the *joiner*, a late machine, to start.
 """
 
 from __future__ import annotations
@@ -17,8 +21,8 @@ from typing import Any, Iterator, NamedTuple
 import numpy
 from resident import daemon_of
 
-_FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # of a weight and its move, as in training from scratch
-_STRETCH = 1 << 17  # weights that take one piece of the noise
+_FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # typical sizes of a weight and of its change in one step
+_STRETCH = 1 << 17  # noise is added in slices of this many weights
 _HEADER_BYTES = 66  # of Ethernet, IPv4 and TCP
 _LONG_RUN = 10**6  # steps, of which only the first are taken
 
@@ -44,7 +48,7 @@ class Workload(NamedTuple):
 
 
 class Meter:
-    """Of this process and its daemon."""
+    """Reads the resource use of this process and its daemon."""
 
     def __init__(self) -> None:
         self._daemon = Path("/proc", str(daemon_of(os.environ["WEIGHTMESH_SOCKET"])))
@@ -64,7 +68,7 @@ class Meter:
 
 
 def _connections() -> dict[str, Any]:
-    """The bytes that each has sent, with headers, and received."""
+    """Returns, for each TCP connection, the bytes sent (with headers) and received."""
     counts = {}
     for line in subprocess.check_output(["ss", "-HOitn"], text=True).splitlines():
         told = {name: int(value) for name, value in re.findall(r"(\w+):(\d+)", line)}
@@ -74,7 +78,10 @@ def _connections() -> dict[str, Any]:
 
 
 def _call_bytes(before: dict[str, Any], peers: int) -> int:
-    """The busiest connections carry the updates: one to each peer, and one from it."""
+    """Returns the bytes of control traffic sent since `before`.
+
+    The two busiest connections per peer carry the weight updates, so they are left out.
+    """
     moved = [now - before.get(name, 0) for name, now in _connections().items()]
     return sum(int(sent) for sent, _ in sorted(moved, key=sum)[: -2 * peers])
 
@@ -106,7 +113,8 @@ def _steps(mesh: Any, arrays: list[Any], load: Workload) -> Iterator[int]:
 
 
 def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Path) -> Any:
-    """Returns the meter's totals, and the bytes of calls, for a step in the second half."""
+    """Trains, and returns the meter's totals and the control traffic per step of the second half.
+    """
     before, steps = meter.totals(), 0
     connections = None
     for step in _steps(mesh, arrays, load):

@@ -1,6 +1,8 @@
-"""One machine of share_scenarios.py: `letters_trainer.py SEED`. It prints the loss of the run.
+"""The trainer of share_scenarios.py: `letters_trainer.py SEED`. It prints the final test loss.
 
-The model guesses a letter from the eight before it. With 3 MB it is large enough for a share.
+The model guesses a letter from the eight before it. The benchmark checks that a machine on a very
+slow link does not harm the loss. Such a machine takes part in only a fraction of the exchanges, its
+*share*. With 3 MB, the model is large enough for that to happen.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ sys.path.append(str(Path(__file__).resolve().parents[3] / "client/python/example
 import char_gpt
 
 _CONTEXT, _STEPS, _BATCH, _RATE, _TESTED = 8, 3000, 32, 0.004, 20_000
-# A share is at least one segment in a round, and so small a model would get only two.
+# A share is at least one segment (slice of the model) per round. By default so small a model would
+# have only two segments, so 32 are asked for.
 _STREAMING = {"local_steps": 30, "fragments": 10, "wire": "mod4", "peers": 2, "segments": 32}
 
 

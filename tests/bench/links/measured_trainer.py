@@ -1,6 +1,11 @@
 """One machine of job_scenarios.py: a trainer under `weightmesh run`. It prints its figures as JSON.
 
 Usage: measured_trainer.py MEGABYTES STEPS PAUSE_SECONDS SETTLING_STEPS [CHECKPOINT] [--auto]
+
+It syncs arrays of the given size, and sleeps in place of computing. The figures are the time, the
+bytes sent, the daemon's CPU time and memory, and the fraction of the model's slices (segments) that
+arrived. The first SETTLING_STEPS have no pause and are not measured. With CHECKPOINT it also times
+`mesh.save`.
 """
 
 from __future__ import annotations

@@ -10,6 +10,12 @@ example_scenarios.py the rows example-*. job-auto-536m runs only if --only names
 Exit status: 0 everything ran, whatever the figures; 1 a scenario failed.
 """
 
+# The docstring above is the text of --help. Each machine is a network namespace on this host. A
+# scenario names what it `needs` from this host, and its `measure` returns the results. Each result
+# is a Row: a measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+# In a gossip *round*, each replica publishes its weights, pulls its peers' weights and averages
+# (*mixes*) them. A *segment* is a slice of the model that travels as a unit.
+
 from __future__ import annotations
 
 import argparse
@@ -48,7 +54,8 @@ SETTLING_SECONDS = 3
 
 @dataclass(frozen=True)
 class Timing:
-    """Of one replica, or of a run. The first round opens connections, and does not count."""
+    """The timing of one replica, or of a run. The first round opens connections, and is left out.
+    """
 
     start_seconds: float
     round_seconds: float

@@ -1,4 +1,7 @@
-"""Runs a function once for each replica, each time in a process of its own, with a time limit."""
+"""Runs a function once for each replica, each time in a process of its own, with a time limit.
+
+The benchmarks use this to run several trainers at once, and to collect their results.
+"""
 
 from __future__ import annotations
 

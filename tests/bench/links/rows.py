@@ -1,4 +1,4 @@
-"""A result of a benchmark, in the two formats of tests/bench/report.cc."""
+"""Row: one result of a Python benchmark, printed as text or JSON like those of the C++ ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class Row:
-    """The fields are those of Row in tests/bench/report.h."""
+    """A measured `figure` and its target. The fields are those of Row in tests/bench/report.h.
+
+    `bar` is the limit that the figure should meet, or None. `better` says whether that is a lower
+    or an upper limit. If the figure is a ratio, `against` names its baseline.
+    """
 
     name: str
     what: str

@@ -1,4 +1,12 @@
-"""Eight machines at 100 Mbit/s, of which the last has 10, by the launcher. For model_bench.py."""
+"""Benchmarks of how much one slow link harms a job: eight machines at 100 Mbit/s, one at 10.
+
+A replica on a slow link takes part in only a fraction of the gossip exchanges, its *share*. The
+other replicas should keep their speed and their loss. So most scenarios run twice under `weightmesh
+run`, with and without the slow link. Each machine is a network namespace on this host.
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+"""
 
 from __future__ import annotations
 
@@ -30,6 +38,8 @@ def _launch(machines: Machines, build: Path, words: Callable[[int], Sequence[obj
 
 
 def _mean_of_fast(build: Path, has_slow: bool, key: str, *words: object) -> float:
+    """Runs measured_trainer.py with `words`, and averages its figure `key` over the fast machines.
+    """
     with SiteMachines([_COUNT], _MBIT, 0) as machines:
         if has_slow:
             _slow_down(machines)
@@ -42,7 +52,7 @@ def _mean_of_fast(build: Path, has_slow: bool, key: str, *words: object) -> floa
 
 @dataclass(frozen=True)
 class SlowRound:
-    """The default mode with 2 MB, after 20 rounds."""
+    """The time of one gossip exchange (round) of a 2 MB model, after 20 rounds to settle."""
 
     name: str = "shares-round"
 
@@ -69,7 +79,7 @@ class SlowRound:
 
 @dataclass(frozen=True)
 class EqualRound:
-    """The same without the slow link, for a comparison of two revisions."""
+    """SlowRound without the slow link, for comparing two revisions."""
 
     name: str = "shares-equal"
 
@@ -85,7 +95,8 @@ class EqualRound:
 
 @dataclass(frozen=True)
 class SlowLocalSteps:
-    """20 MB with "auto". A step takes 20 ms, so the links decide."""
+    """The steps between two syncs that "auto" chooses for 20 MB. Steps are short, so links decide.
+    """
 
     name: str = "shares-auto"
 
@@ -102,7 +113,8 @@ class SlowLocalSteps:
 
 @dataclass(frozen=True)
 class SlowLoss:
-    """The GPT of the examples, as it is, with "auto"."""
+    """The final loss of the unchanged example GPT with "auto", with and without the slow machine.
+    """
 
     name: str = "shares-loss"
 
@@ -125,7 +137,8 @@ class SlowLoss:
 
 @dataclass(frozen=True)
 class LongAlone:
-    """With 30 local steps and 2 Mbit/s, the slow replica is alone for hundreds of steps."""
+    """The final loss if the slow link has 2 Mbit/s, so that its syncs are hundreds of steps apart.
+    """
 
     name: str = "shares-alone"
 

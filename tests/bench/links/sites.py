@@ -1,7 +1,9 @@
-"""Machines at several sites, with routers that translate addresses, and daemons with certificates.
+"""Test networks with NAT: Sites builds them, and Certified starts daemons with TLS on them.
 
-The bridge of Machines stands for the internet. It drops what is sent to a private address. Every
-router has the same private network behind it, so all machines there have the same address.
+Machines, the base class, makes network namespaces on one bridge, which stands for the internet
+here. A *site* is one machine, possibly behind a router that translates addresses. The bridge drops
+what is sent to a private address. All routers use the same private network, so all machines behind
+them have the same address.
 """
 
 from __future__ import annotations
@@ -111,7 +113,7 @@ class Sites(Machines):
         daemons.start(k, *advertise, *flags, host=PRIVATE if k in self._routers else "", seed=seed)
 
     def iptables(self, k: int, rule: str) -> None:
-        """At the machine that has the public address of site k."""
+        """Adds a rule on the router of site k, or on the machine itself if it has no router."""
         configure(f"ip netns exec {self._routers.get(k, self._names[k])} iptables {rule}")
 
     def start_in_internet(
@@ -120,6 +122,7 @@ class Sites(Machines):
         return self._start_in(self._hub, command, **options)
 
     def _connect(self) -> None:
+        """Attaches the routers to the bridge in place of their machines, and those behind them."""
         hosts = list(self._names)
         self._names = [self._routers.get(k, name) for k, name in enumerate(hosts)]
         super()._connect()

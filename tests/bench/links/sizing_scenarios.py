@@ -1,4 +1,9 @@
-"""The formulas of client/docs/sizing.md against real jobs. For model_bench.py."""
+"""Checks the formulas of client/docs/sizing.md against real jobs with local_steps="auto".
+
+The formulas predict what a job needs from its model's size, step time, link rate and number of
+machines. Each job runs in network namespaces, as in large_scenarios.py, and each prediction should
+be within 30 % of the measurement. model_bench.py runs the scenarios.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,10 @@ _ERRORS_MAX = dict.fromkeys(["local-steps", "memory-mb", "join-seconds", "gb-an-
 
 
 def calculate(millions: float, step_seconds: float, mbit: float, machines: int) -> list[float]:
+    """Predicts steps between syncs, memory in MB, seconds to join, and GB sent per hour.
+
+    `millions` is the number of weights, in millions.
+    """
     return [
         5 * millions / (mbit * step_seconds) * (machines - 1) / machines,
         8 * millions + 30,

@@ -1,4 +1,12 @@
-"""Scenarios of the stream with TLS, and of a link whose best path is dead. For model_bench.py."""
+"""Benchmarks of the *stream*, the transport that sends weights over gRPC with TLS.
+
+Two real daemons in network namespaces exchange a model in gossip *rounds*, in which each *pulls*
+the other's weights. Their rate is compared with iperf3, or with UCX over TCP. DeadPath measures the
+delay of falling back to the stream when a firewall blocks the preferred transport.
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +28,7 @@ _TENSORS = 50
 
 
 def _train(machines: Machines, run_id: str, megabytes: int, rounds: int) -> float:
-    """Two replicas do so many rounds. Returns the seconds from their attach to their end."""
+    """Runs two replicas for `rounds` rounds. Returns the seconds from their attach to their end."""
 
     def work(k: int) -> float:
         import weightmesh  # from the checkout that the command line names
@@ -61,7 +69,7 @@ class _Traffic:
 def _traffic(
     machines: Machines, daemons: Certified, transport: str, megabytes: int, rounds: int
 ) -> _Traffic:
-    """A first run opens the connections, and does not count."""
+    """Measures the rate and CPU cost of a run. An earlier run opens the connections."""
 
     def totals() -> tuple[float, float]:
         links = [link for k in range(2) for link in daemons.links(k)]

@@ -1,6 +1,11 @@
-"""Scenarios of fragments: the time and the memory that they cost. For model_bench.py.
+"""Benchmarks of syncing in the background: how much it slows a step, and its memory.
 
-A sleep stands for the work of a GPU. The weights and the transfers are real.
+With *fragments*, each round syncs only one part of the model, while the trainer computes. Some
+scenarios use local_steps="auto" instead. Each machine is a network namespace on this host. A sleep
+stands for the work of a GPU, but the weights and the transfers are real.
+
+model_bench.py checks each scenario's `needs` and calls its `measure`. Each result is a Row: a
+measured figure and its *bar*, the limit that the figure should meet (None: no limit).
 """
 
 from __future__ import annotations
@@ -64,7 +69,7 @@ def _mesh(machines: Machines, k: int, weights: Any, options: dict[str, Any]) -> 
 
 @dataclass(frozen=True)
 class HiddenTransfer:
-    """All steps from the first on count."""
+    """Compares the time of a step with and without syncing. No warm-up steps are left out."""
 
     name: str
     megabytes: int
@@ -122,7 +127,8 @@ class HiddenTransfer:
 
 @dataclass(frozen=True)
 class StreamingMemory:
-    """The peak is that of a start with other weights, training and a consensus."""
+    """Measures the peak memory over a start with unequal weights, training, and an exact average.
+    """
 
     name: str
     megabytes: int

@@ -4,6 +4,12 @@ Two replicas are threads with one daemon, and only the first has an optimizer an
 times begin where mesh.step() has done its exchange. It needs 7 GB of memory, and 3 GB in TMPDIR.
 """
 
+# The docstring above is the text of --help. The benchmark measures how long a periodic checkpoint
+# stalls the training, how soon the process exits after SIGTERM, and the extra memory of saves and
+# resumes. With local_steps="auto", replicas train on their own, and merge their updates into a
+# shared *global model* in the background. A periodic checkpoint stores that model. A row's *bar* is
+# its upper limit.
+
 import argparse
 import contextlib
 import ctypes
@@ -67,6 +73,7 @@ def save_plainly(model, optimizer, path):
 
 
 def keep_company(replicas, model):
+    """Runs the second replica, which steps until the first has left."""
     with replicas.mesh(model, "peer", **AUTO) as mesh:
         for _ in range(3):
             mesh.step()
@@ -76,6 +83,7 @@ def keep_company(replicas, model):
 
 
 def measure_writes(replicas, size, path, found):
+    """Measures each kind of save and its baseline, and adds the results to `found`."""
     model = gpt2(*size)
     optimizer = torch.optim.AdamW(model)
     clock = replicas.enterContext(mock.patch("weightmesh._lifecycle.writes.monotonic", Clock()))

@@ -5,6 +5,12 @@ its model on the CPU. The link counts as fast because each step begins only when
 ended. So every weight is exchanged in every second step, which is the most.
 """
 
+# The *double* is the mock CUDA driver in tests/gpu_double, which runs on the CPU. Its timings mean
+# nothing, so this benchmark counts what would be slow on a real GPU: the waits for a stream, and
+# the bytes between host and GPU. With local_steps="auto", replicas train on their own, and merge
+# their updates into a shared *global model* in the background. `global_memory` says where that
+# model is kept. A row's *bar* is its upper limit.
+
 from __future__ import annotations
 
 import argparse
@@ -27,7 +33,8 @@ FIRST_STEPS, STEPS = (6, 6)  # the first ones bring the global model to the GPU,
 RUN_STEPS = 80  # so short a run has 2 local steps, however slow the kernels of the double are
 STEP_SECONDS = 10
 WAITS_MAX = 6
-# By global_memory. From the host, each exchange reads the global model's 4 bytes once.
+# The limits on bytes over the bus per weight and step, by global_memory. If the global model is on
+# the host, each exchange reads its 4 bytes once.
 BYTES_MAX = {"cuda": 1.5, "host": 3.5}
 CASES = {
     "fp32": (torch.float32, "cuda"),
@@ -46,7 +53,7 @@ def gpt2(width: int, dtype: torch.dtype, device: str) -> torch.nn.Module:
 
 
 def await_exchanges(mesh: Any) -> None:
-    """Returns when the threads of this process have rested for a while, and nothing has come."""
+    """Waits until this process's threads are idle and the count of updates stays the same."""
     updates, seconds = -1, 0.0
     while updates != mesh._replica.look().updates or time.process_time() > seconds + 0.01:
         updates, seconds = mesh._replica.look().updates, time.process_time()

@@ -22,6 +22,7 @@ CASES = [(kind, dtype) for kind in ("DDP", "FSDP2") for dtype in ("bfloat16", "f
 
 
 def train(layers: int) -> None:
+    """The script of each rank. It measures every case, and rank 0 writes the file `figures`."""
     import gpus  # noqa: F401
     import torch
     import torch.distributed as dist
@@ -63,6 +64,7 @@ def train(layers: int) -> None:
 
 
 def launch(layers: int, *launcher: str) -> list[list[int]]:
+    """Runs this file as a training script under `launcher`, and returns its figures."""
     environment = {
         **os.environ,
         "PYTHONPATH": f"{CHECKOUT}/client/python:{CHECKOUT}/tests/python",

@@ -4,6 +4,11 @@ Two replicas are threads with one daemon, and the second has its model on the CP
 double the bus is a copy in host memory, so only the package's own overhead shows.
 """
 
+# If the library cannot work on GPU memory directly, as with an old driver, the Python package syncs
+# through copies of the weights in host memory. This benchmark forces that fallback, and compares it
+# with a model on the CPU. The *double* is the mock CUDA driver in tests/gpu_double, which runs on
+# the CPU.
+
 import argparse
 import logging
 import os

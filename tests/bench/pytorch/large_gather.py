@@ -1,6 +1,9 @@
 """A torchrun script that gathers 500 MB, and prints how much extra memory that takes.
 
 weightmesh run --ddp --local 2 tests/bench/pytorch/large_gather.py
+
+Under --ddp, a collective passes through each machine's *agent* (the ranks' parent process, which
+replaces torchrun) and its daemon. The script shows whether those keep needless copies.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ A run prints one line of JSON. `report` draws slow_link.svg from the kept runs, 
 table. `costs` runs slow_link_costs.py. slow_link.sh adds the packages torchft and matplotlib.
 """
 
+# This file is the command line of the benchmark that compares weightmesh with its *rivals*: one
+# machine, DDP on an infinitely fast link ("ideal"), DDP, PowerSGD and torchft's DiLoCo. All train
+# the same small model on rate-limited network namespaces. JOBS are the variants that use
+# weightmesh. A run is *kept* if --keep stores it in slow_link.jsonl.
+
 from __future__ import annotations
 
 import argparse
@@ -31,6 +36,7 @@ RIVALS = "alone", "ideal", "ddp", "powersgd", "diloco"
 
 
 def measure(method: str, changes: dict[str, Any], settings: Settings) -> dict[str, Any]:
+    """Runs one method, with `changes` to the default workload, and returns its figures."""
     if method in JOBS:
         workload = replace(JOBS[method].workload, **changes)
         return replace(JOBS[method], workload=workload).run(with_curve=method == "auto")

@@ -2,6 +2,9 @@
 
 slow_link.py calls `report`, which starts this file on four machines:
 slow_link_costs.py torchft|auto RANK FOLDER
+
+Each machine is a network namespace on this host. A sleep stands for the GPU. Each prints its
+seconds and bytes sent per step, and its peak memory per parameter beyond the model.
 """
 
 from __future__ import annotations
@@ -47,7 +50,10 @@ def report() -> None:
 def _use_torchft(
     model: torch.nn.ParameterList, optimizer: torch.optim.Optimizer, rank: int
 ) -> object:
-    """With the longest delay that it allows. The caller keeps the result."""
+    """Sets up streaming DiLoCo with the longest sync delay that it allows.
+
+    The caller must keep the result alive. The lighthouse is torchft's coordinator.
+    """
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
@@ -68,7 +74,7 @@ def _sent_bytes() -> int:
 def _train(method: str, rank: int, folder: str) -> None:
     import weightmesh  # it needs the library, which the rivals of slow_link.py do without
 
-    __import__("torchft.local_sgd")  # its modules are no memory of a run
+    __import__("torchft.local_sgd")  # imported first, so that it is not measured
     training = PretendedTraining(100, rank)
     model = torch.nn.ParameterList(map(torch.from_numpy, training.weights))
     optimizer = torch.optim.AdamW(model.parameters())

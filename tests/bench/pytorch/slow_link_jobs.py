@@ -1,4 +1,9 @@
-"""Trains the task of slow_link.py with "auto", by the launcher and with default settings."""
+"""Trains the task of slow_link.py with "auto", by the launcher and with default settings.
+
+slow_link.py is the benchmark that compares training methods on slow links. This file has
+weightmesh's side. A Scenario starts slow_link_trainer.py under `weightmesh run` in each network
+namespace, and reports the test loss of the saved model, the times, and the number of warnings.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +37,11 @@ class Scenario:
     last_step_factor: float = 1  # the last machine's step takes so many times as long
     last_link_factor: float = 1  # of the last machine's rate
     absent: int = 0  # machines whose batches nobody takes
-    sites: int = 0  # then only their uplinks are slow
+    sites: int = 0  # groups of machines; if not 0, only their uplinks are slow
     round_trip_ms: int = 0
 
     def run(self, with_curve: bool) -> dict[str, Any]:
-        """Figures are means over the machines. A slower one is left out, and has its own."""
+        """Returns means over the machines. A slowed machine is reported apart, as "slow_one"."""
         task = Task(self.workload)
         with self._network(task.mbit) as network:
             seconds_max = START_SECONDS_MAX + 4 * self.workload.seconds

@@ -1,4 +1,9 @@
-"""The machines of slow_link.py, and their links."""
+"""The network of slow_link.py, the benchmark that compares training methods on slow links.
+
+Each machine is a network namespace, and all are connected by a bridge, the *hub*. Links are
+rate-limited in both directions, and may have a delay. Machines can be grouped into *sites*, in
+which case only each site's uplink is limited.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ class Network(SiteMachines, DelayingMachines):
     """`mbits` has the rate of each link: a machine's, or with `site_size` a site's uplink."""
 
     def __init__(self, mbits: Sequence[float], site_size: int = 0, round_trip_ms: int = 0) -> None:
-        # _shape() replaces these rates, which only say what is to be connected.
+        # The rates of 1 only make the base class build the links. _shape() sets the real rates.
         super().__init__([site_size or 1] * len(mbits), mbit=1, uplink_mbit=int(site_size > 0))
         self._mbits = mbits
         self._round_trip_ms = round_trip_ms

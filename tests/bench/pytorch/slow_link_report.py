@@ -1,4 +1,8 @@
-"""The kept runs of slow_link.py: their file, their table and their picture."""
+"""Stores the results of slow_link.py, and makes its table and its chart of loss over time.
+
+slow_link.py is the benchmark that compares training methods on slow links. Each run that is worth
+keeping is one line of slow_link.jsonl. The report shows the best run of each method.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ _LINES = {
 
 
 def keep(run: Run) -> None:
-    """Replaces an earlier run with the same settings and seed."""
+    """Stores a run. It replaces an earlier one with the same method, settings and seed."""
     with _RUNS.open("a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
@@ -56,6 +60,7 @@ def _command(run: Run) -> str:
 
 
 def _line(run: Run) -> str:
+    """Returns the key of the run's line in the chart."""
     return "streaming" if run["settings"].get("fragments", 1) > 1 else str(run["method"])
 
 

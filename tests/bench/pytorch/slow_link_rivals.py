@@ -1,4 +1,9 @@
-"""Trains the task of slow_link.py by the other systems. Each rank is a forked process."""
+"""Trains the task of slow_link.py without weightmesh: by DDP, PowerSGD or torchft's DiLoCo.
+
+slow_link.py is the benchmark that compares training methods on slow links. Each method gets the
+same wall-clock time, and its learning rate follows the clock. Each rank is a forked process in its
+own network namespace, and a sleep stands for the GPU. The *lighthouse* is torchft's coordinator.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ class Settings:
     rate: float = RATE
     batches: int = 1  # whose gradients are accumulated
     wire_bits: int = 32  # DDP and PowerSGD: 32 or 16
-    link_clock: int = 0  # with 1 they are charged only for their bytes, and never for busy cores
+    link_clock: int = 0  # 1: time is computed from bytes sent, so busy cores cost nothing
     rank: int = 1  # of PowerSGD's approximation
     local_steps: int = 200  # this and the rest are for DiLoCo
     outer_rate: float = 0.7
@@ -47,7 +52,10 @@ class Settings:
 
 
 def without_link(workload: Workload, settings: Settings, rank: int | None) -> dict[str, Any]:
-    """One machine, or with None all machines' batches. Nothing waits, so the time is computed."""
+    """Trains without a network: as one machine, or with `rank` None on all machines' batches.
+
+    Nothing waits, so the times are computed from the steps.
+    """
     task = Task(workload, settings.rate)
     steps = workload.steps // settings.batches
     for step in range(steps):
@@ -102,7 +110,10 @@ class Race:
         self._manager: Any = None
 
     def run(self) -> dict[str, Any]:
-        """The loss is that of the mean of all machines, which costs no time here."""
+        """Runs all ranks.
+
+        The reported loss is that of their mean model, which is not charged any time.
+        """
         task, ranks = self._task, range(self._workload.machines)
         with self._network as network:
             self._run_processes()
@@ -150,7 +161,7 @@ class Race:
     def _train(self, rank: int) -> None:
         task, settings, step_seconds = self._task, self._settings, self._workload.step_seconds
         self._network.enter(rank)
-        os.setsid()  # Linux shares the cores among sessions, and a launched machine has one, too
+        os.setsid()  # Linux shares the cores among sessions, and each launcher has one, too
         _keep_freed_memory()
         os.environ["GLOO_SOCKET_IFNAME"] = "wire"
         self._use_diloco(rank) if self._method == "diloco" else self._use_ddp(rank)
@@ -196,7 +207,10 @@ class Race:
         )
 
     def _common_progress(self, step: int, seconds: float) -> float:
-        """The first rank at a step reads the clock for all, because DDP needs equal rates."""
+        """Returns the fraction of the time that has passed, equal on all ranks for one step.
+
+        DDP needs equal learning rates, so the first rank to reach a step reads the clock for all.
+        """
         with self._progress.get_lock():
             if not self._progress[step]:
                 self._progress[step] = seconds / self._workload.seconds
@@ -261,7 +275,8 @@ def _all_reduce_in_bf16() -> None:
 
 
 def _keep_freed_memory() -> None:
-    """As a GPU's allocator does. Otherwise page faults take much of a step's processor time."""
+    """Makes malloc keep freed memory, as a GPU's allocator does. Page faults would slow each step.
+    """
     trim_threshold, mmap_threshold = -1, -3  # of malloc.h
     ctypes.CDLL(None).mallopt(trim_threshold, 1 << 30)
     ctypes.CDLL(None).mallopt(mmap_threshold, 1 << 24)

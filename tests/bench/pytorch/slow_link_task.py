@@ -1,6 +1,8 @@
-"""What all methods of slow_link.py learn: to guess a letter from the eight before it.
+"""The model and data that all methods of slow_link.py train: guess a letter from the last eight.
 
-The text is the source of Python's standard library. Every tenth file is kept for the test.
+slow_link.py is the benchmark that compares training methods on slow links. The text is the source
+of Python's standard library, and every tenth file is held out for the test. The link's rate is
+derived from the model's size, so that this small model can stand for a large one.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ class Workload:
     machines: int = 16
     steps: int = 800
     step_seconds: float = 0.25  # a sleep fills each step up to this, and stands for the GPU
-    bits: float = 0.32  # that a link carries in each direction, for a weight and step
+    bits: float = 0.32  # the link's rate in each direction, per weight and step
     seed: int = 1
 
     @property
@@ -40,7 +42,7 @@ class Workload:
 
 
 def schedule(progress: float) -> float:
-    """The factor of the learning rate, after that share of the run."""
+    """The factor of the learning rate at that fraction of the run: a warm-up, then cosine decay."""
     return min(0.01 + 16 * progress, 0.55 + 0.45 * math.cos(math.pi * min(progress, 1)))
 
 
@@ -95,7 +97,7 @@ class Task:
             self.snapshots.append((seconds, self.weights()))
 
     def test_loss(self, weights: torch.Tensor, letters: int = _TEST_LETTERS) -> float:
-        """The model keeps these weights."""
+        """Loads `weights` into the model, where they stay, and returns the test loss."""
         nn.utils.vector_to_parameters(weights, self.model.parameters())
         with torch.no_grad():
             losses = [float(self._loss(part)) for part in self._test[:letters].split(1000)]

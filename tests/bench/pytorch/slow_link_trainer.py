@@ -1,6 +1,10 @@
 """A machine of slow_link_jobs.py. It writes FOLDER/result-RANK.
 
 Usage: weightmesh run ... slow_link_trainer.py WORKLOAD_JSON RANK STEP_SECONDS FOLDER
+
+This is weightmesh's training script in the benchmark on slow links. It trains with
+local_steps="auto", and sleeps to fill each step up to STEP_SECONDS, in place of a GPU's work. The
+result has its times, its final weights, and snapshots for the loss curve.
 """
 
 from __future__ import annotations

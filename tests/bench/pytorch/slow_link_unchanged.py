@@ -1,4 +1,13 @@
-"""Runs unchanged_script.py by `weightmesh run --ddp`, on the links of slow_link.py."""
+"""Runs unchanged_script.py by `weightmesh run --ddp`, on the links of slow_link.py.
+
+`weightmesh run --ddp` replaces torchrun: it runs an unchanged DDP script, but syncs the weights
+between machines only now and then. This benchmark measures what that costs on slow links. Each
+scenario has its own baseline:
+- a Hugging Face Trainer: one machine without weightmesh
+- FSDP2: the same loop with DDP
+- a long round trip: the script's all_reduce is counted in round trips
+- otherwise: the script *ported* to weightmesh's own API
+"""
 
 from __future__ import annotations
 
@@ -17,7 +26,7 @@ from slow_link_network import Network
 from slow_link_task import Task, Workload
 
 _SCRIPT = Path(__file__).resolve().with_name("unchanged_script.py")
-_ALONE_STEPS = 40  # all take the same time
+_ALONE_STEPS = 40  # enough for the baseline, whose steps all take the same time
 
 
 @dataclass(frozen=True)
@@ -45,7 +54,10 @@ class Unchanged(Scenario):
         return {name: round(value, 3) for name, value in report.items()}
 
     def _train(self, workload: Workload) -> dict[str, float]:
-        """One machine trains without the launcher."""
+        """Runs the script on each machine, and returns mean figures.
+
+        A lone machine gets no launcher.
+        """
         task, count = Task(workload), workload.machines
         with Network([task.mbit] * count, round_trip_ms=self.round_trip_ms) as network:
             commands = []

@@ -1,6 +1,10 @@
 """The task of slow_link.py as torchrun scripts, which know nothing of the product.
 
 Usage: unchanged_script.py loop|fsdp|trainer WORKLOAD_JSON FOLDER. Each rank prints JSON figures.
+
+slow_link_unchanged.py runs these under `weightmesh run --ddp` on slow links: a plain DDP loop, the
+same loop with FSDP2, and a Hugging Face Trainer. A sleep fills each step up to the workload's step
+time, in place of a GPU's work.
 """
 
 from __future__ import annotations

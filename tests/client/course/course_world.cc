@@ -1,6 +1,13 @@
 // Implements CourseWorld (course_world.h), the simulated run in which the sync planner is tested.
 // It plays the rounds, injects disturbances such as joins and lost daemons, and checks the
 // planner's invariants as it goes.
+//
+// The planner (SyncPlanner, also called the *course*) takes events and returns a *plan*, which says
+// whether a *round* (an exchange of weights) is due. Its *record* is the state that a joiner or a
+// checkpoint needs. A *stop* is the step at which the training loop ends; an exact average, the
+// *consensus*, follows. *Marks* are numbers that travel with the weights and merge by maximum. A
+// replica is *alone* while it has no daemon, and *settled* once it knows the run's step. Below(n)
+// is a random number below n, so `Below(n) == 0` has a chance of 1 in n.
 #include "tests/client/course/course_world.h"
 
 #include <algorithm>
@@ -13,7 +20,7 @@ namespace {
 
 constexpr uint64_t kLastStep = 1500;
 constexpr size_t kWorldReplicasMax = 7;
-// No step of a run has more rounds: one, and two for each replica that joins.
+// Bounds the rounds within one step: one regular round, and two for each replica that joins.
 constexpr uint64_t kRoundsInAStepMax = 1 + 2 * kWorldReplicasMax;
 
 weightmesh_event Happening(weightmesh_event_kind kind) {
@@ -32,6 +39,7 @@ weightmesh_record RecordOf(const SyncPlanner& course, uint64_t step) {
 
 }  // namespace
 
+// The seed picks the sync mode: every step, fixed local steps, fragments, or "auto".
 CourseWorld::CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas)
     : chance_(seed), tally_(tally), more_replicas_(more_replicas) {
   switch (seed % 8) {
@@ -80,6 +88,7 @@ std::string CourseWorld::Run() {
   return broken_;
 }
 
+// Starts the run anew at `step`. With a `record`, this is a resume from a checkpoint.
 void CourseWorld::Found(uint64_t step, const std::optional<weightmesh_record>& record) {
   replicas_.assign(3 + Below(3) + more_replicas_, {});
   alone_.clear();
@@ -115,6 +124,7 @@ void CourseWorld::Join(uint64_t rounds_before) {
   SubmitOutcome(&replica, event);
 }
 
+// Randomly changes the link's speed or a replica's speed, removes a replica, or adds one.
 void CourseWorld::Disturb() {
   if (Below(40) == 0) {
     transfer_seconds_ = std::exp2(static_cast<double>(Below(14)) - 10);
@@ -153,7 +163,7 @@ void CourseWorld::DisturbDaemons() {
   }
 }
 
-// The replica notices that in its next call.
+// Removes a replica from the run. The replica notices the loss in its next call.
 void CourseWorld::LoseDaemon(size_t number) {
   Replica& replica = alone_.emplace_back(replicas_[number]);
   replicas_.erase(replicas_.begin() + static_cast<ptrdiff_t>(number));
@@ -174,7 +184,8 @@ void CourseWorld::RestartDaemons() {
   history_.assign(1, {first.plan.step, first.marks});
 }
 
-// Trains up to the next call, which fails. At the stop that call is a consensus.
+// Trains a replica without a daemon up to its next sync, which fails. At the stop, that sync is a
+// consensus.
 void CourseWorld::StepAlone(Replica* replica) {
   Train(replica);
   const bool is_round = replica->plan.is_round_due != 0;
@@ -194,7 +205,7 @@ void CourseWorld::StepAlone(Replica* replica) {
           "a replica that is alone takes every step, and looks for its run after each");
 }
 
-// As Join, but inside the call for the next round.
+// Lets the first lone replica rejoin. Unlike in Join, this happens inside its next round.
 void CourseWorld::Return(uint64_t rounds_before) {
   if (alone_.front().plan.step >= stop_) return;
   ++tally_->returns;
@@ -207,6 +218,7 @@ void CourseWorld::Return(uint64_t rounds_before) {
   replica.returns_to = history_[history_.size() - 1 - rounds_before];
 }
 
+// Takes steps until a round is due or the replica reaches the stop.
 void CourseWorld::Train(Replica* replica) {
   while (broken_.empty() && replica->plan.is_round_due == 0 && replica->plan.step < stop_) {
     weightmesh_event step = Happening(WEIGHTMESH_EVENT_STEP);
@@ -226,7 +238,8 @@ void CourseWorld::Train(Replica* replica) {
   Require(replica->plan.step <= stop_, "no replica goes beyond the stop");
 }
 
-// A replica without a round has reached the stop. Its rounds are those of its consensus.
+// Plays one round: all replicas publish, and then each receives from its peers. A replica that has
+// no round due has reached the stop, and takes part from within its consensus.
 void CourseWorld::Round() {
   ++round_;
   const bool is_delayed = settings_.fragments != 0;
@@ -283,7 +296,8 @@ void CourseWorld::Round() {
   CompareSettled();
 }
 
-// Each replica has the next two of a cycle as sources. A large world reshuffles it in each round.
+// Returns what each replica receives. The replicas form a ring, and each pulls from the next two. A
+// world with `more_replicas` reshuffles the ring in each round.
 std::vector<CourseWorld::Published> CourseWorld::Hear(const std::vector<Published>& published) {
   std::vector<size_t> cycle(published.size());
   std::iota(cycle.begin(), cycle.end(), 0);
@@ -301,7 +315,7 @@ std::vector<CourseWorld::Published> CourseWorld::Hear(const std::vector<Publishe
   return heard;
 }
 
-// Its rounds pass every mark to every replica.
+// Plays the consensus at a stop. Its rounds pass every mark to every replica.
 void CourseWorld::Consensus() {
   ++tally_->consensuses;
   MaxRegisters all;
@@ -335,6 +349,8 @@ void CourseWorld::Submit(Replica* replica, weightmesh_event event) {
   Require(replica->plan.wants_record == 0, "a course asks once");
 }
 
+// The driver's callback. It supplies another replica's record on request, and simulates a learning
+// rate that rises for `warm_up_steps_`.
 Status CourseWorld::OnStage(weightmesh_stage stage, weightmesh_event* event) {
   if (stage == WEIGHTMESH_STAGE_RECORD && !driven_->is_alone) {
     record_ = replicas_.front().course.Record();
@@ -357,6 +373,7 @@ void CourseWorld::SubmitOutcome(Replica* replica, weightmesh_event event) {
   Submit(replica, event);
 }
 
+// Checks that all settled replicas have made the same decisions.
 void CourseWorld::CompareSettled() {
   const Replica& first = replicas_.front();
   if (std::exchange(local_steps_, first.plan.local_steps) != local_steps_) ++tally_->switches;
@@ -364,7 +381,8 @@ void CourseWorld::CompareSettled() {
     if (!replica.IsSettled()) continue;
     Require(replica.plan.local_steps == first.plan.local_steps,
             "all replicas switch their local steps at one step");
-    // A replica that sits out a stride is at the next round already, where it is compared again.
+    // A slow replica that skips the steps up to the next round is ahead of the first one. It is
+    // compared again at that round.
     Require(replica.plan.has_outer_step == first.plan.has_outer_step ||
                 replica.plan.step != first.plan.step,
             "the start ends at one step");

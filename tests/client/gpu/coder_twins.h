@@ -1,5 +1,10 @@
 // CoderTwins: runs the same random passes of the global model (encode an update, apply steps) on a
 // GPU's Coder and on the CPU's, so that a test can compare their bits.
+//
+// A Coder works on *tiles*, rectangular parts of the trainer's weights x. It encodes the difference
+// between x and the global model g, the reference weights that all replicas share, into a *code* of
+// 0 to 32 bits per weight. It also applies *steps*, encoded changes of g, to x. A *measure* holds
+// the statistics that it collects while it encodes a tile.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -20,7 +25,8 @@ class CoderTwins {
     uint32_t columns;
   };
 
-  // Each row has a gap behind it, and every fifth tile is a running statistic.
+  // Makes one tile for each shape. Three unused floats follow each row, which tests strided access.
+  // Every fifth tile is a running statistic, like those of batch norm.
   explicit CoderTwins(const std::vector<Shape>& shapes) {
     for (const auto [rows, columns] : shapes) {
       const uint32_t is_statistic = tiles_.size() % 5 == 4 ? 1 : 0;
@@ -40,7 +46,8 @@ class CoderTwins {
   }
   const std::string& warning() const { return warning_; }
 
-  // One call applies steps to all tiles, and encodes them.
+  // Applies random steps to all tiles and encodes them, on both coders. Expects equal codes,
+  // measures and weights.
   void ExpectEqualExchange() {
     std::vector<update_code::ApplyPass> applies;
     std::vector<update_code::EncodePass> encodes;
@@ -57,7 +64,8 @@ class CoderTwins {
     EXPECT_EQ(std::memcmp(on_gpu_->Read().data(), x_.data(), x_.size() * sizeof(float)), 0);
   }
 
-  // What the GPU finds in the first tile after a step, if its first weight was `value`.
+  // Sets the first weight to `value`, applies an empty step on the GPU, and returns the measure of
+  // the first tile.
   update_code::Measure MeasureWith(float value) {
     x_[0] = value;
     on_gpu_->Write(x_);
@@ -106,7 +114,7 @@ class CoderTwins {
     return code;
   }
 
-  // Also adds the steps to g.
+  // Returns a random pass for one tile. Also adds its steps to g, as a Coder expects.
   update_code::ApplyPass RandomApply(const Place& place) {
     const update_code::Tile& tile = place.tile;
     if (OneIn(8)) return {tile, nullptr, 0, 1, {RandomCode(tile.count)}, nullptr, 0, 0};
@@ -125,7 +133,7 @@ class CoderTwins {
     return pass;
   }
 
-  // For each tile: its code, and then its measure.
+  // Runs the passes on the weights `x`. Returns, for each tile, its code followed by its measure.
   std::vector<Bytes> Run(Coder* coder, float* x, std::span<update_code::ApplyPass> applies,
                          std::span<update_code::EncodePass> encodes) {
     std::vector<Bytes> results;

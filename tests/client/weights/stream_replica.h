@@ -1,5 +1,12 @@
 // Test replicas that sync fragments of a model within one process, without a daemon. Each has
 // weights, a Streamer, and a buffer in place of its shared-memory slot.
+//
+// A *fragment* is the part of the model that one gossip round syncs, and it travels in *segments*.
+// The Streamer does the arithmetic: Publish encodes a fragment into the slot in a *wire* (number)
+// format, and Apply averages it with the peers' slots and takes the outer optimizer's step. The
+// formats mod8 and mod4 send only each weight's low bits, so they work only while the replicas
+// differ by less than a limit, the *reach*. Each *halving* halves a slow replica's part in the
+// exchanges. A *site* is a group of machines that share one slow uplink.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -21,7 +28,7 @@ constexpr OuterStep kUsualOuterStep = {0.55f, 0.40f, true};
 
 struct StreamShape {
   std::vector<uint64_t> tensors;
-  std::vector<size_t> statistics = {};  // numbers of tensors
+  std::vector<size_t> statistics = {};  // indices of the tensors that are running statistics
   uint32_t fragments = 1;
   uint32_t segments = 1;
 };
@@ -77,7 +84,8 @@ inline bool HaveEqualBits(std::span<const float> a, std::span<const float> b) {
   return a.size() == b.size() && std::memcmp(a.data(), b.data(), a.size_bytes()) == 0;
 }
 
-// Where each tensor begins if they lie in `values` in their order. A tied one is null.
+// Returns where each tensor begins, if they lie back to back in `values`. A tied tensor has no
+// weights of its own, and gets null.
 inline std::vector<float*> TensorsIn(const FragmentedModel& model, float* values) {
   std::vector<float*> tensors;
   for (const uint64_t parameters : model.tensor_parameters) {
@@ -109,7 +117,7 @@ struct StreamReplica {
     return move;
   }
 
-  // All segments of each of `peers`, and none in the other rows.
+  // Builds the inbox of one round: all segments of each of `peers`. The other rows stay empty.
   std::vector<Delivery> DeliveriesOf(const std::vector<const StreamReplica*>& peers) const {
     std::vector<Delivery> deliveries(model->arena.rows());
     const size_t segments = model->arena.segments.size();
@@ -145,7 +153,7 @@ struct StreamReplica {
 
   const FragmentedModel* model;
   SealKey key;
-  int site = 0;  // 0: the run has none
+  int site = 0;  // 0: the run has no sites
   uint8_t halvings = 0;
   uint8_t next_readers_halvings = 0;
   std::vector<float> x;

@@ -1,5 +1,10 @@
-// The functions of NCCL that PyTorch's process group calls, on top of the mock driver. Preload this
-// library before that of cuda_runtime.cc. See README.md.
+// The entry points of the mock NCCL: the functions that PyTorch's process group calls. The mock
+// NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without GPUs.
+// Preload it before the mock CUDA runtime (cuda_runtime.cc); see README.md.
+//
+// A collective is queued for a background thread. There the ranks send each other their whole
+// inputs over Unix sockets, and each computes its own output on the CPU. Misuse that would hang or
+// corrupt a real job, such as ranks that make different calls, ends the process with a message.
 #include <cuda.h>
 #include <cuda_runtime_api.h>
 
@@ -19,7 +24,8 @@
 namespace weightmesh::gpu_double::nccl {
 namespace {
 
-// The host reaches GPU memory at this distance from its address; see address_space.cc.
+// The mock driver maps all GPU memory a second time at this offset, where host code may access it;
+// see address_space.cc.
 constexpr size_t kAliasOffset = size_t{1} << 40;
 
 char* HostAlias(const Communicator& comm, const void* buffer) {
@@ -30,6 +36,7 @@ char* HostAlias(const Communicator& comm, const void* buffer) {
   return static_cast<char*>(const_cast<void*>(buffer)) + kAliasOffset;
 }
 
+// Computes the output of `rank` from the inputs of all ranks.
 std::string OutputOf(const Call& call, const Inputs& inputs, int rank) {
   switch (call.function) {
     case Function::kBroadcast:

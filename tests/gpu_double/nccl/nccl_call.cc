@@ -1,5 +1,8 @@
 // Computes the input size of a collective in the mock NCCL, and describes the call in words for the
 // error that ranks get if their calls differ (nccl_call.h).
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs.
 #include "tests/gpu_double/nccl/nccl_call.h"
 
 #include <array>

@@ -1,4 +1,8 @@
 // Call: the arguments of a collective that must be equal on all ranks of the mock NCCL.
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs. Its ranks send each other their Calls and compare them, so that a mismatch fails with a
+// message instead of hanging.
 #pragma once
 
 #include <cstddef>
@@ -22,7 +26,7 @@ enum class Function {
 struct Call {
   Function function = Function::kInit;
   DataType type = DataType::kUint8;
-  size_t count = 0;  // of the values in one rank's input
+  size_t count = 0;  // the number of values in one rank's input
   ReduceOp op = ReduceOp::kSum;
   int root = 0;
 

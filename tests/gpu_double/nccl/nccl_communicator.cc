@@ -1,5 +1,10 @@
 // The protocol of the mock NCCL. Each rank sends its Call to all others. Then the ranks send their
 // inputs in turn, so that two of them never block in sending to each other.
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs. Its ranks are processes on one host, connected pairwise by Unix sockets. A Call holds a
+// collective's arguments. Every rank compares the others' Calls with its own, and ends the process
+// if they differ.
 #include "tests/gpu_double/nccl/nccl_communicator.h"
 
 #include <cuda.h>

@@ -1,5 +1,9 @@
 // Communicator: connects the ranks of the mock NCCL by Unix sockets, and compares their calls.
 // Exchange and CheckCalls run on the thread of the CollectiveQueue, and the rest on any thread.
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs. A collective is one Exchange, after which every rank has all inputs and computes its own
+// output.
 #pragma once
 
 #include <atomic>

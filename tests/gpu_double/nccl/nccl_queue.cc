@@ -1,5 +1,9 @@
 // The background thread that runs the mock NCCL's collectives in order (nccl_queue.h). As on a GPU,
 // a collective ends after its call has returned, so streams and events can wait for it here.
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs. The collectives are numbered as they are pushed. `complete_at_` holds, for each stream and
+// event, the number of the last collective that it must wait for.
 #include "tests/gpu_double/nccl/nccl_queue.h"
 
 #include <algorithm>

@@ -1,5 +1,8 @@
 // CollectiveQueue: runs the collectives of the mock NCCL on one thread, in the order of their
 // calls. It knows which of them each stream and each event must wait for. Any thread may call it.
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs. The queue makes its collectives asynchronous, as on a GPU.
 #pragma once
 
 #include <condition_variable>

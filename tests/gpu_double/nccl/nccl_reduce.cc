@@ -1,5 +1,8 @@
 // The element-wise reductions of the mock NCCL, such as the sum for an all-reduce, computed on the
 // CPU for each of NCCL's data types.
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs. `inputs` holds the raw bytes of each rank. 16-bit floats are accumulated in float32.
 #include "tests/gpu_double/nccl/nccl_reduce.h"
 
 #include <cuda_bf16.h>

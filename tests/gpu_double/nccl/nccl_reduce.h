@@ -1,4 +1,5 @@
-// The arithmetic of the mock NCCL's reductions.
+// The element-wise reductions (sum, product, max, min, average) of the mock NCCL, on the CPU. The
+// mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without GPUs.
 #pragma once
 
 #include <string>

@@ -1,5 +1,7 @@
-// In cuda_runtime.cc all work ends before its call returns, but collectives do not. So the mock
-// NCCL replaces those functions of the runtime that must wait for a collective.
+// CUDA's stream and event functions for the mock NCCL, which lets PyTorch's NCCL backend run
+// without GPUs. In the mock CUDA runtime (cuda_runtime.cc), all work ends before its call returns.
+// Collectives, however, run later on a background thread. This library is preloaded first, and
+// overrides those functions of the runtime that must wait for a collective.
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
 
@@ -17,12 +19,13 @@ cudaError_t Query(const void* handle) {
 
 }  // namespace
 
-// The function of this name in cuda_runtime.cc.
+// Finds the overridden function of this name in the mock runtime.
 #define REPLACED(name) reinterpret_cast<decltype(&(name))>(::dlsym(RTLD_NEXT, #name))
 
 extern "C" {
 
-// This is no function of NCCL. tests/python/torch_on_double.py calls it before each operator.
+// Waits for the stream's collectives. Only the mock has this function:
+// tests/python/torch_on_double.py calls it before each operator.
 void ncclDoubleSynchronize(cudaStream_t stream) { Collectives().Synchronize(stream); }
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {

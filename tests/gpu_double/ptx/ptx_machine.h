@@ -1,4 +1,6 @@
-// The registers and memories of PTX, for the C++ that ptx_translator.py writes.
+// Support code for running the product's CUDA kernels on a CPU. ptx_translator.py turns nvcc's PTX
+// assembly into C++, which includes this header. It models PTX's registers, its global and shared
+// memory, and the instructions that need more than one expression.
 #pragma once
 
 #include <algorithm>
@@ -19,6 +21,7 @@ using Word = uint64_t;  // a register of any type
 template <typename Float>
 using BitsOf = std::conditional_t<sizeof(Float) == 4, uint32_t, uint64_t>;
 
+// Reinterprets a register's bits as a float or a double. ToWord does the reverse.
 template <typename Float>
 Float As(Word word) {
   return std::bit_cast<Float>(static_cast<BitsOf<Float>>(word));
@@ -28,7 +31,8 @@ Word ToWord(Float value) {
   return std::bit_cast<BitsOf<Float>>(value);
 }
 
-// Ends the kernel if the GPU may not use these bytes, or if they are not aligned.
+// Returns a pointer for an access to global memory. Ends the kernel if the GPU may not use these
+// bytes, or if they are not aligned.
 template <size_t kBytes>
 [[gnu::noinline]] void* Global(Word address, bool writes) {
   using Bytes = char[kBytes];
@@ -38,6 +42,7 @@ template <size_t kBytes>
 // An address in shared memory is an offset into this.
 alignas(16) inline char shared_memory[48 << 10];
 
+// Converts a rounded value as PTX's cvt does: it clamps to the type's range, and NaN gives 0.
 template <typename Integer>
 Integer Saturated(double whole) {
   using Limits = std::numeric_limits<Integer>;

@@ -1,6 +1,9 @@
-"""Translates nvcc's PTX into C++ that takes the place of kernels.cc in the mock driver.
+"""Translates nvcc's PTX assembly into C++, so that tests can run compiled kernels without a GPU.
 
-It knows only the instructions that the kernels use, and raises an error for any other one.
+with_ptx.py calls `translate`, and links the result into the mock CUDA driver in place of
+kernels.cc. Each register becomes a 64-bit `Word` (see ptx_machine.h), and each instruction a C++
+statement. Below, a `kind` is a PTX type such as "f32", and a `value` the matching C++ type. Only
+the instructions that the kernels use are known; any other raises an error.
 """
 
 from __future__ import annotations
@@ -13,7 +16,8 @@ for bits in 8, 16, 32, 64:
     TYPES[f"s{bits}"] = f"int{bits}_t"
     TYPES[f"u{bits}"] = TYPES[f"b{bits}"] = f"uint{bits}_t"
 
-# By an instruction's name without its types: the result, from its sources.
+# The C++ expression for each instruction, by its name without types. {0}, {1} and so on are the
+# typed source operands, and {words[k]} is operand k as a raw register.
 FORMULAS = {
     "mov": "{0}",
     "cvta.to.global": "{0}",
@@ -69,7 +73,7 @@ FORMULAS = {
     "shfl.sync.bfly": "MeetInWarp({3}, {0}).of_lanes[(threadIdx.x ^ {1}) & {2}]",
 }
 CONTROLS = {"bra": "goto {0};", "ret": "return;", "bar.sync": "AwaitFibers();", "membar.gl": ""}
-# Hints, and the rounding that the host uses anyway.
+# Modifiers that need no code: hints, vector widths, and the rounding that the host uses anyway.
 IGNORED = {"uni", "cs", "nc", "volatile", "v2", "v4", "rn"}
 SPECIAL = {"%tid.x": "threadIdx.x", "%ctaid.x": "blockIdx.x"}
 VARIABLE = r"(?:\.align \d+ )?\.(\w+) (?:\.ptr (?:\.\w+ )?\.align \d+ )?([\w$]+)(?:\[(\d+)\])?"
@@ -86,7 +90,10 @@ def word(operand: str) -> str:
 
 
 def read(value: str, operand: str) -> str:
-    """Casts compile much faster than calls, so only floating point gets a call."""
+    """Returns C++ that reads an operand as the type `value`.
+
+    Casts compile much faster than calls, so only floating point gets a call.
+    """
     return f"As<{value}>({operand})" if value in FLOATS else f"{value}({operand})"
 
 
@@ -100,7 +107,7 @@ def elements(operand: str) -> list[str]:
 
 
 def access(names: list[str], kind: str, operands: list[str]) -> str:
-    """A load, a store or an atomic operation."""
+    """Translates a load, a store or an atomic operation."""
     action, value = names[0], TYPES[kind]
     address, registers = operands if action == "st" else operands[1::-1]
     address, values = word(address), elements(registers)
@@ -119,7 +126,7 @@ def access(names: list[str], kind: str, operands: list[str]) -> str:
 
 
 def move_parts(kind: str, target: str, source: str) -> str:
-    """Splits a register, or joins several."""
+    """Translates a `mov` that splits a register into parts, or joins several into one."""
     parts = elements(target if "{" in target else source)
     size = bits_of(kind) // len(parts)
     if "{" in target:
@@ -129,6 +136,7 @@ def move_parts(kind: str, target: str, source: str) -> str:
 
 
 def compute(name: str, kinds: list[str], target: str, sources: list[str]) -> str:
+    """Translates an instruction that FORMULAS describes."""
     result, value, words = TYPES[kinds[0]], TYPES[kinds[-1]], [word(each) for each in sources]
     values = [read(value, each) for each in words]
     formula = FORMULAS[name].format(*values, words=words, bits=bits_of(kinds[-1]), type=value)
@@ -161,6 +169,7 @@ def instruction(text: str) -> str:
 
 
 def statement(text: str) -> str:
+    """Translates one brace, label, declaration or instruction of a kernel's body."""
     if text in ("{", "}"):
         return text
     if text.endswith(":"):
@@ -174,12 +183,13 @@ def statement(text: str) -> str:
 
 
 def variables(space: str, text: str) -> dict[str, int]:
-    """The bytes of those that `text` declares."""
+    """Returns the size in bytes of each variable that `text` declares in a memory space."""
     found = re.findall(rf"\.{space} {VARIABLE}", text)
     return {name: bits_of(kind) // 8 * int(count or 1) for kind, name, count in found}
 
 
 def translate(ptx: str) -> str:
+    """Returns a C++ file with one function per kernel, and FindKernel to look them up by name."""
     ptx = re.sub(r"//.*", "", ptx)
     lines = ['#include "tests/gpu_double/ptx/ptx_machine.h"']
     lines += ["namespace weightmesh::gpu_double {", "using namespace ptx;"]

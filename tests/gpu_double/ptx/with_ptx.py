@@ -1,5 +1,9 @@
 """Runs test programs on a mock driver whose kernels are nvcc's PTX, translated into C++."""
 
+# The mock CUDA driver normally runs the kernels from their C++ source. This script tests what nvcc
+# makes of them instead, still without a GPU. It builds a temporary libcuda.so.1, and puts it first
+# on the library path of each program.
+
 from __future__ import annotations
 
 import argparse
@@ -15,6 +19,7 @@ ROOT = MOCK.parents[1]
 
 
 def build_driver(options: argparse.Namespace, folder: Path) -> None:
+    """Compiles the kernels to PTX, translates that, and links it with the mock's other objects."""
     ptx, source = folder / "kernels.ptx", folder / "kernels.cc"
     flags = ["-std=c++17", "-ptx", f"-arch=compute_{options.architecture}", f"-I{ROOT}"]
     subprocess.check_call([*options.nvcc.split(","), *flags, "-o", ptx, ROOT / "cuda/kernels.cu"])

@@ -10,6 +10,8 @@
 
 namespace weightmesh {
 
+// Adds defaults for the flags that `arguments` does not set. A flag with an empty value, such as
+// "--http=", is removed and gets no default, so the daemon uses its own.
 Daemon::Daemon(std::string folder, const std::vector<std::string>& arguments,
                std::vector<std::string> program, const std::vector<std::string>& environment)
     : folder_(std::move(folder)) {
@@ -32,6 +34,7 @@ bool Daemon::AwaitLog(const std::string& text) const {
   return Await([&] { return Log().find(text) != std::string::npos; });
 }
 
+// The daemon picks a free port, so its address is read from its log.
 std::string Daemon::Address() const {
   const std::string before = " serves at ";
   const std::string after = "; trainers attach at ";

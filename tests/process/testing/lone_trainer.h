@@ -1,5 +1,6 @@
-// LoneTrainer: the only replica of a run of its own, attached through the C interface by the test's
-// thread.
+// LoneTrainer: a minimal trainer with which a test checks whether a real daemon serves trainers. It
+// attaches through the C interface on the test's thread, as the only replica of a new run, and
+// keeps the status for the test to compare.
 #pragma once
 
 #include <string>

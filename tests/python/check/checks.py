@@ -1,4 +1,8 @@
-"""CheckTest: runs `weightmesh check`, or some of its groups, and reads its report."""
+"""CheckTest: the base class for tests of `weightmesh check`, which diagnoses a machine's setup.
+
+It runs the real command with selected groups of checks, and parses the report. Its helpers fake a
+faulty machine by wrapping the daemon's programs or by compiling stub libraries.
+"""
 
 import re
 import subprocess
@@ -8,7 +12,7 @@ from daemons import BUILD
 from launcher.launcher_test import LauncherTest
 from launcher.launches import Launch
 
-# The command, with only some groups and another deadline.
+# A Python program that runs the command with only some groups, and with another deadline.
 SELECTED = """
 import sys
 from weightmesh.check import command, scheduler
@@ -35,9 +39,11 @@ class CheckTest(LauncherTest):
         return {name: f"{outcome}: {detail}" for outcome, name, detail in found}
 
     def programs(self, **preludes):
-        """Returns variables under which each named program first runs its lines of Python.
+        """Wraps weightmeshd and weightmeshctl, and returns the environment that selects the
+        wrappers.
 
-        Those may change `arguments`, or call `real`.
+        Each wrapper first runs the Python code given for its name. That code may change
+        `arguments`, or call the program `real` itself.
         """
         folder = self.new_folder()
         for name in "weightmeshd", "weightmeshctl":

@@ -19,16 +19,19 @@ KEY = "the-tests-key"
 
 
 class Bucket:
-    """Meanwhile this process and its children know no other endpoint and no other keys."""
+    """A context manager that serves the bucket "runs".
 
-    refuses = None  # a pattern for "METHOD path?query"
-    holds_once = None  # likewise; that request gets no answer until `release`
+    While it is active, this process and its children know no other endpoint and no other keys.
+    """
+
+    refuses = None  # requests whose "METHOD path?query" matches this regex get a 403
+    holds_once = None  # a regex too; the first match gets no answer until `release` is set
 
     def __enter__(self):
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
         self.requests, self.release = [], threading.Event()
         self._server = make_server("127.0.0.1", 0, self._serve, threaded=True)
-        # A name, because to find its address is what fails at Python's exit.
+        # A host name, not an address, because name resolution is what fails while Python exits.
         self.endpoint = f"http://localhost:{self._server.port}"
         foreign = re.compile("(?i)^AWS_|^FSSPEC_|_proxy$")
         variables = {name: x for name, x in os.environ.items() if not foreign.search(name)}

@@ -1,4 +1,9 @@
-"""DdpTest: runs the scripts of this folder by `weightmesh run --ddp`, and reads their notes."""
+"""DdpTest: runs the scripts of this folder by `weightmesh run --ddp`, and reads their notes.
+
+`weightmesh run --ddp` replaces torchrun: it runs an unchanged DDP script, but syncs the weights
+between machines only now and then. The jobs are real processes on this host. A script records what
+it sees as *notes*: JSON lines of [event, value] in a file for each rank.
+"""
 
 import json
 import pathlib
@@ -9,6 +14,7 @@ from launcher.launches import eventually, read_text
 
 PLAIN = pathlib.Path(__file__).resolve().with_name("plain_scripts.py")
 FRAMEWORKS = PLAIN.with_name("framework_scripts.py")
+# The file in which a failing job saves its model.
 RESCUED = "weightmesh-model.pt"
 # What a healthy job prints. On busy cores, ranks may wait for each other.
 NEWS = re.compile(
@@ -23,12 +29,12 @@ class DdpTest(JobTest):
         return self.launch("--ddp", *words, cwd=cwd or self.folder, **variables)
 
     def machine(self, k, *words, count=3):
-        """Each has a disk of its own."""
+        """Starts the launcher of machine k, in a folder that stands for its own disk."""
         (disk := self.folder / f"disk{k}").mkdir(exist_ok=True)
         return self.ddp(*self.line(k, f"--node-rank={k}", replicas=count), *words, cwd=disk)
 
     def stop(self, launch):
-        """Other tests have jobs on this machine, too."""
+        """Stops the job by its run's name, because other tests have jobs on this host, too."""
         stop = self.weightmesh("stop", "--run", launch.says(r"run (\S+) starts")[1])
         self.assert_ends(stop, 0)
         return stop.output()
@@ -52,7 +58,7 @@ class DdpTest(JobTest):
         eventually(find, launch.__str__)
 
     def assert_equal_on(self, ranks, event):
-        """Returns the notes."""
+        """Asserts that all `ranks` have noted the same values for `event`, and returns those."""
         first, *others = (self.notes(rank, event) for rank in ranks)
         self.assertTrue(first, event)
         self.assertEqual(others, [first] * len(others), event)

@@ -1,4 +1,9 @@
-"""FrameworkTest: runs framework_scripts.py by `weightmesh run --ddp`."""
+"""FrameworkTest: the base class for tests of Lightning and transformers under --ddp.
+
+It runs framework_scripts.py on two machines, which are real launchers on this host. The scripts
+record *notes* for the test to read. They train slowly until the file `hurry` exists, so that the
+test has time to kill and restart a machine.
+"""
 
 import contextlib
 import http.client
@@ -17,6 +22,7 @@ class FrameworkTest(DdpTest):
         self.assertLess(loss, 0.01)
 
     def await_shown_loss(self, launch):
+        """Waits until the daemon's status page shows a training loss."""
         page = launch.says(r"http://(\S+) shows")[1]
 
         def find():
@@ -27,7 +33,10 @@ class FrameworkTest(DdpTest):
         eventually(find, launch.__str__)
 
     def comes_back(self, framework, lost):
-        """Returns the samples of both ranks, by the steps since the return."""
+        """Kills the machine `lost`, starts it again, and checks that it rejoins at the run's step.
+
+        Returns the sample numbers that both ranks have used, for each step since the return.
+        """
         launches = [self.machine(k, FRAMEWORKS, framework, count=2) for k in range(2)]
         self.await_note(launches[lost], lost, "step", 3)
         launches[lost].kill()

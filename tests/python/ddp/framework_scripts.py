@@ -1,5 +1,9 @@
-"""Ordinary torchrun scripts with transformers and Lightning, which train slowly until the test
-tells them to hurry. Arguments: the framework, and perhaps a checkpoint."""
+"""Ordinary torchrun scripts with transformers and Lightning, for tests of `weightmesh run --ddp`.
+
+Arguments: the framework, and optionally a checkpoint to resume from. Both scripts fit a linear
+model. `note` records values for the test to compare between ranks. The scripts train slowly until
+the test creates the file `hurry`, so that it has time to inject a fault.
+"""
 
 import importlib
 import os
@@ -16,7 +20,7 @@ ROWS = [{"x": x, "labels": x.sum(0, keepdim=True), "number": k} for k, x in enum
 
 
 def callbacks(framework):
-    """Without --ddp a script needs one."""
+    """Returns weightmesh's callback if the script runs without --ddp, which then needs it."""
     if "RANK" in os.environ:
         return []
     module = importlib.import_module(f"weightmesh.integrations.{framework}")

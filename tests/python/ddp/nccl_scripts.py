@@ -2,6 +2,9 @@
 
 Each function initializes its own process group. One that returns a model gets a note with its name.
 TIMEOUT_SECONDS limits each collective, and twice that limits each function.
+
+ddp_nccl_test.py runs them under `weightmesh run --ddp`, on real GPUs or on the mock CUDA driver and
+mock NCCL. A *note* is a line of JSON that a rank writes for the test to read.
 """
 
 import datetime

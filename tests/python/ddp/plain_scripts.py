@@ -1,4 +1,10 @@
-"""Ordinary torchrun scripts, but for a look at the rounds. The arguments name functions."""
+"""Ordinary torchrun scripts that the tests run under `weightmesh run --ddp`.
+
+Each argument names a function of this file to run. The scripts use only PyTorch, except to read how
+many syncs (rounds) weightmesh has done. They talk to the test through the folder NOTES: `note`
+appends a line of JSON for the test to read, and `is_told` checks for a file that the test creates.
+`digest` reduces a model to one number, for comparing ranks.
+"""
 
 import copy
 import json
@@ -33,7 +39,7 @@ def new_net(ranks):
 
 
 class Learner:
-    """Each rank sees only its own input, so only a shared model knows all of them."""
+    """A small training task. Each rank sees only its own input, so only a synced model fits all."""
 
     def __init__(self, wrap=DistributedDataParallel):
         torch.manual_seed(RANK)
@@ -60,6 +66,7 @@ class Learner:
 
 
 def collectives():
+    """Calls each of torch.distributed's collectives, and asserts its result."""
     def own(rank=RANK):
         return torch.tensor([[1, 2], [3, 4]]).to(DEVICE) * (rank + 1)
 

@@ -1,4 +1,8 @@
-"""ShardedTest: runs sharded_scripts.py by `weightmesh run --ddp`."""
+"""ShardedTest: the base class for tests of FSDP2 scripts under `weightmesh run --ddp`.
+
+The scripts are in sharded_scripts.py. Each rank records *notes*, such as its model's checksum
+(digest) and loss, which the assertions here compare. A *layout* is a way to shard the model.
+"""
 
 from ddp.ddp_jobs import PLAIN, DdpTest
 
@@ -14,12 +18,13 @@ class ShardedTest(DdpTest):
         return environment
 
     def assert_has_learned(self, ranks, name):
-        """Returns the digest of the model."""
+        """Asserts that all ranks have one model with a low loss, and returns its digest."""
         ((digest, loss),) = self.assert_equal_on(ranks, name)
         self.assertLess(loss, LOSS_MAX, name)
         return digest
 
     def assert_layouts_are_right(self, ranks):
+        """Checks each layout's gradient scale under three divide factors, and its final model."""
         for name in _LAYOUTS:
             replicas = len(ranks) // 2 if "TP" in name else len(ranks)
             self.assertEqual(self.assert_equal_on(ranks, f"gradient of {name}"), [1, replicas, 1])

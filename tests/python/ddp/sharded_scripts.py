@@ -1,4 +1,9 @@
-"""Ordinary torchrun scripts with FSDP2. The arguments name functions, which run in turn."""
+"""Ordinary torchrun scripts with FSDP2. The arguments name functions, which run in turn.
+
+The tests run them under `weightmesh run --ddp`, which keeps shards within a machine and syncs the
+weights between machines. A script asserts what it can by itself. It records the rest with `note`,
+for the test to compare between ranks; a `digest` is a checksum of a model.
+"""
 
 import contextlib
 import datetime
@@ -82,6 +87,7 @@ def note_result(name, net):
 
 
 def layouts():
+    """For each way to shard, notes the gradient's scale against a plain model, and then trains."""
     for name, apply in LAYOUTS.items():
         net, plain = apply(build()), build()
         optimizer = torch.optim.SGD(net.parameters(), 0.02, foreach=False)

@@ -1,4 +1,10 @@
-"""Rarer habits of torchrun scripts, and injected faults. The arguments name functions."""
+"""Rarer habits of torchrun scripts, and injected faults. The arguments name functions.
+
+ddp_unusual_test.py runs these under `weightmesh run --ddp`. There the machines sync their weights
+in the background, and average them exactly when a script evaluates or saves. Most scripts here also
+change the weights by hand, and assert that neither their change nor another rank's training is
+lost.
+"""
 
 import datetime
 import os
@@ -39,7 +45,7 @@ def until_synced(net, step):
 
 
 def updates_by_hand():
-    """No hook sees such updates, as with a compiled optimizer."""
+    """Updates the weights without optimizer.step(), so no hook sees it, as when it is compiled."""
     net = Counter()
     idle = torch.optim.SGD(net.parameters(), 0.01)
 
@@ -66,7 +72,7 @@ def restores_on_one_machine():
 
 
 def trained_counter(net=None, steps=1):
-    """No background sync can have arrived after a single step."""
+    """Returns a briefly trained model. After a single step, no background sync can have arrived."""
     model = DistributedDataParallel(net or Counter())
     optimizer = torch.optim.SGD(model.parameters(), 1)
     for _ in range(steps):

@@ -32,7 +32,7 @@ class WatchedMesh(weightmesh.Mesh):
         super().__init__(model, round_deadline_ms=60_000, **options)
 
     def until(self, stop):
-        """A replica that is held up skips no step."""
+        """Replaces Mesh.until, which would let a slow replica skip steps."""
         return range(stop)
 
     def step(self, *arguments):

@@ -1,6 +1,10 @@
 """The shared harness of the chaos tests. Four machines train one model while processes are killed.
 
 The faults hit one trainer, one daemon, one machine, all but one trainer, and everything at once.
+
+A *machine* is a real daemon, a forked trainer and a folder as its disk. The faults come in a seeded
+random order. After each, whatever is dead is started again, and all four must train together again.
+At the end all must have saved the same model.
 """
 
 import contextlib
@@ -30,7 +34,7 @@ class Machine:
         self.name = name
         self.folder = test.new_folder()
         self.checkpoint = self.folder / "disk/last.pt"
-        self.step = FORK.RawValue("q")  # the last one that it has taken with all others
+        self.step = FORK.RawValue("q")  # its last step together with all others
         self.trainer = None
         options = PATIENT, "--http=none", *(f"--seed={seed}" for seed in seeds)
         program = BUILD / "bin/weightmeshd"
@@ -39,7 +43,7 @@ class Machine:
         test.addCleanup(self.kill_trainer)
 
     def start(self, seed, may_end):
-        """Starts what does not run."""
+        """Starts the daemon and the trainer, unless they already run."""
 
         def after_step(mesh, done):
             if mesh.replicas() == MACHINES and done.arrived:
@@ -70,7 +74,7 @@ class Machine:
         self.has_daemon = False
 
     def replace(self):
-        """It comes back with an empty disk."""
+        """Kills the machine and wipes its disk, as when a new machine takes its place."""
         self.kill_trainer()
         self.kill_daemon()
         for part in ("disk", "state"):
@@ -108,14 +112,14 @@ FAULTS = [one_trainer, one_daemon, one_machine, all_daemons_and_all_trainers_but
 
 class ChaosTest(DaemonTest):
     def reserve_address(self):
-        """Only a server that names the port gets it, also while its daemon is dead."""
+        """Reserves a port for a daemon, so that nobody else gets it while that daemon is dead."""
         kept = self.enterContext(socket.socket())
         kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         kept.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{kept.getsockname()[1]}"
 
     def wait_for_step(self, machines, step):
-        """Until all trainers train together, at `step` or later."""
+        """Waits until all trainers train together, at `step` or later."""
         end = time.monotonic() + SECONDS_MAX
         step = max(step, max(machine.step.value for machine in machines) + 10)
         while min(machine.step.value for machine in machines) < step:
@@ -124,7 +128,8 @@ class ChaosTest(DaemonTest):
             time.sleep(0.01)
 
     def train(self, seed, faults, steps_min):
-        """Goes on until all machines are back from the faults. Returns their last checkpoints."""
+        """Trains through all `faults`, and to at least `steps_min`. Returns the last checkpoints.
+        """
         addresses = [self.reserve_address() for _ in range(MACHINES)]
         machines = [Machine(self, f"m{k}", own, addresses) for k, own in enumerate(addresses)]
         chance, may_end = random.Random(seed), FORK.RawValue("q")
@@ -140,7 +145,7 @@ class ChaosTest(DaemonTest):
             self.assertEqual(machine.trainer.exitcode, 0)
         saved = [torch.load(machine.checkpoint) for machine in machines]
         self.assertGreaterEqual(saved[0]["step"], steps_min)
-        for each in saved[1:]:  # all were in the last consensus
+        for each in saved[1:]:  # the last save has averaged all of them
             self.assertEqual(each["step"], saved[0]["step"])
             torch.testing.assert_close(each["model"], saved[0]["model"], atol=5e-3, rtol=0)
         self.doCleanups()

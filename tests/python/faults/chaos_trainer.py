@@ -1,6 +1,7 @@
-"""The trainer that each machine of chaos.py runs.
+"""The trainer that each machine runs in the chaos tests (chaos.py), which kill and restart it.
 
-It learns to recognize letters, and keeps checkpoints on its own disk.
+It learns to recognize letters. Every CHECKPOINT_STEPS steps, the replicas average their weights,
+and each saves to its own disk. A restarted trainer resumes from that file or joins the others.
 """
 
 import itertools
@@ -17,6 +18,7 @@ CHECKPOINT_STEPS = 250
 _rows = [line.split(",") for line in DATA.read_text().split()]
 FEATURES = (torch.tensor([[float(value) for value in row[1:]] for row in _rows]) - 7.5) / 3
 LETTERS = torch.tensor([ord(row[0]) - ord("A") for row in _rows])
+# The rows before this one are for training, and the rest measure the accuracy.
 LEARNED = 16_000
 
 
@@ -35,7 +37,7 @@ def accuracy(checkpoint):
 
 
 def train(path, seed, after_step, **options):
-    """Ends at the first checkpoint after a request to stop."""
+    """Trains until the first checkpoint after a request to stop."""
     torch.manual_seed(seed)
     model = network()
     adam = torch.optim.Adam(model.parameters(), 0.01)

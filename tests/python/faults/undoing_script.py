@@ -3,6 +3,12 @@
 Each step adds noise with the mean 1 to the weights, so their mean is the *progress*. Most replicas
 train steadily, and then save. The others each have a role, which begins at a step. No event comes
 at a time: the steady replicas train until every role has had its turn.
+
+The test checks that no misbehaving replica *undoes* the others' training, for example by averaging
+in old weights or by overwriting a newer checkpoint. A Script is the scenario that a seed draws: a
+sync mode (*rhythm*), a number format (*wire*), and the roles. A role *ends its turn* by publishing
+the step that the run must still reach. The Stage starts the processes, and holds their shared
+counters.
 """
 
 import contextlib
@@ -34,13 +40,13 @@ RHYTHMS = [
     {"local_steps": 6, "local_steps_from": 0, "fragments": 3},
     {"local_steps": "auto", "fragments": 3},
 ]
-# Beside these roles all replicas save at each multiple of EPOCH_STEPS.
+# If a replica has one of these roles, all replicas save at each multiple of EPOCH_STEPS.
 CALLERS = ["saves_once_more", "saves_by_the_clock", "skips_a_save", "joins_between_saves"]
 EPOCH_STEPS = 20
-# With local steps their outer step is this one, which doubles the progress.
+# Scripts with CALLERS and local steps use this outer optimizer, which doubles the progress.
 DOUBLING = {"outer_rate": 1, "outer_momentum": 0.5, "local_steps_from": 0}
-# Methods of Replica. Their number has no common factor with that of the settings, so that
-# consecutive seeds reach all pairs.
+# Each role is a method of Replica. The number of roles has no common factor with the numbers of
+# rhythms and wires, so consecutive seeds reach all pairs.
 ROLES = [
     "saves_early",
     "gives_up_a_consensus",
@@ -58,7 +64,7 @@ ROLES = [
     *CALLERS,
 ]
 JOINERS = "joins_with_another_jobs_file", "joins_between_saves"
-ABSENCE_STEPS = 60  # that the run takes without a replica, at least
+ABSENCE_STEPS = 60  # the least number of steps that the run takes while a replica is away
 _SECONDS_MAX = 210  # only a script that fails takes this long
 
 
@@ -77,8 +83,8 @@ class Script:
         names = [ROLES[seed % len(ROLES)]]
         kin = [name for name in ROLES if (name in CALLERS) == (names[0] in CALLERS)]
         names += dice.sample(kin, dice.random() < 0.25)
-        # The steady ones stay the run. For that they outnumber those that come back or are absent
-        # from a save, and are as many as the rest.
+        # The steady replicas must remain the majority that counts as the run. So they outnumber the
+        # replicas that come back or miss a save, and are at least as many as the other rivals.
         words = "for_a_while", "until_the_end", "lone", "sleeps", "gives_up", *CALLERS
         rivals = set(names) - {"pauses", "leaves", "dies", "joins_with_another_jobs_file"}
         least = max(sum(name in rivals for name in names), 1)
@@ -282,11 +288,12 @@ class Replica:
             self.step(stop, **options)
 
     def runs_ahead_alone(self):
-        """Takes many steps, which bring nothing."""
+        """Loses the daemon, and gets 500 steps ahead of the run without making progress."""
         self.stage.kill_daemon(self.k)
         self.train(self.stage.run_step() + 500, gain=0, pause=0)
 
     def comes_back(self):
+        """Steps until weights from the others arrive again, and then trains steadily."""
         while not self.step(10**9, gain=self.mesh.status == "training").arrived:
             pass
         self.trains()
@@ -303,6 +310,7 @@ class Replica:
             (self.stage.folder / "out/progress").write_text(repr(self.report.progress))
 
     def look(self):
+        """Records the current progress, and its largest fall so far."""
         self.report.progress = self.model.weight.mean().item()
         self._best = max(self._best, self.report.progress)
         self.report.fall = max(self.report.fall, self._best - self.report.progress)
@@ -321,7 +329,7 @@ class Stage:
         self._steady = script.playing("trains")
 
     def play(self):
-        """Returns the reports by replica. The caller ends this process's group."""
+        """Runs all replicas, and returns their reports. The caller must kill the process group."""
         for k in range(len(self.script.roles)):
             (self.folder / str(k)).mkdir()
             self.daemons.append(self.start_daemon(k))
@@ -384,8 +392,11 @@ def _wait(is_so):
 
 
 def start(script, folder, judge):
-    """Returns a process that plays the script. It writes what judge(script, folder, reports)
-    raises to the file `verdict`, or an empty text."""
+    """Starts and returns a process that plays the script.
+
+    It then calls judge(script, folder, reports), and writes the exception from that, or an empty
+    text, to the file `verdict`.
+    """
 
     def play():
         os.setpgid(0, 0)

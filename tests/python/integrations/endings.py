@@ -2,6 +2,10 @@
 
 They check that a Trainer saves at an operator's stop or a signal, and that the same script then
 resumes.
+
+Endings is a mixin for both frameworks' test classes. Most cases train for nine steps on a
+ScriptedMesh, a fake Mesh, and interrupt step 5. The exit code is 80 after a stop, and 143 after
+SIGTERM. A *quantized* checkpoint comes from a joiner that has only an 8-bit copy of the model yet.
 """
 
 import contextlib
@@ -21,7 +25,8 @@ NINE = {"max_steps": 9}
 
 @contextlib.contextmanager
 def ending_in(kind):
-    """Yields a record, whose `error` must be of that kind afterwards. None: there is none."""
+    """Expects the block to raise `kind`, or nothing if it is None. Yields a holder of the `error`.
+    """
     end = types.SimpleNamespace(error=None)
     kinds = kind or ()
     try:
@@ -32,10 +37,12 @@ def ending_in(kind):
 
 
 class Endings:
-    """For a test with `scripted`, `before_step` and `in_evaluation`, `rate_in` and CTRL_C."""
+    """The test class must supply `scripted`, `fit`, `before_step`, `in_evaluation`, `rate_in` and
+    CTRL_C.
+    """
 
     def start_anew(self, settings=NINE, mesh=None, **more):
-        """As a new process."""
+        """Trains as a new process would: with the default signal handlers, and no earlier state."""
         _resume_marker._finished.clear()
         usual = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
         for number, handler in usual.items():
@@ -43,7 +50,7 @@ class Endings:
         return self.scripted(mesh or ScriptedMesh(), settings, **more)
 
     def cut_short(self, number, ends=SystemExit, **more):
-        """In step 5."""
+        """Trains, and raises the signal `number` in step 5. No average may follow it."""
         mesh, sender = ScriptedMesh(), self.before_step(5, lambda: signal.raise_signal(number))
         with self.assertLogs("weightmesh", "WARNING"):
             found = self.start_anew(mesh=mesh, callbacks=[sender], ends=ends, **more)
@@ -51,7 +58,7 @@ class Endings:
         return found
 
     def assert_goes_on(self, folder, step, **more):
-        """And the finished job's folder does not change the next one."""
+        """Asserts that a new start resumes after `step`, finishes, and leaves no resume marker."""
         found = self.start_anew(folder=folder, **more)
         self.assertEqual(list(found.steps), list(range(step + 1, 10)))
         self.assertEqual(list(folder.glob(".weightmesh-stopped*")), [])
@@ -73,7 +80,8 @@ class Endings:
         self.assert_goes_on(self.cut_short(signal.SIGINT, self.CTRL_C).folder, 5)
 
     def preempted(self, step, run, is_quantized):
-        """In a fork. Returns the checkpoint."""
+        """Trains until SIGTERM in `step`, and returns the checkpoint. Call it in a forked process.
+        """
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         sender = self.before_step(step, lambda: signal.raise_signal(signal.SIGTERM))
         options = {"run_id": run, "replicas_min": 1}

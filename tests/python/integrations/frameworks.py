@@ -26,13 +26,16 @@ FORK = multiprocessing.get_context("fork")
 
 
 class ScriptedMesh:
-    """Stands for Mesh, and moves the step as a test says.
+    """A fake Mesh without a daemon, whose step moves as the test says.
 
-    `joins`: the step at which the replica begins. `rejoins`: from which step it jumps to which,
-    once each. `stride`: how many steps a slow replica's step stands for. `donor`: the mesh of an
-    earlier training, whose `state` of three steps before comes with a join and a rejoin.
-    `is_due`: the steps in which others wait in a consensus. `hears_stop`: that of an early stop.
-    `requests`: those of an operator, by step.
+    - `joins`: the step at which the replica joins the run.
+    - `rejoins`: maps a step to the step to which the replica then jumps, once each.
+    - `stride`: how far the run moves in one step of this replica, which is slow if it is above 1.
+    - `donor`: the ScriptedMesh of an earlier training. A join or rejoin loads its state of three
+      steps earlier.
+    - `is_due`: the steps at which other replicas wait for an exact average (consensus).
+    - `hears_stop`: the step at which another replica's early stop arrives.
+    - `requests`: an operator's requests, by step.
     """
 
     run_id, seed, best_score, dropped_run = "run", 0, None, None
@@ -109,7 +112,7 @@ class ScriptedMesh:
         self._skip(3)
 
     def _skip(self, steps):
-        """The first scheduler counts steps."""
+        """Skips steps, and advances the first scheduler to match, as Mesh does."""
         self.steps += steps
         scheduler = self._state.get("scheduler") or self._state.get("scheduler 0")
         for _ in range(steps if scheduler else 0):
@@ -150,13 +153,16 @@ class Latecomer:
 
 
 def signal_all():
-    """As Slurm does: to this process and to the workers of its data loaders."""
+    """Sends SIGUSR1 as Slurm does: to this process and to the workers of its data loaders."""
     for process in [multiprocessing.current_process(), *multiprocessing.active_children()]:
         os.kill(process.pid, signal.SIGUSR1)
 
 
 def _refusing_default_group(send):
-    """On GPUs that group is NCCL's, by which the package must send no objects."""
+    """Wraps a collective, so that it fails if weightmesh sends objects by the default group.
+
+    On GPUs that group uses NCCL, which the package must not use for objects.
+    """
 
     def checked(*arguments, **named):
         caller = inspect.currentframe().f_back
@@ -178,7 +184,7 @@ class FrameworkTest(GroupsTest):
             self.enterContext(mock.patch.object(dist, name, checked))
 
     def options(self, replica, **more):
-        """For a MeshCallback."""
+        """Returns the options for the MeshCallback of one replica."""
         names = {"run_id": self.id(), "replica_name": f"r{replica}"}
         return {**names, **PATIENT, "socket_path": self.daemon.socket, "replicas_min": 2, **more}
 

@@ -1,4 +1,8 @@
-"""The callbacks and plugins through which the tests act on a Lightning Trainer."""
+"""The callbacks and plugins through which the tests act on a Lightning Trainer.
+
+The tests of weightmesh's Lightning callback use them to send a signal at a chosen step, and to run
+two ranks that the test has started itself.
+"""
 
 import lightning
 from integrations.frameworks import signal_all
@@ -6,13 +10,15 @@ from lightning.pytorch.plugins.environments import LightningEnvironment
 
 
 class TimeLimit(lightning.Callback):
+    """Sends SIGUSR1 before the third step, as Slurm does when a job's time limit is near."""
+
     def on_train_batch_start(self, trainer, *unused):
         if trainer.global_step == 2:
             signal_all()
 
 
 class Ranks(LightningEnvironment):
-    """The test has started two processes."""
+    """A cluster environment for ranks that the test starts, so Lightning starts none."""
 
     creates_processes_externally = True
 
@@ -22,9 +28,9 @@ class Ranks(LightningEnvironment):
 
 
 class Hooks:
-    """What Endings needs."""
+    """Lightning's versions of the hooks that the shared cases in endings.py need."""
 
-    CTRL_C = SystemExit  # Lightning makes that of KeyboardInterrupt
+    CTRL_C = SystemExit  # Lightning turns KeyboardInterrupt into this
 
     def before_step(self, step, act):
         def hook(trainer, *unused):

@@ -1,9 +1,13 @@
-"""The data and the models of the tests with Lightning."""
+"""The data and the small LightningModules for the tests of weightmesh's Lightning callback.
+
+Model records the samples that it has seen and the steps at which it was validated, so that a test
+can check what happens after a join or a resume. Each subclass varies one thing.
+"""
 
 import lightning
 import torch
 
-# An epoch has 19 batches, which are 10 steps.
+# With batches of 2 rows an epoch has 19 batches. Accumulating two at a time gives 10 steps.
 X = torch.randn(38, 4, generator=torch.Generator().manual_seed(0))
 
 
@@ -30,11 +34,15 @@ class Model(lightning.LightningModule):
 
 
 class Tuned(Model):
+    """Trains only the head, as in fine-tuning."""
+
     def configure_optimizers(self):
         return torch.optim.Adam(self.head.parameters(), 0.05)
 
 
 class Normalized(Model):
+    """Has batch normalization, and so buffers."""
+
     def __init__(self):
         super().__init__()
         self.backbone = torch.nn.Sequential(self.backbone, torch.nn.BatchNorm1d(4))
@@ -44,12 +52,14 @@ class Normalized(Model):
 
 
 class Reloading(Model):
+    """Makes its own data loader, which Lightning can then reload."""
+
     def train_dataloader(self):
         return torch.utils.data.DataLoader(X, 2)
 
 
 class Manual(Model):
-    """Lightning counts two steps for each batch."""
+    """Optimizes manually with two optimizers, so Lightning counts two steps for each batch."""
 
     def __init__(self):
         super().__init__()

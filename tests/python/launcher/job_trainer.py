@@ -2,6 +2,10 @@
 
 The model has two values: `origin`, which it begins with and which no training changes, and
 `training`, to which each step adds 1. So they tell from which model the weights stem, and how far.
+
+The events are "ready" (before the Mesh exists), "entered", "mixed" or "alone" (a step with or
+without weights from a peer), "saved", "left" and "end". The options let a test pause the trainer on
+a file, or make it fail at a step.
 """
 
 import argparse

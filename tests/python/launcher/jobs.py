@@ -1,6 +1,9 @@
 """JobTest, the base class for tests of jobs with several machines.
 
 Each machine is a loopback address of its own, on which `weightmesh run` starts job_trainer.py.
+
+A launcher's *events* are the lines of JSON that its trainer prints. In them, `origin` tells from
+which initial weights the model descends, and `training` how many steps it contains.
 """
 
 import pathlib
@@ -9,11 +12,12 @@ import socket
 from launcher.launcher_test import TOKEN, LauncherTest
 
 TRAINER = pathlib.Path(__file__).resolve().with_name("job_trainer.py")
+# The launcher's exit code if its job has been stopped or has ended.
 JOB_IS_OVER = 80
 
 
 class JobTest(LauncherTest):
-    """Machine 0 is the first one. All have the same port, and the same token file."""
+    """Machine 0 opens the job, and the others join it. All use the same port and token file."""
 
     def setUp(self):
         super().setUp()
@@ -26,6 +30,7 @@ class JobTest(LauncherTest):
         self.checkpoint = self.folder / "model.npz"
 
     def line(self, machine, *options, replicas=2):
+        """Returns the launcher's options for one machine."""
         role = f"--join=127.0.0.1:{self.port}" if machine else f"--replicas={replicas}"
         place = f"--address=127.0.0.{machine + 1}", f"--port={self.port}"
         return f"--token-file={self.token_file}", role, *place, *options
@@ -35,7 +40,7 @@ class JobTest(LauncherTest):
         return self.launch(*self.line(machine, *options, replicas=replicas), TRAINER, *arguments)
 
     def assert_goes_on(self, launch, before):
-        """Its trainer has entered with the weights of the event `before`, or later, and mixes."""
+        """Asserts that the trainer has continued from the event `before`, and syncs with a peer."""
         entered = launch.events("entered")[-1]
         self.assertEqual(entered["origin"], before["origin"])
         self.assertGreaterEqual(entered["step"], before["step"])

@@ -1,4 +1,8 @@
-"""Launch: starts one `weightmesh run` for a test, and observes its output and its processes."""
+"""Launch: starts one `weightmesh run` for a test, and observes its output and its processes.
+
+Every wait polls for a condition. It fails after PATIENCE_SECONDS, which only a broken test reaches,
+or as soon as the launcher or its daemon ends unexpectedly.
+"""
 
 import contextlib
 import json
@@ -15,7 +19,7 @@ PATIENCE_SECONDS = 120
 
 
 def eventually(find, explain):
-    """Returns what find() returns, as soon as that is true."""
+    """Polls find() until its result is true, and returns that. explain() describes a timeout."""
     end = time.monotonic() + PATIENCE_SECONDS
     while not (found := find()):
         if time.monotonic() > end:
@@ -46,7 +50,7 @@ def lives(pid):
 
 
 def descendants(ancestor):
-    """Their ids, parents first."""
+    """Returns the pids of all descendants, parents first."""
     pids = map(int, filter(str.isdigit, os.listdir("/proc")))
     parents = {pid: state_and_parent(pid)[1] for pid in pids}
     found = [ancestor]
@@ -81,6 +85,7 @@ class Launch:
         return self._await(lambda: re.search(pattern, self.errors(), re.MULTILINE))
 
     def line_for_others(self):
+        """Returns the command that the launcher prints for the other machines to join with."""
         return shlex.split(self.says(r"^    (weightmesh run .*)\n")[1])
 
     def events(self, name, count=1):
@@ -105,7 +110,7 @@ class Launch:
         return pid
 
     def kill(self):
-        """All of its processes at once, as if the machine had failed."""
+        """Kills the launcher and all its processes at once, as if the machine had failed."""
         if self.process.poll() is None:
             for pid in (self.process.pid, *self.descendants()):
                 with contextlib.suppress(ProcessLookupError):

@@ -1,6 +1,10 @@
 """A trainer with a chosen bottleneck, for launcher_bottleneck_test.py.
 
 Its one argument is JSON with the arguments of `train`. It ends when the file `end` exists.
+
+The test checks that weightmesh names what limits a job. `shape` sets the model's size and `seconds`
+the step time. `starves` takes the CPU from the library's threads, and `agrees` asks for an exact
+average after every step.
 """
 
 import json
@@ -15,10 +19,13 @@ import weightmesh
 
 
 def starve_owner():
-    """Its arithmetic has the lowest priority, on a core that other processes keep busy."""
+    """Starves the library's threads that combine the replicas' updates (its work as *owner*).
+
+    Those threads use SCHED_BATCH. They get the lowest priority, on a core that is kept busy.
+    """
     core = {min(os.sched_getaffinity(0))}
     others = os.sched_getaffinity(0) - core or core
-    for _ in range(4):  # they leave each of its threads 0.4 %
+    for _ in range(4):  # four busy loops leave each such thread 0.4 % of the core
         os.sched_setaffinity(subprocess.Popen(["sh", "-c", "while :; do :; done"]).pid, core)
     for thread in map(int, os.listdir("/proc/self/task")):
         if os.sched_getscheduler(thread) == os.SCHED_BATCH:

@@ -1,6 +1,7 @@
-"""A trainer with a checkpoint that never finishes. It prints its events as lines of JSON.
+"""An endless trainer with a checkpoint, for tests of `weightmesh stop` and similar commands.
 
-Each step adds a random amount to each weight, so only a consensus makes the replicas equal.
+Its argument is the checkpoint's path, and it prints its events as lines of JSON. Each step adds a
+random amount to each weight, so the replicas' saved weights are equal only if they were averaged.
 """
 
 import json

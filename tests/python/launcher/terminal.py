@@ -1,4 +1,8 @@
-"""Terminal: gives a launch a pseudo-terminal, and renders what a user would see on it."""
+"""Terminal: gives a launch a pseudo-terminal, and renders what a user would see on it.
+
+The launcher redraws a status line when it writes to a terminal. Tests use this class to check what
+remains on the screen, and to type keys such as Ctrl-C.
+"""
 
 import contextlib
 import fcntl
@@ -12,7 +16,8 @@ from launcher.launches import eventually
 
 
 def screen_of(text):
-    """The lines that stay visible. It knows CR, LF and the code that erases a line's rest."""
+    """Returns the lines that stay visible. It knows CR, LF and the code that erases a line's rest.
+    """
     lines, column = [""], 0
     for piece in re.findall("\x1b\\[K|.|\n", text):
         if piece == "\n":
@@ -39,7 +44,7 @@ class Terminal(contextlib.AbstractContextManager):
         os.close(self._inner)
 
     def spawn(self, command, **options):
-        """The command gets it as its controlling terminal."""
+        """Starts the command, with this as its controlling terminal."""
         options.update(dict.fromkeys(("stdin", "stdout", "stderr"), self._inner))
         return subprocess.Popen(["setsid", "--ctty", *command], **options)
 

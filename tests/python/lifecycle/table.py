@@ -2,6 +2,14 @@
 
 Each cell ends a job of two machines and starts it again. It checks the exit codes, the step from
 which both machines go on, and that their weights have the training of that step.
+
+The three axes are:
+- WAYS to train: Mesh itself, a framework's callback, or an unchanged script under --ddp.
+- PLACES to save: each machine's own disk, a shared folder, or a fake S3 bucket.
+- ENDS: in those named "refused", the storage rejects writes at first.
+
+Each `end_by_*` method ends the job, and returns the lowest and the highest step from which it may
+resume. The machines are real launchers that run trainers.py, which HABITS varies.
 """
 
 import contextlib
@@ -24,7 +32,8 @@ ENDS += (
     "refused_finish",
 )
 LAST_STEP = 2 * SAVE_STEPS
-# Where the others are the same as another end, or the failing write is the script's own.
+# The ends that apply only to some ways. In the other ways they equal another end, or the failing
+# write would be the script's own.
 ONLY_FOR = {
     "stop_at_next_save": ["ddp-plain"],
     "stop_that_returns": ["transformers", "lightning"],
@@ -49,7 +58,8 @@ def add_cells(test, cells):
 class TableTest(TrainerJobTest):
     @classmethod
     def setUpClass(cls):
-        cls.bucket = cls.enterClassContext(Bucket())  # first, so that the forks know no other one
+        # First, so that the forks inherit this endpoint.
+        cls.bucket = cls.enterClassContext(Bucket())
         super().setUpClass()
 
     def run_cell(self, end, way, place):
@@ -85,16 +95,18 @@ class TableTest(TrainerJobTest):
             self.assertIn(launch.wait(), codes, launch)
 
     def last_steps(self):
-        """The last step that has begun is complete, too."""
+        """Returns the range of the machines' final steps. The last step that began has finished."""
         return min(self.step_of(0), self.step_of(1)) + 1, max(self.step_of(0), self.step_of(1)) + 1
 
     def own_last_save(self):
+        """Returns the range of steps for a script that resumes from its own periodic save."""
         self.habits = "resumes"
         lowest, highest = self.last_steps()
         return (lowest - 1) // SAVE_STEPS * SAVE_STEPS, highest
 
     @contextlib.contextmanager
     def refusing(self):
+        """Makes all writes of checkpoints fail for the duration of the block."""
         self.bucket.refuses = "PUT|POST"
         folders = {self.disk(k) / self.out for k in (0, 1) if "://" not in self.out}
         for each in folders:

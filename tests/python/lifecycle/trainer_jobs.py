@@ -1,4 +1,10 @@
-"""TrainerJobTest: runs trainers.py on machines that each have a working folder of their own."""
+"""TrainerJobTest: runs trainers.py on machines that each have a working folder of their own.
+
+It is the base class for tests that end and restart jobs. Each machine is a real `weightmesh run` on
+loopback. `way` selects how the script trains, and `out` where it saves. The script records each
+step as a *note*, which the test reads. A fork server imports PyTorch once, so that the scripts
+start quickly.
+"""
 
 import contextlib
 import glob
@@ -32,7 +38,9 @@ class TrainerJobTest(DdpTest):
         self.addCleanup(self.await_forks)
 
     def await_forks(self):
-        """A fork outlives its launcher for a moment, and may still write into the folder."""
+        """Waits for the scripts' processes, which outlive their launcher briefly and may still
+        write.
+        """
         eventually(lambda: not self.working_processes(), self.working_processes)
 
     def working_processes(self):
@@ -47,6 +55,7 @@ class TrainerJobTest(DdpTest):
         return folder
 
     def begin(self, k, *options, **variables):
+        """Starts the launcher of machine k."""
         if "://" not in self.out:
             (self.disk(k) / self.out).mkdir(exist_ok=True)
         words = self.line(k, *["--ddp"] * ("ddp" in self.way), *options, replicas=self.machines)
@@ -58,7 +67,7 @@ class TrainerJobTest(DdpTest):
         )
         variables["WEIGHTMESH_RUN_ID"] = (
             self.folder.name
-        )  # tests beside this one have the token, too
+        )  # a name of its own, because parallel tests use the same token
         if checkout := os.environ.get("WEIGHTMESH_TEST_CHECKOUT"):
             variables["PYTHONPATH"] = f"{checkout}/client/python"
         return self.launch(
@@ -69,6 +78,7 @@ class TrainerJobTest(DdpTest):
         return [self.begin(k, *options, **variables) for k in range(self.machines)]
 
     def steer(self, *words):
+        """Runs an operator's command, such as `weightmesh stop`, on this job, and waits for it."""
         (command := self.weightmesh(*words, f"--run={self.folder.name}")).wait()
         return command
 

@@ -1,6 +1,12 @@
-"""One training in every way that weightmesh offers. Each step raises the weights.
+"""The training script of the tests that end and restart jobs, in every way to use weightmesh.
 
-Usage: trainers.py WAY FOLDER_OR_URL. HABITS in the environment vary it.
+Usage: trainers.py WAY FOLDER_OR_URL
+
+WAY is mesh, transformers or lightning, or for unchanged torchrun scripts ddp-plain,
+ddp-transformers or ddp-lightning. Checkpoints go to FOLDER_OR_URL. The variable HABITS lists
+variations, such as "saves_rarely". Each step raises the weights by about the same amount, so their
+mean shows how much training a model has. `note` reports that to the test, through the folder NOTES.
+There the file `hold` delays the last step, and `crashK` fails machine K.
 """
 
 import json
@@ -130,7 +136,8 @@ def open_checkpoint(path, mode):
 
 
 def with_plain(net):
-    """It loads before init_process_group, and keeps its step in a second file."""
+    """A plain DDP script. It loads before init_process_group, and keeps its step in a second file.
+    """
     optimizer, step, signals = optimizer_of(net), 0, []
     path = f"{OUT}/own{os.environ['RANK'] * ('saves_by_rank' in HABITS)}"
     try:

@@ -1,4 +1,9 @@
-"""Page: the code blocks of a page of the manual, and the comparison of its output with a run's."""
+"""Page: the code blocks of a page of the manual, and the comparison of its output with a run's.
+
+The tests of the manual run each page's commands, and check that the output which the page shows
+really appears. Numbers, times and ids differ between runs, so a shown line is first turned into a
+regular expression.
+"""
 
 import os
 import re
@@ -6,7 +11,8 @@ import sys
 
 from daemons import CHECKOUT
 
-# What differs between runs, and the pattern that stands for it. Addresses must match exactly.
+# Maps each kind of token in a shown line to the pattern that replaces it; None keeps it literal. In
+# order: an address, "...", a hexadecimal id, a number with a unit, a number, spaces, the rest.
 _VARIABLE = {
     r"\d+\.\d+\.\d+\.\d+(?::\d+)?": None,
     r"\s*\.\.\.\s*": r".*",

@@ -75,7 +75,8 @@ class Terminal:
 
 
 class Machine:
-    """It has its own name, network, processes and working folder, which looks like a clone."""
+    """A set of namespaces with its own name, network and processes. Its folder looks like a clone.
+    """
 
     def __init__(self, test, folder, environment):
         self.folder = folder
@@ -98,7 +99,7 @@ class Machine:
         return self._terminals[name]
 
     def power_off(self):
-        """The link goes first, so that the other machines hear nothing of it."""
+        """Cuts the link before killing the processes, so that the other machines get no notice."""
         self.init.run("ip link set wire down")
         self.init.process.kill()
 
@@ -120,6 +121,7 @@ class TutorialTest(DaemonTest):
             self._connect(name, address)
 
     def _make_environment(self, program_folders):
+        """Returns the shells' environment, with stand-ins for scp, python and weightmesh."""
         scripts = {
             "scp": f'exec cp "${{@:1:$#-1}}" "{self._folder}/$(cut -d: -f1 <<<"${{!#}}")"',
             "python": f'exec "{sys.executable}" "$@"',
@@ -161,16 +163,16 @@ class TutorialTest(DaemonTest):
         return terminals
 
     def complete(self, commands=None):
-        """The same, but it waits for the end and returns the output."""
+        """Like `begin`, but waits for the end and returns the output."""
         return "".join(terminal.finish() for terminal in self.begin(commands))
 
     def assert_shown(self, output):
-        """The page's next block is a part of this output."""
+        """Asserts that the lines of the page's next block appear in `output`."""
         record(output)
         self.assertEqual(missing_lines(self.page.take("text"), output), [], output)
 
     def await_shown(self, read):
-        """The same for output that is still to come. Returns the result of the last read()."""
+        """Like `assert_shown`, but polls read() until they appear. Returns its last result."""
         shown, outputs = self.page.take("text"), [""]
 
         def is_complete():

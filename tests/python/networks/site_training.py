@@ -1,4 +1,9 @@
-"""Trainers for the tests of sites. They train until the test ends them, and count their pulls."""
+"""Training: forked trainers for the tests of networks with NAT, firewalls and broken links.
+
+The trainers run until the test ends them. In each gossip *round*, a replica *pulls* slices of the
+model (segments) from a peer. The trainers count the rounds, the pulls that were due, and those that
+arrived, so that a test can tell whether weights flow.
+"""
 
 import multiprocessing
 import sys
@@ -14,7 +19,7 @@ sys.path.insert(0, str(CHECKOUT / "tests/bench/links"))
 
 # Only a test that fails waits so long.
 PATIENCE_SECONDS = 60
-# Half of each model has this value and keeps it, so that a capture would show it.
+# Half of each model keeps this value, so a packet capture would reveal unencrypted weights.
 MARK = numpy.float32(1234.5678)
 _FORK = multiprocessing.get_context("fork")
 
@@ -29,7 +34,8 @@ def eventually(condition):
 
 
 class Training:
-    """A context manager. Each replica descends toward its own number; only mixing unites them."""
+    """A context manager. Each replica trains toward its own number, so only syncs make them equal.
+    """
 
     def __init__(self, machines, members=None, parameters=100_000):
         self.members = list(range(machines.count) if members is None else members)
@@ -68,7 +74,7 @@ class Training:
         return eventually(lambda: self.share_of_next(rounds) == 1)
 
     def final_models(self):
-        """Ends the training with a consensus."""
+        """Ends with an exact average. Returns each replica's mean weight, or None if it failed."""
         self._ending.set()
         return [self._results.get(timeout=PATIENCE_SECONDS) for _ in self.members]
 

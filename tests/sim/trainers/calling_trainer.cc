@@ -1,6 +1,16 @@
 // Implements CallingTrainer (calling_trainer.h), a simulated trainer that trains in loops and calls
 // consensuses between them. It goes through the rounds of a call as
 // client/src/consensus/consensus.cc does.
+//
+// A *consensus* is an exact average of all replicas, and a *stop* is the step at which a loop ends.
+// Poll moves through these states:
+// - kTraining: take steps and gossip rounds, until the script wants a consensus.
+// - kValidating: pause, as a script that evaluates its model, and then begin the call.
+// - kMeeting: wait for the daemon to say whether to average (further) or to end the call.
+// - kAveraging: take one round of the average, and then meet again.
+//
+// `keeper_` is the library's StepKeeper, which tracks the version of the weights. *Marks* are
+// numbers that travel with the weights. Ring posts an event to the daemon.
 #include "tests/sim/trainers/calling_trainer.h"
 
 #include <algorithm>
@@ -40,6 +50,7 @@ weightmesh_event CallingTrainer::EventOf(weightmesh_event_kind kind) const {
   return event;
 }
 
+// Gives an event to the real planner, and adopts the step and the marks of its new plan.
 void CallingTrainer::Apply(const weightmesh_event& event) {
   (void)client::CourseDriver(&planner_, &plan_, this).Apply(event);
   StepRecord record{.step = model_.step = plan_.step};
@@ -47,6 +58,8 @@ void CallingTrainer::Apply(const weightmesh_event& event) {
   keeper_.Set(record);
 }
 
+// Tells `keeper_` how many replicas the run has. The daemon does not count this replica before its
+// first round, so it is added here.
 void CallingTrainer::Look() {
   const bool is_uncounted = arena_->active_from > Next(arena_->newest_round);
   keeper_.See(lineage(), std::max(replicas() + (is_uncounted ? 1 : 0), 1U), is_apart());
@@ -91,6 +104,7 @@ void CallingTrainer::Poll(absl::Duration now) {
   }
 }
 
+// Does the script's next action: it ends, begins a call, or takes a step.
 void CallingTrainer::FollowScript() {
   const bool is_extra = script_.extra_call != 0 && model_.step >= script_.extra_call;
   ends_loop_ = script_.counts_itself ? turns_ >= script_.epoch : model_.step >= stop_;
@@ -118,6 +132,7 @@ void CallingTrainer::FollowScript() {
   }
 }
 
+// Averages the values that have arrived into the model, or copies them if the daemon says so.
 void CallingTrainer::EndRound() {
   const std::vector<std::optional<double>> values = TakeDelivered();
   for (const auto& [own, peer] :
@@ -146,6 +161,7 @@ void CallingTrainer::BeginCall(uint64_t stop) {
   EndCall(plan_.advice == WEIGHTMESH_ALREADY_EQUAL);
 }
 
+// Asks the daemon how the consensus goes on. `first` begins a new attempt.
 void CallingTrainer::Meet(bool first) {
   if (first) {
     caller_ = {true, model_.step, keeper_.stop(), 0, caller_.is_unchanged};
@@ -160,6 +176,7 @@ void CallingTrainer::Meet(bool first) {
   doing_ = Doing::kMeeting;
 }
 
+// Acts on the daemon's answer: takes another round, or concludes the call by the library's rules.
 void CallingTrainer::EndMeeting() {
   const UpdatePage& page = arena_->page;
   const ConsensusState state = page.meeting.state;

@@ -1,5 +1,10 @@
-// CallingTrainer: a StepTrainer whose script loops over stops and calls consensuses. The library's
-// own planner and call rules make its decisions.
+// CallingTrainer: a simulated trainer for tests of Mesh.consensus(), the exact average of all
+// replicas. It acts out a training script that runs in epochs and *calls* a consensus at the end of
+// each. A CallScript describes that script and its irregularities. The library's real planner and
+// rules decide what each call does, and a CallReport records the result.
+//
+// A *stop* is the step at which the script's current loop ends. A *turn* is one iteration of that
+// loop. In a *meeting*, the trainer waits for its daemon to say who takes part in the average.
 #pragma once
 
 #include <cstdint>
@@ -14,17 +19,19 @@ namespace weightmesh::sim {
 
 struct CallScript {
   uint64_t steps = 0;
-  uint64_t epoch = 0;  // each multiple is a stop, with a call
+  uint64_t epoch = 0;  // each multiple of it is a stop, with a call
   uint64_t local_steps = 0;
   absl::Duration step_time;
-  absl::Duration validation;                         // before each call at a stop
-  absl::Duration writing;                            // after it
-  absl::Duration period = absl::InfiniteDuration();  // of calls by the clock
-  bool keeps_past_stops = false;                     // after a join
-  // The script names no stop, and takes `epoch` turns before each call, also after a join.
+  absl::Duration validation;                         // the pause before each call at a stop
+  absl::Duration writing;                            // the pause after that call
+  absl::Duration period = absl::InfiniteDuration();  // between timed calls
+  // A joiner still visits the stops that the run has passed.
+  bool keeps_past_stops = false;
+  // The script tells the library no stop. It counts `epoch` turns before each call by itself, also
+  // after a join.
   bool counts_itself = false;
-  uint64_t skipped_turns = 0;  // of its first epoch
-  // Steps; 0: none.
+  uint64_t skipped_turns = 0;  // turns that it leaves out of its first epoch
+  // The step at which each irregularity happens, or 0 for never.
   uint64_t extra_call = 0;
   uint64_t left_out_call = 0;
   uint64_t late_call = 0;  // it comes 85 s late
@@ -35,7 +42,7 @@ struct CallReport {
   uint64_t called_at = 0;
   bool has_agreed = false;
   bool is_half = false;
-  StepModel model = {};  // afterwards. Each step adds noise to `origin`.
+  StepModel model = {};  // after the call. Each step adds noise to `origin`.
   absl::Duration longest_wait = {};
 };
 
@@ -47,7 +54,7 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
 
   const std::vector<CallReport>& calls() const { return calls_; }
   uint64_t steps_taken() const { return steps_taken_; }
-  // Up to this step the weights have the run's training. It ranks the checkpoints.
+  // Up to this step, the weights contain the whole run's training. Checkpoints are ranked by it.
   uint64_t shared_step() const;
 
  private:
@@ -73,13 +80,13 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   client::SyncPlanner planner_;
   weightmesh_plan plan_ = {};
   Doing doing_ = Doing::kTraining;
-  uint64_t stop_ = 0;                       // of the present loop
-  uint64_t turns_ = script_.skipped_turns;  // of that loop
+  uint64_t stop_ = 0;                       // the end of the current loop
+  uint64_t turns_ = script_.skipped_turns;  // taken in the current loop
   uint64_t steps_taken_ = 0;
   absl::Duration saved_at_;
   std::vector<CallReport> calls_;
 
-  // Of the present call.
+  // The state of the current call.
   client::Caller caller_;
   bool ends_loop_ = false;
   absl::Duration called_at_;

@@ -1,5 +1,10 @@
-// MailTrainer: the mailbox of a simulated trainer. It sends every other replica all the datagrams
-// that its daemon takes, and checks each one that arrives.
+// MailTrainer: loads the daemons' datagram service (*mail*) in the simulator. With "auto", replicas
+// send each other their updates as datagrams. This stand-in sends every other replica as many
+// datagrams as its daemon accepts, and checks and counts those that arrive.
+//
+// Datagrams lie in the slots of a *window*, memory that is shared with the daemon. The two sides
+// talk in *notes*: kSend and kSent for an outgoing slot, and kRead to give an incoming one back. A
+// datagram's content is modelled by a hash of its sender, receiver and size.
 #pragma once
 
 #include <cstdint>

@@ -1,6 +1,12 @@
 // Implements StepTrainer (step_trainer.h), a simulated trainer for runs that count steps. Each call
 // of Poll advances its state machine, which attaches or joins, exchanges rounds, and trains on
 // alone if the daemon is lost.
+//
+// In a gossip *round*, each replica publishes its weights, pulls its peers' weights and averages
+// (*mixes*) them. The model is two numbers, each in its own *segment*. The *arena* is the memory
+// that a trainer shares with its daemon. It has *slots* for published weights, an inbox for pulled
+// ones, and a control page. Ring posts an event to the daemon, and `keeper_` is the library's
+// record of the weights' version.
 #include "tests/sim/trainers/step_trainer.h"
 
 #include <algorithm>
@@ -18,6 +24,7 @@ using control_page::SlotWord;
 constexpr absl::Duration kRejoinPause = absl::Seconds(1);
 constexpr absl::Duration kJoinRetry = absl::Milliseconds(200);
 
+// Returns a segment whose two blocks hold `value`, with the checksums (seals) that readers verify.
 SimSegment Sealed(ReplicaId replica, Round round, uint32_t segment, double value) {
   return {SimBlock{value, false, SimBlock::SealOf(replica, round, segment, 0, value, false)},
           SimBlock{value, false, SimBlock::SealOf(replica, round, segment, 1, value, false)}};
@@ -67,6 +74,8 @@ void StepTrainer::Kill() {
   phase_ = Phase::kDead;
 }
 
+// Asks the daemon to admit this trainer: as a founder of the run, or as a joiner if it came too
+// late or has been in the run before.
 void StepTrainer::Enter() {
   attach::AttachRequest returning;
   keeper_.DescribeReturn(&returning);
@@ -121,6 +130,8 @@ void StepTrainer::OnDaemonGone() { Detach(kRejoinPause); }
 
 void StepTrainer::OnCutOff() { Detach(absl::ZeroDuration()); }
 
+// At a run's start, the daemons give all founders the same weights. This does the daemon's newest
+// task for that: offer the own weights, take the chosen ones, or begin to train.
 void StepTrainer::Copy() {
   const uint64_t word = arena_->page.copy_task;
   if (std::exchange(copy_task_, word) == word) return;
@@ -144,6 +155,7 @@ void StepTrainer::Copy() {
   });
 }
 
+// Asks the daemon to pull the peers' weights of `round`.
 void StepTrainer::Collect(Round round) {
   round_ = round;
   waits_until_ = now_ + arena_->collect_wait;
@@ -167,6 +179,7 @@ std::vector<std::optional<double>> StepTrainer::TakeDelivered() {
   return values;
 }
 
+// A joiner pulls round after round until it has every segment, unless it may keep its own weights.
 void StepTrainer::CatchUp() {
   if (round_ != kNoRound) {
     if (arena_->collected_round != round_ && now_ < waits_until_) return;
@@ -183,6 +196,7 @@ void StepTrainer::CatchUp() {
   phase_ = Phase::kAwaitingRound;
 }
 
+// Adopts the pulled weights once the run reaches the joiner's first round.
 void StepTrainer::AwaitFirstRound() {
   const UpdatePage& page = arena_->page;
   const bool is_time = page.heard.round + 1 >= Value(page.active_from) || now_ >= waits_until_;
@@ -207,6 +221,8 @@ void StepTrainer::TakeStep() {
   step_ends_at_ = now_ + step_time_;
 }
 
+// Writes the weights into the oldest free slot, and starts the round. If no slot becomes free in
+// time, the round is skipped.
 void StepTrainer::Publish() {
   const Round round = std::max(arena_->next_round, Next(round_));
   uint64_t* oldest = nullptr;
@@ -239,6 +255,7 @@ void StepTrainer::Publish() {
   phase_ = Phase::kCollecting;
 }
 
+// Ends the round by averaging with the segments that have arrived.
 void StepTrainer::Mix() {
   if (arena_->collected_round != round_ && now_ < waits_until_) return;
   const std::vector<std::optional<double>> values = TakeDelivered();

@@ -1,5 +1,11 @@
 // StepTrainer: a simulated trainer that counts steps, trains on without its daemon, and rejoins as
 // client/src/entry/participation.cc does. It has no timers of its own: the test polls it.
+//
+// It drives a simulated daemon in tests of starts, joins and resumes. A founder first gets the
+// run's initial weights (kCopying). A joiner pulls the others' weights (kCatchingUp), and waits for
+// its first round (kAwaitingRound). Both then alternate between a step (kComputing) and a gossip
+// round, in which they publish their weights and average them with a peer's (kCollecting). The
+// *arena* is the memory that a trainer shares with its daemon.
 #pragma once
 
 #include <cstdint>
@@ -13,12 +19,13 @@
 
 namespace weightmesh::sim {
 
-// The model has two segments.
+// The model is two numbers, each of which travels as one segment. From them a test can tell whose
+// initial weights a replica has, and how much training.
 struct StepModel {
   uint64_t step = 0;
   double origin = 0;           // its initial value, which no training changes
   double training = 0;         // each step adds 1
-  uint64_t outside_steps = 0;  // of a checkpoint
+  uint64_t outside_steps = 0;  // of a checkpoint's steps, those not taken with the run
 };
 
 class StepTrainer : public AttachedTrainer {
@@ -35,10 +42,10 @@ class StepTrainer : public AttachedTrainer {
   bool has_entered() const { return has_entered_; }
   bool is_alive() const { return phase_ != Phase::kDead; }
   const StepModel& model() const { return model_; }
-  // The step and the time at which it last mixed another replica's weights.
+  // The step and the time at which it last averaged with another replica.
   uint64_t shared_step() const { return shared_step_; }
   absl::Duration shared_at() const { return shared_at_; }
-  // 0 while it is in no run.
+  // The id that all weights which descend from one initial model share, or 0 outside a run.
   uint64_t lineage() const { return arena_ == nullptr ? 0 : arena_->page.heard.lineage; }
   uint32_t replicas() const { return arena_ == nullptr ? 0 : arena_->page.view_replicas; }
   bool is_apart() const { return arena_ == nullptr || arena_->page.is_apart; }
@@ -90,7 +97,7 @@ class StepTrainer : public AttachedTrainer {
   StepModel model_;
   client::StepKeeper keeper_;
   Phase phase_ = Phase::kOutside;
-  bool has_entered_ = false;  // so it trains on when it is outside
+  bool has_entered_ = false;  // if so, it keeps training while disconnected
   bool joins_ = false;
   std::shared_ptr<SimArena> arena_;
   AttachId attach_{};

@@ -1,6 +1,10 @@
 // Implements StreamingTrainer (streaming_trainer.h), a simulated trainer that keeps one fragment of
 // the model in flight while it computes. It gives its daemon the commands of weightmesh_step, but
 // applies no outer step.
+//
+// Poll repeats a cycle: publish a fragment, compute for one stride, collect the peers' copies of
+// that fragment, and average (*mix*). Each *segment* of a fragment is modelled by one number. The
+// *arena* is the memory that a trainer shares with its daemon. Ring posts an event to the daemon.
 #include "tests/sim/trainers/streaming_trainer.h"
 
 #include <gtest/gtest.h>
@@ -41,11 +45,13 @@ void StreamingTrainer::Poll(absl::Duration now) {
   if (is_in_flight_) computes_until_ = now + stride_;
 }
 
+// The weight of `segment` in the fragment that the current round syncs.
 double& StreamingTrainer::Weight(uint32_t segment) {
   const uint64_t fragment = Value(round_) % request_.founding.config.cycle_rounds();
   return weights_[fragment * request_.founding.segments + segment];
 }
 
+// Writes the next fragment into the oldest free slot. Without a free slot, the next Poll retries.
 void StreamingTrainer::Publish() {
   uint64_t* oldest = nullptr;
   for (uint64_t& word : arena_->words) {
@@ -69,6 +75,7 @@ void StreamingTrainer::Publish() {
   is_in_flight_ = true;
 }
 
+// Moves each weight towards the peers' values, measured from the value that it had when published.
 void StreamingTrainer::Mix() {
   std::vector<MixedSegmentResult> results(arena_->collected.size());
   for (uint32_t row = 0; row < results.size(); ++row) {

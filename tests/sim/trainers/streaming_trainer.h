@@ -1,5 +1,7 @@
-// StreamingTrainer: a simulated trainer that keeps one fragment in flight while it computes. It has
-// no tasks of its own: the test polls it.
+// StreamingTrainer: a simulated trainer for tests of fragments. Each gossip round then syncs only
+// one part (*fragment*) of the model, which travels while the trainer computes for one `stride`. A
+// fragment consists of *segments*, and each segment is modelled by one number. The trainer has no
+// timers of its own: the test polls it.
 #pragma once
 
 #include <cstdint>
@@ -13,8 +15,8 @@ namespace weightmesh::sim {
 
 class StreamingTrainer final : public AttachedTrainer {
  public:
-  // `request` has all but its attach. `node` must outlive the trainer, and the trainer the node's
-  // process. Every weight begins as `value`; there is one for each segment of each fragment.
+  // `request` is complete except for its attach id. `node` must outlive the trainer, and the
+  // trainer must outlive the node's process. Every weight begins as `value`.
   StreamingTrainer(SimNode* node, AttachRequested request, double value, absl::Duration stride);
 
   // Does what is due. `now` counts from any fixed time. A replica that joins only attaches.

@@ -1,5 +1,9 @@
 // The part of the simulated trainer that takes part in equalizing the initial weights at a run's
 // start. It offers or takes the weights as its daemon asks, like client/src/entry/first_copy.cc.
+//
+// The daemons compare a hash (*tag*) of each replica's weights, and choose one set. They then give
+// their trainers tasks through the control page in shared memory. The model has one number per
+// *segment*, stored as two blocks with a checksum (*seal*) each.
 #include <bit>
 #include <utility>
 
@@ -13,6 +17,7 @@ uint64_t SimTrainer::WeightsTag() const {
   return hash % Value(kRoundMax) + 1;
 }
 
+// Does the daemon's newest task, if there is a new one, and reports the result.
 void SimTrainer::DoCopyTask() {
   const uint64_t word = arena_->page.copy_task;
   if (state_ != TrainerState::kCopying || std::exchange(copy_task_, word) == word) return;
@@ -42,6 +47,7 @@ void SimTrainer::DoCopyTask() {
                               });
 }
 
+// Verifies the received segments, and adopts them only if all are intact.
 std::vector<MixedSegmentResult> SimTrainer::TakeFirstWeights(Round tag) {
   std::vector<MixedSegmentResult> results;
   std::vector<double> good;

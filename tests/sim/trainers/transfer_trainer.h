@@ -1,6 +1,11 @@
 // TransferTrainer: a simulated trainer that sends or receives an exact copy of state, and verifies
 // each chunk. A part of the state is modeled by its size and one number that stands for its
 // content.
+//
+// Such a *transfer* gives a joiner the optimizer's state, for example. The *winner* is the member
+// whose state all others copy. It first sends a *manifest* (part 0) with each part's size and
+// checksum, and a receiver then asks for the parts that differ from its own. Chunks pass through
+// the slots of a *window* in shared memory, and the daemon assigns one task for each chunk.
 #pragma once
 
 #include <cstdint>
@@ -19,7 +24,7 @@ class TransferTrainer {
  public:
   using Parts = std::vector<transfer::ManifestEntry>;
 
-  // `winner` are the parts that the manifest stands for. `sim` must outlive this.
+  // `winner` holds the parts that this trainer should end up with. `sim` must outlive this.
   TransferTrainer(Simulator* sim, uint32_t node, Parts own, Parts winner)
       : sim_(sim), node_(sim->node(node)), own_(std::move(own)), winner_(std::move(winner)) {}
 

@@ -2,6 +2,15 @@
 // protocol and arithmetic but no daemons. The network can lose, repeat and reorder datagrams, and
 // replicas learn of joins and deaths with a delay. One tick is 0.05 s, and a training step takes
 // four ticks.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. In each replica,
+// the Updater is the trainer's side, and the Protocol talks to the peers. A *consensus* is an exact
+// average of all replicas' weights, as from an all-reduce. A *site* is a group of machines that
+// share one slow uplink.
+//
+// A test sets the public fields, calls RunFor and Disturb, and then inspects the replicas.
 #pragma once
 
 #include <array>
@@ -32,14 +41,15 @@ struct GlobalWorld {
     Weights weights() const { return {data.data()}; }
 
     std::vector<float> x;
-    std::array<float*, 2> data = {x.data(), x.data() + x.size() / 2};  // of the tensors
+    // Where each tensor begins in x.
+    std::array<float*, 2> data = {x.data(), x.data() + x.size() / 2};
     GlobalModel model;
     Updater updater;
     Protocol protocol;
     bool is_joining = false;
-    int side = 0;  // of a partition
+    int side = 0;  // replicas on different sides of a partition cannot talk
     double hangs_until = 0;
-    double delay = 0;                 // of its datagrams
+    double delay = 0;                 // added to each datagram that it sends
     double downlink_rate = INFINITY;  // in bytes a second
     double downlink_free_at = 0;
     double uplink_rate = INFINITY;
@@ -50,7 +60,8 @@ struct GlobalWorld {
     std::multimap<double, std::function<void()>> events;
   };
 
-  // The model has one or two `tensors`, and is laid out for at least so many `owners`.
+  // Starts `count` replicas, which are assigned to the sites in `places` in turn. The model has one
+  // or two `tensors`, and is split into segments for at least `owners` replicas.
   GlobalWorld(uint32_t count, uint64_t seed, uint64_t parameters = 4096,
               std::vector<uint64_t> places = {0}, uint32_t tensors = 1, uint32_t owners = 0)
       : layout(std::vector<TensorShape>(tensors, {parameters / tensors}), std::max(count, owners)),
@@ -75,7 +86,7 @@ struct GlobalWorld {
       added.downlink_rate = joiners_rate, added.protocol.BeginQuantizedJoin();
     joins ? Announce() : (void)added.updater.Found(added.weights(), 0);
   }
-  // Its datagrams that are on their way are lost, so a broadcast may reach only some.
+  // The replica's datagrams that are still in flight are lost, so a broadcast may reach only some.
   void Kill(PeerId id) {
     replicas.erase(id);
     Announce();
@@ -165,7 +176,8 @@ struct GlobalWorld {
     }
   }
 
-  // Returns when the datagram is through.
+  // Queues the datagram on the sender's uplink and the reader's downlink. Returns the time at which
+  // it has passed both.
   double PassLinks(Replica& sender, PeerId to, const Datagram& datagram) {
     if (!replicas.contains(to)) return now();
     Replica& reader = replicas.at(to);
@@ -218,7 +230,7 @@ struct GlobalWorld {
     advanced(id);
   }
 
-  // One fault: a death, a join, a hang, a partition, or a network that loses datagrams.
+  // Injects one random fault: a death, a join, a hang, a partition, or an unreliable network.
   void Disturb() {
     const PeerId victim = Anyone();
     const auto lasts = [this](double seconds) {
@@ -248,7 +260,8 @@ struct GlobalWorld {
     }
   }
 
-  // Returns how many replicas have succeeded.
+  // Runs a consensus to its end, and calls `meanwhile` just after its start. Returns how many
+  // replicas have succeeded.
   size_t RunConsensus(const std::function<void()>& meanwhile = [] {}) {
     trains = false;
     for (auto& [id, each] : replicas)
@@ -279,9 +292,10 @@ struct GlobalWorld {
   size_t datagram_bytes = 4096;
   double uplink_delay = 0;
   uint64_t codes_between_sites = 0;
-  std::map<uint32_t, uint64_t> copies;  // that were carried, by bits
-  double joiners_rate = 0;              // of their downlinks; 0: they copy the exact model at once
-  bool interleaves = false;             // the protocol goes on during the trainers' passes
+  std::map<uint32_t, uint64_t> copies;  // counts the copies of segments sent, by bits per weight
+  // A joiner's downlink rate; 0: it copies the exact model at once.
+  double joiners_rate = 0;
+  bool interleaves = false;  // the protocol runs on while a trainer works on its weights
   Scratch scratch;
   std::mt19937_64 random;
   MixPool pool{1};
@@ -296,8 +310,8 @@ struct GlobalWorld {
   double disturbed_until = 0;
   StepInputs terms = {.step_seconds = kTicksOfStep * kTick};
   bool trains = true;
-  double faults = 0;  // the chance of each, for a datagram
-  // By default a weight counts the steps that are in it.
+  double faults = 0;  // the chance that a datagram is delayed, is lost, or is repeated
+  // The training step. By default it adds 1, so a weight counts the steps that it contains.
   std::function<void(PeerId, std::vector<float>&)> learn = [](PeerId, std::vector<float>& x) {
     for (float& weight : x) ++weight;
   };
@@ -308,7 +322,7 @@ struct GlobalWorld {
     StepMessage message;
     uint32_t replicas = 0;  // as in Reduction
   };
-  // Of all branches, by segment and Version::id.
+  // Every outer step that any owner has made, by segment and by the Version::id that it leads to.
   std::map<std::pair<uint32_t, uint64_t>, Step> steps;
 };
 

@@ -1,5 +1,8 @@
 // Simulates `weightmesh run` on each machine (launched_machines.h): it starts a daemon and a
 // trainer, and reacts to the job's state as client/python/weightmesh/launcher does.
+//
+// The daemons run their real decision logic in virtual time. A Line describes one launcher's
+// command and its script's behaviour. Machine 0 *opens* the job, and the others join it.
 #include "tests/sim/world/launched_machines.h"
 
 #include <algorithm>
@@ -43,6 +46,9 @@ SimLaunch::SimLaunch(SimNode* node, Line line, FoundingRecord founding)
   node_->Start();
 }
 
+// One pass of the launcher's loop. It ends if the job is stopped, over, or can never start
+// (*hopeless*). Otherwise it starts the trainer once the machine is in the job, and follows the
+// trainer to its end.
 void SimLaunch::Poll(absl::Duration now) {
   now_ = now;
   if (end_ != End::kNone) return;
@@ -79,6 +85,7 @@ void SimLaunch::Poll(absl::Duration now) {
   Leave(End::kFinished);
 }
 
+// Ends in an orderly way: the daemon learns the outcome, and gets 10 s to tell its peers.
 void SimLaunch::Leave(End end) {
   end_ = end;
   if (trainer_ != nullptr) trainer_->Kill();
@@ -103,7 +110,8 @@ void SimLaunch::RestartTrainer(StepModel checkpoint, absl::Duration before) {
 
 LaunchedMachines::LaunchedMachines(uint64_t seed) : sim_(OptionsForLaunches(seed)) {}
 
-// The first nodes lend their addresses to the machines, and never run.
+// The simulator's first kLaunchesMax nodes never run, and only lend their addresses to the
+// machines. Each launch takes a fresh node after those.
 SimLaunch& LaunchedMachines::Start(Line line) {
   const auto number = static_cast<uint32_t>(launches_.size());
   if (line.model.origin == 0) line.model.origin = std::ldexp(1, static_cast<int>(number));

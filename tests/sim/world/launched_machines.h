@@ -1,6 +1,11 @@
 // LaunchedMachines: machines on which a simulated `weightmesh run` starts a daemon and one trainer.
 //
 // Each launch has a new node id and an empty disk, at the address of its machine.
+//
+// The simulator runs the daemons' real decision logic on one thread, in virtual time. Tests use
+// this to start, kill and restart the machines of a job, and check how each launcher ends. A
+// SimLaunch is one run of the launcher, and a Line describes its command and its script's
+// behaviour.
 #pragma once
 
 #include <cstdint>
@@ -15,7 +20,7 @@
 
 namespace weightmesh::sim {
 
-// A command line. Machine 0 is the first one.
+// The command and the script of one launch. Machine 0 opens the job, and the others join it.
 struct Line {
   uint32_t machine = 0;
   uint32_t replicas = 1;
@@ -23,11 +28,11 @@ struct Line {
   StepModel model = {};         // with origin 0 each launch gets initial weights of its own
   absl::Duration before = {};   // from the trainer's start to its entry into the run
   absl::Duration after = {};    // from its last step to its end
-  bool fails = false;           // instead of its entry
+  bool fails = false;           // the trainer fails instead of entering the run
   bool is_fixed = false;
   std::string run_id = "run";
   uint32_t joins_at = 0;   // the machine in --join
-  MachineId identity = 0;  // 0: that of all other launches of this machine
+  MachineId identity = 0;  // 0: the same as in all other launches of this machine
   uint64_t schema = 2;     // stands for the shapes of the model
   bool is_steerable = false;
   std::string disk_error = {};  // of each save that an operator asks for
@@ -40,7 +45,7 @@ class SimLaunch {
   SimLaunch(SimNode* node, Line line, FoundingRecord founding);
 
   void Poll(absl::Duration now);
-  // As a power cut.
+  // Ends the daemon and the trainer without notice, as a power cut would.
   void Kill();
   // The trainer dies, and the launcher starts it again.
   void RestartTrainer(StepModel checkpoint, absl::Duration before);
@@ -52,7 +57,7 @@ class SimLaunch {
   bool has_started_trainer() const { return enters_at_.has_value(); }
   bool trains() const { return trainer() != nullptr && trainer()->is_alive() && has_trained(); }
   bool has_trained() const { return trainer() != nullptr && trainer()->has_entered(); }
-  // Null before its entry.
+  // Null until the trainer begins to enter the run.
   const StepTrainer* trainer() const { return trainer_; }
 
  private:
@@ -83,7 +88,8 @@ class LaunchedMachines {
   // Runs until `done`, or returns false after `limit`.
   bool Run(
       absl::Duration limit, const std::function<bool()>& done = [] { return false; });
-  // Runs until the trainers of `launches` count each other, and have mixed since the call.
+  // Runs until the trainers of `launches` count each other as the run's replicas, and each has
+  // averaged with a peer since this call. Returns false after `limit`.
   bool Mix(const std::vector<SimLaunch*>& launches, absl::Duration limit);
 
   Simulator& sim() { return sim_; }

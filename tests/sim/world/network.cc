@@ -42,7 +42,8 @@ void Network::Send(uint32_t from, uint32_t to, uint64_t bytes, EventQueue::Task 
   if (begins && bytes == 0) return queue_->After(Distance(from, to), std::move(arrive));
   if (begins) Advance();
   Stream& stream = streams_[{from, to}];
-  // A socket takes about two round trips of data. A frame overtakes the rest, but no other frame.
+  // A socket buffers about two round trips of data. A control frame (0 bytes) overtakes the data
+  // that is queued beyond that, but never another frame.
   const double socket_bytes = 64e3 + 4 * stream.rate * absl::ToDoubleSeconds(Distance(from, to));
   auto place = stream.messages.end();
   for (double before = stream.bytes_left; bytes == 0 && place - stream.messages.begin() > 1;
@@ -64,7 +65,8 @@ void Network::Drop(uint32_t a, uint32_t b) {
   Schedule();
 }
 
-// Senders fill a router's queue as far as they have data.
+// The delay of the links, plus that of the routers' queues. The streams fill each queue with their
+// backlog, up to its limit.
 absl::Duration Network::PacketDelay(uint32_t from, uint32_t to) const {
   if (!exists() || from == to) return absl::ZeroDuration();
   absl::Duration delay = Distance(from, to);
@@ -79,6 +81,7 @@ absl::Duration Network::PacketDelay(uint32_t from, uint32_t to) const {
   return delay;
 }
 
+// Accounts for the bytes sent since the last call, and schedules the arrival of finished messages.
 void Network::Advance() {
   const absl::Time now = queue_->now();
   const double seconds = absl::ToDoubleSeconds(now - std::exchange(advanced_at_, now));
@@ -137,6 +140,7 @@ void Network::ShareLinks() {
   }
 }
 
+// Recomputes the rates, and sets a timer for the next message that will finish.
 void Network::Schedule() {
   ++schedule_;
   if (streams_.empty()) return;

@@ -1,9 +1,10 @@
-// Network: links with a rate, a delay and a queue. Each node has one link to a central switch, or
-// to the switch of its site, which has one uplink to the central switch.
+// Network: the simulator's model of links with a rate, a delay and a queue. Each node has one link
+// to a central switch, or to the switch of its site, which has one uplink to the central switch.
 //
-// The data from one node to another is one stream, as over TCP: a small frame waits behind the
-// segments that the socket has taken. Streams share the links fairly. Calls have connections of
-// their own, so they wait only in the routers' queues.
+// The data from one node to another is one stream, as over TCP. It carries *segments* of weights,
+// and *frames*, small control messages that count as 0 bytes. A frame waits behind the segments
+// that the socket has already taken. Streams share the links fairly. The daemons' gRPC calls have
+// connections of their own, so they wait only in the routers' queues.
 #pragma once
 
 #include <cstdint>
@@ -35,7 +36,7 @@ class Network {
             std::function<bool()> is_cancelled);
   // Drops what the two nodes have not sent each other yet.
   void Drop(uint32_t a, uint32_t b);
-  // How long a packet of another connection takes now.
+  // How long a packet outside the streams, such as a gRPC call, takes at this moment.
   absl::Duration PacketDelay(uint32_t from, uint32_t to) const;
 
   uint64_t bytes_sent() const { return bytes_sent_; }
@@ -57,7 +58,8 @@ class Network {
     double rate = 0;
   };
 
-  // Calls `visit` with each link between `node` and the switch at which its way to `other` turns.
+  // Calls `visit` with the links on `node`'s half of the path to `other`: its own link, and its
+  // site's uplink if `other` is outside that site.
   template <typename Visit>
   void VisitLeg(uint32_t node, uint32_t other, const Visit& visit) const {
     visit(node);
@@ -76,7 +78,7 @@ class Network {
   std::vector<uint64_t> bytes_down_;
   std::map<std::pair<uint32_t, uint32_t>, Stream> streams_;  // by sender and receiver
   absl::Time advanced_at_;
-  uint64_t schedule_ = 0;  // counts them; only the newest is valid
+  uint64_t schedule_ = 0;  // numbers the wake-up timers; only the newest is valid
   uint64_t bytes_sent_ = 0;
 };
 

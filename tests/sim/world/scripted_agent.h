@@ -1,6 +1,11 @@
 // ScriptedAgent: stands in for one machine of `weightmesh run --ddp` in the simulator. It sends its
 // daemon the requests (proto/collective.h) of a training script with barriers, all-gathers and
 // averages, and records the answers for the test to compare.
+//
+// The *agent* is the process that replaces torchrun on a machine. Its script is a chain of
+// callbacks: connect, gather once, then step until the end. A Key names a collective, mainly by its
+// running `count`. The daemon may interrupt a request with kGatherFirst, when another machine wants
+// an average or a joiner needs state. The agent then serves that gather and repeats its request.
 #pragma once
 
 #include <functional>
@@ -17,6 +22,7 @@
 
 namespace weightmesh::collective {
 
+// What the simulated training script does.
 struct Script {
   uint64_t machines = 4;
   uint64_t ranks = 1;
@@ -24,7 +30,7 @@ struct Script {
   absl::Duration step_time = absl::Milliseconds(100);
   uint64_t gathers_every = 1;  // steps; 0: never
   uint64_t barriers_every = 1;
-  uint64_t averages_every = 0;          // and at the end
+  uint64_t averages_every = 0;          // steps; there is also an average at the end
   absl::Duration evaluation_time = {};  // after each of its own averages
   absl::Duration load_time = {};
   size_t padding_bytes = 0;
@@ -34,7 +40,7 @@ struct Script {
   bool restarts = false;
   uint64_t saved_step = 0;
   absl::Duration setup_time = {};  // between the first gather and the training
-  // Each collective has a block of counts, and uses the first ones for its pieces.
+  // Each collective reserves `block` counts, and is sent as `pieces` gathers under the first ones.
   uint64_t block = 1;
   uint64_t pieces = 1;
 };
@@ -59,7 +65,7 @@ class ScriptedAgent {
     Connect();
   }
 
-  // Also after the daemon's restart.
+  // Connects to the daemon. Call it again after the daemon has restarted.
   void Connect() {
     ++position.connections;
     attach_ = node_.OpenWindow(nullptr, [this](const Action& action) {
@@ -193,9 +199,11 @@ class ScriptedAgent {
   AttachId attach_{};
   uint64_t count_ = 0;
   bool is_entering_ = false;
-  Then then_;  // after the entry or a sleep
+  Then then_;  // what to do after the entry or a sleep
   std::vector<std::pair<Request, Then>>
-      open_;  // an owed gather lies on top of the request that it has interrupted
+      // The open requests, as a stack: an interrupting gather lies on top of the interrupted
+      // request.
+      open_;
 };
 
 }  // namespace weightmesh::collective

@@ -1,4 +1,7 @@
-// SteeredMesh: daemons with a trainer each that follows an operator's requests, and that operator.
+// SteeredMesh: a simulator fixture for an operator's actions on a run, such as save, stop and drain
+// (to *steer* it). The simulator runs the daemons' real decision logic on one thread, in virtual
+// time. Each daemon can have one SteeredTrainer, and the test plays the operator through Call and
+// Ask.
 #pragma once
 
 #include <algorithm>
@@ -17,8 +20,9 @@
 
 namespace weightmesh::sim {
 
-// It reports as client/src/replica/operator_link.cc does. At a stop it saves its own step. After a
-// drain it tries to join again.
+// A trainer that answers an operator's requests, as client/src/replica/operator_link.cc does. Each
+// request has a rising number, its *ticket*. The trainer pretends to save at its own step, and ends
+// if asked to stop. After a drain it tries to join again.
 class SteeredTrainer final : public StepTrainer {
  public:
   using StepTrainer::StepTrainer;
@@ -58,7 +62,7 @@ class SteeredTrainer final : public StepTrainer {
   bool has_mismatched = false;
   std::string disk_error;
   uint32_t saves = 0;
-  absl::Duration next_save_at;  // of its script
+  absl::Duration next_save_at;  // when its script would next save by itself
   std::optional<uint64_t> resume_step;
 
  private:
@@ -70,14 +74,14 @@ class SteeredMesh final : private Observer {
  public:
   static constexpr absl::Duration kStepTime = absl::Milliseconds(100);
 
-  // The daemons of the last `spare` nodes do not run yet. No trainer does.
+  // Starts `nodes` daemons, and prepares `spare` more that do not run yet. Starts no trainer.
   SteeredMesh(uint64_t seed, uint32_t nodes, uint32_t spare = 0)
       : sim_(OptionsFor(seed, nodes + spare)) {
     sim_.Watch(this);
     for (uint32_t k = 0; k < nodes; ++k) sim_.node(k).Start();
   }
 
-  // Replica "replica <node>" of a run that starts with `founders`.
+  // Starts the trainer "replica <node>", in a run that waits for `founders` replicas to begin.
   SteeredTrainer& Start(uint32_t node, uint32_t founders, uint64_t step = 0,
                         const std::string& run_id = "run") {
     FoundingRecord founding{sim_.options().run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
@@ -98,7 +102,7 @@ class SteeredMesh final : private Observer {
     return false;
   }
 
-  // Returns the number of the call, for Await.
+  // Sends an action to the daemon `node`. Returns the number of the call, for Await.
   uint64_t Call(uint32_t node, SteerAction action, std::string name = "",
                 absl::Duration wait = absl::Seconds(10), bool at_next_save = false) {
     sim_.node(node).Post(absl::ZeroDuration(),

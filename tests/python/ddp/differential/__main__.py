@@ -3,6 +3,10 @@
 It prints one line for each script that fails. WEIGHTMESH_BUILD names the build to use.
 """
 
+# Each seed generates one script from common training patterns. The patterns determine whether the
+# job must match DDP, be refused, or stop after saving its model. A *fault* is a departure from
+# that. Without seeds, this runs CI's small set of scripts that covers every pattern.
+
 import argparse
 import collections
 import pathlib

@@ -1,6 +1,16 @@
-"""Compares a launch with the same launch under real DDP. Each check yields (kind, explanation).
+"""Judges a generated script's job under `weightmesh run --ddp` against its run under real DDP.
 
-All comparisons are exact, except for the tally, and for the probe after a reset (see task.py).
+The run under DDP is the `reference`. Each rank records *events*, and an event's *place* is its
+kind, source line and batch. A script expects one of three outcomes, which check_right,
+check_refused and check_stops verify. Each check yields (kind of fault, explanation).
+
+Trained weights depend on timing, so the model (task.py) has parts with predictable values:
+- `tally` has an entry per rank and *window* of batches, which only that training raises.
+- `probe` is 1, and changes only when the script sets weights by hand. A *reset* makes it 2.
+- `center` is a buffer that depends only on the data.
+
+A *swap* puts other weights, such as a moving average, into the model for a while. They *leak* if
+they reach the training. Comparisons are exact, apart from the tolerances below.
 """
 
 import collections
@@ -30,6 +40,7 @@ _MEAN_TOLERANCE = 1e-5
 
 
 def check_right(script, job, reference):
+    """The job must succeed, and behave like the reference in everything that is predictable."""
     if job.code != 0:
         yield "hang" if job.code is None else "exit code", job.describe_end()
         return
@@ -59,7 +70,11 @@ def check_right(script, job, reference):
 
 
 def _allowed_missed_averages(script, job):
-    """Returns the reports that the script's patterns allow, each with the line that it names."""
+    """Returns the tolerated warnings about a missed average, each with the line that it names.
+
+    weightmesh averages the machines' weights before a script evaluates or saves them, and warns if
+    it cannot. Some patterns make that unavoidable.
+    """
     is_frequent = any(script.has(f"evaluation on {x} interval", 1) for x in ("rank 0", "all ranks"))
     swaps_alone = script.has("swap on rank 0") or script.has("swap for a save")
     swaps_alone |= script.has("weight noise") and script.ranks > 1  # the others add it meanwhile
@@ -82,6 +97,7 @@ def _agree(events, part):
 
 
 def check_refused(script, job, reference):
+    """The job must end within a few steps, with an error that names the script's `refusal`."""
     steps = max(sum(event["kind"] == "step" for event in events) for events in job.events)
     if job.code is None:
         yield "hang", job.describe_end()
@@ -92,6 +108,7 @@ def check_refused(script, job, reference):
 
 
 def check_stops(script, job, reference):
+    """One machine skips a collective. The job must name the line, save its model, and fail."""
     yield from _check_sequence(job, reference, zip)
     if not job.code:
         yield "hang" if job.code is None else "not stopped", job.describe_end()
@@ -157,7 +174,7 @@ def _check_equal_ranks(own, expected, average_broadcasts_buffers):
 
 
 def _check_center(script, own, expected):
-    """This buffer depends only on the data, and on which rank's value wins."""
+    """Checks the buffer `center`, which depends only on the data and on whose value wins."""
     for rank, event in own.items():
         center = expected[rank]["center"]
         follows_rank_0 = center == expected[0]["center"] and (rank == 0 or event["is_averaged"])
@@ -167,6 +184,7 @@ def _check_center(script, own, expected):
 
 
 def _check_weights(script, event, expected):
+    """Checks that a swap or a reset has held, and that no temporary weights have leaked."""
     if event["ema"]:
         # If all ranks have swapped, they may have the mean of their moving averages.
         probes = zip(event["probe"], expected["probe"])
@@ -195,6 +213,7 @@ def _expected_share(script):
 
 
 def _check_tally(script, event, expected):
+    """Checks that the model contains every rank's training, and none that a reset has discarded."""
     share_min = _TALLY_SHARE_MIN * _expected_share(script)
     is_final = event["kind"] in ("final save", "end")
     for entry in range(event["trained_entries"]):
@@ -211,6 +230,7 @@ def _check_tally(script, event, expected):
 
 
 def _check_file(script, events, job, reference):
+    """Checks a file that rank 0 has just saved, or from which the ranks have just resumed."""
     first, name = events[0], events[0]["file"]
     if name not in job.files:
         yield "file", f"{name} is missing"

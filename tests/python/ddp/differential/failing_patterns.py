@@ -1,4 +1,9 @@
-"""The patterns that torchrun runs, but that weightmesh must refuse or stop with an error."""
+"""The patterns that torchrun runs, but that weightmesh must refuse or stop with an error.
+
+The differential test runs generated torchrun scripts under real DDP and under `weightmesh run
+--ddp`, and compares the results. A *pattern* is a habit of training scripts. Each function here
+picks one at random, and adds its source text to the named slots of a Script.
+"""
 
 from .periodic_patterns import load_checkpoint, save_checkpoint
 from .script import EPOCH_BATCHES, when
@@ -8,6 +13,7 @@ from .training_patterns import STEP_OPTIMIZERS
 MISSED = "# One machine misses this call."
 REACHED = "# That machine arrives here instead."
 
+# For each pattern that must be refused, the words that the error must contain.
 _CAUSES = {
     "reduced gradients": "reduces gradients",
     "reduced gradients without a wrapper": "reduces gradients",
@@ -35,6 +41,7 @@ _SHARES = {
 
 
 def add_refused_training(script):
+    """Adds a whole training step that cannot be correct without real DDP."""
     form = script.choose("refused", *_CAUSES)
     script.refusal, script.launches = _CAUSES[form], [1]
     model = "net" if "without a wrapper" in form else "DistributedDataParallel(net)"
@@ -66,7 +73,7 @@ def add_refused_training(script):
 
 
 def add_missed_collective(script):
-    """Returns the bad batch, in which one machine skips the collective."""
+    """Adds a collective that one machine skips in a *bad batch*, and returns that batch."""
     script.choose("bad batch", "continue")
     is_last = script.choose("missed collective", "middle", "last batch") == "last batch"
     result = 'record.value("collective", batch, value.tolist())'

@@ -1,8 +1,10 @@
-"""Imports PyTorch once, and forks a process for each stub.py that connects.
+"""Imports PyTorch once, and forks a process for each script, so that tests start quickly.
 
 Usage: python fork_server.py DESCRIPTOR_OF_A_LISTENING_SOCKET [MODULE]...
 
-A fork is killed when its stub ends. The server ends when its standard input closes.
+A test runs stub.py in place of `python`. The stub sends its arguments, environment and standard
+streams here, and a fork runs the script with them. The stub then passes on signals, and gets the
+exit code back. A fork is killed when its stub ends. The server ends when its standard input closes.
 """
 
 import atexit
@@ -36,6 +38,7 @@ REQUEST_BYTES_MAX = 1 << 18
 
 
 def imitate_stub(request, streams):
+    """Gives this fork the stub's arguments, streams, folder and environment."""
     sys.argv, folder, environment = marshal.loads(request)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
@@ -72,7 +75,7 @@ def run_script():
 
 
 def live_as_fork(request, streams):
-    """Ends like an interpreter, but does not tear down PyTorch's modules, which is slow."""
+    """Runs the script, and ends like an interpreter but without the slow teardown of modules."""
     code = 1
     try:
         imitate_stub(request, streams)

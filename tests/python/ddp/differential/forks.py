@@ -9,7 +9,10 @@ HERE = pathlib.Path(__file__).resolve().parent
 
 
 def start_fork_server(enter_context, folder, environment, modules=()):
-    """Returns the words that stand for `python`. It also imports `modules` beforehand."""
+    """Starts the server, and returns the command prefix to use in place of `python`.
+
+    The server also imports `modules` in advance. `enter_context` ties its life to the caller's.
+    """
     address = str(folder / "forks")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(address)

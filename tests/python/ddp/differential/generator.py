@@ -1,4 +1,10 @@
-"""Combines patterns into the script of a seed. The patterns determine the expected outcome."""
+"""Generates the torchrun scripts of the differential test, one from each seed.
+
+Each script runs under real DDP and under `weightmesh run --ddp`. It is a random combination of
+*patterns*, habits of real scripts such as a moving average or a periodic save. Its outcome is
+chosen first: "right" (it must match DDP), "refused" (weightmesh must reject it), or "stops" (it
+must fail after saving its model). Repeated entries in the lists below act as weights.
+"""
 
 from . import failing_patterns, periodic_patterns, sharding_patterns, training_patterns
 from .script import Script
@@ -58,12 +64,12 @@ def _add_header(script):
 
 
 def _cost(script):
-    """Counts the ranks, the agents, the launcher and the daemon."""
+    """Estimates a script's cost by its number of processes: ranks, agents, launcher and daemon."""
     return script.machines * (script.ranks + 1) + 2
 
 
 def covering_scripts(first_seed):
-    """Returns a few scripts in which every pattern occurs."""
+    """Returns a few scripts in which every pattern occurs, chosen by greedy set cover."""
 
     def tested(script):
         """A script that ends early does not test its other patterns."""

@@ -1,4 +1,7 @@
-"""Which patterns the installed packages support. It does not import PyTorch, which is slow."""
+"""Tells the script generator which features the installed PyTorch and safetensors have.
+
+The generator leaves out what they lack. PyTorch is not imported, because that is slow.
+"""
 
 import importlib.metadata
 import importlib.util

@@ -1,4 +1,11 @@
-"""The patterns between training steps: moving averages, evaluations, files and collectives."""
+"""The patterns between training steps: moving averages, evaluations, files and collectives.
+
+The differential test runs generated torchrun scripts under real DDP and under `weightmesh run
+--ddp`, and compares the results. A *pattern* is a habit of training scripts. The `add_` functions
+choose patterns at random, and add their source text to the named slots of a Script. A *swap* puts
+the moving average (EMA) into the model for a while. In a *bad batch*, one rank's gradient is not
+finite. The calls of `record` write what the test later compares.
+"""
 
 from . import sharding_patterns
 from .installed import HAS_DISTRIBUTED_CHECKPOINT, HAS_SAFETENSORS
@@ -72,6 +79,7 @@ _COLLECTIVES = {
 
 
 def _repeat(script, topic, text, intervals=_INTERVALS):
+    """Adds code that runs at a random interval: every few steps, or after each epoch."""
     interval = script.choose(f"{topic} interval", *intervals)
     if interval == "epoch":
         script.add("after_epoch", text)

@@ -2,6 +2,10 @@
 
 Recording must not cause an average, so it calls neither the model nor `state_dict()`.
 As a program, this file describes the models that a job has saved in the current folder.
+
+The differential test runs generated torchrun scripts under real DDP and under `weightmesh run
+--ddp`, and compares the results. The scripts call `value` and `weights` for that. `probe`, `tally`
+and `center` are the model's tensors with predictable values; see task.py.
 """
 
 import json
@@ -17,7 +21,10 @@ BUFFERS = "center", "running_mean", "running_var", "num_batches_tracked"
 
 
 def checksum(value):
-    """Covers all tensors in nested containers, in any order. Those of shards add up."""
+    """Returns a checksum of all tensors in nested containers, whatever their order.
+
+    It is linear, so the checksums of zero-padded shards add up to that of the whole tensor.
+    """
     if isinstance(value, torch.Tensor):
         bits = value.detach().cpu().contiguous().clone().view(-1).view(torch.uint8).numpy()
         return int(bits @ (numpy.arange(1, len(bits) + 1) * 2654435761 % (2**31 - 1)))
@@ -27,7 +34,10 @@ def checksum(value):
 
 
 def _sum_of(tensors, measure):
-    """Returns the terms of a sum, each with the ranks that hold its parts. runner.py adds them."""
+    """Measures this rank's part of each tensor, and lists the ranks that hold the other parts.
+
+    A collective here would disturb the script, so runner.py adds up the parts after the job.
+    """
     terms = []
     for value in tensors:
         ranks = [RANK]

@@ -1,4 +1,10 @@
-"""Runner: runs generated scripts under real DDP and under the launcher, and collects the faults."""
+"""Runner: runs generated scripts under real DDP and under the launcher, and collects the faults.
+
+Each script runs twice with real processes: as the *reference* under plain DDP, and under
+`weightmesh run --ddp`. The ranks record events (record.py), and checks.py compares them. A *fault*
+is a pair of a kind and an explanation. A fork server, which has imported PyTorch already, starts
+the scripts quickly.
+"""
 
 import collections
 import concurrent.futures
@@ -92,6 +98,7 @@ class Runner(contextlib.ExitStack):
         return faults
 
     def _compare(self, script, folder, epochs, reference_only):
+        """Runs one launch in both ways. The reference must first pass the checks against itself."""
         command = [*self._python, folder / "train.py", epochs]
         reference = self._run_reference(script, folder / "reference", command)
         faults = list(checks.check_right(script, reference, reference))
@@ -160,7 +167,10 @@ class Runner(contextlib.ExitStack):
 
 
 def _add_shards(events):
-    """Replaces the terms of record.py by their sums. Drops an event that lacks some shard."""
+    """Sums the parts that the ranks have recorded of sharded tensors.
+
+    Events are matched across ranks by line and occurrence. One that lacks a rank's part is dropped.
+    """
     keyed = []
     for own in events:
         counts, places = collections.defaultdict(itertools.count), (x.get("line") for x in own)
@@ -181,7 +191,7 @@ def _add_shards(events):
 
 
 def _await_exit(launches, folder, seconds):
-    """Returns None if no rank records anything for so long. A slow job is not a hang."""
+    """Returns the exit code, or None if no rank records anything for `seconds` (a hang)."""
     progress = None
     while None in (codes := [each.process.poll() for each in launches]) and not any(codes):
         size = sum(path.stat().st_size for path in folder.glob("*.events"))

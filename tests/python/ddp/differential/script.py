@@ -1,4 +1,11 @@
-"""Script: the outline of a torchrun script, whose slots the patterns fill with source text."""
+"""Script: the outline of a torchrun script, whose slots the patterns fill with source text.
+
+The differential test runs generated torchrun scripts under real DDP and under `weightmesh run
+--ddp`, and compares the results. A *pattern* is a habit of training scripts, named by a topic and
+an option, such as ("optimizer", "Adam"). The generator picks patterns with `choose`, inserts their
+code with `add`, and gets the finished script from `source`. The checks later ask `has` to learn
+what to expect.
+"""
 
 import collections
 import random
@@ -85,7 +92,7 @@ class Script:
         self.patterns = set()  # pairs of a topic and the chosen option
         self.offered = set()  # also those that were not chosen
         self.machines, self.ranks = 2, 1
-        self.is_in_place = self.has_dtensors = False  # see sharding_patterns.py
+        self.is_in_place = self.has_dtensors = False  # whether FSDP2 or `replicate` applies
         self.launches = [EPOCHS]  # the argument of each launch, which is its last epoch
         self.passes = 1  # backward passes outside no_sync, for each batch
         self.refusal = None  # the cause for which the last launch must be refused
@@ -105,6 +112,7 @@ class Script:
         return bool(self.choose(topic, "yes", chance=chance))
 
     def has(self, topic, *options):
+        """Whether the topic was chosen, with one of `options` if any are given."""
         return any(t == topic and (o in options or not options) for t, o in self.patterns)
 
     def add(self, slot, *blocks):

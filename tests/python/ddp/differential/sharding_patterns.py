@@ -1,4 +1,9 @@
-"""The patterns that make a model data-parallel in place, with FSDP2 or `replicate`."""
+"""The patterns that make a model data-parallel in place, with FSDP2 or `replicate`.
+
+The differential test runs generated torchrun scripts under real DDP and under `weightmesh run
+--ddp`, and compares the results. These functions add source text to the named slots of such a
+Script. "In place" means that the model itself is changed, and gets no wrapper as with DDP.
+"""
 
 from .installed import HAS_FSDP2
 from .script import indent, join
@@ -33,7 +38,7 @@ def choose_layout(script):
 
 
 def add_model(script, arguments):
-    """Defines `make_net`, because such a model cannot be copied."""
+    """Adds the model. It also defines `make_net`, because such a model cannot be deep-copied."""
     mesh, calls = _WORLD, "for part in net.body[0], net:\n    {}(part, mesh=mesh{})"
     if script.has("layout", "replicate"):
         imports = "from torch.distributed._composable.replicate import replicate"
@@ -71,5 +76,5 @@ def add_model(script, arguments):
 
 
 def reshard(script):
-    """After a pass without gradients, the module may still hold gathered copies."""
+    """Returns code that frees the gathered weights which a pass without gradients may leave."""
     return script.has_dtensors and "net.reshard(), net.body[0].reshard()"

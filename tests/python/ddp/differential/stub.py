@@ -1,6 +1,10 @@
 """Stands in for `python SCRIPT`: the fork server runs the script, and this process mirrors it.
 
 Usage: python -I -S stub.py SOCKET SCRIPT [ARGUMENT]...
+
+The server (fork_server.py) has already imported PyTorch, which saves seconds for each rank. This
+process hands it the arguments, environment and standard streams, forwards signals, and ends with
+the script's exit code or signal.
 """
 
 import marshal

@@ -1,4 +1,11 @@
-"""The patterns that make up the model and the training step. Each adds source text to a Script."""
+"""The patterns that make up the model and the training step. Each adds source text to a Script.
+
+The differential test runs generated torchrun scripts under real DDP and under `weightmesh run
+--ddp`, and compares the results. A *pattern* is a habit of training scripts, such as gradient
+accumulation or a GradScaler. `script.choose` and `script.maybe` pick patterns at random and
+remember them, and `script.add` puts code into a named slot of the script's outline. The calls of
+`record` write what the test later compares.
+"""
 
 from . import sharding_patterns
 from .installed import HAS_CPU_SCALER
