@@ -1,4 +1,8 @@
-"""Two emulated ARM machines and a native one train by the launcher. Run build.sh first."""
+"""Tests that aarch64 and native machines train one model together, and end with equal bits.
+
+Three real launchers on loopback run the C++ example trainer with "auto". Two use the ARM build
+under qemu-user, which build.sh must have made first.
+"""
 
 import json
 import os

@@ -20,6 +20,8 @@ absl::StatusOr<Proxy> ProxyIn(std::map<std::string, std::string> variables) {
   return FindProxy([&variables](const char* name) { return variables[name]; });
 }
 
+// Returns the cases of one kind from proxy_forms.txt. The launcher's tests read the same file, so
+// that both parse alike.
 std::vector<std::vector<std::string>> ProxyForms(const std::string& kind) {
   std::vector<std::vector<std::string>> rows;
   std::ifstream file(SourcePath("tests/config/proxy_forms.txt"));

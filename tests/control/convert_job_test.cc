@@ -1,5 +1,7 @@
 // Tests the conversion of a launcher's job record to and from protobuf. A valid record must survive
 // unchanged, and an oversized one from a peer must be cut to its limits.
+//
+// Daemons send each other this record to share what they know about a job of `weightmesh run`.
 #include "daemon/control/peer/convert_job.h"
 
 #include <gtest/gtest.h>

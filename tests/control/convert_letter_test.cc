@@ -1,6 +1,10 @@
 // Tests the conversion of the messages of --ddp collectives to and from protobuf (v1::Letter, in
 // which a node rank is called a seat). Every field must survive, and impossible values from a peer
 // must be refused.
+//
+// Under --ddp, each machine's daemon sends these messages to the others. One has the sender's
+// `status`, in which a *gate* is a step barrier, and a list of `notes`, such as a piece of a
+// gathered value.
 #include "daemon/control/peer/convert_letter.h"
 
 #include <google/protobuf/text_format.h>
@@ -9,6 +13,7 @@
 namespace weightmesh::collective {
 namespace {
 
+// Returns a message in which the fields have distinct values, with the text proto `more` merged in.
 v1::Letter SampleMessage(const char* more = "") {
   v1::Letter proto = ToProto(MemberMessage{{{1, 2}, 3, "host:1", "v"}, {4, 5}, 6, {}});
   for (const char* text : {R"pb(

@@ -1,5 +1,8 @@
 // Tests the conversion to and from protobuf of a SteeringRecord, in which daemons pass on
 // operators' orders and evictions. It covers records from older daemons, and oversized ones.
+//
+// An *order* is a command such as "save a checkpoint" or "stop", and an *eviction* bars a machine
+// from the mesh.
 #include "daemon/control/peer/convert_steering.h"
 
 #include <gtest/gtest.h>

@@ -1,4 +1,8 @@
-// The hand-written code for PipeMessage, against the generated code that earlier releases use.
+// Tests the hand-written encoder and decoder of PipeMessage against protobuf's generated code.
+//
+// A PipeMessage carries *frames* (a head and data) between two daemons, over the gRPC stream
+// transport. The hand-written code avoids copying the data. Earlier releases use the generated
+// code, so both must write the same bytes, and accept and refuse the same input.
 #include "daemon/control/peer/pipe_message.h"
 
 #include <gtest/gtest.h>
@@ -27,7 +31,7 @@ std::string RandomPipeBytes(size_t size, std::mt19937* random) {
   return bytes;
 }
 
-// Returns whether the message is good.
+// Expects that both decoders give the same result. Returns whether the message is valid.
 bool ExpectDecodedAsByProtobuf(const std::string& bytes, size_t slice_bytes) {
   v1::PipeMessage expected;
   const bool is_good = expected.ParseFromString(bytes) && CheckFrames(expected).ok();

@@ -1,5 +1,9 @@
 // Runs the transports' conformance suite on the gRPC stream transport without TLS. Further tests
 // check that its streams reach only the intended daemon, also when the route changes.
+//
+// The servers and clients are real, on loopback. A *pipe* is one bidirectional gRPC call that
+// carries frames between two daemons, and a *pull* is a request for a peer's data. A *route* is the
+// way by which a daemon reaches a peer's port.
 #include <gmock/gmock.h>
 
 #include "tests/control/stream_daemon.h"

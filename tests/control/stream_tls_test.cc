@@ -1,4 +1,10 @@
-// Runs the conformance suite on the stream with TLS, and tests what certificates mean for it.
+// Runs the transports' conformance suite on the gRPC stream transport with TLS, on loopback.
+// Further tests cover a wrong certificate, a renewed one, and an authority that is no longer
+// trusted.
+//
+// A *pipe* is one bidirectional gRPC call that carries frames between two daemons, and a *pull* is
+// a request for a peer's data. The Gatekeeper holds a daemon's certificate, and judges those of its
+// peers.
 #include <gmock/gmock.h>
 
 #include "tests/control/stream_daemon.h"
@@ -16,7 +22,7 @@ std::shared_ptr<Gatekeeper> GatekeeperOf(const Authority& authority, const std::
       testing::Fixed(testing::Certify(authority, Role::kPeer, name)));
 }
 
-// All have one name, since the suite starts a node again with a new transport.
+// All nodes get one certificate name, because the suite restarts a node with a new transport.
 TransportFactory NewTlsNetwork() {
   return [nodes = std::make_shared<NodesByAddress>(),
           authority =
@@ -39,7 +45,7 @@ class TlsStream : public ::testing::Test {
     source.Send(source.WaitForRequest(nth), source.AllocatePattern(1000, nth));
     EXPECT_EQ(reader.WaitForEnd(pull), PullEnd::kLanded);
   }
-  // Replaces the files, and lets `own` take them over.
+  // Replaces the certificate's files, and lets `own` reload them.
   void Renew(OwnCertificate* own, const TlsMaterial& material) {
     testing::WriteTlsFiles(folder_.path(), material);
     for (int k = 0; k < 2; ++k) own->Refresh(absl::Now(), [](bool, const std::string&) {});

@@ -1,5 +1,7 @@
 // Tests the text that weightmeshctl prints after `checkpoint`, `stop` and the commands on machines,
 // and whether each outcome counts as complete.
+//
+// These commands *steer* a run. The tests build the daemon's replies by hand, and need no daemon.
 #include "client/ctl/steer.h"
 
 #include <gmock/gmock.h>
@@ -18,6 +20,7 @@ using ::testing::ContainsRegex;
 using ::testing::EndsWith;
 using ::testing::HasSubstr;
 
+// Returns a reply in which replica "a/0" has saved step 120, and "b/0" is in `state`.
 v1::SaveReply WithSecondReplica(v1::SaveState state) {
   v1::SaveReply reply;
   reply.set_run_id("gpt");

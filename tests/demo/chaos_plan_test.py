@@ -1,4 +1,8 @@
-"""The strikes that ChaosPlan chooses."""
+"""Tests ChaosPlan, the seeded schedule of faults behind `weightmesh_demo --chaos`.
+
+A *strike* is one action on one node: a kill, a pause, a drain, or a return (whose fault is None).
+The plan must be reproducible, and leave enough nodes to train. No process runs here.
+"""
 
 import collections
 import unittest
@@ -12,7 +16,7 @@ AFTER = {Fault.KILL_TRAINER: AWAY, Fault.KILL_DAEMON: AWAY, Fault.DRAIN: LEAVING
 
 
 def history(seed, count):
-    """(strike, the nodes after it). A drain or a return is complete after the next strike."""
+    """Yields each strike with the nodes' states after it. A drain or a return takes one strike."""
     plan, nodes = ChaosPlan(seed, count), [HERE] * count
     for _ in range(STRIKES):
         strike = plan.next(nodes)

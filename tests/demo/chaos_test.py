@@ -3,6 +3,9 @@
 By default there are 30 seconds of chaos with twenty rounds a second. After so many rounds the
 accuracy hardly depends on single rows of the data. WEIGHTMESH_CHAOS_SECONDS sets another length,
 with the demo's own five rounds a second. WEIGHTMESH_CHAOS_SEED sets another seed.
+
+With --chaos the demo kills, pauses and drains its real daemons and trainers while they train. A
+*round* is one training step with an exchange of weights.
 """
 
 import json
@@ -16,8 +19,9 @@ SEED = os.environ.get("WEIGHTMESH_CHAOS_SEED", "1")
 SECONDS = int(os.environ.get("WEIGHTMESH_CHAOS_SECONDS", "0"))
 PACE_MS = 200 if SECONDS else 50
 ROUNDS = ((SECONDS or 30) + 10) * 1000 // PACE_MS  # the last 10 s are quiet
+# The accuracy that chaos may cost, in percentage points.
 POINTS_LOST_MAX = 0.5
-# Another rounding alone moves one training by up to 0.3 points, so the bar is for a mean.
+# Rounding alone changes one training's accuracy by up to 0.3 points, so three are averaged.
 TRAINING_SEEDS = 1, 2, 3
 
 

@@ -1,4 +1,7 @@
-"""The command line of weightmesh_demo."""
+"""Tests how weightmesh_demo parses its command line: the defaults, and each error message.
+
+The demo trains a small model on several local daemons. Nothing is started here.
+"""
 
 import unittest
 
@@ -12,6 +15,7 @@ DEFAULTS = {
     **{"output": "table", "work_dir": "", "data": ""},
     **{name: f"{PROGRAMS}/{name}" for name in ("weightmeshd", "weightmeshctl", "letter_trainer")},
 }
+# Maps a part of an error message to the command lines that must cause it.
 REFUSALS = {
     "--nodes: ": ["--nodes 0", "--nodes 65", "--nodes 1.5", "--nodes"],
     "--nodes is given twice": ["--nodes 2 --nodes=3"],

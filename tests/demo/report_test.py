@@ -1,4 +1,8 @@
-"""The report, against what the demo of earlier releases has printed."""
+"""Tests the final report of weightmesh_demo against output that earlier releases have printed.
+
+The folder `recorded` holds the data of a demo run for each of CASES. Today's code must compute the
+same sums and print the same text from it.
+"""
 
 import json
 import unittest

@@ -1,4 +1,8 @@
-"""weightmesh_demo with the real daemon and trainer, and few rounds."""
+"""End-to-end tests of weightmesh_demo, with real daemons and trainers and a short training.
+
+They check its report, that each failure is explained, and that no process stays behind. A *round*
+is one training step with an exchange of weights. With --chaos the demo injects faults (*strikes*).
+"""
 
 import json
 import os
@@ -13,10 +17,12 @@ from weightmesh_demo.child import Failure
 from weightmesh_demo.cluster import Cluster
 
 ENDLESS = "--nodes 2 --rounds 1000000 --pace-ms 50"
+# The log line of a known abort in UCX, which the demo tolerates only under --chaos.
 UCX_SAYS = "Assertion `(req->send.wireup.type == UCP_WIREUP_MSG_EP_REMOVED) || ..."
 
 
 def shape(value):
+    """Replaces each value of a JSON report by its type, so that only the fields are compared."""
     if isinstance(value, dict):
         return {key: shape(each) for key, each in value.items()}
     if isinstance(value, list):
@@ -26,7 +32,7 @@ def shape(value):
 
 class RunTest(DemoTest):
     def trainer(self, script):
-        """The option for a trainer that runs `script` first."""
+        """Returns the demo's option for a trainer that runs the shell code `script` first."""
         path = self.work / "trainer"
         path.write_text(f'#!/bin/sh\n{script}\nexec "{PROGRAMS}/letter_trainer" "$@"\n')
         path.chmod(0o755)

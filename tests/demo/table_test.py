@@ -1,4 +1,8 @@
-"""From the daemons' answers to the live table."""
+"""Tests the live table of weightmesh_demo, from the daemons' statistics to the printed text.
+
+The statistics are made up. A *round* is one exchange of weights, in which a replica *pulls* slices
+of the model (segments) from its peers. A replica begins a new *life* when it restarts.
+"""
 
 import io
 import unittest
@@ -24,6 +28,8 @@ LINE = (
 
 
 def answer(rounds, state="ACTIVE", **more):
+    """Returns a daemon's statistics for a replica after `rounds` rounds, as weightmeshctl's JSON.
+    """
     pulls = {"ARRIVED": rounds, "LATE": 1, "GONE": 2, "DEAD": 0}
     stats = dict.fromkeys(("round", "rounds_published", "redirects"), str(rounds))
     stats.update(state=f"REPLICA_STATE_{state}", publishes_skipped="0", consensus_distance=7)
@@ -33,6 +39,7 @@ def answer(rounds, state="ACTIVE", **more):
 
 
 def half_done():
+    """Returns the state that TABLE and LINE show: halfway through, with replica 1 killed."""
     mesh = MeshTrack([280, 280])
     mesh.update(0, {0: answer(1), 1: answer(1)})
     scalars = [{"name": "accuracy", "value": 0.5}, {"name": "loss", "value": 1.25}]

@@ -1,4 +1,8 @@
-"""Files that share a run of clang-tidy get the verdict that each would get alone."""
+"""Tests that clang_tidy.py gives each file the verdict that it would get alone.
+
+To save time, that script checks many files as one translation unit. These tests run the real
+clang-tidy on tiny files, with one rule that forbids `typedef`.
+"""
 
 import contextlib
 import io

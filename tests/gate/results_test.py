@@ -1,4 +1,8 @@
-"""results.py counts the results of a real CTest, and finds each kind of skip with its reason."""
+"""Tests results.py, which sums up CTest's results and fails CI on a skip that is not allowed.
+
+Each case runs a real CTest on one fake test, which prints the output of GoogleTest, of unittest or
+of a script.
+"""
 
 import subprocess
 import sys
@@ -12,7 +16,7 @@ UNITTEST = "test_a (a.A.test_a){} ... skipped 'the reason'\n\nRan 2 tests in 0.0
 
 
 def judge(output, *options, status=0, run="release", name="some_test", program="sh", of="stdout"):
-    """The exit status and the lines of results.py, after a test has printed `output`."""
+    """Runs a fake test that prints `output`. Returns the exit status and lines of results.py."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "output").write_text(output)
         Path(folder, "CTestTestfile.cmake").write_text(

@@ -1,5 +1,10 @@
 // Checks that the GPU kernels which publish and average a fragment of the model give exactly the
 // bits of the CPU: in the weights, in the outer optimizer's buffer, and in the published snapshot.
+//
+// The kernels run on the mock CUDA driver, or on a real GPU. A *fragment* is the part of the model
+// that one gossip round syncs. A Streamer *publishes* it by encoding it into a *slot*, and then
+// averages it with the peers' data from its *inbox*. A *distant* partner is a peer on a slow link,
+// which syncs rarely.
 #include <gtest/gtest.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -54,7 +59,7 @@ class StreamTwins {
 
   StreamReplica& on_cpu() { return on_cpu_; }
 
-  // Both calls begin by copying the weights of the twin in host memory.
+  // Publish and Apply both begin by copying the CPU twin's weights to the GPU.
   void Publish(uint32_t fragment) {
     CopyWeights();
     const client::Move expected = on_cpu_.Publish(fragment);

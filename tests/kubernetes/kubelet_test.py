@@ -1,6 +1,10 @@
 """The manifests under a real kubelet, scheduler and controllers.
 
 Needs the images of deploy/docker/build.sh in podman. `tests/run.sh --step kubelet` makes them.
+
+The cluster has one node, in a virtual machine. The tests apply deploy/kubernetes, and check that
+four trainer pods learn, survive evictions and kills, and wait for their node's daemon. A *round* is
+one training step with an exchange of weights.
 """
 
 import json
@@ -54,8 +58,10 @@ class KubeletTest(unittest.TestCase):
         return pods
 
     def wait_for_end(self, job):
-        """Returns the pod that has finished each replica. A slow emulator needs many seconds for a
-        round, so the patience begins anew after every 40."""
+        """Waits for the job's end, and returns the pod that has finished each replica.
+
+        The emulator needs many seconds for a round, so the timeout restarts after every 40 rounds.
+        """
         first = f"logs --selector {INDEX}=0 --container trainer --tail -1"
         for sign in (f"round {count}/" for count in range(40, 280, 40)):
             self.cluster.wait(lambda sign=sign: sign in self.kubectl(first), sign)
@@ -73,7 +79,7 @@ class KubeletTest(unittest.TestCase):
         self.kubectl(f"create --raw {path} --filename - <<<'{json.dumps(eviction)}'")
 
     def assert_has_learned(self, pod):
-        """Alone a replica stays below 94 %."""
+        """Checks the accuracy. A replica that trains alone stays below 94 %."""
         log = self.log(pod)
         ended = re.search(r"accuracy ([\d.]+) % after 280 rounds in [\d.]+ s\n", log)
         self.assertTrue(ended and float(ended[1]) > 94, log)

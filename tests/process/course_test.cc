@@ -1,6 +1,11 @@
 // End-to-end tests of C++ trainers that let the library plan their syncs (weightmesh/course.h),
 // with one real daemon. They cover fixed and automatic local steps, a join and a resume. The
 // trainers are threads of this process.
+//
+// The planner is also called the *course*, and its *record* is its state in a checkpoint. *Local
+// steps* are the optimizer steps between two syncs of a weight. A *round* is one exchange of
+// weights, and may cover only one *fragment* of the model. The *outer step* is the optimizer step,
+// with momentum, that is applied to the averaged change of the weights, as in DiLoCo.
 #include <gtest/gtest.h>
 
 #include <atomic>

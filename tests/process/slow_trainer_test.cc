@@ -1,6 +1,9 @@
-// Modes overlap and async, while one of two trainers takes no step. The other one does not wait for
-// it, and the slow one gets all its pulls when it goes on. tests/sim has the shares of pulls that
-// arrive at different speeds.
+// Tests that in the gossip modes overlap and async a trainer does not wait for a stalled peer, and
+// that the stalled one gets all its data when it goes on. Two real daemons and trainers take their
+// steps on the test's command. tests/sim measures how much arrives at different speeds.
+//
+// In each *round* a trainer publishes a *snapshot* of its weights, and *pulls* the peer's in
+// slices, the *segments*. A pull is *late* if it does not arrive in time for its round.
 #include <gtest/gtest.h>
 
 #include "tests/process/testing/mesh.h"
@@ -12,7 +15,7 @@ namespace {
 constexpr int kFast = 0;
 constexpr int kSlow = 1;
 constexpr uint64_t kSegments = 4;
-constexpr uint64_t kLead = 5;  // rounds of the fast trainer alone
+constexpr uint64_t kLead = 5;  // rounds that the fast trainer takes alone
 
 class SlowTrainer : public ::testing::Test {
  protected:
@@ -29,7 +32,7 @@ class SlowTrainer : public ::testing::Test {
     return options;
   }
 
-  // The slow trainer takes its second step, with the round of the fast one.
+  // Lets the slow trainer take its second step, which must jump to the fast one's round.
   void CatchUp(GossipRun* run) const {
     ASSERT_TRUE(Await([&] {
       const v1::Topology topology = mesh_.Topology(kSlow, "one-slow");

@@ -1,4 +1,7 @@
-// C++ trainers and weightmesh/steering.h, with a real daemon and weightmeshctl.
+// Tests that a C++ trainer obeys an operator's requests to save and to stop
+// (weightmesh/steering.h). The requests come from the real weightmeshctl, through a real daemon.
+// The trainers run in this process, and only pretend to write checkpoints. Before a stop they take
+// a *consensus*, an exact average, so that all end with one model.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -37,7 +40,7 @@ struct Trainer {
       : path(options.replica_name + ".bin"),
         replica(Replica::Enter(options, CourseOptions{}, tensors)) {}
 
-  // As in client/docs/cpp.md. Returns whether the trainer goes on.
+  // One iteration of the loop in client/docs/cpp.md. Returns whether the trainer goes on.
   bool TakeStep(float update) {
     for (float& value : values) value += update;
     replica.Advance(tensors, kSteps);

@@ -1,4 +1,8 @@
-// A C++ trainer that counts steps keeps its weights through restarts. This process is the trainers.
+// Tests that trained weights survive a restart of the daemon. If a fresh trainer starts the run
+// anew, a surviving trainer with a higher step must give the run its weights, and not lose them.
+//
+// The daemon is real, and the C++ trainers run in this process. They report their steps to the
+// library, which is how the daemon knows whose weights are the most trained.
 #include <gtest/gtest.h>
 
 #include <atomic>

@@ -1,5 +1,10 @@
 // End-to-end tests of C++ trainers that sync their model in fragments, in every wire format, with
 // one real daemon. The trainers are threads of this process.
+//
+// A *fragment* is the part of the model that one round of gossip syncs. The *wire* is the number
+// format in which weights cross the network. The *outer buffer* is the outer optimizer's copy of
+// the weights. A start, a join and a *consensus* (exact average) must lose no bits, even if the
+// wire rounds.
 #include <gtest/gtest.h>
 
 #include <atomic>
@@ -18,7 +23,7 @@
 namespace weightmesh {
 namespace {
 
-// No number of fragments divides it.
+// Chosen so that the fragments have unequal sizes.
 constexpr size_t kStreamedParameters = 30'011;
 constexpr size_t kFirstTensor = 7'000;
 
@@ -29,7 +34,7 @@ struct StreamedModel {
     return {{"a", {kFirstTensor}, values.data()},
             {"b", {kStreamedParameters - kFirstTensor}, &values[kFirstTensor]}};
   }
-  // Adds what a step of `replica` adds.
+  // Adds a small update that depends only on `replica` and `step`.
   void Train(uint64_t replica, uint64_t step) {
     const std::vector<float> update =
         client::SeededValues(values.size(), 1000 * (replica + 1) + step);

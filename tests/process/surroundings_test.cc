@@ -1,6 +1,9 @@
 // Starts real daemons in hostile surroundings, such as closed standard streams, a strict umask or
 // low resource limits. Each must either work, or fail so that the trainer's error message names the
 // cause.
+//
+// Each daemon runs in namespaces of its own, so the tests need root. A trainer *attaches* to it
+// over a Unix socket, and gets an *arena*, the memory that the two share.
 #include <arpa/inet.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -71,7 +74,7 @@ class SurroundingsTest : public ::testing::Test {
     return absl::StrCat("/proc/", daemon_->pid(), "/", name);
   }
 
-  // Sets a soft limit of the daemon, and returns the former one.
+  // Sets a soft resource limit of the running daemon, and returns the former value.
   rlim_t Limit(__rlimit_resource resource, rlim_t value) {
     rlimit former{};
     EXPECT_EQ(::prlimit(daemon_->pid(), resource, nullptr, &former), 0);
@@ -215,7 +218,7 @@ TEST_F(SurroundingsTest, OnlyTheLastFailureIsQuoted) {
   ExpectFailure(1, "LimitNOFILE=");
   Daemon next(home_);
   ASSERT_NE(next.Address(), "");
-  // This one fails beside a daemon that lives, which is nothing to tell trainers.
+  // This daemon fails while another one serves the socket, so trainers must not be told of it.
   EXPECT_EQ(RunToItsEnd(folder_ / "rival", {"--attach-socket=" + next.socket()}).exit_code, 1);
   next.Kill();
   EXPECT_THAT(Attach(), HasSubstr("was killed or has crashed"));
@@ -245,7 +248,8 @@ TEST_F(SurroundingsTest, AnArenaBeyondALimit) {
   EXPECT_THAT(Attach(), AllOf(StartsWith("REFUSED"), HasSubstr("LimitAS=")));
 }
 
-// The descriptors end at the accept, at each part of the arena, and while they are passed.
+// The daemon runs out of descriptors at each point in turn: in accept, at each part of the arena,
+// and while it passes them to the trainer.
 TEST_F(SurroundingsTest, WhereverDescriptorsEndTheTrainerIsTold) {
   Start("true");
   ASSERT_NE(daemon_->Address(), "");

@@ -1,4 +1,8 @@
-// A trainer cannot reach its daemon, or lacks something itself: its message names the cause.
+// Tests that a trainer's error message names the cause if it cannot reach its daemon, or lacks a
+// resource itself. The cases are typical of containers: a mounted socket that goes stale, a wrong
+// path, missing permissions, closed standard streams and too few file descriptors.
+//
+// The daemon is real, and the trainer is a thread of this process. The tests need root.
 #include <fcntl.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>

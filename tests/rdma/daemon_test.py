@@ -1,4 +1,10 @@
-"""Daemons and trainers with Soft-RoCE: which path the segments take, and what is said about it."""
+"""Tests that real daemons move weights by RDMA when they can, and fall back to TCP when not.
+
+They run in two virtual machines with software RDMA (Soft-RoCE). The emulated cable between those
+counts bytes by protocol, which proves the *path* (transport) that the model's slices, the
+*segments*, have taken. OLD and NEW are two releases of UCX. The *doctor* is weightmeshctl's
+diagnosis.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,9 @@ class DaemonTest(Scenario):
         return [first, self.daemon(self.machines[1], first, options, ucx=versions[1])]
 
     def average_by_rdma(self, daemons: list[Daemon]) -> list[Process]:
-        """Trains until the packets prove it, and returns the trainers."""
+        """Trains, asserts from the cable's counts that RDMA carries the weights, and returns the
+        trainers.
+        """
         trainers = self.train(daemons, SEGMENT_KIB)
         self.average(trainers, rounds=1)
         for daemon in daemons:
@@ -38,7 +46,8 @@ class DaemonTest(Scenario):
         before = [pinned_bytes(daemon) for daemon in daemons]
         self.stop(trainers)
         for daemon, pinned in zip(daemons, before):
-            # An arena holds at least three copies of the model of 1 MiB.
+            # The memory that a trainer shares with its daemon holds at least three copies of the 1
+            # MiB model.
             wait_for(lambda d=daemon, p=pinned: pinned_bytes(d) <= p - 3 * MIB, "unpinned memory")
         self.stop(daemons)
 

@@ -1,11 +1,16 @@
-"""The transport for RDMA alone, driven by puller.cc: paths that die, and sources that die."""
+"""Tests the UCX transport over RDMA without daemons, when the network or the peer dies.
+
+Two virtual machines with software RDMA each run puller.cc, which keeps reading (*pulling*) a buffer
+from the other. Its *patience* is the timeout after which it cuts the link and reconnects. OLD and
+NEW are two releases of UCX.
+"""
 
 from __future__ import annotations
 
 from machines import Machine, Process, wait_for
 from scenario import BIN, NEW, OLD, Scenario, environment, numbers, queue_pairs
 
-PATIENCE_MS = 3000  # about that of a daemon
+PATIENCE_MS = 3000  # about a daemon's timeout
 FOR_EVER_MS = 3_600_000
 
 

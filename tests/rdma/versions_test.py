@@ -1,4 +1,8 @@
-"""UCX 1.13 and 1.22 in one mesh, over TCP."""
+"""Tests that daemons with UCX 1.13 (OLD) and 1.22 (NEW) can train together without RDMA.
+
+Debian and the image for GPUs ship these two releases. The daemons run in two virtual machines, and
+should use UCX's TCP. Where that cannot work, they must fall back to the gRPC *stream*.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 Each trainer begins with the weights 0 to 999. Four times it adds its VALUE to them, averages with
 the other trainer, and prints them: three times by an exchange, and then by a consensus.
+
+This tests compatibility. The "old" build is that of a release, and the "new" one is this
+checkout's. The trainers always come from the release, and run with each mix of libraries and
+daemons. Each subclass repeats the tests for a later release. A *consensus* is an exact average.
 """
 
 import itertools
@@ -50,6 +54,7 @@ class FirstRelease(DaemonTest):
         self.assertEqual(added, [{amount} for amount in amounts])
 
     def assert_train_together(self, language, libraries, sockets):
+        """The two trainers add 1 and 5, so each average must have grown by 3."""
         run = "-".join([language, *libraries])
         first = self.trainer(language, libraries[0], sockets[0], run, "a", "1")
         second = self.trainer(language, libraries[1], sockets[1], run, "b", "5")

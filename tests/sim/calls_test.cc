@@ -3,6 +3,10 @@
 // steps.
 //
 // WEIGHTMESH_CALLS_SEEDS sets the number of scripts, and WEIGHTMESH_TEST_SEED the first seed.
+//
+// A *consensus* is an exact average (the *mean*) of all replicas, as before a checkpoint. A *stop*
+// is the step at which a script's loop ends and it calls one. The simulator runs the daemons' real
+// decision logic on one thread, in virtual time.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -20,9 +24,10 @@
 namespace weightmesh::sim {
 namespace {
 
-// For the news of a call, and for the tree.
+// The time allowed for one consensus: for the news of a call to spread, and for the averaging.
 constexpr absl::Duration kMeanTime = absl::Seconds(3);
 
+// The ways in which a minority replica departs from the majority's calls.
 enum Habit : uint8_t {
   kOneTooMany,
   kTwice,
@@ -121,7 +126,7 @@ void AddWithHabit(CallScript script, Habit habit, CounterRng* rng, CallingJob* j
   job->Add(script, habit == kJoins ? stop - rng->Below(12) : 0);
 }
 
-// Callers of one step that have succeeded have equal bits, and no wait passes the limit.
+// Expects equal weights from all successful calls of one step, and no wait beyond the limit.
 void ExpectOneModelForEachStep(const CallingJob& job) {
   std::map<uint64_t, double> models;
   for (size_t k = 0; k < job.size(); ++k) {
@@ -186,7 +191,8 @@ TEST(Calls, AJoinerDoesNotTakeACallerThatIsAheadForTheRun) { ExpectMajorityLoses
 
 TEST(Calls, TwoThatPauseTogetherCostOneDeadline) { ExpectMajorityLosesNothing(30428); }
 
-// The mean moves an early caller 30 steps on. Its slow write must not pass for the time of those.
+// The average moves an early caller 30 steps on. Its slow checkpoint write must not be taken for
+// the duration of those steps.
 TEST(Calls, APauseAfterSkippedStepsDoesNotDragTheRunBack) {
   CallScript script = UsualScript(120, absl::Milliseconds(100));
   CallingJob job(1);
@@ -316,7 +322,7 @@ TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
   }
 }
 
-// The joiner names its stops, or trains further than a late loop would.
+// The joiner either tells the library its stops, or trains further than a late loop would.
 TEST(Calls, AJoinerThatIsNotLateCarriesTheRunOnAfterTheFoundersHaveLeft) {
   for (const bool counts_itself : {false, true}) {
     CallScript script = CountingScript(0, absl::Milliseconds(100));

@@ -1,6 +1,11 @@
 // Tests the daemons' side of `weightmesh run --ddp` (daemon/core/collective) in the simulator: node
 // ranks, step barriers, all-gathers and restarts. Scripted agents stand in for the machines. Those
 // that survive lost messages and deaths must get identical results.
+//
+// An *agent* is the process that replaces torchrun on a machine. A *seat* is a node rank, and a
+// *world* is one start of the script on all machines. If a machine is absent from a gather, one
+// *arbiter* decides the result for all. A large value is sent in *pieces*. A loop is *movable* if a
+// machine can join it while it runs, and *restartable* if it can resume from a checkpoint.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -37,7 +42,7 @@ sim::SimOptions MeshOf(uint64_t nodes, uint64_t seed) {
   return options;
 }
 
-// Agent k asks for node rank k. The last node is a spare one.
+// A job in which agent k asks for node rank k. There is one spare node.
 struct Job {
   explicit Job(const Script& given, uint64_t seed = 1, uint32_t agents_of_node = 1)
       : script(given), sim(MeshOf(given.machines + 1, seed)) {
@@ -65,7 +70,7 @@ struct Job {
       }
     }
   }
-  // Of the machines that have finished.
+  // Expects that the machines which have finished got the same results.
   void ExpectAgreement() const {
     std::map<Key, ScriptedAgent::Values> first;
     for (const ScriptedAgent& agent : agents) {
@@ -82,7 +87,7 @@ struct Job {
       for (const auto& [key, values] : agent.results) ASSERT_EQ(values.size(), script.machines);
     }
   }
-  // As the agents do it, at different times. REQUIRES: agent k is on node k.
+  // Restarts the script as real agents do, each at its own time. REQUIRES: agent k is on node k.
   void Restart(std::vector<uint32_t> holders, uint64_t seed) {
     CounterRng random(seed);
     std::rotate(holders.begin(), holders.begin() + static_cast<int>(random.Below(holders.size())),
@@ -104,7 +109,7 @@ struct Job {
       EXPECT_EQ(agent.results[{1}].size(), script.machines);
     }
   }
-  // A machine whose line has no --nproc-per-node.
+  // Adds a returning machine whose command has no --nproc-per-node.
   ScriptedAgent& Return(uint32_t node, uint64_t saved_step, uint64_t requested_rank = kNone) {
     Script own = script;
     own.ranks = 0;

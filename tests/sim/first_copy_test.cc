@@ -1,5 +1,9 @@
 // Tests in the simulator how the replicas that start a run (its *founders*) copy one founder's
 // initial weights. All must end with the same weights, also if founders die or data is damaged.
+//
+// The founder whose weights are chosen is the *winner*. The others *pull* them in slices
+// (*segments*), and pass them on to each other. The simulator runs the daemons' real decision logic
+// on one thread, in virtual time.
 #include <gtest/gtest.h>
 
 #include "tests/sim/linked_mesh.h"
@@ -7,7 +11,7 @@
 namespace weightmesh::sim {
 namespace {
 
-// A model takes 8 s. Trainers do not change their weights.
+// A model of 10 MB takes 8 s over a link of 10 Mbit/s. Trainers do not change their weights.
 SimOptions CopyOptions(uint32_t replicas) {
   SimOptions options = OptionsOf({replicas, 10e6, 10});
   options.copies_first = true;

@@ -1,6 +1,13 @@
 // Accounts exactly for every update of a global model: it is in the model once and with the right
 // weight, or it is reported as dropped for a reason that the test can confirm.
 // WEIGHTMESH_GLOBAL_SEEDS sets the number of random worlds.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. The replicas run
+// the real protocol on a simulated network (world/global_world.h). In a partition a segment's
+// history can fork into *branches*. One wins, and the other side sends its difference as a *merge*
+// update. A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 #include <gtest/gtest.h>
 
 #include <deque>
@@ -52,7 +59,7 @@ class Audit {
     return all_dropped;
   }
 
-  // The rest is valid after Close.
+  // The methods below are valid only after Close.
 
   // How many steps of replica `id` the segment holds, each times its weight in the mean.
   double WeightedSteps(uint32_t segment, PeerId id) const {

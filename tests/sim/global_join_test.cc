@@ -1,6 +1,12 @@
 // Tests a replica that joins a global model over a slow link, in virtual time
 // (world/global_world.h). It must start training from an 8-bit copy, become exact later, and never
 // bring its quantization error into the model.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. A replica is
+// *exact* once it has the global model in full precision, and may own segments only then. A
+// *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 #include <gtest/gtest.h>
 
 #include "tests/sim/world/global_world.h"
@@ -10,9 +16,9 @@ namespace weightmesh::client::global::join_test {
 namespace {
 
 constexpr uint64_t kParameters = 1 << 15;
-constexpr double kExactSeconds = 16;  // for the model, on a slow link
+constexpr double kExactSeconds = 16;  // the time for the fp32 model over a joiner's link
 
-// The weights differ, so that rounding shows. Each step adds kMove to all of them.
+// The weights begin with different values, so that rounding shows. Each step adds kMove to all.
 struct JoinWorld : GlobalWorld {
   static constexpr float kMove = 0x1p-16F;
 
@@ -31,7 +37,7 @@ struct JoinWorld : GlobalWorld {
     RunFor(5);
   }
 
-  // Returns at the joiner's first step.
+  // Adds a joiner, and runs until it takes its first step.
   Replica& Join() {
     Add(/*joins=*/true);
     for (auto& [id, replica] : replicas) ShowMembership(&replica);
@@ -44,8 +50,9 @@ struct JoinWorld : GlobalWorld {
       return std::ranges::count(each.second.protocol.context().membership.owners(), id) > 0;
     });
   }
-  // After a consensus: the largest difference between the moves of two weights of one segment. A
-  // quantized copy has about 1000 times kMove.
+  // Ends with a consensus, and returns the largest difference between the moves of two weights of
+  // one segment. All weights should have moved equally. A quantized copy that has leaked into the
+  // model would show as about 1000 times kMove.
   float RoundingInModel() {
     EXPECT_EQ(RunConsensus(), replicas.size());
     std::vector<float> moves = replicas.begin()->second.x;
@@ -155,8 +162,8 @@ TEST(SimGlobalJoin, IfAllExactReplicasDieTheJoinersTrainOnAndSaySo) {
 }
 
 TEST(SimGlobalJoin, AfterAnyFaultsNoRoundingIsInTheModelUnlessAReplicaHasSaidSo) {
-  // A quantized segment is on a branch that loses; in the last a slow joiner recovers in the
-  // consensus.
+  // These seeds reach rare cases: a quantized segment on a history that is later discarded, and
+  // (the last one) a slow joiner that becomes exact only in the consensus.
   std::vector<uint64_t> seeds = {215, 231, 347};
   for (uint64_t k = 0; k < FromEnvironment("WEIGHTMESH_GLOBAL_SEEDS", 10); ++k)
     seeds.push_back(TestSeed() + k);

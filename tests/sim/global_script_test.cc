@@ -1,5 +1,12 @@
-// What a script does to the weights of a global model besides training them: it loads others,
-// overwrites them, or changes the learning rate.
+// Tests the global model when a script changes its weights other than by training: it loads others,
+// overwrites them, or changes the learning rate. A deliberate change must stay, and a warning ("is
+// told") must reach only a replica that has really stopped following the run.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. The replicas run
+// the real protocol on a simulated network (world/global_world.h). A *spike* is a harmful burst of
+// training, and a *rollback* reloads the weights from before it.
 #include <gtest/gtest.h>
 
 #include <numeric>
@@ -20,7 +27,7 @@ double MeanOf(std::span<const float> values) {
   return std::reduce(values.begin(), values.end(), 0.0) / static_cast<double>(values.size());
 }
 
-// After a consensus.
+// Ends the run with an exact average (a consensus), and returns the weights.
 std::span<const float> EndOf(GlobalWorld* world) {
   EXPECT_EQ(world->RunConsensus(), world->replicas.size());
   return world->replicas.begin()->second.x;
@@ -164,7 +171,8 @@ TEST(SimGlobalScript, AReplicaThatHearsNothingOfTheOthersIsTold) {
   EXPECT_EQ(world.problems, (decltype(world.problems){{1, SyncProblem::kNoSteps}}));
 }
 
-// The rate falls a thousandfold, and returns. The library has seen its peak, or is told the rate.
+// The learning rate falls a thousandfold, and returns. The large updates that follow are no fault
+// if the library has seen the earlier peak, or is told the rate.
 TEST(SimGlobalScript, AWarmRestartIsNoBadBatch) {
   for (const bool is_reported : {false, true}) {
     GlobalWorld world(2, 1, 1024);

@@ -2,6 +2,12 @@
 // sites and consensuses. In most tests every replica adds 1 to each weight per step, so the final
 // weights show what share of the training has reached the model. world/global_world.h has the
 // simulation.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. A replica that
+// misses steps asks for a *repair*. A *site* is a group of machines that share one slow uplink. A
+// *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 #include <gtest/gtest.h>
 
 #include <numeric>
@@ -25,6 +31,7 @@ std::vector<float> ExpectOneModel(GlobalWorld* world) {
   return first.x;
 }
 
+// Expects that every weight holds between these fractions of the run's steps. Weights begin at 1.
 void ExpectTraining(GlobalWorld* world, double share_min, double share_max) {
   const auto [low, high] = std::ranges::minmax(ExpectOneModel(world));
   EXPECT_GE((low - 1) / static_cast<double>(world->step), share_min);

@@ -1,5 +1,9 @@
 // Tests jobs of `weightmesh run` in the simulator when an operator stops them, or one machine's
 // script fails. A stop must reach every machine, and one machine's mistake must not end the others.
+//
+// The simulator runs the daemons' real decision logic on one thread, in virtual time. Each
+// SimLaunch imitates one launcher, and its Line describes the command and the script. Machine 0 is
+// the *first* machine, which opens the job.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -27,6 +31,7 @@ bool AwaitEnd(LaunchedMachines* machines, const std::vector<SimLaunch*>& all) {
                        [&all] { return std::ranges::all_of(all, &SimLaunch::is_gone); });
 }
 
+// Starts `count` machines, and waits until they train together.
 std::vector<SimLaunch*> Train(LaunchedMachines* machines, uint32_t count, Line line) {
   std::vector<SimLaunch*> all;
   line.is_steerable = true;
@@ -36,7 +41,7 @@ std::vector<SimLaunch*> Train(LaunchedMachines* machines, uint32_t count, Line l
   return all;
 }
 
-// The stop comes at each moment from its daemon's start until after its join.
+// The stop is tried at each moment from the late machine's start until after its join.
 TEST(JobSetbacks, AStopReachesAMachineThatLoadsOrJoinsAndTheSameLinesResume) {
   for (int tenths = 0; tenths < 40; ++tenths) {
     SCOPED_TRACE(absl::StrCat(tenths, " tenths"));
@@ -108,7 +113,8 @@ TEST(JobSetbacks, TheOthersWaitForAMachineThatFailsBeforeTheStart) {
   }
 }
 
-// The three trainers come in each order and together, and either model has the lower digest.
+// The three trainers arrive in every order, or together. Each of the two models gets the lower hash
+// once, so that neither order nor hash can decide.
 TEST(JobSetbacks, OnlyTheMachineWhoseModelDiffersFromTheFirstOnesEnds) {
   for (uint32_t order = 0; order < 27; ++order) {
     for (const auto& [right, wrong] : {std::pair<uint64_t, uint64_t>{2, 3}, {3, 2}}) {

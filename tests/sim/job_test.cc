@@ -1,5 +1,11 @@
 // Tests the life cycle of jobs of `weightmesh run` in the simulator: machines come back, arrive
 // after the end, fail before the start, or begin another job with the same token.
+//
+// The simulator runs the daemons' real decision logic on one thread, in virtual time. Each
+// SimLaunch imitates one launcher, and its Line describes the command and the script. Machine 0 is
+// the *first* machine, which opens the job. The *token* is the job's secret, and a *seed* is an
+// address by which a daemon finds the mesh. A restarted daemon is a new *node*. A model's `origin`
+// shows from which initial weights it descends.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -122,7 +128,8 @@ TEST(Job, AFirstMachineMayOnlyRelayForOthers) {
   EXPECT_TRUE(machines.Mix(all, 15 * kSecond));
 }
 
-// It comes at each moment from before the last step until the first machine has gone.
+// The machine's arrival is tried at each moment from before the last step until the first machine
+// has gone.
 TEST(Job, AMachineThatComesAsTheJobEndsNeverTrainsAlone) {
   int too_late = 0;
   for (const StepModel checkpoint : {StepModel{}, StepModel{10, 1, 10}}) {
@@ -298,7 +305,8 @@ TEST(Job, MachinesThatWaitInDifferentRunsAreTold) {
   }
 }
 
-// A supervisor on each machine repeats its line after a kill. One holder of the weights is spared.
+// Kills machines at random, and restarts their commands as a supervisor would. One machine that
+// holds the weights is always spared.
 class Supervised {
  public:
   static constexpr uint32_t kMachines = 4;
@@ -360,7 +368,7 @@ class Supervised {
   const uint32_t replicas_;
   std::vector<SimLaunch*> all_;
   double origin_ = 0;
-  uint64_t step_ = 0;  // that two replicas have shared
+  uint64_t step_ = 0;  // the highest that two replicas have shared
 };
 
 TEST(Job, UnderASupervisorThereIsOneModelAndItsStepNeverGoesBack) {

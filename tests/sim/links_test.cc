@@ -1,5 +1,11 @@
 // Checks in the simulator that models of any size train over links of any rate and latency with the
 // default settings. No fixed timeout may end a transfer that still makes progress.
+//
+// The simulator runs the daemons' real decision logic on one thread, in virtual time. In a gossip
+// *round*, each replica publishes its weights, pulls its peers' weights and averages (*mixes*)
+// them. A *segment* is a slice of the model that travels as a unit. A pull is *redirected* if its
+// source cannot serve it. A *consensus* makes all replicas' weights agree. A *shortfall* is the
+// daemon's report that weights fail to arrive, with the cause.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -35,6 +41,7 @@ std::pair<uint64_t, uint64_t> MixesOfSegments(const Simulator& sim, uint32_t tra
   return {counts.front(), counts.back()};
 }
 
+// The replicas' mean squared distance from their average, computed from their actual weights.
 double TrueDistance(Simulator* sim) {
   double sum = 0;
   for (uint32_t segment = 0; segment < sim->options().segments; ++segment) {
@@ -61,7 +68,8 @@ std::string ShortfallAt(Simulator* sim, uint32_t node) {
   return sim->node(node).core().Stats("").front().shortfall;
 }
 
-// The run starts, every segment keeps mixing, nobody is avoided, and the consensus is one.
+// Expects that the run starts, that every segment keeps mixing, that no peer is avoided, and that a
+// consensus gives one model.
 void ExpectTraining(const Setting& setting, SimOptions options) {
   SCOPED_TRACE(absl::StrCat(
       "seed ", options.seed, ": ", setting.replicas, " replicas, ", setting.model_bytes,
@@ -108,7 +116,8 @@ TEST(LinksTest, AnyModelTrainsOverAnyLink) {
     Setting setting;
     setting.replicas = static_cast<uint32_t>(between(2, 10));
     setting.model_bytes = between(1e3, 30e9);
-    // The daemons' small talk makes virtual hours slow to simulate. The corners have those.
+    // The daemons' periodic messages make virtual hours slow to simulate. So a model takes at most
+    // 120 s here, and the tests of the corners cover the extremes.
     setting.mbit = between(std::max(5.0, setting.model_bytes * 8e-6 / 120), 100e3);
     setting.round_trip = absl::Milliseconds(600) * std::pow(rng.Unit(), 3);
     setting.mode = static_cast<Mode>(1 + seed % 3);
@@ -171,7 +180,7 @@ TEST(LinksTest, TheCornersTrain) {
   }
 }
 
-// The last corner.
+// The most extreme corner of the ranges.
 TEST(LinksTest, ARoundMayTakeHalfADay) {
   const Setting setting{2, 30e9, 5, absl::Milliseconds(600)};
   Warnings warnings;

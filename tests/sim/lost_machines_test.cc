@@ -1,5 +1,9 @@
 // Checks in the simulator that daemons spend only a bounded number of calls on machines that are
 // gone, and still find one that comes back.
+//
+// A *sync* is the periodic message in which daemons tell each other their state. Preemptible
+// machines come and go, so failed syncs to them must not pile up. A *seed* is an address that a
+// daemon is configured to call, and the *first* machine is the one that opened the job.
 #include <gtest/gtest.h>
 
 #include <cstdint>
@@ -22,7 +26,8 @@ struct FailedSyncs final : Observer {
   int count = 0;
 };
 
-// So many machines join one after the other. Every second one leaves in order; the others die.
+// Lets `count` machines join and go, one after the other. Every second one leaves in order, and the
+// others die.
 void ComeAndGo(LaunchedMachines* machines, uint32_t count, uint32_t joins_at = 0) {
   for (uint32_t k = 0; k < count; ++k) {
     SimLaunch& spot = machines->Start({.machine = 4 + k, .joins_at = joins_at});
@@ -47,7 +52,7 @@ TEST(LostMachines, TheirSyncsAreLimitedForEachAndInTotal) {
   }
 }
 
-// Otherwise it would begin a second job after 5 s.
+// If nobody called it, the restarted first machine would begin a second job after 5 s.
 TEST(LostMachines, TheFirstMachineIsFoundAtOnceEvenIfItIsNobodysSeed) {
   LaunchedMachines machines(1);
   SimLaunch& first = machines.Start({});

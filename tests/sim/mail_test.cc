@@ -1,6 +1,11 @@
 // Tests in the simulator how daemons carry the datagrams of a global model (daemon/core/mail). The
 // trainers send as much as they can. The daemons must fill each link without long queues, and a
 // slow or hung receiver must not delay the others.
+//
+// With "auto", replicas send their weight updates as such datagrams, and gossip *rounds* are empty:
+// they only keep the replicas in step, and carry a few shared numbers (*marks*). A trainer and its
+// daemon pass datagrams through a *window* of shared memory, and talk in *notes*. A *site* is a
+// group of machines that share one slow uplink.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -15,6 +20,7 @@ namespace {
 
 using ::testing::IsEmpty;
 
+// The usual link rate, in bytes a second.
 constexpr double kRate = 200e3;
 constexpr int kSeconds = 10;
 
@@ -39,6 +45,7 @@ SimOptions TwoSites(uint32_t north, uint32_t south, double uplink_rate) {
   return options;
 }
 
+// A running mesh in which each trainer has a mailbox (`boxes`) that floods all others.
 struct Post {
   explicit Post(SimOptions options, uint32_t datagram_bytes = 5000) : sim(std::move(options)) {
     sim.Watch(&warnings);
@@ -50,7 +57,8 @@ struct Post {
   }
   ~Post() { EXPECT_EQ(sim.Audit(), ""); }
 
-  // Returns the mean delay of a call's packet from the first node to the last.
+  // Counts the traffic anew for `seconds`. Returns the mean delay of a control packet from the
+  // first node to the last.
   absl::Duration Measure(int seconds = kSeconds) {
     measured_seconds = seconds;
     for (MailTrainer& box : boxes) box.bytes_from().clear();
@@ -61,7 +69,8 @@ struct Post {
     }
     return delays / (10 * seconds);
   }
-  // Of that time, as a multiple of kRate: from one box to those from `first` to `last`.
+  // The rate in the last Measure, as a multiple of kRate, from one box to those from `first` to
+  // `last`.
   double Rate(size_t from, size_t first, size_t last) {
     uint64_t bytes = 0;
     for (size_t k = first; k <= last; ++k) bytes += boxes[k].bytes_from()[boxes[from].id()];

@@ -1,5 +1,8 @@
 // Checks in the simulator that daemons with very little processor time still form a mesh, declare
 // no living node dead, and tell their own overload from a slow link.
+//
+// The simulator runs the daemons' real decision logic on one thread, in virtual time. It models
+// overload as processor time for each call, and as timers that fire late.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -32,7 +35,8 @@ TEST(SimOverload, AJobOf64StartsWithoutAWarningAndStillFindsADeath) {
               ::testing::Contains(::testing::HasSubstr("node7:7070 is dead")).Times(63));
 }
 
-// Three trainers that report rare syncs, and then pause as for a last save.
+// Three trainers report that they sync rarely, and then pause as for a last save. Returns the
+// bottleneck that the daemon blames for most of the run.
 Bottleneck::Kind BottleneckWith(absl::Duration timer_delay, double model_bytes = 2e6) {
   SimOptions options =
       OptionsOf({.replicas = 3, .model_bytes = model_bytes, .mode = Mode::kOverlap});

@@ -1,5 +1,10 @@
-// Routes in virtual time: daemons that sync every second, in networks where only some can be
-// dialed.
+// Tests how daemons find a *route* to each other's control port when only some can be dialed, as
+// behind NAT. Each daemon's real Routes runs in virtual time, and calls (*syncs* with) every other
+// once a second.
+//
+// A route is a direct dial, an HTTP *proxy*, a *tunnel* back over a connection that the other
+// daemon has opened (kGuest), or a *relay* through a third daemon. A *callee* is the daemon being
+// called.
 #include "daemon/core/paths/routes.h"
 
 #include <gtest/gtest.h>
@@ -18,8 +23,8 @@ constexpr absl::Duration kUnanswered = absl::Seconds(2);
 
 class RouteWorld {
  public:
-  // dials[a][b]: whether a can open connections to b. `by_proxy`: the same through its proxy;
-  // empty: nobody has one.
+  // dials[a][b] says whether a can open connections to b. `by_proxy` says the same for a's proxy,
+  // and is empty if nobody has one.
   RouteWorld(std::vector<std::vector<bool>> dials, uint64_t seed,
              std::vector<std::vector<bool>> by_proxy = {})
       : dials_(std::move(dials)),
@@ -58,7 +63,7 @@ class RouteWorld {
     }
   }
 
-  // Whether a call over that route arrives, as Router makes tunnels.
+  // Whether a call over that route arrives. This mirrors the tunnels of the daemon's Router.
   bool Carries(size_t a, size_t b, const Route& route) const {
     if (!lives_[a] || !lives_[b]) return false;
     if (route.kind == Route::kProxy) return by_proxy_[a][b];
@@ -82,7 +87,7 @@ class RouteWorld {
   void After(absl::Duration time, std::function<void()> event) {
     events_.emplace(now_ + time, std::move(event));
   }
-  // A failure shows at once, or only by silence.
+  // A failed call is either refused at once, or times out.
   absl::Duration TimeOf(bool arrives) {
     return arrives || random_.Below(2) == 0 ? kHop * (1 + random_.Unit()) : kUnanswered;
   }

@@ -1,5 +1,11 @@
 // Tests gossip over unequal links in the simulator. A replica on a slow link must take part in
 // fewer exchanges (a smaller *share*), without changing the replicas' mean or being starved.
+//
+// The simulator runs the daemons' real decision logic on one thread, in virtual time. In a gossip
+// *round*, each replica publishes its weights, pulls its peers' weights and averages (*mixes*)
+// them. A *segment* is a slice of the model that travels as a unit. A share of 1/n has the
+// `share_period` n. A *site* is a group of machines that share one slow uplink. The *donor* is the
+// replica that sends its state to a *joiner*, a replica that enters a running job.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -49,7 +55,7 @@ double SettledRoundSeconds(Simulator* sim) {
   return RunRounds(sim, 48);
 }
 
-// As the first machine sees it.
+// Returns a replica's state as the first machine sees it.
 ReplicaSnapshot Seen(Simulator* sim, uint32_t trainer = kSlow) {
   for (const ReplicaSnapshot& replica : sim->node(0).core().Topology({}, "").replicas) {
     if (replica.info.name == sim->trainer(trainer).name()) return replica;
@@ -65,8 +71,8 @@ std::vector<uint32_t> SlowOnes(Simulator* sim) {
   return slow;
 }
 
-// The mean is that of all updates after each round, and each segment of each replica is read at
-// least once in 32 rounds.
+// Expects that after each round the replicas' mean is that of all updates, and that each segment of
+// each replica is read at least once in 32 rounds.
 void ExpectAllTrainingIsKept(const Simulator& sim) {
   EXPECT_EQ(sim.ledger().ArrivedShare(0, sim.trainers()), 1);
   for (uint32_t k = 0; k < sim.trainers(); ++k) EXPECT_EQ(sim.StatisticsOf(k).redirects, 0U);
@@ -313,7 +319,7 @@ TEST(Shares, AJoinerHasFastDonorsAndAnOlderOneEndsTheShares) {
   }
 }
 
-// It would need 160 s to pass its part of the first weights on.
+// The slow machine would need 160 s to pass on its part of the initial weights.
 TEST(Shares, AStartDoesNotWaitForAMachineThatSendsSlowly) {
   for (const uint32_t holders : {1, 2, 4}) {
     SimOptions options = OneSlow(1, 6, Mode::kLockstep, 40e6);

@@ -1,6 +1,12 @@
 // Tests gossip between sites, groups of machines behind a shared uplink, in the simulator. It
 // counts the bytes that cross the uplinks, and checks that timeouts and measurements do not mistake
 // the fast local site for the whole run.
+//
+// In a gossip *round*, each replica publishes its weights, pulls its peers' weights and averages
+// (*mixes*) them. A *segment* is a slice of the model that travels as a unit. Machines tell their
+// site by a name. The *distance* is the replicas' mean squared distance from their average, and a
+// *consensus* makes their weights agree. A *founder* is a replica that is there when the run
+// begins, and a *joiner* comes later. A *donor* sends a joiner its weights.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,4 +1,9 @@
-// Every daemon of a simulated job under --ddp names the machine that hangs, and no other one.
+// Tests in the simulator that when one machine of a `weightmesh run --ddp` job hangs, every daemon
+// names that machine as the bottleneck. A pause that all machines share, such as an evaluation,
+// must blame nobody.
+//
+// The daemons run their real decision logic in virtual time. A ScriptedAgent stands in for each
+// machine's training script.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

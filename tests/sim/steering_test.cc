@@ -1,5 +1,9 @@
 // Tests operators' commands in the simulator: checkpoint, stop, evict and undrain. Each must take
 // effect exactly once on every trainer, although calls between daemons are lost and repeated.
+//
+// A command becomes an *order* that the daemons pass on to each other. To *evict* a machine bars it
+// until it is *admitted* again. A *drain* makes a daemon's trainers leave their runs, and an
+// *undrain* lets them return. A *launch* is one start of `weightmesh run`.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -113,7 +117,7 @@ TEST(Steering, OnlyALaterPlainStopOverridesOneAtTheNextSave) {
   }
 }
 
-// The third launch comes after the time for which other orders are kept, and has no trainer.
+// The third machine starts after ordinary orders would have expired, and has no trainer.
 TEST(Steering, AStopAtTheNextSaveHoldsUntilThatSave) {
   SteeredMesh mesh(1, 0, /*spare=*/3);
   const auto launch = [&mesh](uint32_t node) {

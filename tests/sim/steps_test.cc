@@ -1,5 +1,11 @@
 // Checks in the simulator that a run which counts its steps keeps the most trained weights through
 // kills, restarts, partitions and pauses.
+//
+// The simulator runs the daemons' real decision logic on one thread, in virtual time. A *founder*
+// is a replica that is there when the run begins, and a *joiner* comes later. A *lineage*
+// identifies the weights that descend from one initial model. To *mix* is to average with a peer's
+// weights. A replica is *apart* while it is cut off from most of its run. A model's `origin` is its
+// initial value, which shows if different lineages were ever averaged.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -103,7 +109,7 @@ class Machines {
     if (!Lives(k)) return;
     trainer(k).Poll(sim_.elapsed());
     run_step_ = std::max(run_step_, trainer(k).shared_step());
-    // Initial values are powers of two, and the mean of two of them is none.
+    // Initial values are distinct powers of two, so the mean of two of them is not a power of two.
     int exponent = 0;
     if (std::frexp(trainer(k).model().origin, &exponent) != 0.5) Fail("two models were averaged");
   }
@@ -278,7 +284,7 @@ TEST(Steps, ANewMachineTakesTheNameOfOneThatHasVanished) {
   }
 }
 
-// One fault or repair. The last trainer with the run's weights is never killed.
+// Injects one random fault or repair. The last trainer with the run's weights is never killed.
 void Disturb(Machines* machines, CounterRng* rng, std::vector<StepModel>* disks) {
   Simulator& sim = machines->sim();
   const auto below = [rng](uint32_t bound) { return static_cast<uint32_t>(rng->Unit() * bound); };

@@ -1,5 +1,10 @@
 // Tests runs that sync one fragment of the model per round, over slow simulated links. Transfers
 // must overlap with the training, and every fragment must converge to the replicas' mean.
+//
+// A *round* is one exchange with some peers, and the trainer computes for one *stride* meanwhile. A
+// *cycle* is one round for each fragment, and a fragment travels in *segments*. The *schedule*
+// picks each round's peers. The *donor* is the replica that sends its state to a *joiner*, a
+// replica that enters a running job.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -18,7 +23,7 @@ namespace {
 constexpr uint32_t kReplicas = 4;
 constexpr uint32_t kFragments = 10;
 constexpr uint32_t kSegments = 10;
-// A tenth of 100 MB in mod4, which takes 0.1 s at 100 Mbit/s.
+// A tenth of a 100 MB model at 4 bits per weight, which takes 0.1 s at 100 Mbit/s.
 constexpr uint64_t kFragmentBytes = 1'250'000;
 constexpr absl::Duration kStride = absl::Milliseconds(300);
 
@@ -55,7 +60,7 @@ class StreamingRun {
     }
     return true;
   }
-  // Until each founder has mixed so many rounds.
+  // Runs until each of the first replicas has completed `rounds` rounds.
   bool RunTo(uint64_t rounds) {
     return Run(absl::Minutes(2), [&] {
       return std::all_of(trainers_.begin(), trainers_.begin() + kReplicas,

@@ -1,6 +1,10 @@
 // Tests in the simulator the exact copy of state from one trainer to others (daemon/core/transfer):
 // its speed, the bytes between sites, and its recovery from broken links. TransferTrainer verifies
 // every chunk.
+//
+// The state consists of numbered *parts*. The highest-ranked member, the *winner*, has the parts
+// that all should get. Members that want a part form a *chain*, in which each reads from the one
+// before. A *site* is a group of machines that share one slow uplink.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -16,7 +20,7 @@ namespace {
 using Parts = TransferTrainer::Parts;
 using ::testing::HasSubstr;
 
-// Member 0 wins.
+// One transfer among simulated daemons. Member 0 is the winner.
 struct Transfer {
   explicit Transfer(SimOptions options) : sim(std::move(options)) {
     sim.StartNodes();
@@ -31,7 +35,7 @@ struct Transfer {
                       .patience_ms = 15'000},
                      slots);
   }
-  // Each node has one member, and the `holders` have the winner's only part.
+  // Starts a transfer of one part, with one member on each node. The `holders` have it already.
   void BeginAll(uint64_t bytes, const std::set<uint32_t>& holders = {0}) {
     for (uint32_t k = 0; k < sim.nodes(); ++k) {
       members.emplace_back(&sim, k, Parts{{bytes, holders.contains(k) ? 0 : k}}, Parts{{bytes, 0}});
@@ -56,7 +60,7 @@ struct Transfer {
   std::deque<TransferTrainer> members;
 };
 
-constexpr uint64_t kBytes = 100'000'000;  // 8 s over the link of a Setting
+constexpr uint64_t kBytes = 100'000'000;  // takes 8 s at the default 100 Mbit/s
 
 TEST(SimTransfer, AllGetTheBytesInAboutTheTimeOfOneLink) {
   for (const Setting& setting : {Setting{.replicas = 2}, Setting{.replicas = 12},
@@ -129,7 +133,8 @@ TEST(SimTransfer, AReaderNamesASourceThatDiesOrHangs) {
   }
 }
 
-// Odd seeds also lose a member, at any time. Then all must end, and success must still be true.
+// With an odd seed, a member also dies at a random time. All must still end, and a member may
+// report success only if it has all bytes.
 TEST(SimTransfer, RandomPartsArriveThroughAllFaults) {
   for (uint64_t seed = 1; seed <= 300 && !HasFailure(); ++seed) {
     SCOPED_TRACE(seed);

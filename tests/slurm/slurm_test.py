@@ -1,4 +1,9 @@
-"""The README's line for Slurm, under a real one: shares of a node, signals, failures and loops."""
+"""Tests `weightmesh run` under a real Slurm, with the `srun` command that the README gives.
+
+The cluster's nodes are network namespaces. The cases cover how tasks share a node's GPUs and cores,
+signals, failed tasks and nodes, and several experiments in one batch script. *Events* are the lines
+of JSON that the test's trainer prints; "mixed" means that it has averaged with a peer.
+"""
 
 import json
 import os
@@ -20,7 +25,7 @@ sys.path.insert(0, str(EXAMPLES))
 from cluster import Cluster  # noqa: E402
 from machines import Machines  # noqa: E402
 
-# What stands before the launcher in the README.
+# The README's srun command, up to the launcher.
 SRUN = re.search(r"^(srun .*?) weightmesh run ", (CHECKOUT / "README.md").read_text(), re.M)[1]
 TRAIN = f"weightmesh run {CHECKOUT}/tests/python/launcher/job_trainer.py --events=events"
 
@@ -53,7 +58,7 @@ class Slurm(DaemonTest):
         return self.slurm.ask(f"sbatch {words}").strip()
 
     def events(self, name, count=1, where=lambda _: True):
-        """Waits until so many trainers have had such an event. Returns the last one of each."""
+        """Waits until `count` trainers have had such an event. Returns the last one of each."""
 
         def find():
             texts = [path.read_text() for path in (self.folder / "events").iterdir()]

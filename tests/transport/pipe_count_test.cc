@@ -1,5 +1,8 @@
 // Tests in virtual time how many parallel gRPC streams (*pipes*) a daemon opens to one peer. The
 // number must grow while that raises the throughput, and stay at one on a near or slow link.
+//
+// One TCP connection often cannot fill a long link. So PipeCount doubles the number in a *trial*,
+// and keeps it if the rate rises.
 #include "daemon/transport/stream/pipe_count.h"
 
 #include <gtest/gtest.h>
@@ -9,6 +12,7 @@
 namespace weightmesh {
 namespace {
 
+// A model of one link, which feeds a real PipeCount with the times of its transfers.
 struct CountedLink {
   double link_rate = 0;  // in bytes a second
   double pipe_rate = 0;  // the most that one connection carries
@@ -17,7 +21,8 @@ struct CountedLink {
   absl::Time now = {};
   int doublings = 0;
 
-  // Pulls rounds of 100 segments, with a minute between them. Returns the usual number of pipes.
+  // Transfers bursts of 100 slices of a model, a minute apart, until the link has been busy for
+  // `busy`. Returns the least number of pipes in the second half.
   size_t Run(absl::Duration busy) {
     constexpr uint64_t kBytes = 128 << 10;
     size_t least = kPipesOfLinkMax;

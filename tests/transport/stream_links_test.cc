@@ -1,5 +1,10 @@
 // Tests the resource limits of the gRPC stream transport, against peers that do not read, open too
 // many streams, or send malformed pieces of a segment.
+//
+// A *pipe* is one bidirectional gRPC call that carries frames between two daemons, and a *pull* is
+// a request for a peer's data. The *reader* dials the pipe, and the *source* answers with a
+// *segment* (slice of the model) in pieces. The pipes here are fakes: Bring delivers a frame from
+// the peer, and Drain collects what the transport has written.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -30,6 +35,7 @@ PullAnswer DataFor(uint64_t id) {
   return answer;
 }
 
+// Returns a frame with the bytes at `offset` of the segment that answers pull `id`.
 PipeFrame PieceOf(uint64_t id, uint64_t segment_bytes, uint64_t offset, std::string data) {
   wire::PushFrame push{MakeAnswerFrame(kReceiveToken, DataFor(id), segment_bytes).frame, offset, 1};
   push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);

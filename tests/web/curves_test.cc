@@ -1,4 +1,8 @@
-// The curves that the daemon keeps for the page: their limits, their lifetime and their JSON.
+// Tests the curves, such as the loss over time, that a daemon records for its status page.
+//
+// A curve has at most one point per *round* (an exchange of weights), and must cover a long run in
+// bounded memory. The tests also check when curves are kept or dropped, and the JSON that the page
+// fetches. The replicas' statistics are made up.
 #include <limits>
 
 #include "absl/strings/str_cat.h"
@@ -106,7 +110,7 @@ TEST(CurveLogTest, KeepsALimitedNumberOfCurvesAndFreesThoseOfForgottenRuns) {
   EXPECT_EQ(CountCurves(log), 3U);
 }
 
-// Each question finds the replica one round further.
+// A fake daemon whose replica is one round further at each query.
 class AdvancingSource : public testing::FakeMeshSource {
  public:
   void Stats(std::string /*run_id*/, bool /*with_segments*/, Done<StatsReport> done) override {

@@ -1,4 +1,8 @@
-"""Wheels from a finished build, and the editable one, in a copy of the sources."""
+"""Tests that wheels can be packed from an existing CMake build, and the editable install.
+
+The tests call the package's build backend in a temporary copy of the sources. They unpack its
+wheels, and import the package from there in a new interpreter.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +39,13 @@ class FinishedBuild(unittest.TestCase):
         return ended.stdout + ended.stderr
 
     def call(self, hook: str, settings: dict[str, str], status: int = 0) -> str:
+        """Calls a hook of the build backend with the config `settings`, and returns its output."""
         code = "import sys; sys.path[:0] = ['clone/client/python']; import build_backend\n"
         code += f"build_backend.{hook}('build/wheels', {dict({'build': 'build'}, **settings)})"
         return self.output(sys.executable, "-c", code, status=status)
 
     def installed(self, expression: str, status: int = 0) -> str:
+        """Unpacks the built wheels, and returns the value of `expression` after the import."""
         for wheel in self.build.glob("wheels/*.whl"):
             with zipfile.ZipFile(wheel) as archive:
                 archive.extractall(self.folder / "site")

@@ -1,4 +1,9 @@
-"""Which toolchain the wheels' recipe takes, and what it says when none works."""
+"""Tests the wheels' build backend (deploy/wheel/recipe.py), which `pip install` runs.
+
+It builds with the system's compiler, CMake and nvcc if they work, and otherwise fetches a toolchain
+from conda-forge. Here those tools are mostly shell scripts, and the fetch is mocked. A *lock* pins
+the fetched packages by hash. A *cure* is the part of a message that says what to change.
+"""
 
 import contextlib
 import email
@@ -41,7 +46,7 @@ class EmptyWheel(recipe.PackageWheel):
 
 
 class WithToolchains(WithPrograms):
-    """The system and conda-forge are folders of scripts."""
+    """Fakes both toolchains, the system's and conda-forge's, as folders of scripts."""
 
     def setUp(self):
         super().setUp()

@@ -13,13 +13,14 @@ TEST(CourseSimulationTest, AllReplicasSwitchAtOneStepAndNoneWaitsForEver) {
   for (uint64_t seed = 0; seed < 1000; ++seed) {
     EXPECT_EQ(CourseWorld(seed, &tally).Run(), "") << "seed " << seed;
   }
-  // The worlds have met all that they stand for.
+  // Each kind of event must have occurred often, or the test above would prove little.
   for (const uint64_t count : {tally.joins, tally.resumes, tally.switches, tally.skipped_steps,
                                tally.consensuses, tally.returns, tally.restarts}) {
     EXPECT_GT(count, 1000u);
   }
 }
 
+// With 12 or 60 more replicas, a decision needs more rounds to spread before it takes effect.
 TEST(CourseSimulationTest, NewsHasTimeToReachManyReplicas) {
   CourseTally tally;
   for (uint64_t seed = 0; seed < 32; ++seed) {

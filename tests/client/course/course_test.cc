@@ -1,6 +1,12 @@
 // Tests the sync planner of a single replica through the C functions of weightmesh/course.h. Each
 // test feeds it the events of a training loop, and checks the plan: when a round is due, which
 // steps are skipped, and what the user is told.
+//
+// The planner is also called the *course*. A *round* is one exchange of weights, and *local steps*
+// are the steps between two syncs of a weight. The *start* is the early phase of a run, which syncs
+// more often. A *record* is the planner's state in a checkpoint. *Marks* are numbers that travel
+// with the weights, and that replicas merge by maximum. There is no daemon: the fixture invents the
+// outcome of each round.
 #include "client/include/weightmesh/course.h"
 
 #include <gtest/gtest.h>
@@ -12,7 +18,7 @@
 
 namespace {
 
-// The only replica of its run whose course the test sees. The others are at its step.
+// The planner of one replica in a run of three. The other two are assumed to be at its step.
 class CourseTest : public testing::Test {
  protected:
   CourseTest() { given_.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO; }
@@ -33,7 +39,7 @@ class CourseTest : public testing::Test {
     TellOutcome(WEIGHTMESH_EVENT_AFTER_ENTRY, event);
   }
 
-  // As after a checkpoint, with its record or without.
+  // Restarts at the current step as from a checkpoint, with or without the planner's record.
   void Resume(bool has_record) {
     ASSERT_EQ(weightmesh_course_record(&course_, &record_), WEIGHTMESH_OK);
     given_.record = has_record ? &record_ : nullptr;
@@ -54,7 +60,7 @@ class CourseTest : public testing::Test {
     Tell(WEIGHTMESH_EVENT_MEASURED, event);
   }
 
-  // Returns the number of rounds.
+  // Trains up to the step `stop`, and returns the number of rounds on the way.
   uint64_t TrainTo(uint64_t stop) {
     const uint64_t rounds_before = rounds_;
     auto event = WEIGHTMESH_INIT(weightmesh_event);

@@ -1,6 +1,10 @@
 // Unit tests for three parts of the sync planner in client/src/course: the replicas' joint choice
 // of a sync interval, the share of steps that a slow replica takes, and the detection of a
 // flattening loss.
+//
+// A *round* is one exchange of weights, and the interval (or *stride*) is the number of steps
+// between two. A replica's *need* is the number of steps that its transfer takes. The replicas
+// share their state as one 64-bit *word*, which they merge by maximum, so it may only grow.
 #include "client/src/course/interval_choice.h"
 
 #include <gtest/gtest.h>
@@ -20,7 +24,8 @@ namespace {
 constexpr uint64_t kReplicas = 4;
 constexpr uint64_t kSources = 2;
 
-// The interval of each of the first `steps` steps. The choice goes through its word in every step.
+// Returns the interval at each of the first `steps` steps, if the slowest link has this `need`. The
+// choice is rebuilt from its word in every step, so the word must hold all of its state.
 std::vector<uint64_t> IntervalsOf(const std::function<double(uint64_t step)>& need,
                                   uint64_t steps) {
   uint64_t word = IntervalChoice::First(0, /*is_free=*/true, kReplicas).word();
@@ -28,7 +33,7 @@ std::vector<uint64_t> IntervalsOf(const std::function<double(uint64_t step)>& ne
   for (uint64_t step = 0; step < steps; ++step) {
     IntervalChoice choice(word);
     choice.Advance(step, IntervalChoice::kStrideMax, kSources);
-    choice.ReportNeed(need(step) / 10, step, kReplicas);  // of a replica on a faster link
+    choice.ReportNeed(need(step) / 10, step, kReplicas);  // a replica on a faster link
     choice.ReportNeed(need(step), step, kReplicas);
     choice.ReportNeed(need(step) / 10, step, kReplicas);
     EXPECT_GE(choice.word(), word) << "a word may only grow";

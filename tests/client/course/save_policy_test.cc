@@ -1,6 +1,9 @@
 // Tests the policy that decides when a trainer averages, saves and exits
 // (client/src/course/save_policy.h). It checks the rules of weightmesh/saving.h for all
 // combinations of flags, and counts the writes over a simulated day.
+//
+// PlanSave is a pure function of the *facts* at a step's end, such as pending signals and the age
+// of the last checkpoint. A *patient* stop is one that waits for the script's own next save.
 #include "client/src/course/save_policy.h"
 
 #include <gtest/gtest.h>
@@ -13,6 +16,7 @@ namespace {
 using Facts = weightmesh_save_facts;
 constexpr uint64_t kMinute = 60'000;
 
+// Returns facts in which the given flags are set, with a checkpoint due every ten minutes.
 Facts With(std::initializer_list<uint64_t Facts::*> flags) {
   Facts facts = {};
   facts.interval_ms = 10 * kMinute;
@@ -53,7 +57,7 @@ TEST(SavePolicy, ARestartOrAPatientStopAwaitsTheScriptsSaveIfOneCanCome) {
   }
 }
 
-// A step takes a minute.
+// Counts the checkpoints of one day, if a step takes a minute and a write `write_minutes`.
 int WritesInADay(Facts facts, uint64_t write_minutes) {
   int writes = 0;
   for (int minute = 0; minute < 24 * 60; ++minute) {

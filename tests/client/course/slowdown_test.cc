@@ -1,5 +1,9 @@
 // Measures in virtual time how much a run with local_steps="auto" loses when replicas become slower
 // in mid-run. The slow ones must soon skip steps, so that the others do not wait for them.
+//
+// Each replica has the real sync planner, and the test plays the *rounds*, the exchanges of
+// weights. The *stride* is the number of steps between two rounds. The speeds change at step
+// kChangeStep of kTimedSteps.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -21,7 +25,8 @@ constexpr double kFastSeconds = 0.25;
 // The seconds that a replica's step takes if it begins at this step of the run.
 using StepSeconds = std::function<double(size_t replica, uint64_t step)>;
 
-// A replica waits for its two sources to publish the round before, as the daemons make it.
+// Plays a whole run in its constructor. In each round, a replica waits until its two peers have
+// published the round before, as it would with real daemons.
 class TimedRun : private CourseDriver::Trainer {
  public:
   struct Terms {
@@ -45,7 +50,7 @@ class TimedRun : private CourseDriver::Trainer {
   }
 
   double waited(size_t replica) const { return replicas_[replica].waited; }
-  // How many of the run's steps from `first` on it has taken.
+  // How many of the run's steps from `first` on the replica has taken rather than skipped.
   double taken(size_t replica, uint64_t first = 0) const {
     return static_cast<double>(std::ranges::count_if(replicas_[replica].taken,
                                                      [=](uint64_t step) { return step >= first; }));
@@ -67,7 +72,7 @@ class TimedRun : private CourseDriver::Trainer {
     std::vector<uint64_t> taken;
   };
 
-  // Returns whether a round is due.
+  // Lets the replicas take their steps. Returns whether a round is due.
   bool Train() {
     for (size_t k = 0; k < replicas_.size(); ++k) {
       Replica& replica = replicas_[k];
@@ -132,7 +137,8 @@ class TimedRun : private CourseDriver::Trainer {
   std::mt19937_64 chance_{terms_.seed};
 };
 
-// Fast and slow links, with the change at each place between two choices of the stride.
+// Repeats a run for fast and slow links, and for each offset of the change between two choices of
+// the stride.
 void ForEachRun(size_t replicas, const std::function<double(size_t, int64_t)>& seconds_since_change,
                 const std::function<void(const TimedRun&, uint64_t)>& check) {
   for (const uint64_t local_steps : {2, 8, 24, 90}) {
@@ -158,7 +164,7 @@ void ExpectSmallCost(size_t replicas, size_t fast, const std::function<double(in
       [&](const TimedRun& run, uint64_t /*local_steps*/) {
         most = std::max(most, run.waited(0));
         EXPECT_EQ(run.taken(0), kTimedSteps);
-        // The slow replica trains for most of its time.
+        // The slow replica must still spend most of its time training.
         const double possible = 500 * kFastSeconds / seconds(kTimedSteps - kChangeStep);
         EXPECT_GT(run.taken(fast, kTimedSteps - 500), 0.85 * possible);
       });

@@ -1,6 +1,10 @@
 // Tests a training loop with its own counter, such as `for i in range(400)`, whose replica has
 // paused and then jumped to the run's step. The loop has extra iterations left, which must not take
 // the step beyond the run's end (client/src/course/surplus.h).
+//
+// The test drives one real sync planner, and invents the other replicas. A *turn* is one iteration
+// of the loop. The others end in one of three ways: they leave, they wait for an exact average (a
+// *consensus*), or they fall silent.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -20,7 +24,7 @@ CourseSettings Given(uint64_t local_steps, uint64_t fragments) {
   return settings;
 }
 
-// The others take one step in each of this replica's turns, up to their end.
+// The others take one step in each turn of this replica, until they reach their last step.
 class SurplusTest : public testing::TestWithParam<CourseSettings>, private CourseDriver::Trainer {
  protected:
   enum class End : uint8_t { kLeave, kConsensus, kSilence };

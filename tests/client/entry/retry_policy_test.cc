@@ -10,6 +10,8 @@
 namespace weightmesh::client::retry_policy_test {
 namespace {
 
+// The inputs of one call, and then the expected answer. `setback` is the kind of failure, and
+// `patience_ms` how long the next try waits for other replicas.
 struct Case {
   weightmesh_setback setback;
   uint64_t failures, elapsed_ms, last_try_ms;

@@ -1,6 +1,11 @@
 // Tests which checkpoint a job resumes from (client/src/entry/start_choice.h). Each row of a table
 // describes how a job ended and which file each machine then holds, and gives the choice that the
 // next start must make.
+//
+// A *founder* is a replica that takes part in the start, and its Disk says what it holds. A *job*
+// stays the same across resumes, so files of kOther and kThird are leftovers of other experiments.
+// To *start over* is to ignore the checkpoints on request. A founder's *entry* is its request to
+// the daemons, which compare only steps when they pick the weights to copy.
 #include "client/src/entry/start_choice.h"
 
 #include <gtest/gtest.h>
@@ -58,10 +63,12 @@ struct Row {
   std::string situation;
   std::vector<Disk> disks;
   weightmesh_start_verdict verdict;
-  // For each founder: 'B' has the best file, 'k' keeps its step, and 'y' yields.
+  // One letter for each founder: 'B' has the best file, 'k' keeps its step, and 'y' yields, which
+  // means that its file does not count.
   std::string roles = {};
 };
 
+// The files that each way of ending a job leaves behind.
 std::vector<Row> Endings() {
   const auto resumes = WEIGHTMESH_RESUME;
   const Disk end = File(kJob, 300);
@@ -82,6 +89,7 @@ std::vector<Row> Endings() {
   };
 }
 
+// Some machines hold files of other jobs.
 std::vector<Row> OtherJobs() {
   const auto resumes = WEIGHTMESH_RESUME;
   const auto unclear = WEIGHTMESH_WHICH_JOB;
@@ -112,6 +120,7 @@ std::vector<Row> OtherJobs() {
   };
 }
 
+// Some files are damaged, or belong to another model.
 std::vector<Row> Troubles() {
   const auto resumes = WEIGHTMESH_RESUME;
   const auto unusable = WEIGHTMESH_NONE_USABLE;
@@ -130,6 +139,7 @@ std::vector<Row> Troubles() {
   };
 }
 
+// The user has asked for something, such as a named file or a fresh start.
 std::vector<Row> Wishes() {
   const auto resumes = WEIGHTMESH_RESUME;
   const Disk end = File(kJob, 300);

@@ -1,6 +1,13 @@
 // Unit tests for the building blocks of the global model (client/src/global): the quantization of
 // values, which must give equal bits on every CPU, the validation of datagrams, the cutting of a
 // model into segments, and the outer step's orthogonalization.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. A segment
+// consists of *pieces*, and a *code* is the quantized form of their values. A segment's *record*
+// lists the updates that it contains. A *lineage* identifies the weights that descend from one
+// initial model.
 #include <gtest/gtest.h>
 
 #define XXH_INLINE_ALL
@@ -50,7 +57,7 @@ TEST(GlobalCode, IsNearTheBestUniformCodeWithEqualBitsOnEveryCpu) {
   }
 }
 
-// Both passes over a band of 8 rows. Returns the bytes of all that they write.
+// Runs the encode and the apply pass over a band of 8 rows. Returns all bytes that they write.
 std::vector<Code> PassOverBand(const CodeKernels& kernels, std::vector<float> x,
                                std::vector<float> g, const std::vector<uint32_t>& bits) {
   const auto count = static_cast<uint32_t>(x.size() / bits.size());
@@ -131,7 +138,7 @@ TEST(GlobalCode, ADatagramThatIsDamagedOrOfAnotherLineageIsDropped) {
             After(step));
   EXPECT_FALSE(ReadDatagram(bytes, 6, layout));
   EXPECT_FALSE(ReadDatagram(bytes, 5, Layout(std::vector<TensorShape>{{900}}, 1)));
-  // Each part gets a right checksum, or that alone would refuse it.
+  // Each truncated datagram gets a correct checksum, so that the parser itself must refuse it.
   for (size_t size = kDatagramHeaderBytes + 1; size < bytes.size(); ++size) {
     const uint64_t checksum = XXH3_64bits_withSeed(&bytes[8], size - 8, 5);
     std::memcpy(bytes.data(), &checksum, sizeof checksum);
@@ -247,7 +254,8 @@ TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
   EXPECT_NEAR(gain(0.25F / 6), std::sqrt(2) + 0.75, 0.01);
 }
 
-// Its singular vectors are those of the cosine transform.
+// Returns a matrix with the given singular values. Its singular vectors are those of the cosine
+// transform.
 std::vector<float> WithSingularValues(size_t rows, size_t columns,
                                       const std::vector<double>& values) {
   const auto wave = [](size_t k, size_t size) {

@@ -1,5 +1,11 @@
 // Unit tests for the data structures that keep a large global model fast and small. Each must give
 // the same result as a plain scan of all segments, or stay within its memory limit.
+//
+// With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its
+// weights minus that model) for a slice of the model, a *segment*, to the replica that *owns* the
+// segment. The owner combines the updates into an *outer step*, and broadcasts it. A large model
+// has about 100,000 segments, so the product cannot afford to scan them in each step. Messages
+// travel in *datagrams*, and a *copy* is a whole segment sent to a replica that lacks it.
 #include <gtest/gtest.h>
 
 #include <numeric>

@@ -1,6 +1,10 @@
 // Pins the bytes of every message of the global model's protocol (client/src/global/message.h).
 // They were written by the library of release 0.6.0, which must be able to share a run with this
 // one. A change that fails this test needs a new protocol number in proto/global_settings.h.
+//
+// Replicas send each other *updates* for a slice of the model (a *segment*), and its owner answers
+// with an outer *step*. The other messages repair losses and agree on exact averages. A *tag*
+// identifies an update, and the *lineage* the model from which the weights descend.
 #include <gtest/gtest.h>
 
 #include "client/src/global/message.h"
@@ -22,7 +26,7 @@ class GlobalWire : public testing::Test {
     return {bytes.begin(), bytes.end()};
   }
 
-  // Checks the writer against `hex`, and that the reader loses nothing of those bytes.
+  // Checks that the datagram is written as `hex`, and that reading and rewriting gives the same.
   void ExpectBytes(const Datagram& datagram, const std::string& hex) const {
     const std::string bytes = BytesOfHex(hex);
     EXPECT_EQ(Write(datagram), bytes);

@@ -1,5 +1,9 @@
 // Tests the fallbacks of the global model's GPU coder, on the mock CUDA driver: a GPU with little
 // memory, a driver that cannot page-lock host memory, and a kernel that computes wrong values.
+//
+// The *global model* is the copy of the weights that all replicas share under "auto". The *coder*
+// encodes the trainer's difference from it, and applies its changes, in *passes* over *tiles* of
+// weights. CoderTwins runs the same passes on the GPU and the CPU, and compares their bits.
 #include <gmock/gmock.h>
 
 #include "tests/client/gpu/coder_twins.h"

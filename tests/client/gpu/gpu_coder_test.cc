@@ -1,5 +1,9 @@
 // Checks that the GPU kernels which encode the global model's updates and apply its steps give
 // exactly the bits of the CPU. Otherwise replicas on different devices would drift apart.
+//
+// The *global model* is the copy of the weights that all replicas share under "auto". An *update*
+// is a replica's difference from it, a *step* is a change to it, and a *code* is the quantized form
+// of either. A Coder does this arithmetic on one kind of device.
 #include "client/src/gpu/gpu_coder.h"
 
 #include <gtest/gtest.h>
@@ -14,7 +18,8 @@
 namespace weightmesh::client::global {
 namespace {
 
-// Updates with each number of bits, and steps that are the updates of the exchange before.
+// Plays a run of one replica. For each slice of the model it encodes an update with 2, 4, 8 and 32
+// bits, and each time applies the previous update as the step. Returns the updates' codes.
 std::vector<Code> ExchangeAlone(GlobalModel* model, Coder* coder, const Weights& weights) {
   const Access access = {coder};
   const UpdateMonitor watch(model->layout().pieces);

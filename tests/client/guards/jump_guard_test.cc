@@ -1,6 +1,11 @@
 // Tests JumpGuard, which keeps a replica's weights out of the average if they have suddenly moved
 // far, as after a bad batch. It must catch such jumps while the sync interval changes, and accept
 // distances that have become normal.
+//
+// A *round* is one exchange of weights with some peers, the *sources*. The *stride* is the number
+// of steps between two rounds. A round is *calm* if no distance in it is unusual, and a source is
+// *far* if its distance is. After a jump of its own, a replica watches whether it keeps jumping (a
+// *repeat*), and whether the sources move as much.
 #include "client/src/guards/jump_guard.h"
 
 #include <gtest/gtest.h>

@@ -1,6 +1,10 @@
 // Tests SameDataWatch, which warns if replicas train on identical batches. Two simulated replicas
 // train with the same or with different noise, under each wire format, and only the first case may
 // cause a finding.
+//
+// With the same batches, only rounding separates the replicas, so the watch compares their distance
+// with the size of their steps. A *round* is one exchange of weights, and the *wire* is its number
+// format. The watch looks only during some stretches of rounds, its *sessions*.
 #include "client/src/guards/same_data_watch.h"
 
 #include <gtest/gtest.h>
@@ -19,22 +23,22 @@ namespace {
 constexpr int kNever = 0;
 constexpr size_t kTensors = 8;
 
-// Replicas whose steps have a common part, and a part of their own.
+// One test case. Each step of the replicas has a common part, and a part of their own.
 struct Scene {
   SameDataOptions terms;
-  double own_share = 1e-6;  // of a step
+  double own_share = 1e-6;  // the replica's own part of a step; tiny means the same batches
   double step = 1e-3;       // the weights have the size 0.1
   float drift = 0;          // a common step that is the same in all rounds
-  size_t weights = 512;     // of each tensor
-  int idle_rounds = 0;      // at first, as in a warm-up
+  size_t weights = 512;     // in each tensor
+  int idle_rounds = 0;      // first rounds without a move, as in a warm-up
   size_t noisy_tensors = 0;
-  size_t common_tensors = 0;    // all of whose steps are common
-  size_t decaying_tensors = 0;  // no gradient reaches them
-  double first_jump = 0;        // the same on both, as to a checkpoint
+  size_t common_tensors = 0;    // tensors whose steps are entirely common
+  size_t decaying_tensors = 0;  // tensors that no gradient reaches
+  double first_jump = 0;        // the same on both, as when they load a checkpoint
   int own_share_from = 1;       // earlier rounds have only common steps
   bool starts_in_bf16 = false;
   float momentum = 0;
-  int different_rounds = 0;  // at first; their steps have no common part
+  int different_rounds = 0;  // first rounds, whose steps have no common part
   double echo = 0;
   bool is_often_ahead = false;  // in every other round, whose steps have no common part
   int rounds = 100;             // at least; the first session always runs to its end
@@ -62,7 +66,7 @@ class TwoReplicas {
     }
   }
 
-  // The round of the finding, or kNever.
+  // Returns the round in which the watch reports the same data, or kNever.
   int Train() {
     SameDataWatch watch(scene_.terms);
     for (int round = 1; round <= scene_.rounds || watch.is_first_session(); ++round) {
@@ -155,7 +159,7 @@ TEST(SameDataWatchTest, HalfPrecisionIsRoundingToo) {
   ExpectFinding({.terms = {}, .own_share = 5e-3}, 3);
 }
 
-// Adam far from the optimum, with large batches.
+// This is how Adam moves far from the optimum, with large batches.
 TEST(SameDataWatchTest, AMoveThatRepeatsItselfHidesNoDifference) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
     ExpectNone({.terms = {.wire = wire}, .own_share = 1, .step = 1e-6, .drift = 1e-3f});

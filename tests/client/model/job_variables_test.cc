@@ -1,5 +1,8 @@
 // Checks that a C or C++ trainer takes its defaults from the environment variables that `weightmesh
 // run` sets, and that explicit options override them.
+//
+// Each test attaches to a fake daemon, and inspects the request that it receives. If a variable is
+// invalid, the error message must name it.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

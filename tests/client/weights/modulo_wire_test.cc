@@ -1,6 +1,11 @@
 // Tests the wire formats mod8 and mod4 (proto/modulo_wire.h), which send only the low bits of each
 // weight: their bytes, their quantization units, and the checksum that shows when a peer is too far
 // away to decode them.
+//
+// The receiver (*reader*) infers the high bits from its own weights. That works while the two
+// differ by less than the *reach*, half of the *period* after which the codes repeat. A *range* is
+// a run of weights with one quantization step, its *unit*. Its *check* sums the high bits, each
+// times a *key*. A wrong guess is a *miss*, and such a range must not be averaged (*mixed*).
 #include "proto/modulo_wire.h"
 
 #include <gtest/gtest.h>
@@ -79,7 +84,7 @@ TEST(ModuloWireTest, TheReaderTakesTheNearestWhole) {
   }
 }
 
-// So no two misses by one period cancel, whatever their places and signs are.
+// This ensures that two misses by one period never cancel in the check, whatever their signs.
 TEST(ModuloWireTest, NoTwoKeysAreEqualOrOpposite) {
   std::set<uint32_t> keys;
   uint32_t sum = 0;

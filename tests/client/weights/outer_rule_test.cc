@@ -1,6 +1,11 @@
 // Tests OuterRule, which chooses the outer optimizer's step for each tensor under fixed local
 // steps. Seeded runs of one tensor check that it backs off when it overshoots, and leaves a
 // script's edits alone. The C functions of weightmesh/outer.h are tested, too.
+//
+// The *outer step* is the optimizer step, with momentum, that is applied to the averaged change of
+// the weights, as in DiLoCo. Its *gain* is the factor by which it amplifies steady progress. A
+// *turn* is the training between two syncs of the tensor. As in streamer.h, x is the weights, y
+// their published copy, w the average with the peers, and s the outer optimizer's buffer.
 #include "client/src/weights/outer_rule.h"
 
 #include <gtest/gtest.h>
@@ -24,7 +29,7 @@ constexpr OuterOptions kNone = {true, 30, 1, 0};
 
 double GainOf(const OuterStep& step) { return step.rate / (step.rate - step.lead); }
 
-// A tensor that an optimizer pulls to `best`, with noise. It has no peers, so w is y.
+// A tensor that an optimizer pulls to `best`, with noise. It has no peers, so the average w is y.
 class Training {
  public:
   using Script = std::function<void(std::vector<float>*)>;
@@ -37,7 +42,8 @@ class Training {
     best = s_ = left_ = x;
   }
 
-  // The scripts run before the publish, and while the round is in flight.
+  // Trains for one turn, and returns the chosen outer step. The script `before` edits the weights
+  // before they are published, and `in_flight` while the exchange is under way.
   OuterStep Turn(const Script& before = {}, const Script& in_flight = {}) {
     Train(0.9f);
     if (before) before(&x);

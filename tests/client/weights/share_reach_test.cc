@@ -1,6 +1,11 @@
 // Tests a replica on a slow link, which takes part in only some exchanges and so drifts further
 // from the others. The mod4 wire format must widen its decodable range (its *reach*) for that
 // replica, and the outer step must not amplify the large correction.
+//
+// The replicas run in this process, without daemons. In each *round* they form a random ring, and
+// each averages with its two neighbours. Each *halving* halves the fraction of the rounds in which
+// the slow replica takes part (its *share*). A replica is *distant* if it trains alone for long
+// between rounds. The outer step's *gain* is the factor by which its momentum amplifies a move.
 #include <gtest/gtest.h>
 
 #include <cmath>
@@ -17,6 +22,7 @@ constexpr size_t kParameters = 2048;
 constexpr uint8_t kHalvings = 4;
 constexpr int kRounds = 640;
 
+// Returns the ring of one round. The slow replica is in every 16th.
 std::vector<size_t> CycleOf(int round) {
   std::mt19937 random(round);
   std::vector<size_t> cycle(round % (1 << kHalvings) == 0 ? kReplicas : kReplicas - 1);
@@ -24,7 +30,7 @@ std::vector<size_t> CycleOf(int round) {
   return cycle;
 }
 
-// They are both the sources and the readers of `own`.
+// Returns the neighbours of `own`, which it both reads from and is read by.
 std::vector<size_t> NeighboursIn(const std::vector<size_t>& cycle, size_t own) {
   const auto place = static_cast<size_t>(std::ranges::find(cycle, own) - cycle.begin());
   if (place == cycle.size()) return {};

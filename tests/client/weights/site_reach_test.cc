@@ -1,5 +1,10 @@
 // Tests the wire formats mod8 and mod4 between two sites whose data pull their weights apart. The
 // decodable range (the *reach*) must grow enough to keep the sites about as close as fp32 does.
+//
+// These formats send only each weight's low bits, and the receiver infers the rest from its own
+// weights. A *site* is a group of machines behind one slow uplink. The replicas run in this
+// process. In each *round* they form a ring, which crosses between the sites at only two places,
+// and average with their neighbours.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -14,8 +19,9 @@ namespace {
 constexpr size_t kSiteSize = 8;
 constexpr size_t kSiteParameters = 2048;
 
-// Returns the root of the mean square distance between the means of the sites, in the last half of
-// the rounds. All replicas of a site take the same step in every round, and a random one.
+// Returns the RMS distance between the sites' mean weights, over the last half of the rounds. In
+// each round a replica takes a step that is common to its site, and a random one. `tells_sites`
+// says whether the encoder knows about the sites.
 double DistanceOfSites(WireFormat wire, size_t peers, bool tells_sites) {
   constexpr int kRounds = 160;
   const FragmentedModel model = MakeFragmentedModel({{kSiteParameters}}, wire);

@@ -1,6 +1,10 @@
 // Tests how the wire formats mod8 and mod4 adapt their *reach*, the distance within which a peer
 // can decode a weight from its low bits (proto/modulo_wire.h). The replicas' weights follow random
 // walks.
+//
+// The replicas run in this process, and average with random peers in each *round*. A larger reach
+// means a coarser quantization step (*unit*), and weights that are out of reach are not averaged.
+// Most tests compare the replicas' spread with that of the same run in fp32.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -48,7 +52,8 @@ class WalkingMesh {
       Restart(k, NoiseOf(model_.parameters, 0.3f, &random_));
   }
 
-  // Each replica mixes with the next `peers` of a random cycle. Returns the share out of reach.
+  // One round: each replica averages with the next `peers` of a random ring. Returns the fraction
+  // of the weights that were out of reach.
   double Exchange(size_t peers = 2, const OuterStep& outer = kUsualOuterStep) {
     std::vector<StreamReplica*> order;
     for (StreamReplica& replica : replicas_) {
@@ -89,7 +94,7 @@ class WalkingMesh {
     return std::sqrt(sum / static_cast<double>(model_.parameters));
   }
 
-  // The same between the means of two meshes.
+  // The RMS distance between the mean weights of two meshes.
   double DistanceOfMeans(const WalkingMesh& other) const {
     double sum = 0;
     for (size_t i = 0; i < model_.parameters; ++i) {
@@ -106,7 +111,7 @@ class WalkingMesh {
   std::deque<StreamReplica> replicas_;
 };
 
-// A mesh with a modulo wire, and one in fp32 to which the same happens.
+// Two meshes that get the same treatment: one uses mod8 or mod4, and the other fp32.
 class StreamReachTest : public testing::TestWithParam<WireFormat> {
  protected:
   // Returns what `work` returns for the modulo wire.

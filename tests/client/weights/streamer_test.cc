@@ -1,6 +1,12 @@
 // Tests the CPU's Streamer, which publishes and averages one fragment of a model. For every wire
 // format it must follow the formulas of client/src/weights/streamer.h, give equal bits on all
 // instruction sets, and never mix damaged data.
+//
+// A *fragment* is the part of the model that one round syncs. Publish encodes it into a *slot*, in
+// *blocks* with a checksum each, and Apply averages (*mixes*) it with the peers' slots. In the
+// formulas, x is the weights, y their published copy, Q the wire's rounding, w the average, s the
+// outer optimizer's buffer, and e = w - s. A *range* is a run of weights with one quantization
+// step, its *unit*. A *statistic* is a buffer such as batch norm's running variance.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -39,7 +45,7 @@ TEST(StreamerTest, AveragesThreeReplicas) {
   }
 }
 
-// Q(y) of the last publish, for the whole fragment: the formulas of the wires, in doubles. Only the
+// An independent reference for Q(y) of the last published fragment, computed in doubles. Only the
 // units and ranges come from the slot.
 std::vector<float> PlainRounding(const StreamReplica& replica, const FragmentPlan& plan) {
   std::vector<float> rounded;
@@ -132,7 +138,8 @@ TEST(StreamerTest, FollowsTheFormulasInEveryShape) {
       const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
       for (uint32_t fragment = 0; fragment < shape.fragments; ++fragment) {
         StreamReplica a(&model, 1, start), b(&model, 2, start), c(&model, 3, start);
-        // Moves of similar size in every tensor, so that all is in reach.
+        // The moves have a similar size in every tensor, so that mod8 and mod4 can decode all
+        // weights.
         for (size_t i = 0; i < model.parameters; ++i) {
           a.x[i] += 0.02f;
           b.x[i] -= 0.02f;
@@ -145,7 +152,7 @@ TEST(StreamerTest, FollowsTheFormulasInEveryShape) {
   }
 }
 
-// Slots, weights, s and sums after a few rounds.
+// Returns the bytes of the slots, the weights, s and the sums after a few rounds.
 std::vector<std::byte> AllBitsOfARun(const FragmentedModel& model, const Kernels* kernels,
                                      uint32_t threads) {
   std::vector<std::byte> bits;
@@ -185,7 +192,7 @@ TEST(StreamerTest, AllTargetsAndAnyNumberOfThreadsGiveEqualBits) {
   }
 }
 
-// A single weight always takes StepWeight, and a long run mostly does not.
+// A single weight always goes through the scalar StepWeight, and a long array mostly does not.
 TEST(StreamerTest, ALongStepGivesTheBitsOfSingleWeights) {
   constexpr float kInfinity = std::numeric_limits<float>::infinity();
   const float rare[] = {0.0f, -0.0f, 1e-42f, 3e38f, -kLargestFp32, kInfinity, std::nanf("")};

@@ -1,4 +1,9 @@
-// What a daemon says of a new node that it cannot call, as one behind NAT.
+// Tests when a daemon warns about a peer that it cannot call. A new node behind NAT is unreachable
+// until a route to it is found, so the first failures must not alarm the user.
+//
+// CoreHarness feeds events to the daemon's real decision logic, in virtual time. A *sync* is the
+// periodic message in which daemons tell each other their state. A node is *silent* while syncs to
+// it fail, and a *link* is the connection that carries weights.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -25,7 +30,7 @@ class FirstContactTest : public testing::Test {
 
   SyncMessage Message() { return harness_.MessageOf(1, ReplicaState::kWaiting, {1}, false); }
 
-  // All syncs with node 1 fail for so long. Returns the warnings of its silence.
+  // Lets every sync with node 1 fail for `seconds`. Returns the warnings that call it silent.
   std::vector<std::string> FailSyncs(int seconds) {
     std::vector<std::string> warnings;
     for (int k = 0; k < seconds; ++k) {

@@ -1,5 +1,9 @@
 // Unit tests for daemon/core/paths: how a link chooses and retries its transports, how a relay
 // limits its rate, and how routes tell apart two daemons with the same private address.
+//
+// A *link* is the connection to one peer, and a *path* is a transport for it: RDMA, TCP or the gRPC
+// stream. A *trial* tests whether a path really carries data. A *relay* is a daemon that forwards
+// traffic for two that cannot reach each other.
 #include <gtest/gtest.h>
 
 #include <vector>
@@ -15,7 +19,7 @@ namespace {
 
 constexpr ByPath<bool> kAllPaths{{true, true, true}};
 
-// A link in virtual time that is asked every 100 ms. Trials over a dead path hang.
+// One link in virtual time, with a request every 100 ms. Trials over a dead path hang.
 class PathWorld {
  public:
   explicit PathWorld(ByPath<bool> allowed) : choice(allowed) {}

@@ -1,6 +1,12 @@
 // Tests FindBottlenecks, which names what limits a run. Each test describes the timings that the
 // replicas report, and checks which machine and cause are blamed. The bounded history of the loss
 // is tested, too.
+//
+// A Pace holds one replica's timings. The result has a *finding*, the text that the user sees, and
+// a *cure*, what to change. *Local steps* are the optimizer steps between two syncs of a weight.
+// With local_steps="auto", replicas train on their own, and merge their updates into a shared
+// *global model* in the background. The replica that combines the updates for a part of that model
+// is its *owner*.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <gmock/gmock.h>
@@ -44,7 +50,7 @@ class BottleneckTest : public ::testing::Test {
 
 TEST_F(BottleneckTest, AHealthyRunHasNoneAndAnUnmeasuredOneIsUnknown) {
   Found(Bottleneck::kNone, "");
-  c() = {};  // of an earlier release
+  c() = {};  // as from an earlier release
   Found(Bottleneck::kNone, "");
   SetAll(&Pace::steps_per_second, 0);
   Found(Bottleneck::kUnknown, "");
@@ -175,7 +181,8 @@ class DdpBottleneckTest : public BottleneckTest {
       replicas_[k].pace.activity = TrainerActivity::kWorking;
     }
   }
-  // For 30 s each machine has run its script (s), waited (w) or averaged (a).
+  // Reports 30 s in which each machine has run its script (s), waited (w) or averaged (a). There is
+  // one letter for each machine.
   void Pause(const std::string& letters) {
     for (size_t k = 0; k < letters.size(); ++k) {
       Pace& pace = replicas_[k].pace;

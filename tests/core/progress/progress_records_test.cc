@@ -1,6 +1,9 @@
 // Unit tests for the meters and logs from which a daemon reports a run's bottlenecks
 // (daemon/core/progress): the load of links during a wait, a trainer's pace, lasting incidents, and
 // lost machines.
+//
+// A trainer's *pace* is how its time divides between computing and waiting. An *incident* is a
+// bottleneck that has lasted for a while, which the job's final summary should still report.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -12,7 +15,8 @@
 namespace weightmesh {
 namespace {
 
-// A megabyte goes to each of two daemons. The second transfer takes all of five minutes.
+// Sends a megabyte to each of two daemons, and returns the meter's reading. The first transfer
+// takes `first_seconds`, and the second five minutes.
 LinkLoad LoadAfterTransfers(uint64_t first_seconds, bool is_waiting) {
   LinkLoadMeter meter;
   for (uint64_t second = 0; second < 300; ++second) {

@@ -1,5 +1,9 @@
 // Tests the reduction tree of an exact mean (daemon/core/run/exact_tree.h) by executing its plan on
 // numbers. It checks the result, the bytes that each replica sends, and what crosses between sites.
+//
+// The tree replaces an all-reduce. For each *segment* (slice of the model), partial means move up
+// the tree in *rounds*, and the result is copied back down. In a round, a replica *pulls* a segment
+// from one *source*. A *site* is a group of machines that share one slow uplink.
 #include "daemon/core/run/exact_tree.h"
 
 #include <gtest/gtest.h>
@@ -24,8 +28,9 @@ struct TreeTraffic {
   std::map<std::pair<uint64_t, uint64_t>, size_t> between_sites;  // transfers, by from and to
 };
 
-// Follows the tree with random values, and expects their mean on all replicas. A pull may read any
-// later snapshot, so no source may change before it gets the result.
+// Executes the tree on random values, and expects their mean on all replicas. `sites` has each
+// replica's site, and `bytes` each segment's size. A real pull may read a later copy of its
+// source's weights, so this also checks that no source changes before it gets the result.
 TreeTraffic FollowExactTree(const std::vector<uint64_t>& sites, const std::vector<uint64_t>& bytes,
                             const std::vector<uint32_t>& slow = {}) {
   const auto n = static_cast<uint32_t>(sites.size());

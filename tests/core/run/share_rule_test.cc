@@ -1,5 +1,9 @@
 // Tests how a machine measures its link in each gossip round, and how it then takes part in fewer
 // or more exchanges (daemon/core/run/link_meter.h and share_rule.h).
+//
+// A *round* is one exchange of weights. A machine's *share* is the fraction of the exchanges in
+// which it takes part. It should fall when its link is much slower than the others', and recover
+// without flapping. The tests feed in made-up rates.
 #include "daemon/core/run/share_rule.h"
 
 #include <gtest/gtest.h>
@@ -51,7 +55,8 @@ class ShareRuleTest : public ::testing::Test {
  protected:
   static constexpr uint64_t kUsual = 1'000'000;
 
-  // `part_in` gives the own rate in a round, against theirs. Returns how often the share changed.
+  // Plays `rounds` rounds, in which `part_in` gives this machine's rate as a fraction of the
+  // others'. Returns how often the share has changed.
   int Play(uint64_t rounds, const std::function<double(Round)>& part_in) {
     int changes = 0;
     for (const uint64_t end = next_ + rounds; next_ < end; next_ += 2) {
@@ -106,7 +111,7 @@ TEST_F(ShareRuleTest, TheDelaysOfATinyRoundAreNoSlowLink) {
   EXPECT_EQ(Play(100, 0.01), 0);
 }
 
-// As behind a router that lets bursts pass.
+// A router that lets short bursts pass at full speed has this effect.
 TEST_F(ShareRuleTest, ALinkThatIsFastOnlyWithASmallShareIsTriedEverMoreRarely) {
   const auto part = [this](Round round) {
     return rule_.share().HalvingsIn(round) >= 3 ? 1 : 0.125;

@@ -1,5 +1,9 @@
 // Unit tests for the tables behind operators' commands (daemon/core/steering): how orders expire,
 // how evictions merge in any order, and how a name is resolved to a machine.
+//
+// An *order* is a command such as "stop", which daemons pass on to each other. An *eviction* bars a
+// machine from the mesh until it is *admitted* again. A *launch* is one start of `weightmesh run`
+// on a machine.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 

@@ -1,5 +1,9 @@
 // Tests how a daemon averages the numbers that trainers report with weightmesh_report, such as the
 // loss, over the live replicas of a run.
+//
+// CoreHarness feeds events to one daemon's real decision logic, in a run of three nodes. A *sync*
+// is the periodic message in which daemons tell each other their state. It carries the numbers of
+// the sender's trainers.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -24,14 +28,14 @@ class RunScalarsTest : public testing::Test {
  protected:
   RunScalarsTest() { harness_.StartRun(2); }
 
-  // A sync of node k.
+  // Delivers a sync from node k, whose replica reports `scalars`.
   void Tell(uint32_t k, std::vector<ReportedScalar> scalars,
             ReplicaState state = ReplicaState::kActive) {
     SyncMessage message = harness_.MessageOf(k, state, {0, 1, 2}, true);
     message.runs[0].replicas[0].scalars = std::move(scalars);
     harness_.Step(SyncReceived{message});
   }
-  // Returns the means that the trainer of this node gets.
+  // Reports `scalars` for this node's trainer, and returns the means that it gets back.
   std::vector<RunScalar> Report(const std::vector<ReportedScalar>& scalars) {
     ScalarsRead event;
     event.trainers[CoreHarness::kAttach] = scalars;

@@ -1,4 +1,8 @@
-"""The mock NCCL through its C interface, without PyTorch. Each rank is a forked process."""
+"""Tests the mock NCCL through its C interface, without PyTorch. Each rank is a forked process.
+
+Other tests rely on this mock to run NCCL jobs without GPUs. So it must compute correct results, be
+asynchronous like the real library, and end the process when it is misused.
+"""
 
 import ctypes
 import multiprocessing
@@ -11,10 +15,11 @@ from ctypes import byref, c_int, c_size_t, c_void_p
 
 FORK = multiprocessing.get_context("fork")
 DEADLINE_SECONDS = 60
+# The exit code with which the mock ends a process that misuses it.
 STRICT_EXIT = 88
 REMOTE_ERROR, NOT_READY = 6, 600
 SUM, PRODUCT, MAX, MIN, AVERAGE = range(5)
-FORMATS = "bBiIqQefdH"  # of the module struct, by NCCL's data type; a bfloat16 is given as its bits
+FORMATS = "bBiIqQefdH"  # the `struct` format of each NCCL data type; bfloat16 is given as its bits
 INT32, FLOAT32, BFLOAT16 = 2, 7, 9
 LARGE = 200_000  # So many values do not fit into a socket's buffer.
 

@@ -1,4 +1,8 @@
-// Chaos in every mode, also while replicas join. The daemon that stays does not grow.
+// Tests that a daemon leaks no descriptors, threads or memory while its peers are killed, paused,
+// drained and restarted at random (see chaos.h). The daemons and trainers are real, in each gossip
+// mode, and a fault may also hit a replica that is still joining.
+//
+// The trainers never change their weights, so any difference from the initial ones is corruption.
 #include "daemon/core/messages/run_config.h"
 #include "tests/process/faults/chaos.h"
 #include "tests/process/testing/footprint.h"

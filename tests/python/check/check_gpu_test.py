@@ -1,6 +1,9 @@
 """`weightmesh check` on the mocks of CUDA and NCCL: it passes, and fails if a part is broken.
 
 CMakeLists.txt gives this test the mocks, and a UCX that moves GPU memory.
+
+The command diagnoses a machine's GPUs and network for a user. These tests inject one fault at a
+time, such as a kernel with wrong results, and check that the right row of the report fails.
 """
 
 import os
@@ -20,7 +23,7 @@ from weightmesh.check.groups import Settings
 from weightmesh.check.results import read_report
 
 TESTS = pathlib.Path(__file__).resolve().parents[1]
-# The workers import PyTorch by themselves, and each needs the mock's operators after that.
+# A sitecustomize.py that gives the command's worker processes the mock's PyTorch operators.
 SITE = """
 import runpy, sys
 if any("weightmesh.check" in each for each in sys.orig_argv[:3]):
@@ -39,7 +42,8 @@ class GpuTest(CheckTest):
 
 
 class Healthy(GpuTest):
-    # The mock is slow on busy cores. The command's own deadline comes first, and names a hang.
+    # The mock is slow on busy cores. The test waits so long that the command's own deadline comes
+    # first, and names what hangs.
     @mock.patch("launcher.launches.PATIENCE_SECONDS", 540)
     def test_all_that_one_machine_has_passes(self):
         launch = self.start("machine kernels memory ddp", seconds=500, CUDA_VISIBLE_DEVICES="0,1")

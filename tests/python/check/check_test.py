@@ -1,4 +1,10 @@
-"""`weightmesh check` without a GPU: its report, its deadline, and a second machine."""
+"""`weightmesh check` without a GPU: its report, its deadline, and a second machine.
+
+The command diagnoses a machine's setup, and prints one row per check. It runs here as a real
+process, with wrapped programs and stub drivers as faults. A *path* is a transport for weights:
+RDMA, TCP or the gRPC *stream*. A *cure* is the part of a message that says what to change. The
+second machine is another address on loopback.
+"""
 
 import re
 import signal
@@ -9,6 +15,7 @@ from launcher.launches import descendants, eventually
 
 NO_GPU = {"CUDA_VISIBLE_DEVICES": ""}
 NOT_TESTED = "second machine", "RDMA", "GPUDirect", "GPU kernels", "shared GPU memory"
+# The source of a CUDA driver that never returns.
 HANGS = "#include <unistd.h>\nint cuInit(int flags) { for (;;) pause(); }"
 
 

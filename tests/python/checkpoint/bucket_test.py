@@ -2,6 +2,8 @@
 
 They cover saving and resuming, failed and hanging uploads, renewed credentials, and the local copy
 that replaces a refused last write.
+
+Urls tests one Mesh in this process, and Launches tests whole jobs of `weightmesh run`.
 """
 
 import contextlib
@@ -45,6 +47,7 @@ def setUpModule():
 
 
 def in_bucket(name="run.npz"):
+    """Returns the step and the first weight of a checkpoint in the bucket."""
     return stored(io.BytesIO(BUCKET.read(name)))
 
 
@@ -64,12 +67,13 @@ class Urls(CheckpointTest):
         super().setUp()
         BUCKET.clear()
         self.path = URL
-        self.enterContext(contextlib.chdir(self.folder))  # a refused model goes there
+        # A checkpoint that the store refuses is saved here.
+        self.enterContext(contextlib.chdir(self.folder))
         self.enterContext(mock.patch.multiple(retries, _OUTAGE_SECONDS_MAX=0, _PAUSE_SECONDS=0))
         self.enterContext(mock.patch.multiple(lease, _URL_POLL_SECONDS=0.01, _BEAT_SECONDS=0.1))
 
     def job(self, steps, **options):
-        """Returns the step at which it has begun."""
+        """Runs a job of one replica, and returns the step at which it has begun."""
         with self.start(**options) as mesh:
             began = mesh.steps
             for _ in mesh.until(steps):

@@ -2,6 +2,9 @@
 
 They cover the stored types, old formats, and concurrent writers. Most cases also apply to the files
 of PyTorch modules.
+
+A writer fills a temporary file, its *draft*, and then renames it. The *record of the course* is the
+sync planner's state, which a checkpoint stores beside the model.
 """
 
 import errno
@@ -27,7 +30,8 @@ FORK = multiprocessing.get_context("fork")
 
 
 class EitherKind:
-    """The tests for both kinds of files. A subclass has `model(value, width)` and `sample`."""
+    """A mixin for both NumPy and PyTorch files. A subclass has `model(value, width)` and `sample`.
+    """
 
     state = staticmethod(state_without_torch)
 
@@ -38,7 +42,7 @@ class EitherKind:
         self.path = self.folder / "model.pt"
 
     def write(self, step, state=None, run_id="run", since=0.0):
-        """All weights have the value `step`."""
+        """Writes a checkpoint in which all weights have the value `step`."""
         rest = at_step(step, state or {}, run_id=run_id)
         return write_checkpoint(self.path, self.model(step), rest, since)
 
@@ -48,6 +52,8 @@ class EitherKind:
         self.assertEqual(values(model), {step})
 
     def assert_refused(self, cause, width=2):
+        """Asserts that reading fails, names the file and the cause, and leaves the model unchanged.
+        """
         model = self.model(-1, width)
         with self.assertRaisesRegex(ValueError, cause) as caught:
             read_checkpoint(self.path, model)

@@ -1,6 +1,8 @@
 """Tests writing and reading checkpoint files of PyTorch modules, without a daemon.
 
 Plain PyTorch must be able to load these files, and loading a foreign file must never run code.
+
+Modules inherits the cases of checkpoint_file_test.py, and adds those that need PyTorch.
 """
 
 import os
@@ -21,7 +23,7 @@ torch.set_num_threads(1)
 
 
 class MakesFolder:
-    """Unpickling it runs code."""
+    """Unpickling it creates a folder, which shows that a file's code has run."""
 
     def __init__(self, path):
         self.path = str(path)
@@ -115,7 +117,7 @@ class Arrays(unittest.TestCase):
         write_checkpoint(path, {}, at_step(1, state_with_torch()), 0)
         assert_same(read_checkpoint(path, {}).state, state_with_torch())
 
-    # Here there is a PyTorch that could be imported.
+    # PyTorch is installed here, so this test can show that it is not imported needlessly.
     def test_pytorch_is_not_imported(self):
         path = self.enterContext(tempfile.TemporaryDirectory()) + "/model.npz"
         script = (

@@ -1,4 +1,10 @@
-"""Tests checkpoints of models under FSDP2, which are folders that all ranks write together."""
+"""Tests checkpoints of models under FSDP2, which are folders that all ranks write together.
+
+The checkpoint's path is a symbolic link to such a folder, so that it can be replaced atomically.
+`run_groups` calls work(group, rank) in forked processes, where each *group* of ranks is one
+replica. The *record of the course* is the sync planner's state, and the *base* is the frozen part
+of a model. A *founder* is a replica that starts the run.
+"""
 
 import os
 import pickle
@@ -46,6 +52,7 @@ class Shards(GroupsTest):
         self.path = self.folder / "model"
 
     def write(self, step, state=None, since=0.0):
+        """Writes a checkpoint in which all weights have the value `step`."""
         return write_checkpoint(self.path, sharded(step), at_step(step, state or {}), since)
 
     def assert_holds(self, step):

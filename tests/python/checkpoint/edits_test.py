@@ -1,6 +1,9 @@
 """Tests that an edited learning rate, schedule or other setting takes effect when a job resumes.
 
 All settings that were not edited must keep their saved values.
+
+Each case trains a tiny model with a real daemon, saves, builds the optimizer and scheduler again
+with other arguments, and resumes. The reference is the same training without a Mesh.
 """
 
 import functools
@@ -24,6 +27,7 @@ def warm_cosine(optimizer, length, warm_up):
     return lr.SequentialLR(optimizer, [rise, lr.CosineAnnealingLR(optimizer, length)], [warm_up])
 
 
+# Each takes the optimizer, the run's length, and a small number such as the warm-up's steps.
 SCHEDULERS = {
     "none": lambda *unused: None,
     "cosine": lambda optimizer, length, _: lr.CosineAnnealingLR(optimizer, length),
@@ -51,7 +55,7 @@ class Edits(MeshTest):
     def setUp(self):
         super().setUp()
         self.folder, self.runs = self.new_folder(), 0
-        self.enterContext(mock.patch("os.fsync"))  # hundreds of files
+        self.enterContext(mock.patch("os.fsync"))  # for speed: the tests write hundreds of files
 
     def build(self, kind, rate=0.01, length=20, warm_up=4, optimizer=torch.optim.AdamW, **more):
         model = torch.nn.Linear(2, 2)
@@ -62,7 +66,8 @@ class Edits(MeshTest):
         return model, state
 
     def train(self, built, stop, in_step=lambda step, groups: None, **options):
-        """Returns the settings of each step. Without `options` there is no Mesh."""
+        """Trains to `stop`, and returns each step's settings. Without `options` there is no Mesh.
+        """
         (model, state), found, self.runs = built, {}, self.runs + 1
         optimizer, scheduler = state["optimizer"], state.get("scheduler")
         mesh = mock.MagicMock(until=range)

@@ -2,6 +2,9 @@
 
 It must not train a finished epoch, step a scheduler twice, overwrite an earlier epoch's file, or
 read a peer's batches.
+
+A *stop* is the step given to `mesh.until`. It is *past* if the run is already beyond it. The
+replicas run in this process, with a real daemon and a fake clock.
 """
 
 import unittest
@@ -14,7 +17,8 @@ from weightmesh._state.parts import State
 
 class Epochs(CheckpointTest):
     def run_epochs(self, count, fails_after=None):
-        """Returns each epoch, with the scheduler's count in it."""
+        """Trains `count` epochs of 4 steps. Returns each epoch, with the scheduler's count in it.
+        """
         schedule, seen = Scheduler(), []
         with self.start(state={"s": schedule}) as mesh:
             for epoch, steps in mesh.epochs(count, 4):

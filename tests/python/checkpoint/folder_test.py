@@ -1,6 +1,9 @@
 """Tests weightmesh.is_writer: exactly one live process may write to a shared folder.
 
 That must also hold on file systems without working locks, and after the writer has died.
+
+Scripts call it where they would test for rank 0. Each candidate here is a forked process. A
+*consensus* is an exact average of all replicas, so one that has missed it lacks the run's model.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class Writer(DaemonTest):
         self.folder = self.new_folder() / "out"
 
     def start(self, prepare: Callable[[], Any] = list) -> tuple[Any, Any]:
-        """A process that answers each question: "writes", "forks" or "ends"."""
+        """Starts a process that obeys "writes", "forks" and "ends". Returns it with its pipe."""
         pipe, end = FORK.Pipe()
 
         def serve() -> None:
@@ -61,6 +64,7 @@ class Writer(DaemonTest):
         return [pipe.recv() for _, pipe in replicas]
 
     def assert_one_after_another(self, prepare: Callable[[], Any]) -> None:
+        """Asserts that exactly one of four processes writes, also after each writer is killed."""
         replicas = [self.start(prepare) for _ in range(4)]
         while replicas:
             answers = self.ask(*replicas)
@@ -74,7 +78,8 @@ class Writer(DaemonTest):
         self.assertEqual(len(list(self.folder.iterdir())), 1)
 
     def test_without_locks_the_others_watch_whether_the_writer_lives(self) -> None:
-        for flock in refuse_locks, lambda *unused: None:  # the second one locks on one machine
+        # The second acts like locks that other machines do not see.
+        for flock in refuse_locks, lambda *unused: None:
             with self.subTest(flock), mock.patch.object(fcntl, "flock", flock):
                 self.folder = self.new_folder()
 

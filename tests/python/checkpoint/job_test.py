@@ -2,6 +2,10 @@
 
 A file of another job must never be lost. These tests use real files and meshes; the table of all
 situations is in tests/client/entry/start_choice_test.cc.
+
+A *job* stays the same across resumes, while each start is a *run* with its own name. A *founder* is
+a replica that is there when the run begins, and a *joiner* comes later. To *start over* is to
+ignore the checkpoints on request.
 """
 
 import io
@@ -45,8 +49,13 @@ class JobTest(MeshTest):
         return self.mesh(weights, name, state=state, **options), weights["w"], state
 
     def job(self, names, stop=0, gain=1, only=None, **options):
-        """Returns the step, the weight and the two parts of the state with which each has begun.
-        `only` has more options for some names."""
+        """Runs one replica for each name, up to the step `stop`.
+
+        `only` has more options for some names.
+
+        Returns how each has begun: its step, its weight, its scheduler's count and its data
+        position.
+        """
         options = {"run_id": self.new_run(), "replicas_min": len(names), **options}
 
         def work(name):

@@ -1,6 +1,9 @@
 """Tests Mesh.save(average=False), with which a replica saves without waiting for the others.
 
 A run must be able to resume from such files, whether each replica has its own or all share one.
+
+MeshTest starts a real daemon, and its `train` runs work(mesh, model) on one thread per replica.
+Each replica adds its own amount in a step, so their weights differ when they save.
 """
 
 import threading
@@ -11,6 +14,7 @@ import numpy
 from meshes import SECONDS_MAX, MeshTest, in_threads
 
 STEPS = 7
+# The ways to sync under which the tests run.
 MODES = {
     "lockstep": {},
     "overlap": {"mode": "overlap"},

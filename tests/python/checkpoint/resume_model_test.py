@@ -1,6 +1,9 @@
 """Tests that a resume restores unusual modules, such as quantized ones or ones with extra state.
 
 They also cover checkpoints that leave out the frozen base model, as for LoRA.
+
+Each case saves a model with a real daemon, and resumes into a fresh one. What cannot be restored
+must be refused with its cause, or named in a warning at the first save.
 """
 
 import copy
@@ -39,7 +42,8 @@ class ModelTest(WarningTest):
         return self.mesh(model, "r", run_id=self.new_folder().name, **options)
 
     def save(self, model, change=list, **options):
-        """Returns the warnings of two saves."""
+        """Calls change(), saves twice, and returns the warnings. A warning should come only once.
+        """
         with self.alone(model) as mesh:
             change()
             return self.warnings_of(lambda: [mesh.save(self.path, False, **options) for _ in "ab"])

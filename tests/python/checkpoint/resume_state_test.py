@@ -1,6 +1,9 @@
 """Tests that a resume or a join restores optimizers and other objects in `state` exactly.
 
 If something cannot be restored, the first save must say so.
+
+`state` is the argument of Mesh that lists what must travel with the model. The cases of EitherWay
+run twice with a real daemon: through a checkpoint, and through a second replica's join.
 """
 
 import collections
@@ -32,7 +35,7 @@ class Tagged(torch.Tensor):
 
 class Counting:
     def __init__(self):
-        self.calls, self.lock = 0, threading.Lock()  # it cannot be copied
+        self.calls, self.lock = 0, threading.Lock()  # the lock makes this object impossible to copy
 
     def __call__(self):
         self.calls += 1
@@ -54,7 +57,7 @@ class StateTest(WarningTest):
 
 
 class EitherWay:
-    """`carry` calls change() in the training, and brings the state of `given` to `fresh`."""
+    """A mixin. A subclass's `carry` calls change(), and brings the state of `given` to `fresh`."""
 
     def test_functions_in_parameter_groups_stay_the_own_ones(self):
         def rules():

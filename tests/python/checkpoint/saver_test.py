@@ -1,4 +1,10 @@
-"""Tests Mesh(checkpoint=): it saves periodically and at the end, and survives a failing disk."""
+"""Tests Mesh(checkpoint=): it saves periodically and at the end, and survives a failing disk.
+
+The replicas run in this process with a real daemon, and a fake clock makes the periodic saves due.
+Each step adds 1 to the weights, so a file's weight shows how much training it has. Weights are
+*quantized* while a joiner has only an 8-bit copy of the model. Other test files reuse
+CheckpointTest.
+"""
 
 import errno
 import threading
@@ -18,7 +24,7 @@ def new_model():
 
 
 def stored(path):
-    """The step and the first weight."""
+    """Returns the step and the first weight of a checkpoint."""
     with numpy.load(path) as file:
         return int(file["step"]), float(file["model.w"][0])
 
@@ -35,19 +41,23 @@ class CheckpointTest(MeshTest):
         self.enterContext(mock.patch("weightmesh._lifecycle.writes.monotonic", self.clock))
 
     def start(self, **options):
-        """A new job of one replica, with a new model."""
+        """Starts a new job of one replica, with a new model and the same checkpoint path."""
         self.model, self.runs = new_model(), self.runs + 1
         options = {"checkpoint": self.path, "run_id": f"job-{self.runs}", **options}
         return self.mesh(self.model, "r", **options)
 
     def learn(self, mesh, seconds=0):
+        """Takes one step, which lasts `seconds` on the fake clock."""
         self.model["w"] += 1
         self.clock.seconds += seconds
         mesh.step()
 
 
 class Keeper(CheckpointTest):
+    """Tests when the checkpoint is written, and what happens if that fails."""
+
     def written(self, mesh):
+        """Waits for a background write, and returns the file's step, or None without a file."""
         mesh._checkpointer.file.wait()
         return stored(self.path)[0] if self.path.exists() else None
 

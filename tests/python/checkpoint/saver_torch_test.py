@@ -1,4 +1,9 @@
-"""Tests Mesh(checkpoint=) with PyTorch: DDP groups, FSDP2, frozen weights and loader workers."""
+"""Tests Mesh(checkpoint=) with PyTorch: DDP groups, FSDP2, frozen weights and loader workers.
+
+`run_groups` runs each replica as a *group* of two forked ranks, with a real daemon. The ranks must
+agree on when to save and end, even if only one of them gets a signal. To *steer* a run is to send
+it an operator's requests, here a checkpoint and then a stop.
+"""
 
 import multiprocessing
 import os

@@ -2,6 +2,9 @@
 
 Each script gets a signal at a chosen point, or ends in another way. Its own signal handler must run
 only after the write.
+
+Each script is a real process: PRELUDE, and then the lines that a test gives. Each step adds 1 to
+the weights, so the checkpoint's weight must equal its step.
 """
 
 import signal
@@ -35,6 +38,7 @@ def train(mesh, number=0):
 """
 TERM, USR1, KILLED = 128 + signal.SIGTERM, 128 + signal.SIGUSR1, -signal.SIGTERM
 INTERRUPTED = -signal.SIGINT
+# A line of script that removes the delays in the handling of Ctrl-C.
 HASTY = "from weightmesh._lifecycle import interrupt as i; i._DELAY_SECONDS_MIN=i._ECHO_SECONDS=0"
 
 
@@ -49,6 +53,7 @@ class Signals(CheckpointTest):
         return self.start_process(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
     def check(self, code, step, *lines, prints=""):
+        """Runs a script, and checks its exit code, its checkpoint's step and its output."""
         process = self.spawn(lines)
         output, errors = (each.decode() for each in process.communicate(timeout=SECONDS_MAX))
         found = process.returncode, self.path.exists() and stored(self.path), output.strip()

@@ -1,4 +1,9 @@
-"""Tests requests for a checkpoint or a stop, sent by weightmeshctl to a real daemon."""
+"""Tests requests for a checkpoint or a stop, sent by weightmeshctl to a real daemon.
+
+The trainers run in this process. After a stop, all replicas must have saved one model, and must
+resume from it without repeating or skipping a scheduler's step. If a save fails, the training must
+go on.
+"""
 
 import itertools
 import json
@@ -14,8 +19,10 @@ from checkpoint.saver_test import CheckpointTest, full_disk, new_model, stored
 from daemons import BUILD
 from meshes import Scheduler, in_threads
 
+# The exit code of a script that an operator has stopped.
 STOPPED = 80
-RARE = {"local_steps": 100, "local_steps_from": 0}  # no replica waits for another
+# Syncs so rarely that no replica waits for another.
+RARE = {"local_steps": 100, "local_steps_from": 0}
 
 
 def epochs(mesh):
@@ -33,7 +40,7 @@ class Steering(CheckpointTest):
         return self.start_process(command, **pipes)
 
     def learn_until_answer(self, mesh, *words):
-        """Returns the exit code and the text."""
+        """Runs weightmeshctl, and trains until it ends. Returns its exit code and its output."""
         asked = self.ask(*words)
         self.repeat(lambda: self.learn(mesh), until=lambda _: asked.poll() is not None)
         return asked.returncode, asked.stdout.read()
@@ -129,7 +136,10 @@ class Steering(CheckpointTest):
                 self.assertGreater(second[1], first[1])
 
     def stop_at(self, steps, loops, name):
-        """A stop finds each replica at its step. Returns the paths of their checkpoints."""
+        """Stops the run while each replica is at its step in `steps`.
+
+        Returns their checkpoints' paths.
+        """
         paths = [self.folder / f"{name}-{k}.npz" for k in range(len(steps))]
         asked = []
         arrived = threading.Barrier(len(steps), action=lambda: asked.append(self.ask("stop")))

@@ -1,6 +1,10 @@
 """Tests how a checkpoint is written: by which replica, with which copies, and with which I/O.
 
 Replicas that share a file must write it once, and another must take over if the writer fails.
+
+The replica that holds a file's *lease* writes it. A write in the background needs a copy of the
+weights, and one that blocks the training does not. The replicas are threads of the test, attached
+to a real daemon.
 """
 
 import contextlib
@@ -22,7 +26,7 @@ from weightmesh._checkpoint.files import ArrayFile
 
 class WritesTest(CheckpointTest):
     def watch_dumps(self, before=lambda entries, file: None):
-        """Returns a list that gets the result of `before` in each write."""
+        """Calls `before` at the start of each write. Returns a list that collects its results."""
         found, dump = [], ArrayFile._dump
 
         def watched(storage, *arguments):
@@ -39,7 +43,11 @@ class Writers(WritesTest):
         self.enterContext(mock.patch.object(lease, "_SILENT_SECONDS", SECONDS_MAX))
 
     def save_three(self, failures):
-        """No write begins until all replicas have asked for the lease."""
+        """Three replicas save to one path, and the first writes raise `failures`.
+
+        Returns the steps that they then find there, and the number of writes. No write begins until
+        all have asked for the lease.
+        """
         asked, wait = threading.Barrier(3, timeout=SECONDS_MAX), lease.Lease.wait
 
         def fail(*unused):

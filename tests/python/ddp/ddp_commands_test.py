@@ -1,4 +1,9 @@
-"""The command lines that people already use, with `weightmesh run --ddp` before them."""
+"""Tests that existing torchrun, Slurm and accelerate commands work with `weightmesh run --ddp`.
+
+Flags checks how torchrun's options are translated. Differences checks the warning about machines
+that were started with different arguments. Jobs runs real launchers on loopback, also with a
+command that calls torchrun itself. The *token* is the secret that admits a machine to a job.
+"""
 
 import json
 import shlex

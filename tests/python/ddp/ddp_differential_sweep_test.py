@@ -1,4 +1,9 @@
-"""Compares `weightmesh run --ddp` with real DDP on 400 generated scripts."""
+"""Compares `weightmesh run --ddp` with real DDP on 400 generated scripts.
+
+A seeded generator (differential/generator.py) combines common training patterns into torchrun
+scripts. Each has an expected *outcome*: it matches DDP, is refused, or stops after saving its
+model. This is the long version of ddp_differential_test.py.
+"""
 
 import unittest
 

@@ -1,4 +1,9 @@
-"""Compares `weightmesh run --ddp` with real DDP on a few generated scripts with every pattern."""
+"""Compares `weightmesh run --ddp` with real DDP on a few generated scripts with every pattern.
+
+A seeded generator (differential/generator.py) builds torchrun scripts from *patterns*, habits such
+as a moving average or a periodic save. Each script has an expected *outcome*: it matches DDP, is
+refused, or stops after saving its model.
+"""
 
 import unittest
 

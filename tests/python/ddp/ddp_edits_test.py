@@ -1,4 +1,10 @@
-"""Tells a swapped-in moving average from the edits that all ranks make, however near it is."""
+"""Tests how `--ddp` tells temporary weights from lasting edits before it averages the ranks.
+
+An *edit* is a script's own change to the weights, such as a decay or a clamp that all ranks apply.
+A *swap* puts other weights, such as a moving average, into the model for a moment. Each rank
+describes its edit in a *vote*. A swap on only some ranks must be found as an *obstacle* to the
+average, however small it is. The ranks are simulated, without a daemon.
+"""
 
 import itertools
 import types
@@ -12,7 +18,7 @@ from weightmesh.ddp.weight_watch import WeightWatch
 
 
 class Trainer:
-    """Its updates and syncs are random, and each rank has its own."""
+    """One rank's weights under random updates and syncs, with the edits named in `habits`."""
 
     def __init__(self, habits, steps, noise=0, decay=0.7):
         self.weights = 0.1 * torch.randn(8, 32)

@@ -1,4 +1,9 @@
-"""`weightmesh run --ddp` with a script's own loop, when machines die or an operator acts."""
+"""Tests a plain DDP script under `weightmesh run --ddp` when machines die or an operator acts.
+
+The launchers, daemons and scripts are real processes on this host. When a machine is lost, the
+others *estimate* the results of collectives without it. Where that is impossible or forbidden, they
+must save the model to the file RESCUED and fail.
+"""
 
 import os
 import signal
@@ -19,6 +24,7 @@ class Faults(DdpTest):
         self.assertEqual((self.folder / "weightmesh-model.1.pt").read_text(), "another job's")
 
     def assert_saves_and_fails(self, words, error):
+        """Ends the first of two machines. The second must save the model, and fail with `error`."""
         first, second = (self.machine(k, *words, count=2) for k in range(2))
         self.await_note(second, 1, "sum", count=20)  # after 100 steps
         first.process.terminate()

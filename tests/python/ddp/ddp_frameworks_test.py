@@ -1,4 +1,10 @@
-"""`weightmesh run --ddp` with transformers and Lightning, whose machines can come back."""
+"""Tests unchanged transformers and Lightning scripts under `weightmesh run --ddp`.
+
+A machine that was killed must rejoin the running job, and a stopped job must resume without losing
+or repeating a step. The launchers, daemons and scripts are real processes on this host. The scripts
+train slowly until the test creates the file `hurry`. A script records what it sees as *notes*,
+lines of JSON that the test reads.
+"""
 
 import re
 import unittest

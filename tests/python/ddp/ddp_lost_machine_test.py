@@ -1,4 +1,12 @@
-"""`weightmesh run --ddp` with a script's own loop, when the first machine is lost for good."""
+"""Tests that a plain DDP script under `weightmesh run --ddp` outlives the loss of rank 0.
+
+Three real launchers run it, and the first is killed. The others must train on, with *estimates* in
+place of exact all-reduce results. Only rank 0 would have saved the model, so rank 1 must write it
+to the file RESCUED. The script cannot resume, so the lost machine may not come back.
+
+The script records its all-reduce results as the notes "sum", and its final model's checksum as
+"last". It ends when the file `end` exists.
+"""
 
 import os
 import unittest

@@ -1,6 +1,10 @@
 """`weightmesh run --ddp` with PyTorch's NCCL process group, on the mock NCCL or on real GPUs.
 
 ONLY_SCRIPTS="amp hooks" selects functions of nccl_scripts.py.
+
+Each script there uses one feature, such as AMP or FSDP2. It runs on two machines, which are real
+processes on this host, and records its results as *notes*. All ranks must end with one model that
+has learned every rank's data, and the job must print no warning.
 """
 
 import os

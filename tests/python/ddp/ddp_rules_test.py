@@ -1,4 +1,15 @@
-"""The decisions of `--ddp` that need neither PyTorch nor a daemon."""
+"""Unit tests for the decisions of `weightmesh run --ddp` that need neither PyTorch nor a daemon.
+
+Under --ddp, each machine trains its own weights, and they are averaged when the script evaluates or
+saves. The classes here test:
+- Keys: the order of collectives and averages, which all machines must share.
+- Matching: whether the calls of different ranks are the same collective.
+- Votes, Lagging: whether weights may be averaged. A rank's *vote* describes the script's *edit* of
+  its weights, and a *swap* (temporary weights, such as an EMA) can be an *obstacle*.
+- Patterns: which accesses to the model deserve an average. A *hint* is one that only suggests an
+  evaluation or a save, and a time budget limits what averages may cost.
+- SlowRanks: which rank is reported as slow or hung.
+"""
 
 import itertools
 import unittest

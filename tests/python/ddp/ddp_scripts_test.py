@@ -1,4 +1,11 @@
-"""`weightmesh run --ddp` with all machines present: what a script sees, and what is refused."""
+"""Tests what a torchrun script sees under `weightmesh run --ddp` while no machine fails.
+
+Machines train apart between syncs, but each evaluation and save must see one common model. Scripts
+that cannot be correct must be refused with the cause. Most cases run plain_scripts.py with real
+launchers. A script records what it sees as *notes*, lines of JSON that the test reads. The *hooks*
+are weightmesh's patches of PyTorch, which a sitecustomize module installs. The last two classes are
+unit tests.
+"""
 
 import os
 import sys
@@ -16,6 +23,7 @@ from weightmesh.ddp.replica import Replica, RunConfig
 
 class Scripts(DdpTest):
     def assert_evaluates_common_model(self, ranks, machines):
+        """Checks the noted checksums: one per machine during training, and equal ones elsewhere."""
         self.assert_equal_on(ranks, "first")
         self.assertEqual(len({self.notes(rank, "apart")[0] for rank in ranks}), machines)
         self.assertLess(self.notes(0, "loss")[0], 0.01)

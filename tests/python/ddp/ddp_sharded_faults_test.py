@@ -1,4 +1,9 @@
-"""FSDP2 under `weightmesh run --ddp`: lost machines, stops, restarts, and larger machines."""
+"""FSDP2 under `weightmesh run --ddp`: lost machines, stops, restarts, and larger machines.
+
+Shards stay within a machine, so each machine holds a whole model, and the job must keep one after
+any of these events. The machines are real launchers on this host, which run sharded_scripts.py. A
+*layout* is a way to shard, such as FSDP2 or HSDP.
+"""
 
 import os
 import unittest

@@ -1,4 +1,9 @@
-"""`weightmesh run --ddp` with FSDP2, on two machines of two ranks."""
+"""`weightmesh run --ddp` with FSDP2, on two machines of two ranks.
+
+The machines are real processes, which run sharded_scripts.py. Each supported *layout* (FSDP2, HSDP,
+with tensor parallelism) must learn one model, and unsupported uses must be refused. A *resume
+marker* is the file by which a stopped job finds its checkpoint again.
+"""
 
 import unittest
 

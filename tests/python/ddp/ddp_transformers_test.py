@@ -1,4 +1,9 @@
-"""`weightmesh run --ddp` with transformers. ddp_frameworks_test.py has the tests outside of CI."""
+"""Tests that a killed machine rejoins a transformers Trainer under `weightmesh run --ddp`.
+
+Two real launchers run the script, and rank 0 is killed and started again. After its return, no
+sample may be used twice in an epoch, and it must write the last checkpoint. ddp_frameworks_test.py
+has the related tests that do not run in CI.
+"""
 
 import unittest
 

@@ -1,4 +1,10 @@
-"""`weightmesh run --ddp` with what the generated scripts do not cover."""
+"""Tests rare script habits and injected faults under `weightmesh run --ddp`.
+
+These are the cases that the generated scripts in differential/ do not cover. Most run a function of
+unusual_scripts.py with real launchers, and check the exit code and the message. weightmesh averages
+the machines' weights before a script evaluates or saves. A *backup* is a copy of the weights that
+the script restores later, which must not undo such an average.
+"""
 
 import sys
 import unittest

@@ -1,4 +1,8 @@
-"""The examples train on a GPU if there is one. Without a real one, use with_pytorch.sh --nccl."""
+"""Tests that the Python examples and the README's script train on a GPU, unchanged.
+
+Each runs briefly as two replicas under `weightmesh run`, and must use the GPU kernels and not fall
+back to host memory. Without a real GPU, run this by tests/gpu_double/with_pytorch.sh --nccl.
+"""
 
 import re
 import unittest
@@ -14,7 +18,7 @@ ON_GPU = CHECKOUT / "tests/python/examples/on_gpu.py"
 
 class ExamplesOnGpu(ExampleTest):
     def run_on_gpu(self, option, *command):
-        """Two replicas. They share the GPU if there is only one."""
+        """Runs an example as two replicas, which share the GPU if there is only one."""
         launcher = "weightmesh", "run", "--local=2", *option.split()
         launch = self.launch([*launcher, ON_GPU, *command])
         self.assertEqual(launch.wait(), 0, launch)

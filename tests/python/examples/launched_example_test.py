@@ -1,4 +1,9 @@
-"""The example trainer in C++ under `weightmesh run`, which alone tells it the job's names."""
+"""Tests the C++ example trainer under `weightmesh run`, with real processes on loopback.
+
+The trainer gets no option for its socket, run or name, and must take them from the launcher's
+environment. The cases cover a normal run, a late machine, and restarts of a trainer and of the
+daemon. A *round* is one training step with an exchange of weights.
+"""
 
 import json
 import os
@@ -23,7 +28,7 @@ LOGGED_TWICE = "sh", "-c", '"$@" >>"$0" || exec "$@" >>"$0.again"'
 
 
 def reports(log):
-    """{replica's name: {round: loss}}"""
+    """Parses the trainers' log into {replica's name: {round: loss}}."""
     found = {}
     for name, number, loss in re.findall(
         r"(?m)^(\S+): round (\d+)/\d+  loss (\S+) ", read_text(log)

@@ -1,4 +1,9 @@
-"""The example trainer in C++ with "auto", under `weightmesh run`, over slow links."""
+"""The example trainer in C++ with "auto", under `weightmesh run`, over slow links.
+
+Three network namespaces with links of 2 Mbit/s train together. With "auto" they exchange quantized
+updates (*codes*) every few steps, so each must send less than an eighth of a model per step. They
+must still reach 93 % accuracy, and end with identical weights.
+"""
 
 import functools
 import json

@@ -1,4 +1,8 @@
-"""The libtorch example, built and run by the commands of the manual."""
+"""Tests the C++ example for libtorch, by the two commands in client/docs/examples.md.
+
+The first builds it, and the second runs it under `weightmesh run`. The commands are read from that
+page, so that the manual cannot go stale.
+"""
 
 import re
 import shlex

@@ -1,6 +1,9 @@
 """Tests that a model trained under the faults of chaos.py is as accurate as one without faults.
 
 The result varies a little with the time that a restart takes.
+
+Four machines train a small classifier while their trainers and daemons are killed and restarted.
+The reference is the same training without faults.
 """
 
 import os

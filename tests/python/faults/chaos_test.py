@@ -1,4 +1,9 @@
-"""Tests that after the faults of chaos.py all machines train together and save one model."""
+"""Tests that after the faults of chaos.py all machines train together and save one model.
+
+Four machines, each a real daemon and trainer, train a small classifier. FAULTS kill one trainer,
+one daemon, one machine, all but one trainer, and everything. `train` restarts what has died, and
+makes the assertions.
+"""
 
 from faults.chaos import FAULTS, ChaosTest
 

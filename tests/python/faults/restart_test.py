@@ -1,4 +1,9 @@
-"""Tests that the most trained weights win when trainers or daemons restart, in any order."""
+"""Tests that the most trained weights win when trainers or daemons restart, in any order.
+
+The daemons are real, and the replicas run in this process. Each model is filled with one value,
+which shows whose weights a replica has. A *founder* is a replica that is there when the run begins,
+and a *joiner* comes later. A replica is *alone* while it trains without a daemon.
+"""
 
 import threading
 import unittest

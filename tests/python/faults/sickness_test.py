@@ -2,6 +2,10 @@
 
 Legitimate values must still be synced: a large move of all replicas, or weights next to a constant
 -inf.
+
+MeshTest starts a real daemon, and its `train` runs work(mesh, model) on one thread per replica. To
+*mix* is to average with a peer's weights. A replica whose weights have jumped must be left out, and
+take the others' weights instead.
 """
 
 import math
@@ -17,7 +21,10 @@ torch.set_num_threads(1)
 
 class Sickness(MeshTest):
     def train_with(self, accident, optimizer=torch.optim.SGD, **options):
-        """Three replicas learn weights near 1. accident(model) spoils a gradient of the third."""
+        """Three replicas learn weights near 1, and accident(model) spoils a gradient of the third.
+
+        Asserts that the first two never stray, and that the third recovers. Returns the log.
+        """
 
         def work(mesh, model):
             numbers = torch.Generator().manual_seed(mesh.seed)

@@ -4,6 +4,10 @@ undoing_script.py generates and plays the scenarios.
 
 WEIGHTMESH_UNDOING_SEEDS sets the number of scripts, and WEIGHTMESH_TEST_SEED the first seed.
 The folder of a script that fails stays, with all logs.
+
+In a scenario (*script*), most replicas train *steadily*, and the others misbehave: they pause, lose
+their daemon, or save at odd times. Each step adds 1 to the weights on average, so their mean is the
+*progress*. The judges below check that the final model and its files have kept it.
 """
 
 import gc
@@ -18,15 +22,15 @@ import torch
 
 from faults.undoing_script import CALLERS, ROLES, Script, import_all, start
 
-# A script mostly waits.
+# A script mostly sleeps, so several can run at once.
 SCRIPTS_AT_ONCE = int(os.environ.get("WEIGHTMESH_UNDOING_JOBS", 4))
-# Overlap and async mix older weights, and a late segment is mixed by one side only. Both cost
-# progress in a healthy run, too.
+# The fraction of the ideal progress that must remain. Even a healthy run loses some: the modes
+# overlap and async average with older weights, and only one side averages a late segment.
 SHARE_KEPT = 0.7
 
 
 def judge_saves(script, steady, reports):
-    """The run has about the progress of one without saves, and one model for each step."""
+    """Checks that extra or missing saves cost little progress, and give one model per step."""
     models = {}
     for report in reports.values():
         for _, agreed, step, weights in report.saves:
@@ -54,7 +58,7 @@ def judge(script, folder, reports):
         assert all(abs(value - least) < 0.01 for value in values), f"{name}: {values}, not {least}"
 
     for k in script.playing("saves_early"):
-        # Its own minute ends before that of the others, who wait for a sleeper.
+        # Its one-minute timeout ends before that of the others, which wait for a sleeping replica.
         may_fail = script.playing("sleeps_past_the_end")
         assert reports[k].agreed or may_fail, "the replica that has waited lacks the run's model"
         if len(steady) + 1 == len(script.roles):

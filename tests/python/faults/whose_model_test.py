@@ -2,6 +2,10 @@
 
 For example, one may come with a file of another run, or may have trained alone. No trained model
 may be lost.
+
+The replicas run in this process with real daemons. Each model is filled with one value, which shows
+where a replica's or a file's weights came from. A *founder* is a replica that is there when the run
+begins, and a *joiner* comes later.
 """
 
 import pathlib
@@ -32,7 +36,9 @@ class WhoseModel(MeshTest):
         self.folder = self.new_folder()
 
     def write(self, name, run_id, step):
-        """The weights and the state hold the step, too."""
+        """Saves a checkpoint of the run `run_id`, whose weights and state also hold the value
+        `step`.
+        """
         state = {"s": Scheduler()}
         state["s"].last_epoch = step
         with self.mesh(model(step), "old", run_id=run_id, start_step=step, state=state) as mesh:
@@ -42,6 +48,8 @@ class WhoseModel(MeshTest):
         return {path.name: numpy.load(path)["model.w"][0] for path in self.folder.iterdir()}
 
     def found(self, *names):
+        """Starts a run from the named files. Returns the set of (step, weight, state) that result.
+        """
         def resume(name):
             weights, state = model(0), {"s": Scheduler()}
             options = {"resume": self.folder / name, "state": state, "replicas_min": len(names)}

@@ -2,6 +2,10 @@
 
 Some cases use a scripted mesh (frameworks.py), whose step jumps as the test says, and check that
 the Trainer follows. Others use real daemons.
+
+The step jumps when a replica joins, rejoins or skips steps. A *consensus* is an exact average of
+all replicas, and the *record of the course* is the sync planner's state. Endings adds the cases for
+stops and signals.
 """
 
 import datetime
@@ -38,6 +42,8 @@ BY_STEPS = {"max_steps": 38, "accumulate_grad_batches": 2, "val_check_interval":
 
 
 class Watch(lightning.Callback):
+    """Records the Trainer's position and rates at each step, and paces a late joiner."""
+
     def __init__(self, replica, latecomer):
         self.steps = {}
         self._replica, self._latecomer, self._last = replica, latecomer, None

@@ -2,6 +2,9 @@
 
 Some cases use a scripted mesh (frameworks.py), whose step jumps as the test says, and check that
 the Trainer follows. Others use real daemons.
+
+The step jumps when a replica joins, rejoins or skips steps. To *agree* is to take a *consensus*, an
+exact average of all replicas. The *record of the course* is the sync planner's state.
 """
 
 import json
@@ -47,6 +50,8 @@ class Model(torch.nn.Linear):
 
 
 class Watch(transformers.TrainerCallback):
+    """Records each step's epoch and rate, and the evaluations. It also paces a late joiner."""
+
     def __init__(self, replica, latecomer):
         self.steps, self.evaluated = {}, []
         self._replica, self._latecomer = replica, latecomer

@@ -1,4 +1,9 @@
-"""Tests that the callbacks give each replica its own order of the data, for each kind of loader."""
+"""Tests that the callbacks give each replica its own order of the data, for each kind of loader.
+
+Replicas run the same script with the same seed, so they would otherwise train on the same batches.
+The Lightning and transformers callbacks call `give_own_order` to prevent that. These tests call it
+directly on DataLoaders, without a daemon.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ class Stream(data.IterableDataset):
 
 
 class Sharded(Stream):
-    """Has what the mesh uses of a stream of the package datasets."""
+    """Imitates an IterableDataset of Hugging Face's `datasets`, as far as weightmesh uses it."""
 
     n_shards = 8
 
@@ -58,6 +63,7 @@ def sampled(make: Callable[[], Any]) -> Callable[[], Any]:
     return lambda: data.DataLoader(ITEMS, 4, sampler=make())
 
 
+# Loaders whose epochs contain each item exactly once.
 WHOLE_EPOCHS = {
     "shuffled": loader(shuffle=True),
     "in order": loader(),

@@ -2,6 +2,10 @@
 
 Each case causes one bottleneck in a job of three machines in network namespaces, and reads the
 daemon's finding over gRPC.
+
+A *finding* is the kind of bottleneck and the machine to blame. With "auto", a replica spends CPU
+time on *encoding* its updates, and as an *owner* on combining everybody's. A *consensus* is an
+exact average of all replicas.
 """
 
 import functools
@@ -64,6 +68,9 @@ class Bottlenecks(DaemonTest):
         ]
 
     def train(self, mbit=0, last=None, **common):
+        """Starts limited_trainer.py with the arguments `common`, and `last` added on the last
+        machine.
+        """
         script = TRAINER.with_name("limited_trainer.py")
         self.launch(mbit, [[script, json.dumps(common | own)] for own in ({}, {}, last or {})])
 
@@ -77,7 +84,10 @@ class Bottlenecks(DaemonTest):
         return self.output(BUILD / "bin/weightmeshctl", *options.split(), *words)
 
     def await_bottleneck(self, kind, machine="", step=20, persists=True):
-        """The finding must appear, and then stay. A daemon that guessed would be right at times."""
+        """Waits for the finding, which must then persist.
+
+        A daemon that guessed would be right at times.
+        """
         expected = f"BOTTLENECK_KIND_{kind}", machine
 
         def poll():

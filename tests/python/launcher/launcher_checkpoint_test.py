@@ -1,4 +1,9 @@
-"""Tests `weightmesh run` with checkpoints: signals, resuming and --start-over."""
+"""Tests `weightmesh run` with checkpoints: signals, resuming and --start-over.
+
+The launchers, daemons and trainers are real. The trainers are the scripts below, whose `tell`
+prints an event for the test to read. The *grace* is the time that a trainer gets to end after a
+signal, before it is killed.
+"""
 
 import signal
 import unittest
@@ -19,6 +24,7 @@ try:
 finally:
     tell("end", step=mesh.steps)
 """
+# Trains nine steps. It fails in step 4 if FAILS contains the number of its restart.
 SHORT = """
 import numpy, os, weightmesh
 mesh = weightmesh.Mesh([numpy.zeros(100, "f")], checkpoint=os.environ["FILE"], checkpoint_every=0)

@@ -1,4 +1,10 @@
-"""Tests how the launcher parses tokens, commands and Slurm's variables, and what it then prints."""
+"""Tests how the launcher parses tokens, commands and Slurm's variables, and what it then prints.
+
+Launches and Networks run real launchers. Gpus checks how a machine's GPUs are found and divided
+among its trainers, and Slurm which variables a task's trainers get. The *token* is the secret that
+admits a machine to a job. The *printed line* is the command that the first machine shows for the
+others to join with.
+"""
 
 import codecs
 import json
@@ -127,7 +133,7 @@ class Launches(JobTest):
 @needs("networks")
 class Networks(JobTest):
     def in_network(self, setup, *words):
-        """The launcher on a machine of its own."""
+        """Starts the launcher in a new network namespace, after the shell commands `setup`."""
         link = "ip link set lo up; ip link add wire type veth; ip link set veth0 up"
         script = f'{link}; ip link set wire up; {setup}; exec "$@"'
         return self.launch(*words, inside=["unshare", "--net", "sh", "-ec", script, "sh"])

@@ -1,6 +1,9 @@
 """Tests that under --ddp `weightmesh status` and the final summary name the cause of a slowdown.
 
 The causes are hung, slow and lost machines, and slow links.
+
+Each machine is a network namespace with a real launcher. All run troubled_ddp_script.py, which
+hangs, slows down or fails when the test creates a file. A *finding* is one such diagnosis.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ SCRIPT = Path(__file__).resolve().with_name("troubled_ddp_script.py")
 
 
 def named(machine: int, ranks: str = "") -> str:
+    """Returns a pattern for the name by which a finding refers to a machine."""
     return re.escape(f"{address(machine)}:7473 ({ranks or f'rank {machine}'})")
 
 
@@ -70,7 +74,9 @@ class Findings(DaemonTest):
         return asked.output()
 
     def await_status(self, pattern: str, machine: int = 0, polls: int = 2) -> str:
-        """The pattern must match so many polls in a row. Each takes at least a second."""
+        """Polls the status until the pattern matches `polls` times in a row, a second or more
+        apart.
+        """
         seen: list[str] = []
 
         def holds() -> bool:

@@ -1,4 +1,11 @@
-"""Tests a job of several machines that restart, fail, join too late, or begin the next job."""
+"""Tests a job of several machines that restart, fail, join too late, or begin the next job.
+
+Each machine is a real `weightmesh run` on its own loopback address, with job_trainer.py. The
+*first* machine opens the job, and the others join with its secret *token*. A machine's *line* is
+its `weightmesh run` command. *Events* are the lines of JSON that the test's trainer prints; "mixed"
+means that it has averaged with a peer. A *tunnel* carries calls to a daemon that cannot be dialed
+directly.
+"""
 
 import contextlib
 import os
@@ -189,7 +196,7 @@ def tunnel_sockets(pid):
 class BareRoot(JobTest):
     @needs("mounts")
     def test_localhost_needs_no_hosts_file(self):
-        # No name server is asked instead.
+        # Allow only the hosts file, so that no name server is asked in its place.
         (switch := self.folder / "nsswitch.conf").write_text("hosts: files\n")
         hide = (
             "[ ! -e /etc/hosts ] || mount --bind /dev/null /etc/hosts;"
@@ -240,7 +247,9 @@ class Signals(JobTest):
         self.assert_ends(launch, 0)
 
     def supervised(self, *words):
-        """Under a process without a terminal that passes signals to all below it, as Slurm does."""
+        """Launches under a parent without a terminal that signals all its descendants, as Slurm
+        does.
+        """
         return self.launch(*words, before=["-c", SUPERVISOR])
 
 
@@ -252,7 +261,7 @@ del sys.argv[:2]
 runpy.run_module("weightmesh", run_name="__main__")
 """
 
-# Runs it as on a busy machine, where it may lose the processor just before it stops itself.
+# Runs the launcher as on a busy machine, where it may be delayed just before it stops itself.
 STOPS_LATE = """
 import os, runpy, sys, time
 kill = os.kill

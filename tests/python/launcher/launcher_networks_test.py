@@ -1,4 +1,8 @@
-"""Tests jobs in network namespaces: behind an HTTP proxy or with changing addresses."""
+"""Tests jobs in network namespaces: behind an HTTP proxy or with changing addresses.
+
+Each of four namespaces is a machine, with real launchers. ProxyForms checks that the launcher
+parses the proxy variables exactly as the daemon does, from a shared table of cases.
+"""
 
 import functools
 import os
@@ -20,6 +24,7 @@ sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
 
 from machines import Machines, address  # noqa: E402
 
+# The machine that runs the proxy.
 GATE = 3
 URL = f"http://me%40corp:se%3Acret@{address(GATE)}:3128/"
 
@@ -70,7 +75,7 @@ class Proxies(NetworkTest):
         self.proxy.says("listens")
 
     def wall_in(self, machine):
-        """It reaches only the proxy, and the proxy does not reach its daemon's port."""
+        """Lets the machine reach only the proxy, and keeps the proxy from its daemon's port."""
         self.ip(machine, "route flush dev wire", f"route add {address(GATE)} dev wire")
         return functools.partial(self.on, machine, "--port=0")
 

@@ -1,4 +1,9 @@
-"""Tests what `weightmesh run` prints: the trainers' lines, progress, checkpoints and advice."""
+"""Tests what `weightmesh run` prints: the trainers' lines, progress, checkpoints and advice.
+
+Most cases run real launchers with tiny scripts, whose output goes to files or to a pseudo-terminal.
+Merging tests, without processes, how several trainers' output is interleaved. "Told" in a test's
+name means that the user gets a message.
+"""
 
 import collections
 import subprocess
@@ -17,7 +22,7 @@ from weightmesh.launcher.reporter import describe_progress
 from weightmesh.launcher.progress import describe_losses
 
 NO_MESH = "It must create a weightmesh.Mesh"
-# after(name) waits until the test or another trainer has made that file.
+# A prefix for scripts that take turns. after(name) waits for the file that done(name) creates.
 TURNS = """
 k = int(os.environ["WEIGHTMESH_LOCAL_REPLICA"])
 def after(name):

@@ -1,6 +1,10 @@
 """Tests the commands `weightmesh checkpoint`, `stop` and `evict` on running jobs.
 
 The jobs run on one machine, and on six machines of which two are behind NAT.
+
+These commands *steer* a job, and must work from any of its machines. The launchers are real, and
+the six machines are network namespaces. An evicted machine must stay out until it is admitted
+again. A certificate's *role* (peer, operator or viewer) decides what its holder may ask.
 """
 
 import functools
@@ -118,7 +122,7 @@ class Steering(LauncherTest):
         return command
 
     def await_replicas(self, launches, count):
-        """Each has taken a step with so many replicas since the call."""
+        """Waits until each launch has taken a new step in a run of `count` replicas."""
 
         def has_stepped(launch, seen):
             return launch.events("step", seen + 1)[-1]["replicas"] == count

@@ -1,6 +1,10 @@
 """Tests four machines under a supervisor that restarts each failed command, as systemd would.
 
 Processes are killed at random. There must be one model throughout, whose step never goes back.
+
+Each machine is a real `weightmesh run` on loopback. *Events* are the lines of JSON that the test's
+trainer prints; "mixed" means that it has averaged with a peer. Their `origin` shows from which
+initial weights a model descends.
 """
 
 import contextlib
@@ -26,12 +30,13 @@ class Supervised(JobTest):
         return self.start(machine, *files, replicas=self.replicas, options=options)
 
     def events(self, machine="*"):
-        """Of all trainers that have ever run there, in their order."""
+        """Returns the events of all trainers that have ever run on the machine, in time order."""
         texts = [path.read_text() for path in self.folder.glob(f"events-{machine}/*")]
         events = [json.loads(line) for text in texts for line in text.split("\n")[:-1]]
         return sorted(events, key=lambda each: each["at"])
 
     def supervise(self, is_done):
+        """Restarts every launcher that has failed, until is_done() is true."""
         def look():
             for machine, launch in enumerate(self.launches):
                 if launch.process.poll() not in (None, 0, JOB_IS_OVER):
@@ -41,6 +46,7 @@ class Supervised(JobTest):
         eventually(look, lambda: "\n".join(map(str, self.launches)))
 
     def all_mix(self):
+        """Whether every machine has averaged with a peer since the last kill."""
         lasts = [(self.events(machine) or [{}])[-1] for machine in range(MACHINES)]
         return all(last.get("event") == "mixed" and last["at"] > self.killed_at for last in lasts)
 
@@ -85,7 +91,8 @@ class Supervised(JobTest):
     def assert_one_course(self, events, last_step):
         trained = [each for each in events if "step" in each]
         self.assertEqual(len({each["origin"] for each in trained}), 1)
-        # A trainer that enters has at least the step that two replicas had mixed at its start.
+        # A new trainer must enter at or beyond the last step that two replicas shared before it
+        # started.
         mixed = [each for each in trained if each["event"] == "mixed"]
         for machine in range(MACHINES):
             ready_at = step = 0

@@ -1,4 +1,11 @@
-"""Tests `weightmesh run` with real daemons on loopback: joining, tokens, signals and clean-up."""
+"""Tests `weightmesh run` with real daemons on loopback: joining, tokens, signals and clean-up.
+
+The launcher, `weightmesh run`, starts a daemon and the user's trainers on one machine. It consists
+of two processes, so that either can clean up if the other is killed. The *first* machine opens a
+job, and prints the command (*line*) by which others join. That line holds the secret *token*, from
+which the TLS certificates are derived. A *cure* is the part of a message that says what to change.
+Other test files reuse LauncherTest.
+"""
 
 import json
 import os
@@ -30,14 +37,14 @@ from weightmesh.launcher import command_line, trainers
 
 TOKEN = "5a" * 32
 FIRST = "--replicas=2", "--address=127.0.0.1", "--port=0"
-# The beginning of small trainers. tell() prints an event.
+# The first lines of each inline trainer. tell() prints an event as JSON, for the test to read.
 PRELUDE = """
 import json, os, signal, subprocess, sys, time
 def tell(event, **facts):
     os.write(1, json.dumps({"event": event, **facts}).encode() + b"\\n")
 """
 TELLS_ENVIRONMENT = "tell('ready', **os.environ)"
-# It ignores SIGTERM, and has a child in another session.
+# A trainer that is hard to end: it ignores SIGTERM, and has a child in another session.
 STUBBORN = """
 subprocess.Popen(["sleep", "600"], start_new_session=True)
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -72,7 +79,8 @@ class LauncherTest(DaemonTest):
         }
 
     def weightmesh(self, *words, inside=(), before=(), cwd=None, spawn=subprocess.Popen, **more):
-        """`inside` stands before Python in the command, and `before` between it and `-m`."""
+        """Starts a `weightmesh` command. `inside` goes before Python, and `before` ahead of `-m`.
+        """
         command = *inside, sys.executable, *before, "-m", "weightmesh", *words
         options = {"env": self.environment(**more), "cwd": cwd, "preexec_fn": default_signals}
         launch = Launch(self.folder, command, spawn, **options)

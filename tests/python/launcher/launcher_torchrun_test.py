@@ -1,4 +1,9 @@
-"""Tests `weightmesh run torchrun …`, where the workers of each machine form one replica."""
+"""Tests `weightmesh run torchrun …`, where the workers of each machine form one replica.
+
+This is not --ddp: the real torchrun starts the workers, and the script creates a Mesh for their
+process group. The cases check that signals and an operator's stop get through torchrun to the
+workers. In the scripts, `tell` prints an event for the test to read.
+"""
 
 import importlib.metadata
 import signal

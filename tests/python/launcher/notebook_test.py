@@ -1,4 +1,8 @@
-"""Tests weightmesh.launch() in a real Jupyter kernel, and runs the example notebook."""
+"""Tests weightmesh.launch() in a real Jupyter kernel, and runs the example notebook.
+
+launch() starts a daemon for a trainer that runs in the notebook's own process. That daemon must
+survive the stop button and cells that run again, and must end with the kernel.
+"""
 
 import json
 import os
@@ -41,7 +45,10 @@ class Notebook(JobTest):
         self.cell("import numpy, os, time, weightmesh")
 
     def cell(self, code, error=None, stop_at=None):
-        """Returns its output, or the text of `error`. `stop_at` presses the stop button."""
+        """Runs a cell, and returns its output or the text of the expected `error`.
+
+        The stop button is pressed when the output contains `stop_at`.
+        """
         texts = []
 
         def take(message):

@@ -1,6 +1,10 @@
 """Tests that a `--ddp` job restarts from the script's checkpoint after a machine has failed.
 
 The machines have separate disks, so the checkpoint must also be copied between them.
+
+A plain DDP script cannot take in a new machine while it runs, so all machines restart. Each is a
+real launcher that runs trainers.py, which saves every SAVE_STEPS steps and records its starts and
+steps as *notes*. The variable HABITS varies that script.
 """
 
 import shutil
@@ -22,7 +26,9 @@ class Restarts(TrainerJobTest):
         return launches
 
     def await_start(self, launches, count=2):
-        """Returns the step from which all machines train together again."""
+        """Waits for the script's start number `count`, and returns the step at which all have
+        resumed.
+        """
         for k, launch in enumerate(launches):
             self.await_note(launch, k, "start", count)
             self.await_note(launch, k, "step", len(self.notes(k, "step")) + 1)

@@ -1,4 +1,9 @@
-"""Runs all cases of table.py. endings_test.py runs a subset that is fast enough for CI."""
+"""Tests every way to end a job, for each way to train and each kind of storage.
+
+table.py generates one test per combination. Each ends a real job of two machines, starts it again,
+and checks the step and the weights from which it resumes. endings_test.py runs a subset that is
+fast enough for CI.
+"""
 
 import unittest
 

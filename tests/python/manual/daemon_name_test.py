@@ -1,4 +1,9 @@
-"""A standard TLS client verifies a daemon by the name that deploy/docs/grpc.md gives."""
+"""A standard TLS client verifies a daemon by the name that deploy/docs/grpc.md gives.
+
+weightmesh's own clients need no host name, but tools such as grpcurl do. So each daemon's
+certificate has one fixed name. These tests connect to real daemons with Python's `ssl`. The
+certificate authority is either random, or derived from a job's secret token.
+"""
 
 import re
 import socket

@@ -1,4 +1,9 @@
-"""Follows deploy/docs/getting-started.md: three daemons, a C++ trainer, gRPC, a Python trainer."""
+"""Follows deploy/docs/getting-started.md: three daemons, a C++ trainer, gRPC, a Python trainer.
+
+The test takes the page's code blocks in order. It runs each command on the machine (a set of
+namespaces) that the block names, and checks that the output which the page shows appears.
+`complete` runs the next block, and `assert_shown` and `await_shown` compare the next output.
+"""
 
 import array
 import json
@@ -13,6 +18,7 @@ from manual.tutorials import TutorialTest
 
 import torch
 
+# The exit code of a trainer that an operator has stopped.
 STOPPED = 80
 WEIGHTS = 4096
 
@@ -25,7 +31,8 @@ def setUpModule():
 class GettingStarted(TutorialTest):
     def test_its_commands_lead_to_common_models(self):
         self.open_page("deploy/docs/getting-started.md", grpc_clients_test.CLIENTS / "grpcurl/bin")
-        self.assertIn("cmake --build build/release", self.page.take("sh"))  # that is BUILD
+        # Skipped: the tests' build stands in for it.
+        self.assertIn("cmake --build build/release", self.page.take("sh"))
         self.complete()
         self.assert_shown(self.complete())  # the certificates
 

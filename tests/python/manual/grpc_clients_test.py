@@ -1,4 +1,8 @@
-"""Runs the examples of deploy/docs/grpc.md. It fetches grpcurl and grpcio into the user's cache."""
+"""Runs the examples of deploy/docs/grpc.md. It fetches grpcurl and grpcio into the user's cache.
+
+The examples are read from the page, and call a real daemon with TLS. Its certificate authority is
+either random, or derived from a job's secret token. A *viewer's* certificate may only read.
+"""
 
 import os
 import pathlib
@@ -37,7 +41,7 @@ class Clients(TlsTest):
         return subprocess.run(command, env=environment, capture_output=True, text=True)
 
     def outputs(self, *command):
-        """Of the command, against a daemon of each kind of authority."""
+        """Yields the daemon's address and the command's output, for each kind of authority."""
         for options in (), FROM_TOKEN:
             tls = self.certify(*options)
             daemon = self.start_daemon(f"--tls={tls}/peer/a")

@@ -1,4 +1,8 @@
-"""The comparison of a page's output with a run's tolerates other numbers, and nothing else."""
+"""Tests `missing_lines`, by which the manual's tests compare a page's sample output with a run's.
+
+Numbers, ids, units and spacing vary between runs, and must be tolerated. Any other difference means
+that the page is out of date, and must be reported.
+"""
 
 import unittest
 

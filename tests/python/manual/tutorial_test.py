@@ -1,6 +1,10 @@
 """Follows client/docs/tutorial.md: a DDP job loses a machine, gets another, stops and resumes.
 
 The job has more epochs than the test waits for, so no step depends on the machines' speed.
+
+The test runs the page's blocks of commands in order, on machines that are namespaces. `begin`
+starts the next block, and `complete` also waits for it. `await_shown` and `assert_shown` check that
+the page's next sample output really appears.
 """
 
 import re
@@ -10,6 +14,7 @@ from machine import needs
 from manual.pages import Page
 from manual.tutorials import TutorialTest
 
+# The launcher's exit code after an operator's stop.
 STOPPED = 80
 
 

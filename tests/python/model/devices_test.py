@@ -1,6 +1,12 @@
 """Tests that CUDA tensors train like CPU tensors, with the GPU kernels and through host copies.
 
 CMakeLists.txt gives this test two GPUs of the driver's double, or the real ones.
+
+The *double* is the mock CUDA driver in tests/gpu_double, which runs on the CPU. *Host copies* are
+the fallback when the kernels cannot run: the weights are then synced through copies in CPU memory.
+MeshTest starts a real daemon, and its `train` runs work(mesh, model) on one thread per replica. A
+*round* is one exchange, in which a replica *publishes* weights and averages (*mixes*) its peers'. A
+*consensus* is an exact average of all replicas' weights, as from an all-reduce.
 """
 
 import math
@@ -20,6 +26,8 @@ STREAMS = {"local_steps": 4, "local_steps_from": 0, "fragments": 4, "wire": "mod
 
 
 class Model(torch.nn.Module):
+    """Has awkward tensors (channels-last, strided, empty), spread over the devices `places`."""
+
     def __init__(self, places, dtype=torch.float32):
         super().__init__()
         values = torch.linspace(-1, 1, 3072).view(4, 8, 6, 4, 4)
@@ -56,7 +64,7 @@ def filled(value, tensors=1, elements=4096, dtype=torch.float32):
 
 
 def work_of_steps(mesh, steps):
-    """After two times as many steps, so that the first rounds are over."""
+    """Returns the GPU work of `steps` steps, after twice as many to warm up."""
     for _ in range(3):
         with gpus.Work() as work:
             for _ in range(steps):
@@ -130,7 +138,7 @@ class GlobalModel(MeshTest):
 
 class Kernels(MeshTest):
     places = (gpus.LAST,)
-    cause = None  # of host copies
+    cause = None  # why host copies are expected, if they are
 
     def setUp(self):
         super().setUp()

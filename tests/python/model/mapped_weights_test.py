@@ -1,4 +1,9 @@
-"""Tests Mesh with weights that are memory-mapped from a file, as from_pretrained leaves them."""
+"""Tests Mesh with weights that are memory-mapped from a file, as from_pretrained leaves them.
+
+Such tensors may be unaligned or read-only. Mesh must still average (*mix*) them, keep ties, views
+and optimizers intact, and never change the file. MeshTest starts a real daemon, and its `train`
+runs work(mesh, model) on one thread per replica.
+"""
 
 import mmap
 import pathlib

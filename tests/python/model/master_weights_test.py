@@ -1,6 +1,9 @@
 """Tests that an optimizer's float32 master weights follow whenever Mesh replaces the parameters.
 
 Otherwise the next optimizer step would undo a resume or a join.
+
+A script declares its masters with Mesh(master_weights=), and may also have them in `state`. The
+replicas run in this process, with a real daemon.
 """
 
 import unittest
@@ -40,7 +43,7 @@ class Trainer:
 
 
 class OldMaster(Trainer):
-    """Its state is that of some steps ago, as a snapshot for a joiner is."""
+    """A trainer whose saved state is a few steps old, like the state that a joiner receives."""
 
     def state_dict(self):
         return {"master": self.master - 1}

@@ -1,6 +1,10 @@
 """Tests the warnings about tensors that training changes but Mesh does not sync.
 
 Each must be reported once, and nothing else may be reported.
+
+Such tensors silently drift apart between replicas. They can be in the model, like a buffer that
+changes, or beside it, like another module of the same optimizer. "Named" in a test's name means
+that a warning names the tensor. *Mixed* tensors are those that Mesh averages.
 """
 
 import logging
@@ -43,6 +47,7 @@ def learn(optimizer):
 
 class WarningTest(MeshTest):
     def warnings_of(self, act):
+        """Calls act(), and returns the warnings that weightmesh has logged meanwhile."""
         log = mock.Mock(level=logging.WARNING)
         with mock.patch.object(logging.getLogger("weightmesh"), "handlers", [log]):
             act()

@@ -2,6 +2,9 @@
 
 The most trained weights should win. If another replica's weights replace the loaded ones, the
 script must get a warning.
+
+Without a step, Mesh estimates the training from the optimizer's step count. The replicas run in
+this process, with a real daemon. "Told" in a test's name means that the user gets a message.
 """
 
 import itertools
@@ -14,6 +17,7 @@ from ranks.groups import GroupsTest
 from meshes import in_threads
 from model.outside_test import WarningTest, learn
 
+# The warning, with its advice (the *cure*).
 CURE = "have replaced its own.*Give Mesh start_step"
 
 

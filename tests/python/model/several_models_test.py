@@ -1,4 +1,9 @@
-"""Tests one Mesh with several modules that each have their own optimizer, as in a GAN."""
+"""Tests one Mesh with several modules that each have their own optimizer, as in a GAN.
+
+The modules can be given as a list or a dict, and must be averaged (*mixed*) and saved as one model.
+A script should call mesh.step() once for all optimizers. If it does so after each, it must still
+work, and get one warning. The replicas are threads of the test, attached to a real daemon.
+"""
 
 import unittest
 
@@ -13,7 +18,10 @@ def network(dtype=torch.float32):
 
 
 def train_gan(mesh, models):
-    """The generator's forward pass comes before the judge's step, and its backward pass after."""
+    """Trains a generator (maker) and a discriminator (judge), and returns their averaged weights.
+
+    A mesh.step() falls between the generator's forward and backward pass, which must survive that.
+    """
     maker, judge = models
     of_maker, of_judge = (torch.optim.SGD(each.parameters(), 0.01) for each in models)
     for _ in range(6):

@@ -1,6 +1,10 @@
 """Tests shadow weights: copies of the parameters in `state`, such as an EMA.
 
 They must be recognized by their values, and a global average must make them equal on all replicas.
+
+Finding tests the recognition alone. Syncing runs replicas on threads with a real daemon. A moving
+average is then copied from the replica that has taken the most steps, while an optimizer's own copy
+of the weights is averaged.
 """
 
 import copy

@@ -1,4 +1,9 @@
-"""Tests models that are nested containers of NumPy arrays, as in JAX and Keras."""
+"""Tests models that are nested containers of NumPy arrays, as in JAX and Keras.
+
+Mesh must name each array by its path in the tree, and average (*mix*) and save all of them. That
+must also hold if the script replaces arrays instead of changing them in place. MeshTest starts a
+real daemon, and its `train` runs work(mesh, model) on one thread per replica.
+"""
 
 import collections
 import unittest

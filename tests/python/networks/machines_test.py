@@ -1,4 +1,8 @@
-"""Tests that the machines of client/python/examples/machines.py leave no process behind."""
+"""Tests that the machines of client/python/examples/machines.py leave no process behind.
+
+Those machines are network namespaces, which many tests and benchmarks use. A process that has left
+its parent's session must still be killed when its machine ends.
+"""
 
 import subprocess
 import sys
@@ -14,7 +18,7 @@ from machines import Machines  # noqa: E402
 
 
 def start_detached(machines, machine):
-    """Returns the id of a process with a session of its own, like the launcher's second one."""
+    """Starts a process in a session of its own, as the launcher does, and returns its pid."""
     command = ["setsid", "--fork", "sh", "-c", "echo $$; sleep 60; :"]
     return int(machines.start(machine, command, stdout=subprocess.PIPE).stdout.readline())
 

@@ -1,6 +1,10 @@
 """Tests a job of four machines, one of which has a slow uplink.
 
 That machine syncs less often, but all of its training must still reach the model.
+
+The machines are network namespaces with real launchers. A machine's *gain* is the fraction of its
+training that the final model contains. The 4-bit format sends only each weight's low bits, so it
+works only while replicas differ by less than its *reach*.
 """
 
 import functools
@@ -24,8 +28,8 @@ sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
 from machines import Machines, address  # noqa: E402
 
 COUNT = 4
-# Each step adds a thousandth to the machine's own column, and noise to all. Before the consensus
-# the trainer waits for the test.
+# The trainer. Each step adds 0.001 to the machine's own column, and noise to all, so a column shows
+# what has arrived from that machine. It waits for the test before the final exact average.
 TRAINER = """
 import json, os, sys, time, numpy, weightmesh
 folder, (own, rows, steps, options) = sys.argv[1], map(json.loads, sys.argv[2:])
@@ -98,7 +102,7 @@ class SlowUplink(DaemonTest):
     def test_it_stays_within_the_reach_of_four_bits(self):
         streams = {"local_steps": 2, "fragments": 2, "wire": "mod4", "peers": 2}
         slow = self.train(250_000, 400, **streams, local_steps_from=0)
-        self.assertLess(slow["steps_apart"], 60)  # 300 if it mixed nothing
+        self.assertLess(slow["steps_apart"], 60)  # it would be 300 without any averaging
         self.assertGreater(min(slow["gains"]), 0.8)
 
     def test_its_long_moves_are_no_jumps_for_the_outer_step_without_fragments(self):

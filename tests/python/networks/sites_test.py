@@ -1,6 +1,11 @@
 """Tests daemons at several network sites: NAT, relays, encryption, and paths that fail.
 
 Nothing here depends on the machine's speed. sites_timing_test.py adds the checks that do.
+
+A *site* is a network namespace with a real daemon, possibly behind a NAT router. A daemon that only
+*dials out* accepts no connection, so two of those need a third as a *relay*. A *path* is a
+transport for weights: TCP, or the encrypted gRPC *stream*. A *seed* is the address by which a
+daemon first finds the mesh, and the *doctor* is weightmeshctl's diagnosis.
 """
 
 import re
@@ -17,7 +22,8 @@ from networks.site_training import MARK, Training, eventually
 from machines import address
 from sites import CONTROL_PORT, DATA_PORT, OUTER_PORT, PRIVATE, Certified, Site, Sites
 
-# Counts the bytes that cross the internet, and the runs of marked weights among them.
+# A packet sniffer. It counts the bytes between the sites, and the unencrypted weights among them,
+# which it recognizes by the known value MARK.
 CAPTURE = f"""
 import signal, socket
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -72,7 +78,10 @@ class SitesTest(DaemonTest):
         self.assertTrue(training.recovers(rounds), self.logs())
 
     def assert_no_suspicion(self, words, log):
-        """A busy machine may cause one, so only sites_timing_test.py looks."""
+        """Does nothing here, because a busy host can make a daemon look dead.
+
+        The timing test checks.
+        """
 
 
 class Translation(SitesTest):
@@ -149,8 +158,8 @@ class Translation(SitesTest):
             sent, seconds = self.sites.sent_bytes(0) - before, time.monotonic() - began
         self.assertLess(sent, 1.1 * 2e6 * seconds + 10**6)
         for k in range(3):
-            # Before the run's start a daemon may still look for its route.
-            # Later it would be silent only if calls waited behind segments.
+            # Before the run starts, a daemon may still be searching for its route. Later it would
+            # be silent only if its calls had to wait behind the weights.
             while_training = self.daemons.log(k).partition("run between-sites starts")[2]
             self.assertTrue(while_training)
             self.assert_no_suspicion(" is silent", while_training)

@@ -1,6 +1,8 @@
-"""The cases of sites_test.py, in which no pull is lost, and no daemon is suspected.
+"""Repeats the tests of NAT, relays and failing transports (sites_test.py) with strict assertions.
 
-A machine that holds a daemon up for a second fails this test.
+Here 99 % of the requests for weights (*pulls*) must arrive in the next rounds, and no daemon may
+suspect another of being dead. That needs an idle host: a daemon that is held up for a second fails
+the test.
 """
 
 from networks import sites_test

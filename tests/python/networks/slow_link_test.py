@@ -1,4 +1,10 @@
-"""Tests Mesh over links so slow that a model takes seconds to send. No case asserts a speed."""
+"""Tests Mesh over links so slow that a model takes seconds to send. No case asserts a speed.
+
+The replicas are processes, with real daemons in rate-limited network namespaces. In a *round*, a
+replica *pulls* a peer's weights in slices (*segments*), and averages (*mixes*) those that arrive
+before the deadline. A *consensus* is an average of all replicas, which a reduction *tree* can
+compute exactly.
+"""
 
 import multiprocessing
 import sys
@@ -23,7 +29,8 @@ MIXING_SECONDS_MAX = 60
 
 
 def initial_weights(k, link_seconds):
-    """Random weights that take so long over a link. No value is near to one of another k."""
+    """Returns random weights that take `link_seconds` to send. Those of different k never overlap.
+    """
     count = int(link_seconds * MBIT * 1e6 / 32)
     return numpy.random.default_rng(k).random(count, numpy.float32) + 2 * k
 
@@ -53,7 +60,7 @@ class SlowLink(DaemonTest):
         return results
 
     def assert_every_weight_gets_mixed(self, **options):
-        # A replica that is done trains on, because the other one still pulls from it.
+        # Trains until every weight has changed. A replica that is done goes on, to serve the other.
         done = {name: multiprocessing.Event() for name in "ab"}
 
         def work(mesh, weights):

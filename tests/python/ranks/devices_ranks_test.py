@@ -2,6 +2,11 @@
 
 They cover the GPU kernels and host copies. Only forked children use CUDA. The ranks communicate by
 gloo, or by NCCL if there are two real GPUs.
+
+*Host copies* are the fallback that syncs GPU weights through CPU memory. The GPUs are real, or
+those of the mock driver (the *double*). A *consensus* is an exact average of all replicas' weights,
+as from an all-reduce. With *fragments*, each round syncs only one part of the model, while the
+trainer computes.
 """
 
 import contextlib
@@ -65,8 +70,11 @@ def examples(seed):
 
 class Devices(FrameworkTest):
     def assert_bits_of_the_cpu(self, train, ranks=1, slack=0):
-        """train(device, replica, folder) returns its Mesh and its Model, after a consensus.
-        `slack` is only for the result of that consensus."""
+        """Runs train(device, replica, folder) on the CPU and on GPUs, and compares the weights.
+
+        `train` returns its Mesh and its Model after a consensus. Only that result may differ, by
+        `slack`.
+        """
 
         def work(way, folder, replica, rank):
             warnings.simplefilter("ignore")

@@ -1,4 +1,10 @@
-"""Tests local_steps="auto" with replicas of several processes: DDP groups and FSDP2."""
+"""Tests local_steps="auto" with replicas of several processes: DDP groups and FSDP2.
+
+With local_steps="auto", replicas train on their own, and merge their updates into a shared *global
+model* in the background. `run_groups` runs each replica as a *group* of forked ranks, with a real
+daemon. RanksTest has the checks that both kinds share, and `wrap` applies FSDP2 or nothing. A
+*consensus* is an exact average of all replicas' weights, as from an all-reduce.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,10 @@ def network(seed: int = 1) -> Any:
 
 class RanksTest(GroupsTest):
     def trainer(self, mesh: Any, model: Any) -> Callable[[], float]:
-        """A step that gives its loss. The ranks of a replica get equal gradients."""
+        """Returns a function that takes one step and gives its loss.
+
+        A replica's ranks get equal data.
+        """
         optimizer = torch.optim.AdamW(model.parameters(), 3e-3)
         dice = torch.Generator().manual_seed(ord(mesh.replica_name[-1]))
 
@@ -44,6 +53,7 @@ class RanksTest(GroupsTest):
         return step
 
     def assert_averages_end_equal(self, wrap: Callable[[Any], Any]) -> None:
+        """Checks that a consensus makes a weight average in `state` equal on both replicas."""
         def work(group: int, _: int) -> Any:
             model, average = wrap(network()), wrap(network())
             options = {"group": torch.distributed.group.WORLD, "replicas_min": 2, **AUTO}

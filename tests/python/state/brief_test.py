@@ -2,6 +2,10 @@
 
 Copies of the weights are never sent. If the joiner asks for *brief* state, Adam's moments are
 reduced to row and column means.
+
+The library asks for that over a slow link. The joiner rebuilds the second moment from its means,
+and starts the first at zero. The *donor* is the replica that sends the state. Moments tests the
+arithmetic without a daemon, and Joins tests real joins of forked ranks.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ torch.set_num_threads(1)
 
 
 def product(rows: int, columns: int) -> Any:
-    """With a row and a column of zeros."""
+    """Returns a rank-one matrix, which row and column means describe exactly. It includes zeros."""
     return torch.outer(torch.linspace(0, 1, rows), torch.linspace(0, 2, columns))
 
 

@@ -1,6 +1,10 @@
 """Tests the encoding of `state` for other replicas.
 
 Whatever a checkpoint can hold must also reach a joiner, and a peer's bytes must never run code.
+
+`state` holds the optimizer and other objects, which are encoded without pickle. Small values travel
+as JSON in the *blob*, a short record that each replica keeps ready for joiners. Large ones need a
+separate *transfer*. Each object in `state` is a *part*.
 """
 
 import collections
@@ -59,7 +63,7 @@ class Texts(unittest.TestCase):
 
 class Joins(MeshTest):
     def join(self, given, changes):
-        """The parts change after the first step. Returns what a joiner gets of them."""
+        """Changes the parts after the first step, and returns what a joiner then receives."""
         received = {name: Holder(own=True) for name in given}
         self.first = self.mesh(torch.nn.Linear(2, 2), "first", state=given)
         self.addCleanup(self.first.leave)
@@ -128,7 +132,7 @@ class Joins(MeshTest):
 
 
 class Touch:
-    """To unpickle it makes a file."""
+    """Unpickling it creates a file, which shows that a peer's code has run."""
 
     def __init__(self, path):
         self.path = path

@@ -1,4 +1,9 @@
-"""Tests that many gigabytes of state reach a replica that joins."""
+"""Tests that many gigabytes of state reach a replica that joins.
+
+Such sizes exceed 32-bit counters. Join sends optimizer-like state through Mesh, and Library calls
+the bulk transfer directly, with one buffer (*part*) of 30 GB. Both use a real daemon. The *donor*
+is the replica that sends.
+"""
 
 import itertools
 import time

@@ -1,4 +1,9 @@
-"""Tests that a joiner still gets its state if the sender dies or the link breaks halfway."""
+"""Tests that a joiner still gets its state if the sender dies or the link breaks halfway.
+
+The machines are three network namespaces with real daemons. The state is large enough to take
+seconds, so the test can inject a fault in the middle of the transfer. The *donor* is the replica
+that sends it. The two training replicas run this file as their script.
+"""
 
 import subprocess
 import sys

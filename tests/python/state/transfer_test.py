@@ -1,4 +1,10 @@
-"""Tests the library's bulk transfer of state, between replicas on threads with real daemons."""
+"""Tests the library's bulk transfer of state, between replicas on threads with real daemons.
+
+A transfer copies numbered *parts* (buffers) from the highest-ranked replica, the *winner*, to those
+whose parts differ. The bytes pass through a *window* of shared memory. The field `meeting` is the
+id that all participants share, and `patience_ms` is how long they wait for each other. A *cure* is
+the part of a message that says what to change.
+"""
 
 import ctypes
 import json
@@ -36,6 +42,10 @@ class TransferTest(MeshTest):
         )
 
     def take_part(self, k, parts, wants=lambda _: True, daemon=None, read=None, **fields):
+        """Joins a transfer as replica k, which holds `parts`.
+
+        Returns the parts that it has received.
+        """
         read = read or (lambda part: iter([memoryview(parts[part])]))
         received = {}
 
@@ -127,7 +137,7 @@ class EarlierRelease(TransferTest):
         def wait():
             calls, handle = _library.library(), ctypes.c_void_p()
             weights.load()
-            while not has_ended.is_set():  # a look of the other trainer may come first
+            while not has_ended.is_set():  # the other trainer's check for this run may come first
                 calls.weightmesh_enter(options, weights.describe(), weights.loaded, None, handle)
                 calls.weightmesh_detach(handle)
 

@@ -1,6 +1,10 @@
 """Tests that all replicas have an equal state_dict and `state` whenever they should.
 
 That is after a start, a join, a global average and a resume.
+
+That includes what is not averaged: frozen parameters, integer buffers, extra state, optimizers and
+schedulers. MeshTest starts a real daemon, and its `train` runs work(mesh, model) on one thread per
+replica. A *consensus* is the global average.
 """
 
 import unittest
@@ -15,7 +19,7 @@ torch.set_num_threads(1)
 
 
 class Model(torch.nn.Module):
-    """Every value depends on `seed`."""
+    """A model with every kind of state_dict entry, whose values depend on `seed`."""
 
     def __init__(self, seed):
         super().__init__()

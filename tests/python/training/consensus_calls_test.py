@@ -1,6 +1,10 @@
 """Tests Mesh.consensus when replicas call it at different steps, too often, or not at all.
 
 It must average the replicas that are there, bring them to one step, and lose no training.
+
+A *consensus* is an exact average (the *mean*) of all replicas' weights. A large mean is computed in
+several *windows*, one part of the model at a time. MeshTest starts a real daemon, and its `train`
+runs work(mesh, model) on one thread per replica.
 """
 
 import functools
@@ -24,7 +28,7 @@ def models(count):
 
 
 def step(mesh, model, scheduler=None):
-    """Adds 1 in the mean."""
+    """Takes a step that adds 1 to the weights on average, so that they count the training."""
     model["w"] += 2 * numpy.random.default_rng([mesh.seed, mesh.steps]).random(3000, numpy.float32)
     if scheduler:
         scheduler.step()
@@ -37,6 +41,7 @@ def train(mesh, model, stop):
 
 
 def agree(mesh, model, **options):
+    """Calls a consensus. Returns its success, and the step and a hash of the weights after it."""
     return mesh.consensus(**options), mesh.steps, hash(model["w"].tobytes())
 
 

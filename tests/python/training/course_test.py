@@ -1,4 +1,10 @@
-"""Tests the sync schedule, or *course*: what a resume keeps of it, and "auto" on a fast link."""
+"""Tests the sync schedule, or *course*: what a resume keeps of it, and "auto" on a fast link.
+
+A *round* is one exchange of weights, in which replicas average (*mix*). A run with local steps has
+a *start* phase that syncs more often, and whose end depends on the warm-up and on the loss curve. A
+resume must continue that phase where it was. The replicas are threads of the test, attached to a
+real daemon. `self.clock` is a fake clock, by which a replica times its steps.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +47,9 @@ class CourseTest(MeshTest):
 
 class Calls(CourseTest):
     def test_a_step_is_one_call_into_the_library(self) -> None:
-        """The clock stands still, so the blob is not renewed."""
+        """The clock stands still, so the state that is kept ready for joiners (the blob) is not
+        renewed.
+        """
         self.enterContext(mock.patch("weightmesh._training.monotonic", return_value=1))
         streams = {"local_steps": 4, "fragments": 2, "local_steps_from": 0}
         for k, options in enumerate(({}, {"mode": "overlap"}, streams)):
@@ -63,7 +71,10 @@ class Resuming(CourseTest):
     def rounds_after_a_resume(
         self, saves_at: int, stop: int, warm_up: int = 0, **options: Any
     ) -> list[int]:
-        """The steps that mix. Of the two replicas only the second has the checkpoint."""
+        """Returns the steps that average after a resume.
+
+        Only the second replica has the checkpoint.
+        """
         path = self.new_folder() / "model.npz"
 
         def train(name: str, run_id: str, end: int) -> list[int]:

@@ -1,4 +1,8 @@
-"""Tests that a daemon records the curves for its status page even while nobody views that page."""
+"""Tests that a daemon records the curves for its status page even while nobody views that page.
+
+The C++ example trainer runs with a real daemon, and the test then fetches /api/curves. A curve has
+a value, such as the loss, for each *round* (a step with an exchange of weights).
+"""
 
 import json
 import re

@@ -1,4 +1,8 @@
-"""Tests that Mesh.consensus gives all replicas their exact mean, bit for bit, with any `wire`."""
+"""Tests that Mesh.consensus gives all replicas their exact mean, bit for bit, with any `wire`.
+
+The wire is the number format of the regular exchanges, which may round; a consensus must not.
+MeshTest starts a real daemon, and its `train` runs work(mesh, model) on one thread per replica.
+"""
 
 import threading
 import unittest

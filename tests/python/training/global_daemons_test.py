@@ -1,4 +1,11 @@
-"""Tests local_steps="auto" across several daemons: network paths, restarts and status output."""
+"""Tests local_steps="auto" across several daemons: network paths, restarts and status output.
+
+With local_steps="auto", all replicas share a *global model*. Each sends its *update* (its weights
+minus that model) for a slice of the model, a *segment*, to the replica that *owns* the segment. The
+owner combines the updates into an *outer step*, and broadcasts it. These messages travel as
+datagrams ("parcels" in one test's name), over any transport (*path*). The daemons are real, and the
+replicas are threads.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +44,8 @@ class GlobalDaemons(MeshTest):
 
     @contextlib.contextmanager
     def training(self, daemons, staying=None):
-        """One replica on each daemon. Afterwards the first `staying` must agree on one model."""
+        """Trains one replica on each daemon during the block. Then the first `staying` must agree.
+        """
         models = [{"w": numpy.ones((512, 256), "f")} for _ in daemons]
         options = {"local_steps": "auto", "start_step": 0, "replicas_min": len(daemons)}
 
@@ -63,7 +71,9 @@ class GlobalDaemons(MeshTest):
         self.assertGreater(models[0]["w"][1::3].mean(), 1)
 
     def await_owners(self, count, daemon=None):
-        """So many replicas own the whole model, and their updates enter it."""
+        """Waits until `count` replicas own the whole model between them, and their updates enter
+        it.
+        """
 
         def have_settled():
             rows = [each["info"] for each in ask(daemon or self.daemon, "topology")["replicas"]]

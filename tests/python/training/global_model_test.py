@@ -1,4 +1,11 @@
-"""Tests local_steps="auto", in which the replicas share one global model, with a real daemon."""
+"""Tests local_steps="auto", in which the replicas share one global model, with a real daemon.
+
+Each replica trains on its own, and sends its difference from the global model in background
+*exchanges*. The outer optimizer applies their mean, amplified by its momentum (the *gain*). The
+*wire* is the number format in which weights cross the network. MeshTest starts a real daemon, and
+its `train` runs work(mesh, model) on one thread per replica. `self.clock` is a fake clock, by which
+a replica times its steps.
+"""
 
 from __future__ import annotations
 

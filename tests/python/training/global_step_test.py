@@ -1,4 +1,11 @@
-"""Tests the outer step of "auto" with PyTorch: its gain, weight decay and orthogonalization."""
+"""Tests the outer step of "auto" with PyTorch: its gain, weight decay and orthogonalization.
+
+The *outer step* applies the replicas' mean update to their shared model, with momentum. Its *gain*
+is the factor by which it amplifies steady progress. When training from scratch it also
+orthogonalizes the updates of matrices, as Muon does. *Tables* are embeddings and output layers,
+which are treated differently. The replicas are threads of the test, attached to a real daemon.
+`self.clock` is a fake clock, by which a replica times its steps.
+"""
 
 from __future__ import annotations
 
@@ -47,8 +54,11 @@ class Tables(unittest.TestCase):
 
 class OuterStep(MeshTest):
     def trained(self, learn: Any, size: float, layer: Any = None, **options: Any) -> Any:
-        """The module before and after four replicas have added noise that sums to 0, and have
-        taken the steps of the generator `learn`. All start with weights of about `size`."""
+        """Trains four replicas, and returns the module before and after.
+
+        Each takes the steps of the generator `learn`, and adds noise that cancels in the replicas'
+        mean. All start with weights of about `size`.
+        """
         torch.manual_seed(0)
         before = (layer or layers(1)[0]).requires_grad_(False)
         for value in before.parameters():

@@ -1,4 +1,11 @@
-"""Tests local_steps="auto" with PyTorch: half precision, memory layouts and checkpoints."""
+"""Tests local_steps="auto" with PyTorch: half precision, memory layouts and checkpoints.
+
+With local_steps="auto", replicas train on their own, and merge their updates into a shared *global
+model* in the background. A periodic (*timed*) checkpoint stores that model. `mesh.save` first asks
+all replicas for an exact average, and Unanswered tests what it writes if they do not take part.
+Loads tests scripts that overwrite their weights, as in a rollback. The replicas are threads of the
+test, attached to a real daemon. `self.clock` is a fake clock, by which a replica times its steps.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +45,11 @@ class GlobalTest(MeshTest):
 
 class Types(GlobalTest):
     def moved(self, dtype: torch.dtype, unit: float, has_masters: bool = False) -> Any:
-        """How far three replicas get, in units. Each moves few weights in a step, by one unit. So
-        most steps of the global model are smaller than that."""
+        """Returns how far the weights of three replicas have moved, in multiples of `unit`.
+
+        In a step, each replica moves 5 % of its weights by one unit. So most changes of the global
+        model are smaller than a unit, and half precision must not round them away.
+        """
         models = [matrix(dtype) for _ in range(3)]
         masters = {x[0]: x[0].detach().float() for x in models if has_masters}
 

@@ -2,6 +2,9 @@
 
 One kind never calls mesh.step, and must get a warning. The other has its own counter, and may train
 past the end of the run.
+
+A *turn* is one iteration of the loop. The replicas run in this process with a real daemon. "Told"
+in a test's name means that the user gets a message.
 """
 
 import itertools
@@ -18,7 +21,10 @@ END = 400
 
 class WithoutStep(MeshTest):
     def turn(self, turns, trains, step_every=None):
-        """Each turn takes a second."""
+        """Runs a loop that calls mesh.step() every `step_every` turns.
+
+        A turn takes one fake second.
+        """
         model, seconds = torch.nn.Linear(2, 2), itertools.count()
         self.enterContext(mock.patch("weightmesh._loops.monotonic", lambda: next(seconds)))
         with self.mesh(model, "r", start_step=0) as mesh:
@@ -45,8 +51,10 @@ class WithoutStep(MeshTest):
 
 class OwnCounter(MeshTest):
     def ends_with(self, make_scheduler, steps_first):
-        """A replica finds its daemon in the middle of the run, and so jumps as after a pause.
-        Returns its step, its scheduler's, its rate and its checkpoint's step at the end."""
+        """Lets a replica find its daemon late in the run, so that its step jumps as after a pause.
+
+        Returns its step, its scheduler's step, its rate and its checkpoint's step at the end.
+        """
         folder = self.new_folder()
 
         def enter(name, **options):

@@ -1,6 +1,11 @@
 """Tests that the outer optimizer does no harm when a script prunes, clamps or resets weights.
 
 Each case has two replicas of NumPy arrays, with fragments and without.
+
+*Local steps* are the optimizer steps between two syncs of a weight. At each sync, the *outer step*
+applies momentum to the averaged change of the weights, as in DiLoCo. It must not mistake a script's
+edit for progress and amplify it. With *fragments*, each round syncs only one part of the model,
+while the trainer computes. The replicas are threads of the test, attached to a real daemon.
 """
 
 from __future__ import annotations
@@ -19,6 +24,7 @@ from weightmesh._native import outer
 SIZE = 1200
 BLOCKING = {"local_steps": 12, "local_steps_from": 0}
 STREAMING = {**BLOCKING, "fragments": 6, "wire": "mod4"}
+# Outer settings that the user gives. Without them the library chooses, and may back off.
 GIVEN = {"outer_rate": 0.55, "outer_momentum": 0.85}
 MODES = [
     {**BLOCKING, "run_id": "blocking"},
@@ -203,6 +209,8 @@ class Overshoot(MeshTest):
 
 
 class Header(unittest.TestCase):
+    """Checks that the ctypes structs match those of the C header."""
+
     def test_the_structs_are_those_of_the_header(self) -> None:
         text = (CHECKOUT / "client/include/weightmesh/outer.h").read_text()
         text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)

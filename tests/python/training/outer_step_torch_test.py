@@ -1,4 +1,9 @@
-"""Tests that the outer optimizer leaves alone the parameters that a PyTorch module has frozen."""
+"""Tests that the outer optimizer leaves alone the parameters that a PyTorch module has frozen.
+
+At each sync, the *outer step* applies momentum to the averaged change of the weights, as in DiLoCo.
+That momentum must not keep moving a parameter whose requires_grad is off. The replicas are threads
+of the test, attached to a real daemon.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests that a daemon reports how a run has ended after its trainers are gone."""
+"""Tests that a daemon reports how a run has ended after its trainers are gone.
+
+A run's *phase* tells whether it is training, or has finished, was stopped or has crashed. The
+daemon and the trainers are real processes, and the test asks by weightmeshctl.
+"""
 
 import json
 import os
@@ -13,6 +17,7 @@ from meshes import MeshTest
 
 import weightmesh
 
+# A trainer of nine steps. The test inserts the statement that it runs in step 4.
 SCRIPT = """
 import os, sys, numpy, weightmesh
 mesh = weightmesh.Mesh([numpy.ones(99, "f")], sys.argv[1], socket_path=sys.argv[2])

@@ -1,4 +1,10 @@
-"""Regression tests: the sync steps and the weights of each mode must match recorded values."""
+"""Regression tests: the sync steps and the weights of each mode must match recorded values.
+
+Two replicas on threads, with a real daemon, take deterministic steps. A failure means that the sync
+schedule or the arithmetic has changed. *Local steps* are the optimizer steps between two syncs of a
+weight. With *fragments*, each round syncs only one part of the model, while the trainer computes.
+The *start* is a first phase that syncs more often.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +19,7 @@ import weightmesh
 
 OUTER = {"outer_rate": 0.6, "outer_momentum": 0.75}
 SIZE = 6000
-PROBES = [0, 1700, 3100, 5999]  # in different fragments
+PROBES = [0, 1700, 3100, 5999]  # the weights to compare, in different fragments
 
 
 def update(replica: int, step: int) -> Any:
@@ -35,9 +41,10 @@ class Recorded(MeshTest):
         warm_up: int = 0,
         **options: Any,
     ) -> None:
-        """Two replicas train to each stop, with a consensus between two of them.
+        """Trains two replicas to each step in `stops`, with an exact average between two stops.
 
-        `mixed`: the steps that mix a round. `weights`: at PROBES, of one replica and of the other.
+        `mixed` lists the steps in which they must average. `weights` has the expected final values
+        at PROBES, first of one replica and then of the other.
         """
 
         def work(outer: weightmesh.Mesh, _model: Any) -> list[int]:

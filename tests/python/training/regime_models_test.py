@@ -1,4 +1,9 @@
-"""Tests that real pretrained models are told apart from new ones. It downloads three models."""
+"""Tests that real pretrained models are told apart from new ones. It downloads three models.
+
+With "auto", weightmesh inspects the initial weights to choose the outer optimizer's settings, its
+*regime*. Only freshly initialized weights may select pretraining. A pretrained model must not, even
+with a new head or LoRA adapters.
+"""
 
 import unittest
 

@@ -1,4 +1,10 @@
-"""Tests how a run chooses its *regime*, pretraining or fine-tuning, and keeps that choice."""
+"""Tests how a run chooses its *regime*, pretraining or fine-tuning, and keeps that choice.
+
+The regime selects the outer optimizer's settings under "auto". Freshly initialized weights mean
+pretraining, and any others get an *adaptive* rule, unless an option names the regime. A *founder*
+is a replica that is there when the run begins, and a *joiner* comes later. The replicas are threads
+of the test, attached to a real daemon.
+"""
 
 import copy
 import os
@@ -24,7 +30,7 @@ def fresh(initialize=None):
 
 
 def trained():
-    """Each matrix has moved in a few directions."""
+    """Returns a model that looks trained: each matrix has moved in a few directions."""
     return fresh(lambda x: x.data.add_(0.04 * torch.randn(48, 3) @ torch.randn(3, 48)))
 
 

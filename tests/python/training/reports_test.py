@@ -1,4 +1,8 @@
-"""Tests that values from Mesh.report travel between real daemons, to scripts and to operators."""
+"""Tests that values from Mesh.report travel between real daemons, to scripts and to operators.
+
+A script reports a number, such as its loss, and `Mesh.reported` gives the mean over the live
+replicas. weightmeshctl and `weightmesh status` show the same means.
+"""
 
 import json
 import math
@@ -13,6 +17,7 @@ from meshes import MeshTest, in_threads
 
 from weightmesh.launcher.status import _describe_reports
 
+# A name that needs escaping in the output.
 ODD_NAME = '<b>"a\\'
 
 
@@ -43,7 +48,7 @@ class Reports(MeshTest):
         self.assertIsNone(meshes[0].reported("accuracy"))
 
         def train(mesh):
-            """The means share their memory with the ring of commands, which this fills."""
+            """The means lie in shared memory next to the ring of commands, so fill that ring."""
             return {mesh.step() and mesh.reported("loss") for _ in range(40)}
 
         self.assertEqual(in_threads(train, *meshes), [{3}] * 3)

@@ -1,4 +1,10 @@
-"""Tests the warning for replicas that train on the same batches. It must have no false alarms."""
+"""Tests the warning for replicas that train on the same batches. It must have no false alarms.
+
+Replicas with the same seed would silently waste all but one machine. The library notices that from
+their weights, which then differ only by rounding. The tests imitate training with random steps,
+under each number format (`wire`) and sync mode. MeshTest starts a real daemon, and its `train` runs
+work(mesh, model) on one thread per replica.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +34,10 @@ def make_model() -> dict[str, Any]:
 
 class SameData(MeshTest):
     def count_warnings(self, own_share, options, steps=range(40), late_by=0):
-        """`own_share` of each step differs between the replicas. Steps below 0 move nothing."""
+        """Trains two replicas, and returns the number of warnings.
+
+        `own_share` is the part of each step that differs between them. Steps below 0 move nothing.
+        """
 
         def work(mesh: Any, model: dict[str, Any]) -> None:
             common, own = (numpy.random.default_rng(k) for k in (1, ord(mesh.replica_name[1])))
@@ -70,7 +79,7 @@ class SameData(MeshTest):
                     value += move
                 mesh.step()
 
-        # In overlap the timing decides which steps meet.
+        # In the mode overlap, timing decides which steps are compared, so it is left out.
         for options in (each for each in SETTINGS if "mode" not in each):
             with self.subTest(options):
                 self.assertEqual(self.count_in(work, f"later {options}", options), 2)

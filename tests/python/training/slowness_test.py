@@ -1,4 +1,9 @@
-"""Tests when a slow replica, which skips steps, is warned about its learning rate schedule."""
+"""Tests when a slow replica, which skips steps, is warned about its learning rate schedule.
+
+A replica that skips steps follows the run's schedule only if its scheduler is in Mesh's `state`. So
+it needs a warning if the script changes the rate by hand, and not otherwise. Two replicas run on
+threads with a real daemon, and a fake clock makes one of them slow.
+"""
 
 import unittest
 
@@ -9,7 +14,7 @@ import torch
 
 class Slowness(MeshTest):
     def advice(self, rate_of_step, state=dict):
-        """The levels at which it is logged, in a run whose second replica is three times slower."""
+        """Returns the log levels of the slowness message, if one replica is three times slower."""
 
         def work(k):
             model = torch.nn.Linear(2, 2)

@@ -1,4 +1,12 @@
-"""Tests local steps with fragments, as in streaming DiLoCo, and low-bit formats, with NumPy."""
+"""Tests local steps with fragments, as in streaming DiLoCo, and low-bit formats, with NumPy.
+
+*Local steps* are the optimizer steps between two syncs of a weight. Each *round* averages (*mixes*)
+one *fragment* of the model, while training goes on. The *outer step* is the optimizer step, with
+momentum, that is applied to the averaged change of the weights, as in DiLoCo. The *start* is a
+first phase without it. The formats mod8 and mod4 send only each weight's low bits, so they work
+only while the replicas differ by less than a limit, the *reach*. MeshTest starts a real daemon, and
+its `train` runs work(mesh, model) on one thread per replica.
+"""
 
 import logging
 import threading

@@ -1,4 +1,9 @@
-"""Tests local steps with fragments under PyTorch: half precision, checkpoints and DDP groups."""
+"""Tests local steps with fragments under PyTorch: half precision, checkpoints and DDP groups.
+
+Each sync then covers only one *fragment* of the model, which is *in flight* while training goes on.
+So only that part should be converted to float32 or sent between ranks. `run_groups` runs each
+replica as a *group* of forked ranks, with a real daemon.
+"""
 
 import unittest
 from unittest import mock
@@ -56,7 +61,8 @@ class Modules(GroupsTest):
             return sum(len(view) for call in loads.call_args_list for view in call.args[0]), means
 
         ((loads, one),), ((_, other),) = self.run_groups(work, groups=2, workers=1)
-        self.assertEqual(loads, 2 * len(whole(network())))  # for its publish, and for its mix
+        # Once to send each weight, and once to average it.
+        self.assertEqual(loads, 2 * len(whole(network())))
         torch.testing.assert_close(one, other, atol=0.01, rtol=0)
 
     def test_a_checkpoint_replaces_the_fragment_in_flight_too(self):

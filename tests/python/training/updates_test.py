@@ -2,6 +2,10 @@
 
 The cases include optimizers that appear late, take turns, or run in a CUDA graph. No daemon is
 needed.
+
+The outer optimizer must not amplify weight decay. So the package sums learning rate times decay for
+each tensor, and gives the library those sums. It notices updates by PyTorch's optimizer hooks, or
+else by the tensors' version counters.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ needs_hooks = unittest.skipUnless(torch.__version__ >= "2.0", "needs the hooks o
 
 
 class AdamW8bit(torch.optim.Optimizer):
-    """Raises no version, as that of bitsandbytes."""
+    """An optimizer whose updates leave the tensors' version counters alone, as in bitsandbytes."""
 
     def __init__(self, values: Any, lr: float, weight_decay: float) -> None:
         super().__init__(values, {"lr": lr, "weight_decay": weight_decay})
@@ -50,7 +54,10 @@ class Trained(unittest.TestCase):
         return kind(values or self.module.parameters(), rate, weight_decay=0.1)
 
     def train(self, *updates: Any, steps: int = 10) -> Any:
-        """The sums that the library gets. Every second step has a round."""
+        """Runs the updates, and returns the decay sums of the weight and the bias.
+
+        Every second step lends the weights to the library, as a sync does.
+        """
         for step in range(steps):
             for update in updates:
                 update()
@@ -62,7 +69,7 @@ class Trained(unittest.TestCase):
         return list((ctypes.c_double * 2).from_address(address))
 
     def assert_rates(self, rates: list[float], *updates: Any) -> None:
-        """Those by which the weight and the bias are corrected."""
+        """Asserts the learning rates that the decay sums of the weight and the bias reflect."""
         before, after = self.train(*updates), self.train(*updates)
         self.assertEqual([round(new - old, 6) for new, old in zip(after, before)], rates)
 
