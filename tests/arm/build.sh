@@ -9,6 +9,7 @@ build=$PWD/build/arm
 root=$build/root
 programs=(weightmeshd weightmeshctl letter_trainer)
 
+# Downloads the arm64 libraries that the build needs, and unpacks them into $root as a sysroot.
 unpack_packages() {
   local packages apt=(apt-get -qq -o APT::Architecture=arm64 -o APT::Architectures=arm64 -o APT::Sandbox::User="$(id -un)"
                       -o Dir::State="$build/apt" -o Dir::State::status=/dev/null -o Dir::Cache="$build/apt" -o Debug::NoLocking=1)
@@ -19,7 +20,7 @@ unpack_packages() {
   printf '%s\0' "$build"/apt/archives/*.deb | xargs -0 -I FILE dpkg-deb -x FILE "$root"
   [ -e "$root/lib" ] || ln -s usr/lib "$root/lib"
   find "$root" -lname '/*' -printf "$root%l\0%p\0" | xargs -0 -n 2 ln -sfn
-  # The generators run on this machine.
+  # Protobuf's code generators run during the build, so they must be this machine's.
   ln -sf /usr/bin/{protoc,grpc_cpp_plugin} "$root/usr/bin"
   rm -r "$build/apt"
   touch "$root/unpacked"

@@ -38,7 +38,7 @@ void Require(bool holds) {
   if (!holds) std::abort();
 }
 
-// Seconds for one fragment: the shortest of all turns.
+// The shortest time in seconds that each pass has taken for one fragment.
 struct FragmentTimes {
   double publish = std::numeric_limits<double>::infinity();
   double mix = std::numeric_limits<double>::infinity();

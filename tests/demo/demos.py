@@ -38,8 +38,7 @@ class DemoTest(unittest.TestCase):
         return demo
 
     def finish(self, demo, code=0):
-        """Waits for the exit `code`, checks that no child is left, and returns stdout and stderr.
-        """
+        """Expects the exit `code` and no remaining child. Returns stdout and stderr."""
         output, errors = demo.communicate()
         self.assertEqual(demo.returncode, code, output + errors)
         self.assertEqual(self.processes(), [])

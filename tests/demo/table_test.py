@@ -28,8 +28,7 @@ LINE = (
 
 
 def answer(rounds, state="ACTIVE", **more):
-    """Returns a daemon's statistics for a replica after `rounds` rounds, as weightmeshctl's JSON.
-    """
+    """Returns a replica's statistics after `rounds` rounds, as weightmeshctl's JSON."""
     pulls = {"ARRIVED": rounds, "LATE": 1, "GONE": 2, "DEAD": 0}
     stats = dict.fromkeys(("round", "rounds_published", "redirects"), str(rounds))
     stats.update(state=f"REPLICA_STATE_{state}", publishes_skipped="0", consensus_distance=7)

@@ -14,8 +14,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 ALLOWED = Path(__file__).with_name("allowed_skips.txt")
-NAMES_SHOWN = 3  # for one reason
-LINES_SHOWN, COLUMNS_SHOWN = 12, 200  # of a failed test
+NAMES_SHOWN = 3  # the most tests that are listed for one reason to skip
+LINES_SHOWN, COLUMNS_SHOWN = 12, 200  # how much of a failed test's output is repeated
 
 # How a test says that a part of it did not run.
 SKIPS = (
@@ -43,8 +43,7 @@ class Results:
         self.skipped: dict[str, list[str]] = defaultdict(list)  # by reason
 
     def add(self, run: str, test: ElementTree.Element) -> None:
-        """Counts one CTest test, by parsing its output for the cases that passed or were skipped.
-        """
+        """Counts one CTest test, by finding the passed and skipped cases in its output."""
         name = f"{run} {test.get('name')}"
         output = test.findtext("system-out", "")
         if test.find("skipped[@message='SKIP_RETURN_CODE=77']") is not None:

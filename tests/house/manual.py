@@ -90,8 +90,7 @@ def reference_faults(root: Path) -> Iterator[str]:
 
 
 def logged_warnings(file: Path) -> Iterator[str]:
-    """Yields the format strings of a file's warnings, except those that only pass on another text.
-    """
+    """Yields the format strings of a file's warnings, unless they only pass on another text."""
     for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "_log.warning":
             text = getattr(node.args[0], "value", "")

@@ -84,8 +84,7 @@ class Cluster:
             raise AssertionError(f"{error}\n{self.kubectl('get pods,events -A')}") from None
 
     def apply(self, kustomization: str, change: Callable[[Any], None] = lambda _: None) -> None:
-        """Like `kubectl apply -k`, but with the local images. `change` edits each Job's container.
-        """
+        """Like `kubectl apply -k`, with the local images. `change` edits a Job's container."""
         text = self.kubectl(f"kustomize {CHECKOUT}/deploy/kubernetes/{kustomization}")
         text = re.sub(r"image: \S*/([a-z-]+)[@:]\S*", lambda m: f"image: {image_of(m[1])}", text)
         objects = list(yaml.safe_load_all(text.replace("PullPolicy: Always", "PullPolicy: Never")))

@@ -66,7 +66,8 @@ class DaemonTest(unittest.TestCase):
 
     def run(self, result=None):
         def fail(*unused):
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)  # another must not interrupt the cleanup
+            # A second signal must not interrupt the cleanup.
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
             if result is not None:
                 result.stop()  # the trainers on other threads may never end
             self.fail("SIGTERM has ended the test. If a daemon is the cause, its log is above")
@@ -95,8 +96,7 @@ class DaemonTest(unittest.TestCase):
         return daemon
 
     def start_daemon(self, *options, programs=BUILD / "bin", http="none", folder=None, **more):
-        """Starts a daemon on loopback. With the `folder` of an earlier one, it keeps that identity.
-        """
+        """Starts a daemon on loopback. In an earlier one's `folder` it keeps that identity."""
         options = PATIENT, f"--http={http}", *options
         daemon = self.make_daemon(
             f"{programs}/weightmeshd", folder or self.new_folder(), *options, **more

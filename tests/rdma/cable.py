@@ -49,7 +49,7 @@ class Cable:
 
     def __init__(self) -> None:
         self.loses: Callable[[str], bool] = lambda kind: False
-        self.bytes: Counter[str] = Counter()  # of payload that arrived, by kind
+        self.bytes: Counter[str] = Counter()  # the payload that has arrived, by kind
         self.lost: Counter[str] = Counter()  # packets, by kind
         self._lock = threading.Lock()
         first, second = socket.socketpair(), socket.socketpair()

@@ -24,9 +24,7 @@ class DaemonTest(Scenario):
         return [first, self.daemon(self.machines[1], first, options, ucx=versions[1])]
 
     def average_by_rdma(self, daemons: list[Daemon]) -> list[Process]:
-        """Trains, asserts from the cable's counts that RDMA carries the weights, and returns the
-        trainers.
-        """
+        """Trains, asserts that RDMA carries the weights, and returns the trainers."""
         trainers = self.train(daemons, SEGMENT_KIB)
         self.average(trainers, rounds=1)
         for daemon in daemons:

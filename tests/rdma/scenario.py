@@ -67,8 +67,7 @@ def queue_pairs(process: Process, state: str) -> int:
 
 
 class Daemon(Process):
-    """A weightmeshd in a machine. `locked_kib` sets a limit on locked memory that it cannot lift.
-    """
+    """A weightmeshd in a machine. `locked_kib` is a hard limit on its locked memory."""
 
     def __init__(
         self,

@@ -1,4 +1,8 @@
-/* A trainer in C for the header of release 0.1. released_test.py says what it does.
+/* A trainer in C for the compatibility test (released_test.py), which runs programs built for
+ * earlier releases with today's library and daemon. It must use only the API of release 0.1.
+ *
+ * As one of two replicas, it adds VALUE to all weights and syncs, four times: three exchanges with
+ * the peer, and then an exact average (a consensus). It prints the weights after each sync.
  *
  * Usage: c_trainer SOCKET RUN NAME VALUE */
 #include <stdio.h>

@@ -6,6 +6,7 @@ Without a role it is one of two replicas. It adds VALUE to all weights and syncs
 prints the weights after each sync. The last sync is an exact average. A `host` starts a run alone
 at step 1000. With `join` it enters that run, and prints the weights that it has received.
 """
+
 import sys
 
 import numpy

@@ -13,8 +13,7 @@ NODES = "a", "b", "c"
 
 
 class Cluster:
-    """`machines` has the login node and one for each of NODES. The nodes' cores and GPUs are fake.
-    """
+    """`machines` has the login node and one for each of NODES. Their cores and GPUs are fake."""
 
     def __init__(self, machines, environment):
         self._machines = machines

@@ -3,6 +3,7 @@
 # It runs the commands that come over the second serial port. The kernel's command line sets $number.
 set -e
 while read -r module; do /busybox insmod "/$module"; done </modules
+# Mount the host's root and the test's folder over 9p, and then switch to that root.
 options=trans=virtio,version=9p2000.L,msize=262144
 /busybox mount -t 9p -o "$options,ro,cache=loose" host /host
 /busybox mount -t 9p -o "$options" folder /host/mnt

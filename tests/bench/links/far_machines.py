@@ -22,8 +22,7 @@ class DelayingMachines(Machines):
     """Network namespaces on a bridge (the hub), where `_delay` makes a port slow and lossy."""
 
     def _delay(self, port: str, delay_ms: int, loss_percent: int = 0) -> None:
-        """Routes a port of the hub through wirefilter. The delay and loss apply to each direction.
-        """
+        """Routes a port of the hub through wirefilter, with delay and loss in each direction."""
         ip = f"ip -n {self._hub}"
         near_tap, far_tap, far = f"{port}-tap0", f"{port}-tap1", f"{port}-far"
         configure(

@@ -57,7 +57,7 @@ class SiteMachines(Machines):
         configure(*(f"{hub} set port{k} master site{site}" for k, site in enumerate(self.site_of)))
 
     def _limit(self, name: str, device: str, burst_kb: int) -> None:
-        """The burst lasts 2 ms, and has at least the usual 64 kB."""
+        """Limits a link's rate. It allows a burst of 2 ms, and of at least the usual 64 kB."""
         super()._limit(name, device, max(64, self._mbit // 4))
 
     def _fix_neighbours(self) -> None:
@@ -106,8 +106,7 @@ def outputs_of(
 
 
 def all_reduce_seconds(machines: Machines, build: Path, megabytes: float, steps: int) -> float:
-    """Times gloo's all-reduce. The ranks are in the order of the sites, which is best for a ring.
-    """
+    """Times gloo's all-reduce. The ranks are ordered by site, which is best for a ring."""
     ring = [sys.executable, _HERE.with_name("gloo_ring.py")]
     same = [machines.count, address(0), "wire", int(megabytes * 10**6 / 4), steps]
     commands = [[*ring, k, *same] for k in range(machines.count)]
@@ -122,7 +121,7 @@ class Job:
     sites: tuple[int, ...]
     megabytes: float
     rows: Mapping[str, float | None] = field(hash=False)
-    mbit: int = 0  # of each machine; 0: not shaped
+    mbit: int = 0  # each machine's link rate; 0: no limit
     uplink_mbit: int = 0
     steps: int = 5
     pause_seconds: float = 0  # stands for the GPU

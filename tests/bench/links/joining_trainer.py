@@ -77,7 +77,7 @@ def join(model, optimizer, options, ready):
     if not all(each[name].allclose(torch.tensor(due[name])) for each in states for name in due):
         raise RuntimeError("the optimizer's state has not arrived")
     size = 4 * LAYERS * WIDTH**2
-    outer = size if options["local_steps"] else 0  # every replica keeps these buffers
+    outer = size if options["local_steps"] else 0  # the outer optimizer's buffers
     beyond = max(samples) - samples[0] - 2 * size - outer
     print(json.dumps({"seconds": seconds, "bytes": 3 * size, "memory": beyond}))
 

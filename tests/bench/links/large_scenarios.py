@@ -29,7 +29,7 @@ _AFTER_FILE = "sh", "-c", 'until [ -e "$0" ]; do sleep 0.2; done; exec "$@"'
 
 class _BurstMachines(Machines):
     def _limit(self, name: str, device: str, burst_kb: int) -> None:
-        """The burst lasts 8 ms, and has at least ten packets."""
+        """Limits a link's rate. It allows a burst of 8 ms, and of at least ten packets."""
         super()._limit(name, device, max(16, self._mbit))
 
 

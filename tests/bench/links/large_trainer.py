@@ -24,7 +24,7 @@ from resident import daemon_of
 _FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # typical sizes of a weight and of its change in one step
 _STRETCH = 1 << 17  # noise is added in slices of this many weights
 _HEADER_BYTES = 66  # of Ethernet, IPv4 and TCP
-_LONG_RUN = 10**6  # steps, of which only the first are taken
+_LONG_RUN = 10**6  # the run's stated length; only its first steps are taken
 
 
 class Workload(NamedTuple):
@@ -113,8 +113,7 @@ def _steps(mesh: Any, arrays: list[Any], load: Workload) -> Iterator[int]:
 
 
 def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Path) -> Any:
-    """Trains, and returns the meter's totals and the control traffic per step of the second half.
-    """
+    """Trains, and returns the resource use per step in the second half of the steps."""
     before, steps = meter.totals(), 0
     connections = None
     for step in _steps(mesh, arrays, load):
@@ -150,7 +149,8 @@ def main(joins: bool, begun: Path, load: Workload) -> None:
     model, state = _with_adam(arrays, not joins) if load.has_joiner else (named, None)
     meter = Meter()
     own_bytes, began = meter.peak_bytes(), time.monotonic()
-    # Without a step the moments make the model look trained, and its first sync takes 32 bits.
+    # Without an explicit step, AdamW's moments would make the model look trained, and its first
+    # sync would use 32 bits.
     step = 0 if load.joins_last else None
     with weightmesh.Mesh(model, local_steps="auto", state=state, start_step=step) as mesh:
         figures = {"entry": time.monotonic() - began, **_train(mesh, arrays, load, meter, begun)}

@@ -54,8 +54,7 @@ SETTLING_SECONDS = 3
 
 @dataclass(frozen=True)
 class Timing:
-    """The timing of one replica, or of a run. The first round opens connections, and is left out.
-    """
+    """The timing of a replica or a run, without the first round, which opens connections."""
 
     start_seconds: float
     round_seconds: float

@@ -38,8 +38,7 @@ def _launch(machines: Machines, build: Path, words: Callable[[int], Sequence[obj
 
 
 def _mean_of_fast(build: Path, has_slow: bool, key: str, *words: object) -> float:
-    """Runs measured_trainer.py with `words`, and averages its figure `key` over the fast machines.
-    """
+    """Runs measured_trainer.py, and averages its figure `key` over the fast machines."""
     with SiteMachines([_COUNT], _MBIT, 0) as machines:
         if has_slow:
             _slow_down(machines)
@@ -95,8 +94,7 @@ class EqualRound:
 
 @dataclass(frozen=True)
 class SlowLocalSteps:
-    """The steps between two syncs that "auto" chooses for 20 MB. Steps are short, so links decide.
-    """
+    """The steps between syncs that "auto" chooses for 20 MB, where the links are the limit."""
 
     name: str = "shares-auto"
 
@@ -113,8 +111,7 @@ class SlowLocalSteps:
 
 @dataclass(frozen=True)
 class SlowLoss:
-    """The final loss of the unchanged example GPT with "auto", with and without the slow machine.
-    """
+    """The final loss of the example GPT with "auto", with and without the slow machine."""
 
     name: str = "shares-loss"
 
@@ -137,8 +134,7 @@ class SlowLoss:
 
 @dataclass(frozen=True)
 class LongAlone:
-    """The final loss if the slow link has 2 Mbit/s, so that its syncs are hundreds of steps apart.
-    """
+    """The final loss if the slow link has 2 Mbit/s, so its syncs are hundreds of steps apart."""
 
     name: str = "shares-alone"
 

@@ -63,7 +63,7 @@ def _processor_seconds(daemons: Certified) -> float:
 @dataclass(frozen=True)
 class _Traffic:
     mbit: float  # received by one daemon, while it has a pull open
-    processor_seconds_a_gigabyte: float  # of its source and its reader together
+    processor_seconds_a_gigabyte: float  # the sending and the receiving daemon together
 
 
 def _traffic(

@@ -127,8 +127,7 @@ class HiddenTransfer:
 
 @dataclass(frozen=True)
 class StreamingMemory:
-    """Measures the peak memory over a start with unequal weights, training, and an exact average.
-    """
+    """Measures peak memory over a start with unequal weights, training and an exact average."""
 
     name: str
     megabytes: int

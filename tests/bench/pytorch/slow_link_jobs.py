@@ -35,8 +35,8 @@ _NEWS = re.compile(
 class Scenario:
     workload: Workload
     last_step_factor: float = 1  # the last machine's step takes so many times as long
-    last_link_factor: float = 1  # of the last machine's rate
-    absent: int = 0  # machines whose batches nobody takes
+    last_link_factor: float = 1  # scales the last machine's link rate
+    absent: int = 0  # machines that are left out, along with their batches
     sites: int = 0  # groups of machines; if not 0, only their uplinks are slow
     round_trip_ms: int = 0
 

@@ -40,14 +40,14 @@ _FORK = multiprocessing.get_context("fork")
 @dataclass(frozen=True)
 class Settings:
     rate: float = RATE
-    batches: int = 1  # whose gradients are accumulated
+    batches: int = 1  # the batches whose gradients are accumulated in a step
     wire_bits: int = 32  # DDP and PowerSGD: 32 or 16
     link_clock: int = 0  # 1: time is computed from bytes sent, so busy cores cost nothing
-    rank: int = 1  # of PowerSGD's approximation
+    rank: int = 1  # the rank of PowerSGD's approximation
     local_steps: int = 200  # this and the rest are for DiLoCo
     outer_rate: float = 0.7
     outer_momentum: float = 0.9
-    fragments: int = 1  # several ones travel while the machines compute
+    fragments: int = 1  # with more than one, they travel while the machines compute
     alpha: float = 0.0  # the share of its own weights that a machine keeps in an outer step
 
 
@@ -197,7 +197,7 @@ class Race:
         os._exit(0)  # a fragment may still be on its way
 
     def _clock(self, steps: int) -> float:
-        """Seconds since some moment, after so many steps."""
+        """Returns the time in seconds. With `link_clock` it is computed from steps and bytes."""
         if not self._settings.link_clock:
             return time.monotonic()
         sent = int(Path("/proc/self/net/dev").read_text().partition("wire:")[2].split()[8])
@@ -275,9 +275,8 @@ def _all_reduce_in_bf16() -> None:
 
 
 def _keep_freed_memory() -> None:
-    """Makes malloc keep freed memory, as a GPU's allocator does. Page faults would slow each step.
-    """
-    trim_threshold, mmap_threshold = -1, -3  # of malloc.h
+    """Makes malloc keep freed memory, as a GPU's allocator does, to avoid page faults."""
+    trim_threshold, mmap_threshold = -1, -3  # the options' numbers in malloc.h
     ctypes.CDLL(None).mallopt(trim_threshold, 1 << 30)
     ctypes.CDLL(None).mallopt(mmap_threshold, 1 << 24)
 

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 RATE = 0.005
-_BATCH = 256  # of all machines together
+_BATCH = 256  # the batch size of all machines together
 _CONTEXT = 8
 _WIDTH = 1024
 _TEST_LETTERS = 20_000

@@ -1,5 +1,6 @@
 /* A trainer as it was built at commit d75abe6, before release 0.1. Its calls have other arguments
- * than those of today. */
+ * than those of today. It is compiled against the header of that commit, so that a test can check
+ * that today's library refuses such a trainer with a message, and does not crash. */
 #include <stddef.h>
 #include <stdint.h>
 

@@ -1,5 +1,8 @@
 // The types of NCCL 2's binary interface that the mock NCCL needs. The CUDA Toolkit has no nccl.h,
 // so they are declared here, with the same values and sizes.
+//
+// The mock NCCL is a preloaded library that lets PyTorch's NCCL backend run on a machine without
+// GPUs.
 #pragma once
 
 namespace weightmesh::gpu_double::nccl {

@@ -39,8 +39,7 @@ class CheckTest(LauncherTest):
         return {name: f"{outcome}: {detail}" for outcome, name, detail in found}
 
     def programs(self, **preludes):
-        """Wraps weightmeshd and weightmeshctl, and returns the environment that selects the
-        wrappers.
+        """Wraps weightmeshd and weightmeshctl, and returns the variables that select them.
 
         Each wrapper first runs the Python code given for its name. That code may change
         `arguments`, or call the program `real` itself.

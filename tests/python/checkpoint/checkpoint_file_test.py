@@ -30,8 +30,7 @@ FORK = multiprocessing.get_context("fork")
 
 
 class EitherKind:
-    """A mixin for both NumPy and PyTorch files. A subclass has `model(value, width)` and `sample`.
-    """
+    """A mixin for NumPy and PyTorch files. A subclass has `model(value, width)` and `sample`."""
 
     state = staticmethod(state_without_torch)
 
@@ -52,8 +51,7 @@ class EitherKind:
         self.assertEqual(values(model), {step})
 
     def assert_refused(self, cause, width=2):
-        """Asserts that reading fails, names the file and the cause, and leaves the model unchanged.
-        """
+        """Asserts that reading fails with the file and the cause, and changes no weight."""
         model = self.model(-1, width)
         with self.assertRaisesRegex(ValueError, cause) as caught:
             read_checkpoint(self.path, model)

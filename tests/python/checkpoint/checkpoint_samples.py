@@ -39,7 +39,7 @@ def state_without_torch():
 
 
 def network(value=None, width=2):
-    """With a `value`, all weights have it."""
+    """Returns a small module. If `value` is given, all its tensors are filled with it."""
     import torch
 
     model = torch.nn.Sequential(torch.nn.Linear(2, width), torch.nn.BatchNorm1d(width))
@@ -57,7 +57,7 @@ def values(model):
 
 
 def assert_same(found, wanted):
-    """Equal in values and in types."""
+    """Asserts that two nested structures have equal values and equal types."""
     test = unittest.TestCase()
     test.assertIs(type(found), type(wanted))
     if isinstance(wanted, dict):

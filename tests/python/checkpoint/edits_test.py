@@ -66,8 +66,7 @@ class Edits(MeshTest):
         return model, state
 
     def train(self, built, stop, in_step=lambda step, groups: None, **options):
-        """Trains to `stop`, and returns each step's settings. Without `options` there is no Mesh.
-        """
+        """Trains to `stop`, and returns each step's settings. No `options` means no Mesh."""
         (model, state), found, self.runs = built, {}, self.runs + 1
         optimizer, scheduler = state["optimizer"], state.get("scheduler")
         mesh = mock.MagicMock(until=range)

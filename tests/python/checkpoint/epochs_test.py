@@ -17,15 +17,15 @@ from weightmesh._state.parts import State
 
 class Epochs(CheckpointTest):
     def run_epochs(self, count, fails_after=None):
-        """Trains `count` epochs of 4 steps. Returns each epoch, with the scheduler's count in it.
-        """
+        """Trains `count` epochs of 4 steps. Returns each epoch with its scheduler's count."""
         schedule, seen = Scheduler(), []
         with self.start(state={"s": schedule}) as mesh:
             for epoch, steps in mesh.epochs(count, 4):
                 seen.append((epoch, schedule.last_epoch))
                 for _ in steps:
                     self.learn(mesh, seconds=20)
-                    mesh._checkpointer.writes.wait()  # a real disk needs less than those 20 s
+                    # A real write takes less than those 20 fake seconds.
+                    mesh._checkpointer.writes.wait()
                 if epoch == fails_after:
                     raise KeyError
                 schedule.step()

@@ -42,8 +42,7 @@ class ModelTest(WarningTest):
         return self.mesh(model, "r", run_id=self.new_folder().name, **options)
 
     def save(self, model, change=list, **options):
-        """Calls change(), saves twice, and returns the warnings. A warning should come only once.
-        """
+        """Calls change(), saves twice, and returns the warnings of both saves."""
         with self.alone(model) as mesh:
             change()
             return self.warnings_of(lambda: [mesh.save(self.path, False, **options) for _ in "ab"])

@@ -243,14 +243,15 @@ def hybrid_sharded():
 
 
 def half_precision():
-    """So large a model has its float32 copies on the host."""
+    """Trains a bfloat16 model that is large enough to have its float32 copies on the host."""
     init()
     model = Model()
     model.unused = nn.Parameter(torch.ones(3 << 20, device=GPU))
     model.bfloat16().register_forward_hook(lambda module, inputs, output: output.float())
     model = DistributedDataParallel(model, find_unused_parameters=True)
     before = torch.cuda.memory_allocated()
-    train(model, after_step=lambda step: step % 2 and model.eval().train())  # Its syncs are rare.
+    # Its background syncs are rare, so evaluations force some averages.
+    train(model, after_step=lambda step: step % 2 and model.eval().train())
     assert torch.cuda.memory_allocated() - before < 1 << 20
     return model
 
@@ -276,7 +277,7 @@ def sync_batch_norm():
 
 
 def different_calls():
-    """This is wrong, and only the mock NCCL says so."""
+    """Ranks reduce tensors of different sizes, an error that only the mock NCCL reports."""
     init()
     dist.all_reduce(torch.ones(1 + RANK, device=GPU))
     torch.cuda.synchronize()

@@ -67,6 +67,7 @@ class Learner:
 
 def collectives():
     """Calls each of torch.distributed's collectives, and asserts its result."""
+
     def own(rank=RANK):
         return torch.tensor([[1, 2], [3, 4]]).to(DEVICE) * (rank + 1)
 
@@ -135,6 +136,11 @@ def large_collectives():
 
 
 def evaluates():
+    """Evaluates and saves in several ways, and notes the model's digest after each.
+
+    The digests named "common" must be equal on all ranks. Those named "apart" are taken during the
+    training, when machines may differ.
+    """
     learner = Learner()
     note("first", learner.digest())
     average = copy.deepcopy(learner.net)
@@ -154,12 +160,12 @@ def evaluates():
 
     for steps in 3, 1:  # the last step follows a regular evaluation
         learner.train(steps)
-        learner.net[0].bias.data.clamp_(-0.3, 0.3)  # which is no swap
+        learner.net[0].bias.data.clamp_(-0.3, 0.3)  # a lasting edit, not a temporary swap
         learner.model.eval().train()
         note("common", learner.digest())
 
     learner.train(4)
-    if RANK == 0:  # it swaps the average in
+    if RANK == 0:  # rank 0 swaps the moving average in for a while
         trained = [each.data for each in learner.net.parameters()]
         for each, kept in zip(learner.net.parameters(), average.parameters()):
             each.data = kept.data.clone()
@@ -237,7 +243,7 @@ def uneven():
 
 
 def lasts(broadcasts=False):
-    """Until the test ends it."""
+    """Trains until the test says "end". Each rank adds 10**RANK, so a sum shows who took part."""
     learner = Learner()
     if os.path.exists("own.pt"):
         learner.net.load_state_dict(torch.load("own.pt"))
@@ -267,7 +273,7 @@ def dies_in_last_save():
 
 
 def wrong():
-    """Each attempt must end at the latest in its first step."""
+    """Tries what weightmesh must refuse. Each attempt must end by its first step."""
     from torch.distributed import optim
 
     def by_hand(learner, pack):

@@ -7,7 +7,7 @@ The scripts are in sharded_scripts.py. Each rank records *notes*, such as its mo
 from ddp.ddp_jobs import PLAIN, DdpTest
 
 SHARDED = PLAIN.with_name("sharded_scripts.py")
-LOSS_MAX = 0.2  # A model that lacks a machine's training has about 1.
+LOSS_MAX = 0.2  # A model that lacks one machine's training has a loss of about 1.
 _LAYOUTS = "FSDP2", "HSDP", "local copies", "replicate", "FSDP2 and TP", "HSDP and TP"
 
 

@@ -140,7 +140,7 @@ def takes_turns():
 
 
 def thaws():
-    """The machines also begin with different weights."""
+    """Unfreezes a layer in mid-training. The machines also begin with different weights."""
     net = shard(build(seed=RANK // LOCAL_SIZE))
     optimizer = torch.optim.SGD(net.parameters(), 0.02)
     train(net, 2, optimizer)
@@ -170,6 +170,8 @@ def saves_alone():
 
 
 def interface(device="cpu"):
+    """Checks less common parts of the process group's API, such as futures and split groups."""
+
     def own(size=1):
         return torch.full([size], RANK + 1.0, device=device)
 
@@ -192,6 +194,7 @@ def interface(device="cpu"):
 
 
 def axes():
+    """Checks collectives along the mesh's dimension that spans the machines."""
     mesh = make_mesh(copies=MACHINES, shards=LOCAL_SIZE)
     members, group = list(range(RANK % LOCAL_SIZE, SIZE, LOCAL_SIZE)), mesh.get_group("copies")
     dist.all_reduce(value := torch.full([1 + RANK % LOCAL_SIZE], RANK), group=group)
@@ -204,6 +207,8 @@ def axes():
 
 
 def wrong():
+    """Tries what weightmesh must refuse, and notes each error message."""
+
     def gathers_shards():
         train(net := shard(build()), 1)
         part = net[0].weight.to_local().detach()
@@ -224,7 +229,7 @@ def wrong():
 
 
 def lasts():
-    """Until the test ends it. It saves only when told to, and resumes."""
+    """Trains until the test says "end". It saves only when told to, and resumes from that."""
     net = shard(build())
     optimizer = torch.optim.SGD(net.parameters(), 0.02)
     if os.path.exists("saved"):

@@ -1,6 +1,9 @@
 """Runs a script unchanged on real GPUs or on the mock driver, and prints where it has trained.
 
 Usage: on_gpu.py SCRIPT.py [ARGUMENT]...
+
+examples_gpu_test.py uses it to prove that an example really trains on a GPU. An optimizer hook
+records the devices of the parameters.
 """
 
 import runpy

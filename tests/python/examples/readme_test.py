@@ -2,6 +2,9 @@
 
 Other tests run its lines for the installation, the tests and Slurm. With WEIGHTMESH_TEST_INSTALLED
 this tests the `weightmesh` in PATH, as tests/wheel/installed.sh does.
+
+The launchers are real, and one loopback host plays all machines. Each command must succeed without
+a warning, and print what the README shows. All replicas must reach the same accuracy.
 """
 
 import os

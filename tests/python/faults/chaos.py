@@ -128,8 +128,7 @@ class ChaosTest(DaemonTest):
             time.sleep(0.01)
 
     def train(self, seed, faults, steps_min):
-        """Trains through all `faults`, and to at least `steps_min`. Returns the last checkpoints.
-        """
+        """Trains through `faults` to at least `steps_min`. Returns the last checkpoints."""
         addresses = [self.reserve_address() for _ in range(MACHINES)]
         machines = [Machine(self, f"m{k}", own, addresses) for k, own in enumerate(addresses)]
         chance, may_end = random.Random(seed), FORK.RawValue("q")

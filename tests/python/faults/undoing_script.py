@@ -104,10 +104,10 @@ class Script:
 class Report:
     """What a replica has seen."""
 
-    steps: int = 0  # that it has taken
+    steps: int = 0  # how many it has taken
     fall: float = 0  # the most by which its progress was below an earlier one
     agreed: bool = False  # the result of its last save
-    progress: float = 0  # after that
+    progress: float = 0  # the mean weight, last measured after that save
     saves: list = dataclasses.field(default_factory=list)  # stop, result, step, weights
     warnings: list = dataclasses.field(default_factory=list)
 

@@ -36,9 +36,7 @@ class WhoseModel(MeshTest):
         self.folder = self.new_folder()
 
     def write(self, name, run_id, step):
-        """Saves a checkpoint of the run `run_id`, whose weights and state also hold the value
-        `step`.
-        """
+        """Saves a checkpoint of `run_id`, whose weights and state hold the value `step`."""
         state = {"s": Scheduler()}
         state["s"].last_epoch = step
         with self.mesh(model(step), "old", run_id=run_id, start_step=step, state=state) as mesh:
@@ -48,8 +46,8 @@ class WhoseModel(MeshTest):
         return {path.name: numpy.load(path)["model.w"][0] for path in self.folder.iterdir()}
 
     def found(self, *names):
-        """Starts a run from the named files. Returns the set of (step, weight, state) that result.
-        """
+        """Starts a run from the named files. Returns the set of (step, weight, state)."""
+
         def resume(name):
             weights, state = model(0), {"s": Scheduler()}
             options = {"resume": self.folder / name, "state": state, "replicas_min": len(names)}

@@ -25,8 +25,7 @@ NINE = {"max_steps": 9}
 
 @contextlib.contextmanager
 def ending_in(kind):
-    """Expects the block to raise `kind`, or nothing if it is None. Yields a holder of the `error`.
-    """
+    """Expects the block to raise `kind`, or nothing for None. Yields a holder of the `error`."""
     end = types.SimpleNamespace(error=None)
     kinds = kind or ()
     try:
@@ -37,8 +36,9 @@ def ending_in(kind):
 
 
 class Endings:
-    """The test class must supply `scripted`, `fit`, `before_step`, `in_evaluation`, `rate_in` and
-    CTRL_C.
+    """A mixin for a framework's test class.
+
+    That class supplies `scripted`, `fit`, `before_step`, `in_evaluation`, `rate_in` and CTRL_C.
     """
 
     def start_anew(self, settings=NINE, mesh=None, **more):
@@ -80,8 +80,7 @@ class Endings:
         self.assert_goes_on(self.cut_short(signal.SIGINT, self.CTRL_C).folder, 5)
 
     def preempted(self, step, run, is_quantized):
-        """Trains until SIGTERM in `step`, and returns the checkpoint. Call it in a forked process.
-        """
+        """Trains until SIGTERM in `step`, and returns the checkpoint. Call it in a fork."""
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         sender = self.before_step(step, lambda: signal.raise_signal(signal.SIGTERM))
         options = {"run_id": run, "replicas_min": 1}

@@ -166,7 +166,8 @@ def _refusing_default_group(send):
 
     def checked(*arguments, **named):
         caller = inspect.currentframe().f_back
-        caller = caller.f_back if caller.f_code.co_name == "broadcast" else caller  # Lightning's
+        # Lightning's `broadcast` is only a wrapper, so its caller counts.
+        caller = caller.f_back if caller.f_code.co_name == "broadcast" else caller
         group = inspect.signature(send).bind(*arguments, **named).arguments.get("group")
         is_ours = caller.f_globals["__name__"].startswith("weightmesh.")
         assert not (is_ours and group in (None, dist.group.WORLD)), "objects would go by NCCL"

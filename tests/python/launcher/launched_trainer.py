@@ -5,6 +5,9 @@ Usage: launched_trainer.py [STEPS]        without STEPS it trains for ever
 It prints lines of JSON: "ready" before the Mesh, "mixed" after the first round in which all
 segments have arrived, and again after each SIGUSR1, and "end" after the consensus. Each replica
 pulls its weights to another random number, so only the mesh can make them equal.
+
+A *round* is one exchange of weights, which travel in slices (*segments*). The *consensus* is an
+exact average of all replicas.
 """
 
 import json

@@ -68,9 +68,7 @@ class Bottlenecks(DaemonTest):
         ]
 
     def train(self, mbit=0, last=None, **common):
-        """Starts limited_trainer.py with the arguments `common`, and `last` added on the last
-        machine.
-        """
+        """Starts limited_trainer.py with `common`. The last machine also gets `last`."""
         script = TRAINER.with_name("limited_trainer.py")
         self.launch(mbit, [[script, json.dumps(common | own)] for own in ({}, {}, last or {})])
 

@@ -74,9 +74,7 @@ class Findings(DaemonTest):
         return asked.output()
 
     def await_status(self, pattern: str, machine: int = 0, polls: int = 2) -> str:
-        """Polls the status until the pattern matches `polls` times in a row, a second or more
-        apart.
-        """
+        """Polls the status until it matches `polls` times in a row. A poll takes a second."""
         seen: list[str] = []
 
         def holds() -> bool:

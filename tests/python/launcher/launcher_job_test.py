@@ -247,9 +247,7 @@ class Signals(JobTest):
         self.assert_ends(launch, 0)
 
     def supervised(self, *words):
-        """Launches under a parent without a terminal that signals all its descendants, as Slurm
-        does.
-        """
+        """Launches under a parent that signals all its descendants, as Slurm does."""
         return self.launch(*words, before=["-c", SUPERVISOR])
 
 

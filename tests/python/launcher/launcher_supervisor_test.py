@@ -37,6 +37,7 @@ class Supervised(JobTest):
 
     def supervise(self, is_done):
         """Restarts every launcher that has failed, until is_done() is true."""
+
         def look():
             for machine, launch in enumerate(self.launches):
                 if launch.process.poll() not in (None, 0, JOB_IS_OVER):

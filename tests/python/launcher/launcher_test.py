@@ -79,8 +79,7 @@ class LauncherTest(DaemonTest):
         }
 
     def weightmesh(self, *words, inside=(), before=(), cwd=None, spawn=subprocess.Popen, **more):
-        """Starts a `weightmesh` command. `inside` goes before Python, and `before` ahead of `-m`.
-        """
+        """Runs `weightmesh`. `inside` goes before Python, and `before` ahead of `-m`."""
         command = *inside, sys.executable, *before, "-m", "weightmesh", *words
         options = {"env": self.environment(**more), "cwd": cwd, "preexec_fn": default_signals}
         launch = Launch(self.folder, command, spawn, **options)

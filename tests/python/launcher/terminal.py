@@ -16,8 +16,7 @@ from launcher.launches import eventually
 
 
 def screen_of(text):
-    """Returns the lines that stay visible. It knows CR, LF and the code that erases a line's rest.
-    """
+    """Returns the lines that stay visible. It knows CR, LF and "erase to the end of line"."""
     lines, column = [""], 0
     for piece in re.findall("\x1b\\[K|.|\n", text):
         if piece == "\n":

@@ -26,9 +26,7 @@ class Restarts(TrainerJobTest):
         return launches
 
     def await_start(self, launches, count=2):
-        """Waits for the script's start number `count`, and returns the step at which all have
-        resumed.
-        """
+        """Waits for start number `count`, and returns the step at which all have resumed."""
         for k, launch in enumerate(launches):
             self.await_note(launch, k, "start", count)
             self.await_note(launch, k, "step", len(self.notes(k, "step")) + 1)

@@ -152,7 +152,8 @@ class TableTest(TrainerJobTest):
         return self.end_by_signal(signal.SIGTERM, codes=[0] * (self.way == "ddp-lightning"))
 
     def end_by_ctrl_c(self):
-        return self.end_by_signal(signal.SIGINT, codes=[1])  # of a fork after KeyboardInterrupt
+        # A forked script's exit code after KeyboardInterrupt.
+        return self.end_by_signal(signal.SIGINT, codes=[1])
 
     def end_by_sigusr1(self):
         return self.end_by_signal(signal.SIGUSR1, codes=[0] * (self.way in WAYS[1:3]))

@@ -38,9 +38,7 @@ class TrainerJobTest(DdpTest):
         self.addCleanup(self.await_forks)
 
     def await_forks(self):
-        """Waits for the scripts' processes, which outlive their launcher briefly and may still
-        write.
-        """
+        """Waits for the scripts, which outlive their launcher briefly and may still write."""
         eventually(lambda: not self.working_processes(), self.working_processes)
 
     def working_processes(self):

@@ -136,8 +136,7 @@ def open_checkpoint(path, mode):
 
 
 def with_plain(net):
-    """A plain DDP script. It loads before init_process_group, and keeps its step in a second file.
-    """
+    """A plain DDP script. It loads before init_process_group, and keeps its step in a file."""
     optimizer, step, signals = optimizer_of(net), 0, []
     path = f"{OUT}/own{os.environ['RANK'] * ('saves_by_rank' in HABITS)}"
     try:

@@ -75,8 +75,7 @@ class Terminal:
 
 
 class Machine:
-    """A set of namespaces with its own name, network and processes. Its folder looks like a clone.
-    """
+    """Namespaces with their own name, network and processes, in a folder like a clone."""
 
     def __init__(self, test, folder, environment):
         self.folder = folder

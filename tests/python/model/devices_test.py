@@ -181,7 +181,7 @@ class Kernels(MeshTest):
         def work(mesh, model):
             dice = torch.Generator().manual_seed(ord(mesh.replica_name[-1]))
             for _ in mesh.until(20):
-                self.clock.seconds += 1000  # beside such a step every transfer is short
+                self.clock.seconds += 1000  # so long a step makes any link seem fast
                 for value in model.weights:
                     value.data += (1e-3 * (1 + torch.randn(value.shape, generator=dice))).to(value)
                 mesh.step()

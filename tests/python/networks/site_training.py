@@ -34,8 +34,7 @@ def eventually(condition):
 
 
 class Training:
-    """A context manager. Each replica trains toward its own number, so only syncs make them equal.
-    """
+    """A context manager. Each replica trains toward its own number, so only syncs unite them."""
 
     def __init__(self, machines, members=None, parameters=100_000):
         self.members = list(range(machines.count) if members is None else members)

@@ -29,8 +29,7 @@ MIXING_SECONDS_MAX = 60
 
 
 def initial_weights(k, link_seconds):
-    """Returns random weights that take `link_seconds` to send. Those of different k never overlap.
-    """
+    """Returns random weights that take `link_seconds` to send, in a separate range for each k."""
     count = int(link_seconds * MBIT * 1e6 / 32)
     return numpy.random.default_rng(k).random(count, numpy.float32) + 2 * k
 

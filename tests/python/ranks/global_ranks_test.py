@@ -54,6 +54,7 @@ class RanksTest(GroupsTest):
 
     def assert_averages_end_equal(self, wrap: Callable[[Any], Any]) -> None:
         """Checks that a consensus makes a weight average in `state` equal on both replicas."""
+
         def work(group: int, _: int) -> Any:
             model, average = wrap(network()), wrap(network())
             options = {"group": torch.distributed.group.WORLD, "replicas_min": 2, **AUTO}

@@ -155,7 +155,7 @@ class Meetings(MeshTest):
             path = folder / mesh.run_id
             for turn in range(60):
                 if turn == 20 and mesh.replica_name == "r0":
-                    self.assertTrue(mesh.consensus())  # that of step 60
+                    self.assertTrue(mesh.consensus())  # the others' consensus at step 60
                     have_saved.wait()
                     files[path] = path.read_bytes()
                 step(mesh, model)

@@ -41,15 +41,13 @@ class RestoredScheduler(Scheduler):
 
 class CourseTest(MeshTest):
     def step(self, mesh: weightmesh.Mesh) -> weightmesh.Round:
-        self.clock.seconds += 10_000  # beside such a step every transfer is short
+        self.clock.seconds += 10_000  # so long a step makes any link seem fast
         return mesh.step(2 + 3 * math.exp(-mesh.steps / 30))
 
 
 class Calls(CourseTest):
     def test_a_step_is_one_call_into_the_library(self) -> None:
-        """The clock stands still, so the state that is kept ready for joiners (the blob) is not
-        renewed.
-        """
+        """The clock stands still, so the state that is kept for joiners is not renewed."""
         self.enterContext(mock.patch("weightmesh._training.monotonic", return_value=1))
         streams = {"local_steps": 4, "fragments": 2, "local_steps_from": 0}
         for k, options in enumerate(({}, {"mode": "overlap"}, streams)):

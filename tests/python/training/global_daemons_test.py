@@ -44,8 +44,7 @@ class GlobalDaemons(MeshTest):
 
     @contextlib.contextmanager
     def training(self, daemons, staying=None):
-        """Trains one replica on each daemon during the block. Then the first `staying` must agree.
-        """
+        """Trains a replica on each daemon meanwhile. Then the first `staying` must agree."""
         models = [{"w": numpy.ones((512, 256), "f")} for _ in daemons]
         options = {"local_steps": "auto", "start_step": 0, "replicas_min": len(daemons)}
 
@@ -71,9 +70,7 @@ class GlobalDaemons(MeshTest):
         self.assertGreater(models[0]["w"][1::3].mean(), 1)
 
     def await_owners(self, count, daemon=None):
-        """Waits until `count` replicas own the whole model between them, and their updates enter
-        it.
-        """
+        """Waits until `count` replicas own the whole model, and their updates enter it."""
 
         def have_settled():
             rows = [each["info"] for each in ask(daemon or self.daemon, "topology")["replicas"]]

@@ -33,7 +33,7 @@ class GlobalModel(MeshTest):
                 own["w"] += 1e-4 * (1 + 5 * chance.standard_normal((96, 64), "f"))
                 own["w"][::2] *= step < 100
                 own["norm.running_var"] *= chance.uniform(0.8, 1, 64)
-                self.clock.seconds += 1000  # beside such a step every wait is short
+                self.clock.seconds += 1000  # so long a step makes any link seem fast
                 mesh.step()
                 self.assertGreater(own["norm.running_var"].min(), 0)
             return mesh.consensus()

@@ -70,7 +70,7 @@ class OuterStep(MeshTest):
             for _ in zip(mesh.until(STEPS), learn(module)):
                 for value in module.parameters():
                     value.data += sign * 0.01 * torch.randn(value.shape, generator=chance)
-                self.clock.seconds += 1000  # beside such a step every transfer is short
+                self.clock.seconds += 1000  # so long a step makes any link seem fast
                 mesh.step()
             self.assertTrue(mesh.consensus())
             return module.requires_grad_(False)

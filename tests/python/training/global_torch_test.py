@@ -39,7 +39,7 @@ class GlobalTest(MeshTest):
     def steps(self, mesh: Any, stop: int, move: Callable[[int], Any]) -> None:
         while mesh.steps < stop:
             move(mesh.steps)
-            self.clock.seconds += 1000  # beside such a step every wait is short
+            self.clock.seconds += 1000  # so long a step makes any link seem fast
             mesh.step()
 
 

@@ -55,7 +55,7 @@ class Recorded(MeshTest):
                 for stop in stops:
                     self.assertTrue(stop == stops[0] or mesh.consensus())
                     for step in mesh.until(stop):
-                        self.clock.seconds += 1000  # beside such a step every transfer is short
+                        self.clock.seconds += 1000  # so long a step makes any link seem fast
                         model["w"] += update(int(name[1:]), step)
                         scheduler.step()
                         if mesh.step(loss(step)).arrived:

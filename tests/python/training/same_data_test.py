@@ -92,7 +92,7 @@ class SameData(MeshTest):
             for step in range(30):
                 for value in model.values():
                     value += 1e-3 * (move(value) if step == 0 else own.normal(size=1000))
-                self.clock.seconds += 1000  # beside such a step every wait is short
+                self.clock.seconds += 1000  # so long a step makes any link seem fast
                 mesh.step()
 
         return self.count_in(work, run_id, {"local_steps": "auto"})

@@ -90,7 +90,7 @@ class Followed(Trained):
         self.weights = ModuleWeights(self.module, False, {self.module.weight: master}.get)
         self.addCleanup(self.weights.release)
         self.weights.sum_decays()
-        self.weights.load()  # as the entry does
+        self.weights.load()  # as Mesh does when it enters a run
         optimizers = [self.make(0.1, values=[each]) for each in (master, self.module.bias)]
         self.assert_rates([0.1, 0], *(each.step for each in optimizers))
 

@@ -50,7 +50,7 @@ class StepTrainer : public AttachedTrainer {
   uint32_t replicas() const { return arena_ == nullptr ? 0 : arena_->page.view_replicas; }
   bool is_apart() const { return arena_ == nullptr || arena_->page.is_apart; }
 
-  // AttachedTrainer.
+  // The daemon's callbacks, from AttachedTrainer.
   absl::Duration OnAdmitted(std::shared_ptr<SimArena> arena) override;
   void OnProgress(const std::string& /*message*/) override {}
   void OnStarted() override;

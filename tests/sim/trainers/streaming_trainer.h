@@ -33,7 +33,7 @@ class StreamingTrainer final : public AttachedTrainer {
   uint64_t rounds() const { return rounds_; }
   uint64_t arrived() const { return arrived_; }
 
-  // AttachedTrainer.
+  // The daemon's callbacks, from AttachedTrainer.
   absl::Duration OnAdmitted(std::shared_ptr<SimArena> arena) override;
   void OnProgress(const std::string& /*message*/) override {}
   void OnStarted() override { has_started_ = true; }

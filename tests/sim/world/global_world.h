@@ -320,7 +320,7 @@ struct GlobalWorld {
   uint64_t anomalies = 0;
   struct Step {
     StepMessage message;
-    uint32_t replicas = 0;  // as in Reduction
+    uint32_t replicas = 0;  // the number of replicas that the owner has divided by
   };
   // Every outer step that any owner has made, by segment and by the Version::id that it leads to.
   std::map<std::pair<uint32_t, uint64_t>, Step> steps;

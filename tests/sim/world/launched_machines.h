@@ -35,7 +35,7 @@ struct Line {
   MachineId identity = 0;  // 0: the same as in all other launches of this machine
   uint64_t schema = 2;     // stands for the shapes of the model
   bool is_steerable = false;
-  std::string disk_error = {};  // of each save that an operator asks for
+  std::string disk_error = {};  // if set, each save that an operator asks for fails with it
 };
 
 class SimLaunch {

@@ -51,7 +51,8 @@ def check_right(script, job, reference):
     first_step = next(_place(each) for each in job.events[0] if each["kind"] == "training")
     missed = _allowed_missed_averages(script, job)
     for own, expected in zip(_by_place(job), _by_place(reference)):
-        for event in own.values():  # An access is recorded on the line after it.
+        # A warning names the line of the access, and the event is recorded on the next line.
+        for event in own.values():
             event["is_averaged"] = event["line"] - 1 not in missed.values()
             event["is_common"] = len(own) > 1 and _agree(own, "parameters")
         yield from _check_equal_ranks(own, expected, job is not reference and broadcasts)
@@ -77,9 +78,11 @@ def _allowed_missed_averages(script, job):
     """
     is_frequent = any(script.has(f"evaluation on {x} interval", 1) for x in ("rank 0", "all ranks"))
     swaps_alone = script.has("swap on rank 0") or script.has("swap for a save")
-    swaps_alone |= script.has("weight noise") and script.ranks > 1  # the others add it meanwhile
+    # The other ranks add the noise meanwhile.
+    swaps_alone |= script.has("weight noise") and script.ranks > 1
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
-    swaps_alone |= reads_alone and script.has("swap on all ranks")  # the others get there first
+    # The other ranks reach their swap first.
+    swaps_alone |= reads_alone and script.has("swap on all ranks")
     allowed = {
         "swapped in": swaps_alone or script.has("no barrier before a reset"),
         "already replaced": script.has("no barrier before a reset"),

@@ -13,7 +13,7 @@ from .script import Script
 _SHAPES = [(2, 1)] * 13 + [(2, 2)] * 7 + [(3, 1)] * 4 + [(3, 2)]
 _OUTCOMES = ["right"] * 17 + ["refused"] * 2 + ["stops"]
 _CANDIDATES = 2000
-SHARDED_SEEDS = 100_000  # and higher ones shard the model or the optimizer
+SHARDED_SEEDS = 100_000  # seeds from here on shard the model or the optimizer
 _SHARDED_SHAPES = [(2, 2)] * 7 + [(2, 1), (3, 2)]
 
 

@@ -105,13 +105,15 @@ def _choose_swap(script, topic):
 
 
 def add_evaluation(script):
+    """Adds a periodic evaluation on rank 0 or on all ranks, possibly of the swapped-in EMA."""
     ranks = script.choose(
         "evaluation", not script.is_in_place and "rank 0", "all ranks", chance=0.55
     )
     if not ranks:
         return
     is_alone = ranks == "rank 0"
-    script.choose(f"ranks per machine for evaluation on {ranks}", script.ranks)  # CI covers both.
+    # Recording the number of ranks as a pattern makes CI's scripts cover each number.
+    script.choose(f"ranks per machine for evaluation on {ranks}", script.ranks)
     # Under torchrun, too, a wrapper that broadcasts buffers would wait for the other ranks.
     wrapper = not (is_alone and script.has("buffers", "broadcast")) and "model"
     callee = script.choose(f"callee on {ranks}", wrapper, "net")
@@ -139,7 +141,7 @@ def _saves(script):
 
 
 def _save(script, form, stem, kind, ema=""):
-    if script.is_in_place:  # All ranks run this.
+    if script.is_in_place:  # Gathering is a collective, so all ranks run this.
         return join(
             f'path = f"{stem}-{{batch}}.pt"',
             sharding_patterns.GATHERS[form],
@@ -171,6 +173,7 @@ def add_periodic_save(script):
 
 
 def add_collectives(script):
+    """Adds up to three periodic collectives, and rarely a large one."""
     forms = [each for each in _COLLECTIVES if script.ranks > 1 or each != "within the machine"]
     for place in range(script.random.choice([0, 1, 2, 2, 3])):
         form = script.choose("collective", *forms)

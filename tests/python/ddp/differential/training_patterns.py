@@ -115,6 +115,7 @@ def _add_passes_without_gradients(script):
 
 
 def _add_backward(script, bad_batch):
+    """Adds the backward pass: plain, with accumulation, with SAM, or with weight noise."""
     bad_rank = script.random.randrange(script.machines * script.ranks)
     spoil = when(f"(rank, batch) == ({bad_rank}, {bad_batch})", 'loss = loss * float("inf")')
 
@@ -157,6 +158,7 @@ def _add_backward(script, bad_batch):
 
 
 def _add_update(script):
+    """Adds the optimizer's step, with clipping or the handling of a bad batch if chosen."""
     if script.has("bad batch", "continue"):
         is_bad = "not nn.utils.clip_grad_norm_(model.parameters(), 100).isfinite()"
         script.add("gradients", "step += 1", when(is_bad, "continue"))
@@ -216,7 +218,7 @@ def _add_edits(script):
 
 
 def add_reset(script):
-    """Call this after the patterns that evaluate or save."""
+    """Adds a reset or a rollback of the weights. Call it after the evaluations and saves."""
     form = script.choose("reset", "in place", "rollback", chance=0.2)
     if not form:
         return
