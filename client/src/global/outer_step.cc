@@ -1,8 +1,12 @@
 // Computes the outer step of one segment of the global model from the replicas' updates, or a
 // site's sum of them. outer_step.h has the formulas and their symbols.
 //
-// ChooseParts selects the updates that count in each piece of the segment. PieceStep then clips
-// outliers, averages, adds momentum, orthogonalizes, and quantizes with error feedback.
+// A *piece* is one tile of a tensor, and a *part* is one update's values for it. ChooseParts
+// selects the parts that count. PieceStep then clips outliers, averages, adds momentum,
+// orthogonalizes, and quantizes with error feedback. A part's flags say that it is no ordinary
+// training: a kReset or kLoaded part comes from loaded weights, a kTrusted one is never clipped,
+// and a kPlain one gets no momentum. A *statistic*, such as a running mean of BatchNorm, is only
+// averaged.
 #include "client/src/global/outer_step.h"
 
 #include <algorithm>
@@ -60,10 +64,10 @@ void AddScaled(double factor, std::span<const float> from, std::span<float> to) 
 // One piece of one update or sum. Lengths in this file are root mean squares.
 struct Part {
   PieceCode code;
-  double steps;
-  double reach;
-  double weight;
-  double spread;
+  double steps;   // the local steps that it covers
+  double reach;   // the length of the sender's largest normal update of any piece
+  double weight;  // how many replicas it stands for
+  double spread;  // of a sum: how much longer its updates were than their mean
   size_t update;  // its place in Reduction::updates
   double length = 0;
   std::vector<PieceCode> undone = {};  // of a reset: the steps that have overtaken it
@@ -76,7 +80,10 @@ template <typename Test>
 bool AreMost(const std::vector<Part>& parts, double replicas, const Test& test) {
   double all = 0;
   double passed = 0;
-  for (const Part& part : parts) all += part.weight, passed += test(part) ? part.weight : 0;
+  for (const Part& part : parts) {
+    all += part.weight;
+    if (test(part)) passed += part.weight;
+  }
   return 2 * passed > std::max(all, replicas);
 }
 
@@ -136,7 +143,10 @@ class PieceStep {
     has_moved_ = Length(mean_) > 0;
     uint8_t flags = trained_count_ < static_cast<double>(parts_.size()) ? kPlain : 0;
     double decay = 0;
-    for (const Part& part : parts_) flags |= part.code.flags(), decay += share_ * part.code.note();
+    for (const Part& part : parts_) {
+      flags |= part.code.flags();
+      decay += share_ * part.code.note();  // an update's note is its relative weight decay
+    }
     flags |= SpikeFlag();
     if (!std::ranges::all_of(parts_, IsReset)) flags &= ~kReset;
     if (!std::ranges::all_of(parts_, SupportsReset)) flags &= ~kLoaded;

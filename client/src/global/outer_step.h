@@ -1,5 +1,7 @@
-// The outer optimizer of the global model. The owner of a segment combines the replicas' updates
-// u_i into one step s, which everyone applies. Q is the quantization.
+// The outer optimizer of the global model, the model that all replicas share as in DiLoCo. It is
+// split into *segments*, and those into *pieces*, each a tile of one tensor. Replicas train for
+// some local steps, and send each segment's change, an *update*, to the replica that *owns* it. The
+// owner combines the updates u_i into one step s, which everyone applies. Q is the quantization.
 //
 // For each piece, with k updates of H local steps, and d three quarters of their weight decay:
 //
@@ -8,11 +10,14 @@
 //   m += min(H/τ, 1/4)·(a - m);    p = √r·a + 1.5·b·(r - 1)·m
 //   s = Q(d + w·O(p) + (1 - w)·p + the last rounding error)
 //
-// O orthogonalizes a matrix, or the trained rows of a table. w is 0 without noise and in
-// fine-tuning, and otherwise 1. So replicas that agree get their plain mean. b is about 1, and
-// falls if the decay takes much of a weight within τ steps: at so high a learning rate, more
-// momentum is only more noise. In pretraining at a low learning rate, O also lengthens p, until it
-// advances at most as far as p in the direction of p.
+// m is the momentum, which remembers τ steps. O orthogonalizes a matrix, or the trained rows of an
+// embedding table. w is 0 without noise and in fine-tuning, and otherwise 1. So replicas that agree
+// get their plain mean. b is about 1, and falls if the decay takes much of a weight within τ steps:
+// at so high a learning rate, more momentum is only more noise. In pretraining at a low learning
+// rate, O also lengthens p, until it advances at most as far as p in the direction of p.
+//
+// Replicas at one site first send their updates to a *delegate*, which forwards only their *sum*.
+// A *consensus* is the exact average that a script requests, for example before it saves.
 //
 // If most replicas have *reset* a piece, as by loading a checkpoint, it gets the mean of only their
 // updates, and its momentum ends. Updates that have begun before that step are dropped. A reset

@@ -1,4 +1,7 @@
-// Preconditions the outer step of an embedding table or an output layer. Pure.
+// Preconditions the *outer step*, the combined update of all replicas, for an embedding table or an
+// output layer. Each row belongs to one token, and frequent tokens get far larger updates than rare
+// ones. Evening that out speeds up pretraining. The functions see one tile of the table as a flat
+// array, and have no side effects. A *length* is a root mean square.
 #pragma once
 
 #include <span>
@@ -9,8 +12,9 @@
 
 namespace weightmesh::client::global {
 
-// Where the rows of `grid` begin whose `update` is more than weight decay or rounding. Empty
-// unless that holds for nearly all.
+// Returns the offsets of the rows whose `update` is more than weight decay or rounding. `grid` says
+// where the tile's whole rows lie. The result is empty unless nearly all rows were trained, so that
+// sparsely trained tables are left alone.
 std::vector<size_t> FindTrainedRows(std::span<const float> update, std::span<const float> weights,
                                     const Piece::Rows& grid);
 
