@@ -13,6 +13,16 @@ stages:
 Another start follows if a machine leaves before the first step, if a rank requests a restart, or if
 the script fails before its first step while it lacks checkpoint files. The agent and its ranks
 share a temporary folder, in which an empty file (a `*_MARK`) serves as a flag.
+
+Three helpers carry the state that the decisions here read:
+
+- `_daemon` is the connection to the daemon. Its `has_begun` is true once the ranks have begun the
+  first step of this start, and `present` has the node ranks of the machines that are still there.
+- `_checkpoints` does stage 2. Its `lacks_files` says that it has skipped a copy because the script
+  seemed not to resume. insist() makes the next start copy anyway.
+- `_plan` has the user's options, such as --node-rank and --nproc-per-node.
+
+Restart and TransferError lead to another start. Stop ends the agent with a message for the user.
 """
 
 from __future__ import annotations
@@ -137,6 +147,8 @@ class Agent:
                 self._count_restart(cause)
                 restarts = True
             except _Ended:
+                # A failure is final, unless it came before the first step on a machine that has not
+                # got the last checkpoint.
                 if self._daemon.has_begun or self._signal or not self._checkpoints.lacks_files:
                     raise
                 say("the script may have missed its last checkpoint, and starts again with a copy")
@@ -177,6 +189,7 @@ class Agent:
             node_rank=own.node_rank, nproc_per_node=str(own.local_world_size)
         )
         is_late = own.first_step_barrier == NONE  # the other machines are already training
+        # The *run info* has the settings of the running job, as a JSON list.
         run_info = self._daemon.run_info if is_late else b""
         write_json(Path(folder, START_INFO), self._prepare_files(own.node_rank, run_info))
         node = NodeInfo(
@@ -184,6 +197,7 @@ class Agent:
             own.node_rank,
             nnodes,
             own.local_world_size,
+            # A random number that identifies this start of the job.
             own.generation,
             run_info,
             self._gathers,
@@ -207,6 +221,9 @@ class Agent:
         # The command may delete files when it ends, which the ranks still need to save.
         self._after_ranks.callback(_end_command, handover, command)
         try:
+            # `workers` describes what the inner torchrun would have started. Its `nnodes` has the
+            # machine counts that it allows. With 1 it has assumed a single machine, which is no
+            # conflict.
             if 1 not in workers.nnodes and node.nnodes not in workers.nnodes:
                 raise Stop(
                     f"the command expects {workers.nnodes[-1]} machines, and the job has "
@@ -276,11 +293,14 @@ class Agent:
         """Serves the ranks until all have ended, and tells the daemon that the script is done."""
         while len(self._ended) < len(self._ranks):
             hub.serve(self._poll, self._ended)
+            # No rank has connected to the hub, but one has connected to the decoy.
             if not hub.is_used and select.select([self._master], [], [], 0)[0]:
                 raise Stop(
                     "the script connects to MASTER_ADDR by itself, which --ddp does not serve. Use "
                     "init_process_group, keep PYTHONPATH, and start Python without -E or -I"
                 )
+        # FINISH is the machines' exit barrier. The agent enters it for its ranks, unless they have
+        # done so themselves, or never reached the daemon, or are ending on a signal.
         last = hub.last_forwarded
         if last is not None and last.op != Op.FINISH and not self._signal:
             self._daemon.request(last._replace(op=Op.FINISH, value=b""))
@@ -318,6 +338,7 @@ class Agent:
         }
         usual = {"GLOO_SOCKET_IFNAME": "lo", "PYTHONUNBUFFERED": 1, "TORCHELASTIC_MAX_RESTARTS": 0}
         if node.local_world_size > 1:
+            # With that folder, a message that all local ranks would print appears only once.
             usual.update({"OMP_NUM_THREADS": 1, _once.VARIABLE: self._folder})
         return {name: str(value) for name, value in {**usual, **given, **own}.items()}
 
@@ -346,6 +367,7 @@ class Agent:
             self._signal = number
         with contextlib.suppress(OSError):
             if self._ranks:
+                # The ranks pass this flag on, so that all machines learn why the script ends.
                 Path(self._folder, SIGNAL_MARK).touch()
         if number in _PASSED_ON:
             for rank in self._ranks:
@@ -356,6 +378,8 @@ class Agent:
         ready = select.select(sockets, [], [], seconds)[0]
         if self._is_evicted:
             raise Stop("this was the job's last machine", JOB_IS_OVER)
+        # A rank writes this file to request a restart. It may name a checkpoint file that all
+        # machines must get first.
         if not ready and (needed := read_json(Path(self._folder, RESTART_REQUEST))) is not None:
             self._checkpoints.insist(needed)
             raise Restart
@@ -366,6 +390,7 @@ class Agent:
                 raise _Ended(code)
             if code == 0:
                 self._ended.add(k)
+        # After a signal, the agent ends as soon as no rank runs.
         if self._signal and len(self._ended) == len(self._ranks):
             raise _Ended(0 if self._ranks else -self._signal)
         return ready

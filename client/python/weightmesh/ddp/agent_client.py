@@ -7,6 +7,9 @@ the other local ranks, and the machines' daemons exchange it.
 While a rank waits for its reply, it may get an *interrupt* instead: another rank has begun an
 all-gather, usually to average the machines' weights. The rank must take part in that all-gather,
 and then repeat its own request. The first all-gather of an average is called the *vote*.
+
+Each all-gather has a Key, and a lower key interrupts a rank that waits for a higher one. The Mesh
+is the object that syncs the weights in the background; a *run* is the lifetime of one Mesh.
 """
 
 from __future__ import annotations
@@ -45,6 +48,8 @@ class AgentClient:
         self._connection = connect_to_hub(self.folder)
         self._connection.send(self.local_rank)
         node: NodeInfo = self._connection.recv()
+        # `plan` has the user's options, and `generation` identifies this start of the job.
+        # `run_info` has the settings of a job that is already training, and is otherwise empty.
         self.plan, self.generation, self.run_info = node.plan, node.generation, node.run_info
         self.node_rank, self.nnodes = node.node_rank, node.nnodes
         self.local_world_size = node.local_world_size
@@ -88,7 +93,9 @@ class AgentClient:
         return Request(
             op,
             key,
+            # A step is a backward pass in which DDP has averaged gradients.
             step=self.passes.step,
+            # Only a broadcast names a source.
             source=NONE,
             step_us=step_us,
             timeout_ms=self.timeout_ms,
@@ -104,6 +111,7 @@ class AgentClient:
         turned away.
         """
         self.is_restartable, self.may_restart = is_restartable, False
+        # The daemon needs this only once from each machine.
         if self.local_rank == 0:
             self.send(self.make_request(Op.BEGIN, value=run_info)._replace(restarts=is_restartable))
 
@@ -112,7 +120,8 @@ class AgentClient:
         if self.is_waiting:
             raise RuntimeError("a signal or another thread has interrupted the last collective")
         self.is_waiting, began = True, time.monotonic()
-        # A PEEK comes from within a call of the Mesh, which on_idle() must not enter again.
+        # A PEEK only asks whether another machine waits for an average. It comes from within a call
+        # of the Mesh, which on_idle() must not enter again.
         may_block = request.op != Op.PEEK
         try:
             self._connection.send(request)
@@ -124,6 +133,7 @@ class AgentClient:
         self.is_waiting = False
         if may_block:
             self.waited_seconds += time.monotonic() - began
+        # `present` is empty if the hub has answered without asking the daemon.
         if reply.present:
             self.present_nodes, self.may_restart = reply.present, reply.may_restart
         return reply
@@ -132,6 +142,8 @@ class AgentClient:
         """Sends a request, takes part in all interrupts, and returns the final reply."""
         polls = 0
         while (reply := self.send(request)).is_interrupt:
+            # We wait for a vote, and the interrupt is for a later all-gather of the same average.
+            # We cannot take part in that before we have the vote's result.
             if reply.key.is_later_phase_of(request.key) and polls < _RESULT_POLLS_MAX:
                 polls += 1  # a faster machine has the vote's result, so ours is on its way
                 time.sleep(_RESULT_POLL_SECONDS)

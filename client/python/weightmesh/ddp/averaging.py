@@ -17,6 +17,19 @@ named `now` are a sample of the present weights.
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+The collaborators:
+
+- `replica` is the Mesh, the object that syncs the weights. Its step may lag behind the script's.
+- `passes` counts the script's steps. Its `awaits_update` is true from a backward pass until the
+  next optimizer step.
+- `watch` detects edits by comparing samples with a *baseline*, the weights as the last update, sync
+  or average left them. Its `is_averaged` says that the baseline is an average, and `updates` counts
+  the optimizer steps. An edit's `share` is the share of elements changed, so 0 means no edit.
+- `backups` writes an average back after the script has restored weights from before it.
+
+A request passes through `on_access`, `_obtain`, `_request_until_settled` and `_request_once`. From
+`_take_part` on, the requester and the interrupted ranks run the same code.
 """
 
 from __future__ import annotations
@@ -71,6 +84,7 @@ _BACKEND_TIMEOUT_SHARE = 0.8
 class _Request(NamedTuple):
     """Why this rank wants an average, and at which line of the script."""
 
+    # A hint, an evaluation, a save, a collective into parameters, or the END of the training.
     access: Access
     site: CallSite
     is_budgeted: bool = False  # the average is optional, and counts against the TimeBudget
@@ -95,6 +109,7 @@ class Averager:
     ) -> None:
         self._agent, self._models, self._replica = agent, models, replica
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
+        # Under FSDP2 each local rank holds another shard, so only like shards are compared.
         self._shards = agent.local_world_size if replica.is_sharded else 1
         trained = [each for each in models.trained() if local_part(each).numel()]
         self.watch = WeightWatch(
@@ -105,6 +120,8 @@ class Averager:
         self._averaged_step = self._passes.step  # of the last successful average, or -1
         self._averaged_ranks = 0  # how many ranks took part in the last average
         self._first_step = self._passes.step
+        # The first recognizes lines that run every few steps. The second limits the time that
+        # optional averages take.
         self._patterns, self._budget = AccessPatterns(), TimeBudget()
         self._outcome = _Outcome()
         self._peer_has_left_at = -1  # a step at which no further average is possible
@@ -138,6 +155,8 @@ class Averager:
         ignored if it recurs every few steps, or if the weights are perturbed.
         """
         site = CallSite()
+        # A line that recurs belongs to the training loop. After the last step it gets its average
+        # anyway, because the final model may be read there.
         recurs = self._patterns.recurs(access, site.frames, self.watch.updates)
         recurs = recurs and not self.is_at_last_step()
         if recurs and access == Access.HINT:
@@ -148,6 +167,8 @@ class Averager:
         # Swapped weights cross the link unquantized, and often after an average of the live ones.
         is_costly = access in (Access.HINT, Access.EVALUATION) and self.watch.may_be_swapped(now)
         obstacle = self._obtain(_Request(access, site, recurs or is_costly), now)
+        # The script may have copied the weights for this save at a hint in the same step, so that
+        # hint must keep getting its average.
         if access == Access.SAVE and obstacle != _TOO_EXPENSIVE:
             self._patterns.on_save(self.watch.updates)
         # If this step has had its average, a single rank may do with those weights what it likes,
@@ -185,6 +206,8 @@ class Averager:
         step. So the reset cannot reach a machine that has yet to save its model.
         """
         recurs = self._patterns.recurs(Access.HINT, "a jump", self.watch.updates)
+        # The flag makes `_act_on` average after the reset. Jumps that come every few steps get no
+        # such average.
         if self._replica.has_replaced_weights() and not recurs:
             self._reset_step = self._passes.step
         self._request_once(None)
@@ -210,6 +233,7 @@ class Averager:
                 if self._agent.local_world_size == 1:
                     return ""
                 request = request._replace(is_budgeted=False)  # the other local ranks need it, too
+        # These swapped weights have been averaged already.
         if self._common_edit == (self._passes.step, now.digest):
             return ""
         if self._peer_has_left_at == self._passes.step:
@@ -225,7 +249,11 @@ class Averager:
         return obstacle
 
     def _request_until_settled(self, request: _Request) -> str:
-        """Repeats the request while its obstacle may pass. Returns the last obstacle, or ""."""
+        """Repeats the request while its obstacle may pass. Returns the last obstacle, or "".
+
+        The checksums may agree on another try, which is worth its time only for a save or the end.
+        At the end, a rank also retries as long as another rank may still request an average.
+        """
         failures = 0
         while obstacle := self._request_once(request):
             if obstacle in (STILL_DIFFERENT, AT_DIFFERENT_LINES):
@@ -252,12 +280,15 @@ class Averager:
                 return _TOO_EXPENSIVE
             key = Key.of_vote(agent.collective_count, step, newest.attempt + 1)
         message = agent.make_request(Op.AVERAGE, key)
+        # At the end the rank waits as long as the script's own timeout allows.
         if request is None or request.access != Access.END:
             timeout_ms = int(_BACKEND_TIMEOUT_SHARE * agent.backend_timeout_ms)
             if self._gave_up_at == step:  # a second wait would outlast the backend's timeout
                 return _RANKS_DO_NOT_COME
             message = message._replace(timeout_ms=timeout_ms)
-        # The hub answers with an interrupt once all local ranks wait, and otherwise times out.
+        # The agent answers with an interrupt once all local ranks wait, and otherwise times out.
+        # `is_waiting` means that an exception has cut an earlier request short, after which the
+        # connection is unusable.
         if not agent.is_waiting and (reply := agent.send(message)).is_interrupt:
             self._take_part(reply.key, request)
         else:
@@ -269,12 +300,15 @@ class Averager:
         watch, obstacle = self.watch, ""
         watch.check_last_update()
         now = watch.sample()
+        # An obstacle completes the sentence "rank N ...". The flag is set during the forward pass
+        # of FSDP2 and SyncBatchNorm, when no weight may change.
         if self._passes.is_uninterruptible:
             obstacle = "waits for a collective within its forward pass. Put a barrier before that"
         elif not self._replica.fits_model():
             obstacle = "has moved its model or changed its layers. Call model.eval() before that"
         elif watch.is_perturbed(now) and request is None:
             obstacle = "has perturbed its weights within an update"
+        # This rank has since reset the weights that the requester wants to average.
         elif watch.jump_step > key.step:
             obstacle = HAS_JUMPED
         vote = Vote(
@@ -292,6 +326,7 @@ class Averager:
             wants_buffers=self._wants_buffers,
             proposal=self.propose(),
         )
+        # A restored backup is not reported as an edit, because `backups` will repair it.
         if not watch.has_undone_average(now):
             vote = vote._replace(edit=watch.edit(now))
         if vote.may_be_swapped or self._shards > 1:  # perhaps only another shard shows the swap
@@ -312,10 +347,13 @@ class Averager:
         self._newest_votes[key.step] = key
         obstacle = _RANKS_HAVE_GONE_ON
         if self._agent.rank in votes:  # otherwise the others have voted without this rank
+            # A vote `is_final` if its rank leaves the run afterwards.
             goes_on = not any(each.is_final for each in votes.values())
             next_step = max(each.step for each in votes.values()) + 1 if goes_on else None
             self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
             obstacle = self._act_on(key, votes, request)
+        # A vote for another step says nothing about this rank's own request. Only the requesters
+        # have a `site`.
         if key.step == step:
             are_final = [each.is_final for each in votes.values() if each.site is not None]
             self._outcome = _Outcome(obstacle, not all(are_final))
@@ -335,10 +373,12 @@ class Averager:
         # This step has had its average, and some of the ranks that took part have left since.
         if all(each.is_averaged for each in votes.values()) and len(votes) < self._averaged_ranks:
             return _RANKS_HAVE_GONE_ON
+        # These compare the ranks' edits, and object if only some ranks have swapped weights in.
         find = find_obstacle_of_shards if self._replica.is_sharded else find_obstacle
         if obstacle := find(votes, key.step, key.attempt, self._agent.local_world_size):
             return obstacle
         began = time.monotonic()
+        # The weights count as swapped if all ranks that hold some shard have swapped it.
         swaps = {k: each.may_be_swapped and each.step == key.step for k, each in votes.items()}
         if any(all(alike.values()) for alike in by_shard(swaps, self._shards)):
             is_equal = self._average_swapped_weights(key, votes)
@@ -359,7 +399,8 @@ class Averager:
         step, now = self._passes.step, self.watch.sample()
         self.backups.before_average(now)
         self.watch.before_average(now)
-        # A machine that is ahead would wait for the next round of the others.
+        # The Mesh first catches up with the script's step, but only if all machines are at the same
+        # step. A machine that is ahead would wait for the next sync of the others.
         is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1
         if is_in_step and not any(each.has_reset for each in votes.values()):
             self._replica.advance_to(step)
@@ -368,6 +409,7 @@ class Averager:
         self.watch.after_average(key.step)
         self._averaged_step = step if is_equal and key.step == step else -1
         self._averaged_ranks, self._reset_step = len(votes), -1
+        # If rank 0 is lost, nobody would save the final model, so the lowest present rank does.
         if self.is_at_last_step():
             self._rescue.stand_in_for_rank_0()
         return is_equal

@@ -9,6 +9,13 @@ do this before each start of the script:
 2. The source offers its files by their *stamps*, which are the size and the modification time.
 3. Machines whose stamps differ get the files that the script is likely to read, under the same
    names. On a shared disk nothing differs, and nothing is copied.
+
+A ScriptSave is one entry of the record: the files that the script wrote at one step. The *last
+checkpoint* is the newest save with an optimizer's state, or else the newest save. The record's
+`received` has the stamps of the files that earlier copies have put on this disk.
+
+For each start the agent calls `saved_step`, and then `run`, or `without_copy` if it joins a running
+job. It calls `insist` before a restart, and `mark_finished` when the script has succeeded.
 """
 
 from __future__ import annotations
@@ -63,6 +70,7 @@ class CheckpointCopy:
     def saved_step(self) -> int:
         """The step of the last checkpoint that still exists on this disk, or 0."""
         save = SaveRecord.read(self._record_path).last_checkpoint()
+        # A save without files lies in a bucket, and is taken to exist.
         return save.step if save and (not save.files or any(map(stamp_of, save.files))) else 0
 
     def mark_finished(self) -> None:
@@ -109,11 +117,13 @@ class CheckpointCopy:
         by_node = gather(differing)
         lacking = {name for each in by_node for name in each}
         copied = lacking.intersection(name for each in chosen for name in each.files)
+        # No save was chosen, because the script seemed to begin a new job.
         self.lacks_files = bool(differing) and not chosen
 
         files = {name: offer[name] for name in sorted(copied)}
         nodes = {source, *(k for k, each in enumerate(by_node) if copied.intersection(each))}
         if files:
+            # All machines use the source's random number as the id of the transfer.
             transfer_id = gather(secrets.randbits(63) + 1)[source]
             if node_rank in nodes:
                 participants = transfer_id, len(nodes)
@@ -121,6 +131,8 @@ class CheckpointCopy:
         if not is_source and (files or record.received):
             self._update_record(record, job, chosen, offer)
         start, step = reports[source].position
+        # The ranks check that the script resumes from `expected_step`. If the source's script opens
+        # an `uncopied` file, they request a restart with a copy of it.
         return info._replace(
             start=start + 1,
             expected_step=step if any(each.expects_resume for each in reports) else 0,
@@ -135,6 +147,7 @@ class CheckpointCopy:
         when the script opens another save.
         """
         names = {name for save in record.saves for name in save.files}
+        # The record `is_finished` if the last start ended with 0, which suggests a new job.
         may_resume = insists or not record.is_finished or "resume" in " ".join(self._command)
         arguments = self._command if may_resume else ()
         # Each argument may be a path, also in the form --option=PATH.
@@ -170,7 +183,8 @@ class CheckpointCopy:
         ) as transfer:
             transfer.run(*participants, self._poll)
             links = {k: x for k, x in files.items() if isinstance(x, str) and k in wanted}
-            # Another agent with the same disk may have been faster.
+            # `drafts` are the received files, still under temporary names. Another agent with the
+            # same disk may have been faster.
             to_write = [x for x in (*transfer.drafts, *links) if _describe(x) != files[x]]
             to_keep = [
                 x for x in to_write if os.path.lexists(x) and stamp_of(x) != record.received.get(x)

@@ -14,6 +14,9 @@ all ranks check that they have made the same call. There are four special cases:
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+A *site* is the call stack of the script's call. `agent.is_joining` is true on a late machine until
+its first step, and `agent.plan.is_exact` stands for --exact-collectives.
 """
 
 from __future__ import annotations
@@ -73,6 +76,11 @@ class _Call(NamedTuple):
 
     @property
     def is_machine_local(self) -> bool:
+        """Whether only this machine's ranks take part.
+
+        Besides metrics, that holds for the token count of transformers and for Lightning's check
+        for SIGTERM, which both run in each step.
+        """
         return self.is_metric or known_callers.concerns_one_machine(self.site)
 
 
@@ -113,15 +121,19 @@ class Collectives:
         """Returns the selected bytes of each rank's `data`. `name` must be equal on all ranks."""
         call = _Call(name, CallSite())
         may_estimate = self._agent.nnodes > 1 and not self._agent.plan.is_exact
+        # TRL gathers metrics in each step, only to log them.
         if may_estimate and known_callers.feeds_training_log(call.site):
             call = call._replace(is_metric=True)
             self._reports.on_local_metric()
         predicted, self._predicted = self._predicted, {}
         is_predictable = _PREDICTED_CALLER in call.site.functions
+        # The prediction holds only if no other collective came in between, and if this rank now has
+        # the data that it predicted.
         if is_predictable and (key := (self._agent.collective_count, bytes(data))) in predicted:
             return predicted[key]
         next_data = self.predict_next_gather(call.site)
         values = self._assemble(call, next_data + data if next_data else data, select)
+        # A barrier has no data, so an absent rank does not change its result.
         if data:
             self._report_absence(call, values)
         whole = self._with_stand_ins(call, values)
@@ -145,6 +157,8 @@ class Collectives:
         agent, call = self._agent, _Call(f"{name} from rank {source}", CallSite())
         if not 0 <= source < agent.world_size:
             raise ValueError(f"{call.description}: the world has {agent.world_size} ranks")
+        # Lightning's own broadcasts and accelerate's sync of random generators work with any rank's
+        # value, so they need not fail when rank 0 is absent.
         has_any_source = source == 0 and known_callers.any_rank_can_be_source(call.site)
         if call.is_machine_local or has_any_source:
             # This machine's local rank 0 supplies the data in place of the source.
@@ -202,12 +216,14 @@ class Collectives:
         """As `_exchange`, but it records or replays the collectives before the training."""
         call_hash = zlib.crc32(" ".join([call.description, *call.site.functions]).encode())
         if self._agent.is_joining and self.recording.get(call_hash):
+            # The call still keeps the local ranks together.
             self._agent.request(Op.LOCAL_BARRIER)
             values = self.recording[call_hash].pop(0)
             yield _Pieces(0, {rank: len(each) for rank, each in values.items()}, values)
             return
         for pieces in self._exchange(call, data):
             yield pieces
+        # Only small results are recorded. Of a broadcast, one value is enough.
         is_one_piece = pieces.offset == 0
         if is_one_piece and self._recording_room and not self._stays_local(call):
             kept = [(rank, value) for rank, value in pieces.values.items() if value]
@@ -218,6 +234,7 @@ class Collectives:
                 self.recording.setdefault(call_hash, []).append(dict(kept))
 
     def _stays_local(self, call: _Call) -> bool:
+        """A late machine's setup cannot involve the others, because they are training already."""
         return self._agent.is_joining or call.is_machine_local
 
     def _exchange(self, call: _Call, data: Buffer) -> Iterator[_Pieces]:
@@ -253,12 +270,15 @@ class Collectives:
             progress.show(sum(min(offset, each) for each in sizes.values()), sum(sizes.values()))
             piece = bytes(data[offset : offset + piece_bytes])
             received = gather(offset // piece_bytes, piece)
+            # A rank that has missed one piece is left out from then on, as its data has a gap.
             values = {k: x for k, x in received.items() if k in values} or {agent.rank: piece}
             yield _Pieces(offset, sizes, values)
         if op == Op.ALL_GATHER:
             steps = {each.step for each in headers.values()}
+            # Under PyTorch's Join, different step counts are expected.
             if len(steps) > 1 and not own.may_be_uneven:
                 self._reports.on_uneven_steps(call.place, min(steps), max(steps))
+            # All ranks continue with the highest count, so that their steps match again.
             agent.passes.on_collective(max(steps))
         # Report slow calls to the user. The wait for a rank that has died is not the call's fault.
         if op == Op.ALL_GATHER and len(values) == agent.world_size:
@@ -286,11 +306,13 @@ class Collectives:
         self, own: Header, received: Mapping[int, bytes]
     ) -> tuple[dict[int, Header], dict[int, bytes]]:
         """Returns the headers and the first pieces, or raises if the ranks have diverged."""
+        # A header's first byte is its format, which differs between weightmesh releases.
         if any(value[0] != matching.FORMAT for value in received.values()):
             refuse_other_release()
         headers, values = {}, {}
         for rank, value in received.items():
             headers[rank], values[rank] = Header.decode(value)
+        # The calls must be of the same kind, at matching steps and lines of the script.
         if error := matching.find_mismatch({**headers, self._agent.rank: own}):
             # Late machines are judged by the ranks that have been there from the start.
             original = {rank: each for rank, each in headers.items() if not each.is_late}
@@ -304,6 +326,8 @@ class Collectives:
             headers = {k: x for k, x in headers.items() if matching.belong_together(x, first)}
             if self._agent.rank not in headers:
                 raise RuntimeError(error)
+        # Remember a line that all ranks have used together. If they later call from two such lines,
+        # they are making two different collectives.
         if [each.site for each in headers.values()] == [own.site] * self._agent.world_size:
             self._common_sites.add(own.site)
         return headers, {rank: values[rank] for rank in headers}
@@ -314,6 +338,7 @@ class Collectives:
         A copy, unlike a zero, keeps a mean at the right scale.
         """
         if call.is_machine_local:
+            # This machine's values stand in for those of every machine.
             return [*values.values()] * self._agent.nnodes
         stand_in = values[min(values)]
         return [values.get(rank, stand_in) for rank in range(self._agent.world_size)]

@@ -7,6 +7,8 @@ all its ranks, and waits for the Reply. The ranks send the same Request objects 
 
 The client keeps a copy of the machine's state in the job. So if the daemon restarts, the client
 reconnects, restores that state and repeats its request.
+
+The agent calls `enter` before each start of the script, and then `request` any number of times.
 """
 
 from __future__ import annotations
@@ -201,6 +203,7 @@ class DaemonClient:
         self.socket.close()
         self.socket = socket.socket(socket.AF_UNIX)
         self.socket.connect(self._path)
+        # Count this connection. The daemon's bytes after the Membership go back to it unchanged.
         counted = self.membership._replace(connections=self.membership.connections + 1)
         self._membership = _MEMBERSHIP.pack(*counted) + self._membership[_MEMBERSHIP.size :]
         self._exchange(
@@ -211,6 +214,7 @@ class DaemonClient:
                 saved_step=self._saved_step,
             )
         )
+        # A restarted daemon must also learn that the training has begun.
         if self._begin is not None:
             self._exchange(self._begin)
 
@@ -227,10 +231,13 @@ class DaemonClient:
         while True:
             reader = self._receive()
             kind, key = reader.number(8), Key(*struct.unpack_from("<3Q", reader.string()))
+            # Each reply updates our copy of the state. Its text is a notice, the reason for a
+            # refusal, or the run's settings for a late machine.
             self._membership = reader.string()
             self.present = tuple(reader.number(4) for _ in range(reader.number(8)))
             text = reader.string()
             if kind >= _REFUSED:
+                # The exit code JOB_IS_OVER tells a supervisor not to start this machine again.
                 raise Stop(text.decode(errors="replace"), JOB_IS_OVER if kind == _NO_PLACE else 1)
             if kind != _NOTICE:
                 self.run_info = text or self.run_info
@@ -248,6 +255,7 @@ class DaemonClient:
             return reader
         reader.number(4)  # any other message is a rejection, with a code and a reason
         reason = reader.string().decode(errors="replace")
+        # A daemon that does not know our message type names that type in its reason.
         if f"the type {_REQUEST}" in reason:
             reason = "its release is too old for --ddp. Update the daemons"
         raise Stop(f"the daemon at {self._path} refuses this machine: {reason}")

@@ -11,6 +11,9 @@ within the machine, and the machines sync their weights in the background. The h
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+For each `fully_shard` the hooks call `shrink` or `as_hsdp`. While FSDP2 sets itself up they call
+`check_shards` and `local_replicas`, and at the model's first training pass `check_model`.
 """
 
 from __future__ import annotations
@@ -84,6 +87,7 @@ class DeviceMeshes:
         `dims` is the argument `dp_mesh_dims` of `fully_shard`. A mesh that comes with it must keep
         all its ranks, so it cannot shrink. Returns the new mesh and the new `dims`.
         """
+        # A mesh with a replicate dimension is HSDP already.
         if dims.replicate_names or not spans_machines(group := mesh.get_group(dims.shard_names[0])):
             return mesh, dims
         if (mesh, group) not in self._hybrid:
@@ -95,6 +99,8 @@ class DeviceMeshes:
     def local_replicas(self, replicas: ProcessGroup) -> ProcessGroup:
         """Returns the group in which HSDP reduces its gradients, in place of `replicas`."""
         if spans_machines(replicas) and replicas not in self._replicas:
+            # With one member on this machine there is nothing to reduce, so `local` is None. With
+            # only some of the machine's ranks, as under tensor parallelism, they need a new group.
             members = self._local_members(replicas)
             local: Any = self._rank.machine_group if len(members) > 1 else None
             if 1 < len(members) < self._rank.agent.local_world_size:
@@ -108,8 +114,13 @@ class DeviceMeshes:
             self._refuse("it shards weights across machines, and each machine needs a whole model")
 
     def check_model(self, parameters: list[torch.Tensor], was_shrunk: bool) -> None:
-        """Refuses a layout in which one machine does not hold the whole model."""
+        """Refuses a layout in which one machine does not hold the whole model.
+
+        `was_shrunk` says that `shrink` has replaced the script's mesh. The parameters' mesh must
+        then cover this machine, and otherwise the whole job.
+        """
         agent = self._rank.agent
+        # Some parameter is a DTensor with shards on several machines.
         if any(map(is_cut_across_machines, parameters)):
             self._refuse("its tensor parallelism spans machines")
         ranks = max(getattr(each, "device_mesh").size() for each in parameters)  # noqa: B009
@@ -120,6 +131,8 @@ class DeviceMeshes:
             )
 
     def _shrink(self, mesh: DeviceMesh, size: int) -> DeviceMesh:
+        """Returns a mesh of this machine's `size` ranks, in the machine's own group if that fits.
+        """
         agent, machine = self._rank.agent, self._rank.machine_group
         if size == agent.local_world_size and machine is not None:
             names = mesh.mesh_dim_names

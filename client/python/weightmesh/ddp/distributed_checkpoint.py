@@ -12,6 +12,9 @@ In each hook, `inner` is the function that it replaces, and `given` has its argu
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+`rank` has the state of this process. Its `models.has_fsdp` says that the script has called
+`fully_shard`. A rank is *present* unless its machine has died or left.
 """
 
 from __future__ import annotations
@@ -53,11 +56,13 @@ def install(rank: Rank, saver: ModuleType) -> None:
         if not _is_across_machines(given):
             return inner(**given)
         shards = _shards_in(given["state_dict"])
+        # FSDP2's shards stay within a machine. Any other shards may be spread over all of them.
         if any(map(is_cut_across_machines, shards)) or (shards and not rank.models.has_fsdp):
             # Each rank must write its own shards, and the lowest one all the rest.
             given["planner"] = given.get("planner") or saver.DefaultSavePlanner()
             given["planner"].dedup_save_to_lowest_rank = True
             return inner(**given)
+        # The writer saves alone, or together with the other shards of its machine.
         group = _gloo_group_of_machine(rank) if shards else None
         given.update(no_dist=group is None, process_group=group, coordinator_rank=0)
 
@@ -105,12 +110,14 @@ def install_in_loader(rank: Rank) -> None:
 
 
 def _is_across_machines(given: dict[str, Any]) -> bool:
+    """Whether the call is a collective in a group that has ranks on several machines."""
     return not given.get("no_dist") and spans_machines(given.get("process_group"))
 
 
 def _gloo_group_of_machine(rank: Rank) -> object:
     """Returns a gloo group of this machine's ranks. The first call creates it, as a collective."""
     rank.wait_for_local_ranks()
+    # Our hooks ignore the collectives in this block. Both groups have this machine's ranks.
     with rank.passes.internal():
         return ProcessGroupRanks(rank.mesh_group or rank.machine_group).gloo
 
@@ -131,6 +138,7 @@ class _Writer:
         write() runs on the lowest rank, or on all ranks of its machine if the tree `is_sharded`.
         """
         agent, entries = self._rank.agent, dict(_entries(tree))
+        # Only the hashes of the keys are sent, to find the entries that all ranks have.
         common = set.intersection(*self._all_gather(set(map(_hash, entries))).values())
         own = self._all_gather(
             {k: x for k, x in entries.items() if _hash(k) not in common and not _is_sharded(x)}
@@ -142,6 +150,7 @@ class _Writer:
             for path in of_rank.keys() - entries.keys():
                 whole = _with_entry(whole, path, of_rank[path])
         writer, result = min(own), None
+        # The first rank of the group with which this rank would write.
         first_of_own_writers = agent.rank - agent.local_rank if is_sharded else agent.rank
         if writer == first_of_own_writers:
             # PyTorch's CheckpointException is not an Exception.

@@ -15,6 +15,13 @@ Signals are left to the script, as under torchrun.
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+`at_step_barrier` is called before each step. During every vote, also one for an ordinary average,
+the Averager calls `_propose` and then `_on_proposals`. `at_run_end` and `close` come last.
+
+`files` observes the checkpoints that the script writes itself, and `files.last` is the newest.
+`loop.is_framework` means transformers or Lightning. `rescue.stands_in()` is true on the lowest
+present rank while rank 0 is lost.
 """
 
 from __future__ import annotations
@@ -107,16 +114,23 @@ class Ending:
         `has_saved` says that the script has written a checkpoint of its own in the last step.
         """
         agent, controller, writes = self._agent, self._controller, self._controller.writes
+        # A script's own loop resumes only from its own checkpoints, which need rank 0's machine.
         script_saves = not self._loop.is_framework and agent.present_nodes[0] == 0
+        # This step has had an average, and the last write was long enough ago.
         is_cheap = self._averager.has_averaged and writes.age() > _PAUSES_PER_WRITE * writes.seconds
         plan = controller.decide(
             Boundary.AFTER_STEP,
+            # The operator's stop may be one that waits for the script's next checkpoint.
             at_next_save=self._replica.stops_at_next_save,
+            # Asks for a rescue write before the interval is over.
             is_outdated=self._rescue.stands_in() and (is_cheap or not self._rescue.has_stood_in),
             script_saves=script_saves,
             script_has_saved=script_saves and has_saved and agent.rank == 0,
+            # All lost machines are back, and wait for a restart. One rank proposes it.
             may_restart=agent.may_restart and agent.is_lowest and bool(agent.absent_ranks()),
         )
+        # An exit, a restart or an operator's checkpoint concerns all machines. A periodic rescue
+        # write concerns only this one, and under FSDP2 waits until the local ranks' shards are in.
         operator_wants_checkpoint = controller.events.checkpoint and not controller.events.stop
         if plan.sequel or (plan.write and operator_wants_checkpoint):
             self._own_plan = plan._replace(averages=bool(plan.write))
@@ -134,6 +148,7 @@ class Ending:
             saved_step=last.step if last else 0,
             saved_names=self._files.last_names(),
             saved_path=self._files.last_path() if plan.sequel else "",
+            # The agent creates this file when it gets a signal.
             has_signal=os.path.exists(os.path.join(self._agent.folder, SIGNAL_MARK)),
         )
 
@@ -150,11 +165,13 @@ class Ending:
         # A stop takes precedence over a restart, and both over a plain checkpoint.
         chosen = max(proposals.values(), key=lambda x: (x.sequel == Sequel.STOP, x.sequel, x.write))
         plan = SavePlan(bool(chosen.write), WriteKind(chosen.write), Sequel(chosen.sequel))
+        # A plan that is agreed already is not replaced.
         if next_step is None or any(self._agreed_plan):
             return
         if plan.write:
             self._agreed_plan, self._agreed_step = plan, next_step
         elif plan.sequel:
+            # The script's own checkpoint serves as the result.
             self._carry_out(plan, lambda: Saved(chosen.saved_step, chosen.saved_path))
 
     def _follow_saves(self, proposals: dict[int, Proposal]) -> None:
@@ -167,6 +184,7 @@ class Ending:
         names = [x.saved_names for x in proposals.values() if x.saved_step == first.saved_step]
         has_own_names = any(set(first.saved_names).isdisjoint(each) for each in names)
         if agent.is_restartable and has_own_names:
+            # This tells the daemon to turn a returning machine away.
             agent.begin_training(b"", is_restartable=False)
 
     def _framework_saves(self) -> bool:
@@ -183,8 +201,10 @@ class Ending:
         if self._framework_saves():
             path = self._loop.save(ranks, is_last=plan.write == WriteKind.LAST)
             return ranks.on_first(lambda: Saved.at(self._loop.step(), path))
+        # Under FSDP2 the other local ranks hand their shards to the writer.
         self._rescue.help_writer()
         saved = ranks.on_first(self._rescue.write)
+        # The script cannot resume from the rescue file, so report its own last checkpoint.
         self._replica.report_resume_step(self._agent.saved_step)
         return saved
 
@@ -192,6 +212,7 @@ class Ending:
         """Calls save() if the plan has a write. Then it returns, exits or restarts the script."""
         self._controller.write(plan, lambda _: save())
         self._files.end_step()
+        # `conclude` raises SystemExit for a stop, and returns True for a restart.
         if self._controller.conclude(plan.sequel, lambda _: self._announce(plan), self._release):
             self._release()
             self._files.restart()

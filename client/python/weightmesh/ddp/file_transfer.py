@@ -54,9 +54,11 @@ class FileTransfer:
         total = sum(size for size, _ in self._stamps.values())
         way = "gets" if self._wanted else "sends"
         say(f"this machine {way} {self._title} ({total / 1e6:.1f} MB), as not all machines have it")
+        # `waiting` holds an exception from a callback, and raises it when the block ends.
         with Waiting() as waiting:
 
             def check_signals_and_poll() -> bool:
+                # Runs the Python handlers of signals that came during the C call.
                 waiting.deliver()
                 poll()
                 return True

@@ -10,6 +10,13 @@ in the background. For a sharded model these hooks do three things:
 An average needs all ranks. So before a collective on NCCL the local ranks wait for each other in
 `wait_for_local_ranks`, where they can still be interrupted. In each hook, `inner` is the function
 that it replaces. The names in `internals` stand for private functions of PyTorch.
+
+`rank.is_in_script()` is true in the script's own flow: on its main thread, and outside a backward
+pass, an FSDP2 forward pass and weightmesh's own work. `rank.passes.open` has the forward passes
+that await their backward pass, by the id of their model's wrapper.
+
+The hooks run in this order: `fully_shard` and those of `_hook_setup` while the model is built,
+those of `_hook_passes` in each forward pass, and those of `_hook_gathers` between passes.
 """
 
 from __future__ import annotations
@@ -92,6 +99,7 @@ class FsdpHooks:
         if (dims := named.get("dp_mesh_dims")) is None:
             own = self._meshes.shrink(mesh)
         else:
+            # With `dp_mesh_dims` the mesh must keep all its ranks, so it is split instead.
             tensors = (x for each in modules for x in each.parameters() if isinstance(x, DTensor))
             is_in_use = any(each.device_mesh is mesh for each in tensors)
             if is_in_use:  # parameters already lie on this mesh, so it must stay
@@ -114,6 +122,7 @@ class FsdpHooks:
         def init(inner: Function, state: object, modules: Any, *rest: Any, **named: Any) -> None:
             inner(state, modules, *rest, **named)
             self._modules.update(dict.fromkeys(modules, dist.group.WORLD))
+            # Makes the next forward pass search for trained models.
             self._searched_at = -1
             # FSDP's own hook misses an exception, and a call of one module of a list.
             for each in modules:
@@ -176,9 +185,11 @@ class FsdpHooks:
         """Looks for newly trained models if necessary, and reports the pass to the Rank."""
         rank, unit = self._rank, _unit(module)
         if torch.is_grad_enabled():
+            # An unfrozen parameter or a new optimizer may mean that more parameters are trained.
             has_thawed = any(each.requires_grad for each in unit.frozen)
             if has_thawed or self._searched_at != rank.models.optimizer_count:
                 self._find_trained_models(module)
+        # `starts` counts the steps that have begun.
         starts = rank.passes.starts
         if (wrapper := unit.wrapper) is not None:
             wrapper.require_backward_grad_sync = _unit(wrapper.module).syncs_gradients
@@ -224,6 +235,7 @@ class FsdpHooks:
         """
         rank, unit = self._rank, _unit(root)
         self._meshes.check_model(shards, was_shrunk=unit.shrink_factor > 1)
+        # This machine is joining a running job, which is possible only for unsharded models.
         if rank.agent.is_joining:
             refuse("it shards its model, and the other machines do not", "Give all the same script")
         thawed = [each.requires_grad_(False) for each in unit.frozen if each.requires_grad]
@@ -243,6 +255,8 @@ class FsdpHooks:
 
         @around(DTensor, "redistribute")  # full_tensor calls it, too
         def redistribute(inner: Function, value: DTensor, /, *rest: Any, **named: Any) -> object:
+            # The shape is a cheap first test of whether `value` is a trained parameter. A hint
+            # causes an average, unless the script's line runs every few steps.
             if is_between_passes() and rank.run is not None and value.shape in rank.trained_sizes:
                 if share_memory([value], rank.run.trained):
                     rank.on_access(Access.HINT)

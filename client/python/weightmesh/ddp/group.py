@@ -10,6 +10,8 @@ ends the script through `refuse`.
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+A rank is *absent* if its machine has died or left. Another rank's value then stands in for its own.
 """
 
 from __future__ import annotations
@@ -153,7 +155,12 @@ class WorldGroup(_Base):  # type: ignore[misc]
 
     @contextlib.contextmanager
     def collective(self, outputs: Tensors = ()) -> Iterator[Collectives | Axis]:
-        """Surrounds one collective that is going to write into `outputs`."""
+        """Surrounds one collective that is going to write into `outputs`.
+
+        It yields the object that moves the bytes. An Axis picks this group's values from a
+        collective of the whole job. `owner.collective` refuses any size but that of the whole job,
+        and so any smaller group that is not an axis.
+        """
         agent = self._owner.agent
         size = agent.world_size if self.is_axis else self.size()
         with self._owner.collective(size, outputs) as world:
@@ -217,6 +224,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
         return completed([output], [total.tensor_split(self.size())[self.rank()]])
 
     def allgather(self, outputs: Sequence[Tensors], tensors: Tensors, opts: object = None) -> Work:
+        # Refuses a gather of FSDP2's shards, or of features within a step.
         self._owner.guards.check_gathered(tensors[0])
         return completed(outputs[0], self._gather("all_gather", outputs[0], tensors[0]))
 
@@ -260,7 +268,8 @@ class WorldGroup(_Base):  # type: ignore[misc]
     def barrier(self, opts: object = None) -> Work:
         with self.collective() as collectives:
             collectives.all_gather("barrier", b"")
-        # A save often follows a barrier, so the machines may average their weights here.
+        # A save often follows a barrier, so the machines average their weights here, unless this
+        # line of the script runs every few steps.
         self._owner.on_access(Access.HINT)
         return completed([])
 
@@ -282,6 +291,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
         call = f"{name} ({tensor.dtype})"
         with self.collective(outputs) as collectives:
             if not outputs:
+                # This rank still sends its tensor, but keeps none of the result.
                 collectives.all_gather(call, _bytes_of(tensor), select_nothing)
                 return []
             values = collectives.all_gather(call, _bytes_of(tensor))
@@ -289,6 +299,7 @@ class WorldGroup(_Base):  # type: ignore[misc]
 
     def _reduce(self, name: str, output: Tensor, tensor: Tensor, options: object) -> Tensor:
         """Returns the flat reduction over all ranks. Half precision is summed in float32."""
+        # Refuses gradients that the script reduces by hand.
         self._owner.guards.check_reduced(tensor)
         wanted = dist.ReduceOp.SUM if options is None else getattr(options, "reduceOp", options)
         op = next((each for each in _REDUCTIONS if wanted == getattr(dist.ReduceOp, each)), None)

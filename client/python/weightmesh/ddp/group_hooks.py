@@ -7,6 +7,10 @@ through the weightmesh daemons. A group within one machine is a real one, on the
 `rank` has the state of this process, and `rank.agent` its place in the job. In each hook, `inner`
 is the function that it replaces, and `given` has its arguments by name. The names in `internals`
 stand for private names of PyTorch.
+
+`install` runs once, before the script creates any group. A *run* is the time during which the
+machines sync one set of models. `refuse` ends the script with an explanation, and supported(f, ...)
+keeps only those arguments that this release of PyTorch accepts in f.
 """
 
 from __future__ import annotations
@@ -110,6 +114,7 @@ def _hook_world(rank: Rank) -> None:
         given = by_name(inner, arguments, named)
         if dist.is_initialized():
             inner(*arguments, **named)  # raises PyTorch's own error for a second call
+        # Connects to the agent, the process that has started this rank in torchrun's place.
         rank.connect()
         agent, backend = rank.agent, given.get("backend") or "undefined"
         if isinstance(device := given.get("device_id"), int):
@@ -123,6 +128,7 @@ def _hook_world(rank: Rank) -> None:
                     "Take RANK and WORLD_SIZE from the environment, as for torchrun. In place of "
                     "mp.spawn, let --nproc-per-node start the ranks",
                 )
+        # The first timeout applies between machines, and the second within this one.
         agent.timeout_ms = int(1e3 * (given.get("timeout") or _DEFAULT_TIMEOUT).total_seconds())
         agent.backend_timeout_ms = _backend_timeout_ms(given.get("timeout"), backend)
         store = vars(dist)["FileStore"](os.path.join(agent.folder, f"store-{next(starts)}"), -1)
@@ -131,6 +137,7 @@ def _hook_world(rank: Rank) -> None:
             _show_backend(dist.group.WORLD, backend)
             if not spans_machines(None):
                 raise TypeError("it does not take a process group that is written in Python")
+            # A barrier of all machines.
             rank.meet_machines()
         except (AttributeError, TypeError, NotImplementedError) as error:
             raise internals.unfit(error) from None
@@ -146,6 +153,8 @@ def _hook_world(rank: Rank) -> None:
     @around(dist, "destroy_process_group")
     def destroy_process_group(inner: Function, group: ProcessGroup | None = None) -> None:
         if group in (None, dist.group.WORLD):
+            # The run ends with an average of the weights, which still needs the groups. FSDP2's
+            # models cannot outlive their groups, so they are forgotten.
             rank.end_run()
             rank.models.forget_in_place()
             rank.machine_group = rank.mesh_group = None
@@ -162,6 +171,7 @@ def _hook_new_groups(rank: Rank) -> None:
         ranks = range(agent.world_size) if given.get("ranks") is None else given["ranks"]
         machines = {int(each) // agent.local_world_size for each in ranks}
         if len(machines) < 2:
+            # A rank that waits for an average must give up before the shortest such timeout.
             timeout_ms = _backend_timeout_ms(given.get("timeout"), backend)
             agent.backend_timeout_ms = min(agent.backend_timeout_ms, timeout_ms)
             rank.wait_for_local_ranks(list(map(int, ranks)))  # its members connect to each other
@@ -169,6 +179,7 @@ def _hook_new_groups(rank: Rank) -> None:
         local = given.get("use_local_synchronization")
         options = supported(inner, use_local_synchronization=local)
         group = inner(list(ranks), backend=BACKEND, **options)
+        # A rank outside the group gets no WorldGroup.
         if isinstance(group, WorldGroup):
             _show_backend(group, backend)
             group.is_axis = str(given.get("group_desc")).startswith("mesh_")  # of a DeviceMesh
@@ -242,7 +253,9 @@ def _call_collective(rank: Rank, inner: Function, /, *arguments: object, **named
     group = next((x for x in (*arguments, *named.values()) if isinstance(x, ProcessGroup)), None)
     if spans_machines(group):
         work = inner(*arguments, **named)
+        # Unlike PyTorch's Work, a FinishedWork accepts a timeout in `wait`.
         return FinishedWork(work) if type(work) is _WORK else work
+    # The call comes from the script, and not from a backward pass or from weightmesh itself.
     if rank.is_in_script():
         rank.wait_for_local_ranks(list(internals.RANKS_OF_GROUPS.get().get(group, ())))
     return inner(*arguments, **named)
@@ -259,6 +272,8 @@ def _call_with_objects(
     group: Any = given.get("group") or dist.group.WORLD
     with group.collective() as collectives:
         for name in "src", "dst":
+            # The script gives global ranks, but a dimension of a DeviceMesh counts within its
+            # group.
             if group.is_axis and given.get(name) is not None:
                 given[name] = dist.get_group_rank(group, given[name])
         function(collectives, group.rank(), given)

@@ -6,6 +6,10 @@ bypass DistributedDataParallel (DDP).
 
 The hooks of optimizers and collectives call these checks. Each looks at one call of the script. If
 it finds such a pattern, `refuse` ends the script and says what to change.
+
+`check_update` follows each optimizer step. `check_other_optimizer` follows a step of an optimizer
+that holds no parameter of the models, until the models' first update. The other checks of Guards
+precede a collective across machines.
 """
 
 from __future__ import annotations
@@ -59,7 +63,12 @@ def _has_gradients(optimizer: Optimizer) -> bool:
 
 
 class Guards:
-    """`models` has the script's DDP or FSDP2 modules, and `passes` follows its passes."""
+    """`models` has the script's DDP or FSDP2 modules, and `passes` follows its passes.
+
+    `models.is_sharded` means FSDP2, and `models.optimizers()` are those that update a parameter of
+    the models. `passes.open` has the forward passes that await their backward pass, by the id of
+    their DDP wrapper.
+    """
 
     def __init__(self, models: Models, passes: Passes) -> None:
         self._models, self._passes = models, passes
@@ -72,9 +81,11 @@ class Guards:
         A step with no gradients, or with zeros, is allowed: scripts use it to set up the
         optimizer's state.
         """
-        # `step` counts the backward passes in which DDP has averaged gradients.
+        # `step` counts the backward passes in which DDP has averaged gradients. After the first,
+        # the script is known to use DDP.
         if self._passes.step or not _has_gradients(optimizer):
             return
+        # An optimizer may step within FSDP2's first backward pass, before that pass is counted.
         if self._passes.is_in_backward and self._models.is_sharded:  # from a gradient's hook
             return
         if not self._models:
@@ -117,6 +128,8 @@ class Guards:
         matrices = [x.numel() for x in parameters_of(optimizer) if x.dim() > 1] if optimizer else []
         if not are_parameters and not any(size >= each for each in matrices):
             return
+        # A single such collective is allowed, as for a load. Two at consecutive updates are not,
+        # and neither is one from within the first optimizer step.
         earlier, self._spread_weights_at = self._spread_weights_at, updates or None
         is_in_each_step = earlier == updates - 1
         is_in_first_update = optimizer is not None and updates == 0
@@ -130,6 +143,7 @@ class Guards:
 
     def check_reduced(self, tensor: torch.Tensor) -> None:
         """Refuses an all-reduce of a gradient, or of all gradients in one flat tensor."""
+        # The gradients of each optimizer are tested as one set, or else those of the models.
         groups = list(map(parameters_of, self._models.all_optimizers()))
         for parameters in groups or [self._models.trained()]:
             gradients = [local_part(each.grad) for each in parameters if each.grad is not None]

@@ -7,6 +7,14 @@ them, and forwards the result.
 Ranks also wait for each other here before they enter a collective on NCCL or gloo. Unlike those,
 the hub can *interrupt* a waiting rank when another rank needs it for an *average* of the machines'
 weights. `_decide` lists the rules.
+
+The agent calls `serve` in a loop, and `close` at the end. A request's `op` is its kind:
+
+- BEGIN, PEEK and FINISH concern one rank: the training begins, a question whether another machine
+  waits for an average, and the exit barrier.
+- AVERAGE asks for an average, and BEFORE_ERROR is a barrier before a rank raises. Both time out.
+- LOCAL_STEP, LOCAL_BARRIER and LOCAL_GATHER are collectives within this machine.
+- All others, such as STEP_BARRIER and ALL_GATHER, need all local ranks and go to the daemon.
 """
 
 from __future__ import annotations
@@ -91,6 +99,7 @@ class Hub:
         self._requests: dict[int, Request] = {}  # by rank: those that await their replies
         # The time of each rank's last request. It has every rank that has ever connected.
         self._requested_at: dict[int, float] = {}
+        # Tells the user about a rank that keeps the others waiting.
         self._stragglers = Stragglers(node.node_rank * node.local_world_size, say)
         self.last_forwarded: Request | None = None
 
@@ -168,6 +177,7 @@ class Hub:
         """
         self.last_forwarded = request
         reply = self._daemon.request(request)
+        # The training has not begun here, and this machine is not joining a running job.
         is_starting = not (self._daemon.has_begun or self._node.run_info)
         has_lost_machine = max(len(reply.present), len(reply.values)) < self._node.nnodes
         if is_starting and has_lost_machine:

@@ -6,6 +6,9 @@ length and its loss, and can write a checkpoint on request.
 A Trainer can also be moved to another step. That lets a *late* machine join a job that is already
 training: one of the other machines sends its *position*, the state of its Trainer, and the late
 machine goes on from there. The weights and the optimizers' state arrive separately.
+
+`find_loop` is called when the script wraps its model. A late machine then calls `join_at_start`,
+and a training machine answers it with `position`.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ def find_loop() -> Loop:
 def _noting_for_resume(trainer: _Trainer, is_last: bool) -> ContextManager[None]:
     """A context in which a saved checkpoint becomes the one to resume from, if it `is_last`."""
     marker = getattr(trainer, RESUME_MARKER, None)
+    # An active marker records the next checkpoint that is saved.
     return replaced(marker, is_active=is_last) if marker else contextlib.nullcontext()
 
 
@@ -144,6 +148,7 @@ class _Transformers(Loop):
     def predict_next_gather(self, site: CallSite) -> bytes:
         """For each line of its log, the Trainer gathers the loss, and then its count of FLOPs."""
         own = [name for file, _, name in site.frames if file.endswith("transformers/trainer.py")]
+        # The innermost Trainer method is the one that logs, and it is gathering the loss.
         is_loss = own[:1] == ["_maybe_log_save_evaluate"] and "nested_gather" in str(site.functions)
         return struct.pack("f", self._trainer.current_flos) if is_loss else b""
 
@@ -155,6 +160,7 @@ class _Transformers(Loop):
     def position(self) -> Position:
         trainer = self._trainer
         return {
+            # Whether a process is rank 0 must not be copied to another machine.
             "state": {k: x for k, x in vars(trainer.state).items() if "process_zero" not in k},
             "sums": {k: getattr(trainer, k) for k in self._LOSS_COUNTERS if hasattr(trainer, k)},
             "loss": float(trainer._tr_loss),
@@ -167,6 +173,7 @@ class _Transformers(Loop):
         """Sets the Trainer's state to the result of another machine's `position`."""
         trainer: Any = self._trainer
         vars(trainer.state).update(position["state"])
+        # The other machine's best checkpoint may not exist on this disk.
         if not os.path.isdir(trainer.state.best_model_checkpoint or ""):
             trainer.state.best_model_checkpoint = None
         vars(trainer).update(position["sums"])
@@ -224,6 +231,7 @@ class _Lightning(Loop):
         if self.step() % (self._trainer.log_every_n_steps or 1):
             return None
         metrics = getattr(self._trainer._logger_connector, "_callback_metrics", {})
+        # The longest matching name is the most specific, such as "train_loss_step".
         names = sorted(filter(_TRAINING_LOSS.fullmatch, metrics), key=len)
         return float(metrics[names[-1]]) if names else None
 
@@ -251,6 +259,7 @@ class _Lightning(Loop):
             """Runs once, in place of the strategy's hook before the first batch."""
             del strategy.on_train_batch_start
             position, states, rates = join()
+            # Sets Lightning's counters of epochs, batches and steps.
             positions.move(trainer, positions.Position(*position), is_before_batch=True)
             for name, part in self._parts().items():
                 if states.get(name):

@@ -7,6 +7,9 @@ reported to the Rank, the object with this process's state, which finds the trai
 In each hook, `inner` is the function that it replaces, and `given` has its arguments by name. The
 names in `internals` stand for private functions of PyTorch. `untraced` hides a function from
 torch.compile, and `refuse` ends the script with an explanation.
+
+In each step the hooks run in this order: before and after DDP's forward pass, and then before and
+after the backward pass. A *Mesh* is the object that syncs weights between machines.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def install(rank: Rank) -> None:
                 "it uses Join for uneven inputs", "Give each machine's ranks equally many batches"
             )
         if join._enable:
+            # Tells the collectives that the ranks may now be at different steps.
             rank.passes.is_in_join = rank.passes.may_be_uneven = True
         inner(join)
 
@@ -88,16 +92,19 @@ def _hook_wrapping(rank: Rank) -> None:
         module = named.pop(_IN_PLACE, None)
         given = by_name(inner, (wrapper, *arguments), named)
         group, mesh = given.pop("process_group", None), given.pop("device_mesh", None)
+        # The argument `device_mesh` of DDP replaces its process group.
         if (mesh or group or default_group()).size() != rank.agent.world_size:
             refuse("it gives DistributedDataParallel only some ranks", "Give it the whole world")
         is_lazy = any(map(torch.nn.parameter.is_lazy, given["module"].parameters()))
         if not is_lazy:  # otherwise DDP raises its own error below
             rank.copy_module(given["module"], copies_buffers(given))
         inner(**given)
+        # `replicate` has made this DDP object, so the script's own module represents the model.
         if isinstance(module, torch.nn.Module):
             vars(wrapper)[_IN_PLACE] = in_place = InPlaceWrapper(module, list(wrapper.parameters()))
             return rank.on_new_model(in_place)
         rank.on_new_model(wrapper)
+        # Notices evaluations that call the inner module directly, and so bypass DDP's forward.
         access_hooks.watch_calls(wrapper, rank)
 
     @around(DistributedDataParallel, "register_comm_hook")
@@ -179,6 +186,7 @@ def _hook_sync_batch_norm(rank: Rank) -> None:
                 "SyncBatchNorm uses the batch of each machine, so that no layer waits for the "
                 "link. Its running statistics are averaged over all machines"
             )
+        # While the layer runs its collectives, no average may change the weights.
         with replaced(layer, process_group=rank.machine_group), rank.passes.uninterruptible():
             return inner(layer, batch)
 
@@ -217,8 +225,10 @@ def _hook_passes(rank: Rank) -> None:
     @untraced
     def before_backward() -> set[int] | None:
         """Returns the ids of the models that may average gradients. None: ignore this pass."""
+        # A nested backward pass is ignored, and so is one that belongs to no model of ours.
         if passes.is_in_backward or not (passes.open or rank.models.is_sharded):
             return None
+        # Under FSDP2 and `replicate`, only unchanged gradients show that a step accumulates.
         for wrapper in rank.models.in_place():
             if not wrapper.is_accumulating():
                 passes.on_cleared_gradients(id(wrapper))
@@ -231,11 +241,13 @@ def _hook_passes(rank: Rank) -> None:
     @untraced
     def after_backward(syncing: set[int]) -> None:
         passes.is_in_backward = False
+        # Remembers a gradient, so that the next pass can tell whether the script has cleared it.
         for wrapper in rank.models.in_place():
             wrapper.mark_gradients()
         # Models with hooks on their outputs have reported their backward pass themselves.
         for model in passes.open.keys() - passes.hooked:
             passes.on_backward(model)
+        # The models whose pass is closed now have averaged their gradients.
         rank.after_backward(syncing.difference(passes.open))
 
     @around(DistributedDataParallel, "forward")

@@ -6,6 +6,9 @@ rest of the package asks this registry which tensors to sync between machines.
 A *wrapper* is a DistributedDataParallel (DDP) object, or an InPlaceWrapper, which stands in for one
 under FSDP2. A script may have several, as a GAN does. They are all synced together as one model, by
 one Mesh. A *run* is the time during which that Mesh lives.
+
+`add` and `add_optimizer` may come at any time. `begin_run` comes at the first step after the set of
+wrappers has changed. The *trained* parameters are fixed when their wrapper is added.
 """
 
 from __future__ import annotations
@@ -73,6 +76,7 @@ class Models:
     def add(self, wrapper: Wrapper) -> None:
         named, ignored = wrapper.module.named_parameters(), ignored_names(wrapper.module)
         trained = {id(each) for name, each in named if each.requires_grad and name not in ignored}
+        # DDP's `parameters` has them all, but an InPlaceWrapper lists only the averaged ones.
         trained &= set(map(id, wrapper.parameters()))
         self._wrappers.append((weakref.ref(wrapper), trained))
 
@@ -108,6 +112,7 @@ class Models:
             gc.collect()  # otherwise the ranks may free an old model at different times
         self._wrappers = [each for each in self._wrappers if each[0]() is not None]
         wrappers = self.wrappers()
+        # local_part(x) is this rank's shard of a DTensor, and x itself for any other tensor.
         self.is_sharded = any(local_part(each) is not each for each in self.trained())
         self.module_ids = {id(part) for each in wrappers for part in each.modules()}
         self.root_ids = {id(root) for each in wrappers for root in (each, *wrapped_modules(each))}
@@ -184,6 +189,7 @@ def share_memory(tensors: Iterable[torch.Tensor], others: Iterable[torch.Tensor]
 
 def _storages(tensors: Iterable[torch.Tensor]) -> set[int]:
     """The start address of each tensor's storage. A DTensor counts with its local shard."""
+    # A plain tensor is dense and has memory of its own, so its address is meaningful.
     plain = (
         x for x in map(local_part, tensors) if type(x) is torch.nn.Parameter or is_plain_tensor(x)
     )

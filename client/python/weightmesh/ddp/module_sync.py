@@ -56,6 +56,7 @@ class Fingerprint(NamedTuple):
     @staticmethod
     def of(parameters: Sequence[torch.Tensor]) -> Fingerprint:
         doubles = [each for each in parameters if each.dtype == torch.float64]
+        # `Samples` picks a few elements of each tensor, at the same places on all machines.
         parts = Samples(doubles).take() if doubles else []
         sample = [value for part in parts for value in part.nan_to_num(0, 0, 0).tolist()]
         return Fingerprint(
@@ -95,6 +96,7 @@ def copy_across_nodes(
     `nnodes` machines call it with one `key`. It raises TransferError if one of them dies.
     """
     if nnodes > 1 and (agent.local_rank == 0 or is_sharded):
+        # The lowest node rank gets the highest priority, so it sends.
         priority = agent.nnodes - agent.node_rank
         assign(tensors, _transfer(tensors, agent, [*key], nnodes, priority))
 
@@ -107,6 +109,7 @@ def average_across_nodes(
     The sum goes up a binary tree to the first machine. If a machine dies, the result is incomplete,
     which the checksums show.
     """
+    # Only the ranks that transfer data have sums. The others just join the all-gathers.
     sums = {
         name: each.to("cpu", torch.promote_types(each.dtype, torch.float32), copy=True)
         for name, each in parameters.items()
@@ -119,6 +122,8 @@ def average_across_nodes(
             # At this level, machine `own + stride` sends its sum to machine `own`.
             sender = own | stride
             if sums and own % stride == 0 and sender < len(nodes):
+                # The higher priority makes the machine `sender` send. Its own `sums` are not used
+                # again, and it receives nothing.
                 received = _transfer(sums, agent, [*key, sender], 2, priority=1 + own)
                 # A tensor that has not arrived is equal on both machines.
                 for name, each in sums.items():
@@ -130,6 +135,7 @@ def average_across_nodes(
         done = list(agent.values_by_rank(reply).values()).count(b"done")
         if done < len(nodes) * agent.local_world_size:
             return
+    # The first machine now has the whole sum, and sends the mean to all others.
     if own == 0:
         assign(parameters, {k: x.div_(len(nodes)).to(parameters[k].dtype) for k, x in sums.items()})
     sums.clear()
@@ -144,6 +150,7 @@ def _transfer(
 
     All `nnodes` participants give the same `name`.
     """
+    # Lays the tensors out as the numbered parts of a transfer.
     packed = Packed(tensors)
     # Each start of the job, each operation and each local rank gets a transfer of its own.
     transfer_id = agent.generation + zlib.crc32(repr(name).encode(), agent.local_rank)

@@ -4,6 +4,9 @@ Under `weightmesh run --ddp` background syncs with other machines change the wei
 only between two complete updates. The Rank, the object with this process's state, schedules them
 from these reports. The GradScaler hooks also make all machines skip an update together, as they
 would under DDP. In each hook, `inner` is the function that it replaces.
+
+A `run` exists while the machines sync, and `rank.is_in_script()` is false within a backward pass,
+on other threads, and during weightmesh's own work. `untraced` hides a function from torch.compile.
 """
 
 from __future__ import annotations
@@ -62,8 +65,8 @@ def _hook_optimizers(rank: Rank) -> None:
 
     @around(Optimizer, "__init__")
     def make(inner: Function, optimizer: Optimizer, /, *rest: object, **named: object) -> None:
-        # This method is the sign of a sharded optimizer. Only PyTorch's own can be kept in a
-        # machine.
+        # `consolidate_state_dict` is the sign of an optimizer whose state is sharded over the
+        # ranks. Only for PyTorch's own can we keep the shards within one machine.
         consolidate = getattr(type(optimizer), "consolidate_state_dict", None)
         if consolidate is not None and not consolidate.__module__.startswith("torch."):
             refuse(
@@ -91,6 +94,7 @@ def _hook_grad_scaler(rank: Rank) -> None:
             return
         if not rank.is_in_script() or not rank.models.is_trained_by(optimizer):
             return
+        # Under Join other machines may have run out of inputs, and a CUDA graph cannot wait.
         if rank.passes.is_in_join or guards.is_capturing():  # other machines may not get here
             return
         has_overflow = any(each.item() for each in flags.values())
@@ -108,6 +112,7 @@ def _hook_grad_scaler(rank: Rank) -> None:
     @untraced
     def end_skipped_update(optimizer: Optimizer) -> None:
         """A skipped update runs no hook of the optimizer, but it ends the step all the same."""
+        # `awaits_update` is set by the backward pass, and an optimizer step would have cleared it.
         if rank.passes.awaits_update and rank.models.is_trained_by(optimizer):
             rank.before_update(optimizer)
             rank.after_update(optimizer)

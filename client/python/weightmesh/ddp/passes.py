@@ -8,6 +8,10 @@ report each pass here, and these rules apply:
   because a script may skip them on one machine.
 - In a GAN, one model's backward pass comes while the other's graph is open. Both are in one step.
 - Under FSDP2 a step also includes all further passes that accumulate into its gradients.
+
+In one step the hooks call `begins_step` and `on_step_start`, add the forward pass to `open`, and
+call `on_backward`. They also set `is_in_backward`, fill `hooked` and `accumulating`, and clear
+`awaits_update` when an optimizer has stepped.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ class Passes:
         # By model: the values of `module.training` in the passes that got a backward pass.
         self._trained_modes: dict[int, set[bool]] = {}
         self._backwards = 0  # the backward passes that have averaged gradients in this step
+        # Gradients have been averaged since the step began, so the next forward pass may begin one.
         self._has_step_ended = True
         self._internal_seconds = 0.0
         self._timed_from: float | None = None
@@ -99,14 +104,18 @@ class Passes:
 
     def begins_step(self, model: int) -> bool:
         """Whether this model's forward pass, which has gradients, is the first of a new step."""
+        # While another model's graph is open, this pass belongs to the same step, as in a GAN. But
+        # a model that repeats its own open pass has abandoned that graph.
         return self._has_step_ended and (model in self.open or not self.has_open_graph())
 
     def on_new_model(self, model: int) -> None:
+        """The script has wrapped a model, so its next forward pass begins a step."""
         self._has_step_ended = True
         self._trained_modes.pop(model, None)  # Python reuses the id of a deleted model
         self.open.clear()
 
     def on_step_start(self) -> None:
+        """Drops the abandoned graphs, and measures the time since the last step began."""
         self._has_step_ended, self._backwards = False, 0
         self.starts += 1
         self.open.clear()

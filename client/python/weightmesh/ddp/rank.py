@@ -12,6 +12,11 @@ collectives and reads of its weights to this one object. It goes through these s
    model. Before an error, the Rescue writes the model to a file.
 
 A run's *course* is the state of its sync schedule, which is recorded with each checkpoint.
+
+A step calls before_forward, after_forward, after_backward, before_update and after_update. `passes`
+counts the steps, and its `open` has the forward passes that await a backward pass. `loop` is the
+Trainer of transformers or Lightning, if any. `files` observes the script's checkpoints.
+`agent.is_joining` is true on a late machine until its first step.
 """
 
 from __future__ import annotations
@@ -224,6 +229,7 @@ class Rank:
         if passes.is_internal or passes.is_in_backward or not torch.distributed.is_initialized():
             return True
         guards.check_not_capturing()
+        # Eval mode shows an evaluation only if this model has always trained in training mode.
         is_on_all_ranks = not passes.is_evaluation(id(wrapper), is_training)
         if not is_on_all_ranks:
             self.on_access(Access.EVALUATION)
@@ -231,6 +237,7 @@ class Rank:
             passes.accumulating.add(id(wrapper))
         elif passes.begins_step(id(wrapper)):
             with self.passes.internal():
+                # This may sync the weights. It returns False if the other local ranks do not come.
                 is_on_all_ranks = (self.run or self._start_run()).on_step_start()
             if is_on_all_ranks:
                 passes.on_step_start()
@@ -270,6 +277,7 @@ class Rank:
         if guards.is_capturing():
             self.run.watch.expect_unseen_updates()
         else:
+            # ZeRO's step broadcasts within the machine.
             if self.models.optimizer_shards:
                 self.wait_for_local_ranks()
             with self.passes.internal():
@@ -283,6 +291,7 @@ class Rank:
         if self.models.is_trained_by(optimizer):
             with self.passes.internal():
                 self.run.after_update()
+        # This optimizer may hold master copies of the weights, which would undo each sync.
         elif self.agent.nnodes > 1 and self.run.watch.updates == 0:
             self.guards.check_other_optimizer(optimizer)
 
@@ -321,6 +330,7 @@ class Rank:
         course = self.world().on_first(
             lambda: self.files.resumed_course if step and is_first else None
         )
+        # The regime, pretraining or fine-tuning, decides the sync settings.
         knows_regime = course or os.environ.get(_regime.VARIABLE)
         if step and is_first and not knows_regime and not agent.rank:
             say(
@@ -350,6 +360,7 @@ class Rank:
         Weights without an optimizer's state usually begin a new job.
         """
         is_resumed = point.has_optimizer_state or self.files.info.restart_count > 0
+        # The optimizer's count is the fallback if the script's checkpoint has no record.
         counted = 0 if self.agent.plan.steps else point.optimizer_step
         return (self.files.resumed_step or counted) if is_resumed else 0
 
@@ -398,6 +409,7 @@ class Rank:
         """Whether the script is ending with an error, after which no average is attempted."""
         error = sys.exc_info()[1] or getattr(sys, "last_value", None)
         is_error = bool(error.code) if isinstance(error, SystemExit) else error is not None
+        # `is_waiting` stays true if an exception has interrupted a collective.
         return is_error or Refusal.has_happened or self.agent.is_waiting
 
     def end_run(self) -> None:
@@ -407,6 +419,7 @@ class Rank:
         with self.passes.internal():
             are_different = False
             if not self._has_failed():
+                # STILL_DIFFERENT: the machines' checksums differ after the average.
                 are_different = self.run.averager.on_access(Access.END) == STILL_DIFFERENT
                 self.run.replica.warn_of_rare_syncs()
             if are_different:

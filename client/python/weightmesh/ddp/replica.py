@@ -9,6 +9,17 @@ subclass differs in three ways:
 - It offers the other modules of `ddp` what they need from the Mesh's private parts.
 
 A *late* machine joins while the others train. The *course* is the state of the sync schedule.
+
+The inherited private parts are:
+
+- `_weights` presents the model's tensors to the C library. Its `ranks` are this machine's ranks,
+  and its `holders` are those with the same weights, of which only the first syncs.
+- `_replica` is the handle of the C library, and `_training.course` is the sync schedule.
+- `_waiting` runs callbacks while a library call blocks, and `_loops.stop` is the last step of a
+  `Mesh.until` loop, or None.
+
+A *round* is one sync of all weights. The Mesh's constructor calls `_read_weights` and `_start`, and
+each Mesh.step calls `_count_step`.
 """
 
 from __future__ import annotations
@@ -92,6 +103,7 @@ class Replica(Mesh):
         self.is_sharded = models.is_sharded
         for part in sharded_parts(self.model):
             part.reshard()
+        # Only a late machine needs the optimizers' state from the Mesh.
         self._optimizers = models.optimizers() if config.is_joinable else []
         # Tensors that DDP does not sync, each with a copy of this rank's own values.
         local = {
@@ -149,8 +161,10 @@ class Replica(Mesh):
         count = target - self.steps
         if count <= 0:
             return
-        # The library paces its traffic by the time of a step, so spread the time over all steps.
+        # The library paces its traffic by the time of a step. `lap` is the time since the last
+        # call, which is spread evenly over the steps to catch up.
         seconds = course.lap() / count
+        # A blocked step polls this function, and stops waiting when it returns True.
         self._waiting.ends_wait = lambda: self.status != "alone" and self._is_awaited()
         try:
             with self._keeping_rates():
@@ -185,8 +199,9 @@ class Replica(Mesh):
         It does so by checksums. The result of `consensus` would not do, because it is also False
         when fewer than half of the machines are left.
         """
-        # Without this, a machine that has not trained since the last average would take the call
-        # for a repetition, and return before the others have come.
+        # Marks the weights as changed, without naming any as replaced. Otherwise a machine that has
+        # not trained since the last average would take the call for a repetition, and return before
+        # the others have come.
         self._weights.note_loaded([])
         with self._keeping_rates():
             self.consensus()
@@ -194,6 +209,7 @@ class Replica(Mesh):
     def fits_model(self) -> bool:
         """False if the script has moved the model or changed its layers."""
         try:
+            # Reading the tensors' addresses raises if they no longer match the registered ones.
             with self._weights.shown(by_touch=True):
                 return True
         except (TypeError, ValueError):
@@ -227,6 +243,7 @@ class Replica(Mesh):
     def broadcast_within_machine(self, tensors: list[torch.Tensor]) -> None:
         """Gives all local ranks the values of the rank that syncs them. All local ranks call it."""
         if isinstance(self._weights, MachineShards):
+            # Under FSDP2, `pass_on` copies each shard to the other local ranks that hold it.
             self._weights.ranks.on_all(bool)  # a barrier
             self._weights.pass_on()
         elif isinstance(ranks := self._weights.holders, ProcessGroupRanks):
@@ -242,7 +259,10 @@ class Replica(Mesh):
 
         The one for which this machine waits may be among them.
         """
+        # While FSDP2 has gathered the weights, one rank must not use them alone. It would reshard
+        # them, and wait forever in the next gather.
         if not (isinstance(self._weights, MachineShards) and self._weights.is_gathered()):
+            # `look` checks for waiting machines, and `serve` sends them the model.
             self._replica.look()
             self._replica.serve()
 
@@ -271,6 +291,7 @@ class Replica(Mesh):
     def warn_of_rare_syncs(self) -> None:
         """At the end of a run of unknown length, suggests --steps if it has synced too rarely."""
         steps = self.steps - self._first_step
+        # `local_steps` is the number of steps between two syncs of one weight.
         is_rare = self.local_steps > max(_FEW_LOCAL_STEPS, steps / _SYNCS_MIN)
         has_reached_length = 0 < self.config.length <= self.steps
         if is_rare and self.config.founders > 1 and not has_reached_length:

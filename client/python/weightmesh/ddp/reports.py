@@ -4,6 +4,10 @@ A script written for torchrun may have lines that are slow over a thin link, or 
 because machines have different weights or have died. The code for collectives and averages reports
 such events here. To keep the log short, each line of the script is named only once, and a wait only
 if it takes a large share of the training time.
+
+An *average* gives all machines the same weights before an evaluation or a save. A result is an
+*estimate* if another rank's value stands in for that of a lost machine. `on_training_start` comes
+before the first step, `on_exit` at the end of the script, and the other methods at any time.
 """
 
 from __future__ import annotations
@@ -54,6 +58,7 @@ class Reports:
         `cost` is the least that any rank has waited there so far. The rest of a wait is due to a
         slower machine, and not to the call.
         """
+        # Waits during the script's setup do not count.
         if self._began < math.inf:
             self.waited[place] += seconds
             self._costs[place] = cost
@@ -71,6 +76,7 @@ class Reports:
             )
 
     def on_local_metric(self) -> None:
+        """A gather of TRL's training metrics has stayed within this machine."""
         self.say_once(
             "TRL's training metrics are estimated from this machine's batches, so that no step "
             "waits for the link. The loss and all evaluations are exact, and with "
@@ -83,12 +89,14 @@ class Reports:
             log(text)
 
     def on_missed_average(self, place: str, reason: str) -> None:
+        """The script reads its weights at `place` without an average. Any rank may report that."""
         text = f"{place} uses this machine's own weights instead of the average, because {reason}"
         if text not in self._named:
             self._named.add(text)
             _once.say_exactly(text)
 
     def on_uneven_steps(self, place: str, fewest: int, most: int) -> None:
+        """The ranks have met in a collective with different step counts."""
         if (start := f"the ranks have reached {place}") not in self._named:
             self._named.add(start)
             log(
@@ -97,6 +105,7 @@ class Reports:
             )
 
     def on_absent(self, ranks: Sequence[int]) -> None:
+        """Takes the ranks that are absent now, and names those that were not before."""
         if new := sorted(set(ranks) - self._absent):
             log(f"the others train on without {name_ranks(new)}, whose data nobody reads")
         self._absent = set(ranks)

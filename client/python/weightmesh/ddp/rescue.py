@@ -12,6 +12,10 @@ its shards in a temporary file, and the writer joins them.
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+`watch` comes first. A periodic write then takes `request_shards`, under FSDP2 `offer_shards` at the
+next step, and `prepare_in_background`. For an immediate write, the writer calls `write` while the
+other ranks of its machine call `help_writer`. `outlast_rank_0` comes last, at the exit.
 """
 
 from __future__ import annotations
@@ -103,6 +107,7 @@ class Rescue:
             self._offered = None
             return functools.partial(self._write_shards, *offered), True
         state, has_copy = self._state(), False
+        # Raises NoRoom if a copy of the weights would not fit into the host's memory.
         with contextlib.suppress(NoRoom):
             check_room(state)
             state.update(
@@ -113,6 +118,7 @@ class Rescue:
 
     def stand_in_for_rank_0(self) -> None:
         """Writes the final model at the end of the training, unless rank 0 is there to do that."""
+        # The machine of rank 0 leaves the save to the script. Each step is written only once.
         is_due = self._agent.node_rank > 0 and self._step() != self._final_step
         if is_due and self._is_writer():
             self._announce_stand_in()
@@ -125,6 +131,7 @@ class Rescue:
         """At the exit, waits until rank 0's machine has ended. Writes the model if it has died."""
         agent = self._agent
         if agent.local_rank == 0:
+            # The exit barrier. Its reply updates `agent.present_nodes`.
             agent.send(agent.make_request(Op.FINISH))
         # Only local rank 0 has learnt who is present, and the other shards must know it too.
         if self._is_sharded:
@@ -134,6 +141,7 @@ class Rescue:
         self.stand_in_for_rank_0()
 
     def save_before_error(self) -> None:
+        """Writes the file, unless the model has not been trained at all."""
         if not self._agent.passes.step:
             return
         self.help_writer()
@@ -145,6 +153,7 @@ class Rescue:
 
         If that fails, it raises RuntimeError, and the earlier file stays.
         """
+        # A periodic write would replace this file with an older model.
         if self.writes is not None:
             self.writes.cancel()
         if self._offered is not None:
@@ -166,6 +175,7 @@ class Rescue:
 
     def _is_on_writing_machine(self) -> bool:
         is_lowest = self._agent.node_rank == self._agent.present_nodes[0]
+        # A machine that is still joining the job has no trained weights yet.
         return self._model is not None and is_lowest and not self._agent.is_joining
 
     def _offer(self, occasion: str) -> ShardFiles:
@@ -218,9 +228,11 @@ class Rescue:
         errors = []
         for path in self.path, local_folders()[-1] / NAME:
             try:
+                # A Draft is a temporary file, which replaces `path` on `commit`.
                 with contextlib.closing(Draft(path)) as draft:
                     file: Any = types.SimpleNamespace(write=draft.write, flush=lambda: None)
                     torch.save(state, file)
+                    # From here on the write cannot be cancelled. It raises if it has been.
                     cancellation.commit()
                     draft.commit(functools.partial(self._make_room, path))
             except (OSError, RuntimeError) as error:

@@ -10,6 +10,10 @@ replaces. `rank.world().on_first(f)` gives all ranks the result of f() on the lo
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+`note_checkpoint` writes the marker while that `is_active`, which is during the save for a stop. It
+also moves an existing marker to each newer checkpoint. `finish` removes the marker. The marker also
+stores the script's initial learning rates, which `first_rates` reads from the optimizers.
 """
 
 from __future__ import annotations
@@ -77,14 +81,17 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
     def train(inner: Function, trainer: Any, *arguments: object, **named: Any) -> object:
         """Chooses the checkpoint to resume from, unless the script has named one."""
         given = by_name(inner, (trainer, *arguments), named)
+        # A run in one process, or a trial of a hyperparameter search, is left alone.
         if not torch.distributed.is_initialized() or given.get("trial") is not None:
             return inner(trainer, *arguments, **named)
         marker = _JobResumeMarker(rank, str(trainer.args.output_dir), "", trainer.model)
         start, rest = given.get("resume_from_checkpoint"), arguments[1:]
         named.pop("resume_from_checkpoint", None)
+        # A machine that joins a running job gets the others' state, and loads no checkpoint.
         if rank.agent.is_joining:
             start = None
         else:
+            # With None or True the script has named no particular checkpoint.
             if rank.world().on_first(lambda: start in (None, True)):
                 start = marker.find() or start
             start = _as_on_lowest_rank(rank, start, str(trainer.args.output_dir))
@@ -107,6 +114,7 @@ def install_in_transformers(rank: Rank, module: ModuleType) -> None:
         """Notes each complete checkpoint, so that the marker can follow to a newer one."""
         inner(trainer, *arguments, **named)
         step, marker = trainer.state.global_step, getattr(trainer, RESUME_MARKER, None)
+        # Only a rank that writes notes it, and a checkpoint without the optimizer is no use.
         if (
             marker is not None
             and trainer.args.should_save
@@ -150,6 +158,7 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
             return getattr(trainer, RESUME_MARKER, None)
 
         connector = trainer._checkpoint_connector
+        # Lightning now calls make_marker when it chooses the checkpoint to resume from.
         use_resume_marker(trainer, make_marker)
         restore = functools.partial(_restore_and_scale, trainer, connector, rates)
         connector.restore_training_state = restore
@@ -164,6 +173,7 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
         inner(trainer, *arguments, **named)
         given = by_name(inner, (trainer, *arguments), named)
         marker = getattr(trainer, RESUME_MARKER, None)
+        # Rank 0 writes the checkpoint. During a stop another rank may have stood in for it.
         is_written = marker is not None and (trainer.is_global_zero or marker.is_active)
         if marker is not None and is_written and not given.get("weights_only"):
             marker.note_checkpoint(trainer.global_step, str(given["filepath"]))

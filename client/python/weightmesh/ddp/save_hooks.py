@@ -6,6 +6,10 @@ the file is recorded in `rank.files`, so that a restart can copy it to the other
 
 A script also saves other things, so a model is recognized by the shapes of its tensors. `rank` has
 the state of this process. In each hook, `inner` is the function that it replaces.
+
+Each hook calls `before_save`, then the original function, and then `after_save`. `rank.run` is None
+unless the machines are training, and `rank.trained_sizes` maps each shape of the trained parameters
+to their total number of elements.
 """
 
 from __future__ import annotations
@@ -89,6 +93,8 @@ def before_save(rank: Rank, content: object) -> bool:
 
     If the script saves a copy that it has taken before the average, the user is warned.
     """
+    # On the main thread, a save from within a backward pass or from weightmesh itself is left
+    # alone.
     if (run := rank.run) is None or (rank.is_own_thread() and not rank.is_in_script()):
         return False
     parameters = run.trained
@@ -99,10 +105,13 @@ def before_save(rank: Rank, content: object) -> bool:
         # unless this line runs every few steps.
         rank.on_access(Access.HINT)
         return False
+    # Another thread cannot wait for an average, so it only warns if it saves the live weights.
     if not rank.is_own_thread():
         run.averager.on_background_save(share_memory(tensors, parameters))
         return True
     largest, copies = max(parameters, key=torch.numel), []
+    # The tensors are not the parameters themselves, and this step has had no average yet. The
+    # largest parameter tells whether they are a copy of the present weights.
     if not run.averager.has_averaged and not share_memory(tensors, parameters):
         copies = [each for each in tensors if _is_copy(each, largest)]
     rank.on_access(Access.SAVE)

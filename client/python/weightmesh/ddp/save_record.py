@@ -64,6 +64,7 @@ class SaveRecord:
         """Replaces the file atomically. A failure is ignored, because the record is optional."""
         with contextlib.suppress(OSError):
             Path(path).parent.mkdir(parents=True, exist_ok=True)
+            # The random number keeps apart the temporary files of machines that share a disk.
             write_json(Path(path), vars(self), secrets.randbits(32))
 
     def add(self, job: int, save: ScriptSave) -> None:

@@ -8,6 +8,11 @@ on the disk. A save consists of:
   torch.distributed.checkpoint report;
 - other files that the script writes from scratch between the same two steps, in or next to the
   folder of those. Python's audit events show these, and also where files are moved.
+
+Before the first step only reads matter (`on_load`). From `begin_training` on, `on_save` and
+`on_write` collect one save, and `end_step` closes it. `info` comes from the *agent*, the process
+that has started this rank. It has the working `folder`, the number of this `start` of the script,
+and the recorded files that are still `uncopied` to some other machine.
 """
 
 from __future__ import annotations
@@ -89,6 +94,7 @@ class ScriptFiles:
                     self._buffer_sizes.add(target.tell())
             else:
                 return
+            # The model and the optimizer may be saved by separate calls.
             has_optimizer |= self._save is not None and self._save.has_optimizer
             self._save = ScriptSave(
                 self.info.start, self._step(), has_optimizer, [], self._course()
@@ -110,6 +116,7 @@ class ScriptFiles:
             self.flush()
             save, self._save = self._save, None
             self._models, self._others, self._buffer_sizes = {}, {}, set()
+        # A save of the weights alone does not count if the script also saves its optimizer.
         return save is not None and save == self.last
 
     def flush(self, is_news: bool = False) -> None:
@@ -124,12 +131,14 @@ class ScriptFiles:
             if files == self._save.files and not is_news:
                 return
             self._save, self._is_busy = self._save._replace(files=files), True
+            # Read the file again, because machines with a shared disk all write it.
             if self._keeps_record:
                 self._record = SaveRecord.read(self.info.record_path)
             self._record.add(self.info.job, self._save)
             if self._keeps_record:
                 self._record.write(self.info.record_path)
             self._is_busy = False
+            # The last checkpoint is the newest save with an optimizer, or else the newest save.
             if self._record.last_checkpoint() == self._record.saves[-1]:
                 self.last = self._save
 
@@ -162,6 +171,7 @@ class ScriptFiles:
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
         write_json(Path(self._agent_folder, RESTART_REQUEST), needed, os.getpid())
+        # The agent removes the file when it has begun the restart.
         while os.path.exists(os.path.join(self._agent_folder, RESTART_REQUEST)):
             time.sleep(0.05)
         os._exit(1)  # the script's own handlers would take the restart for the end of the job
@@ -205,6 +215,8 @@ class ScriptFiles:
             elif event == "os.mkdir":
                 if not os.path.exists(path):
                     self.on_write(os.path.abspath(path))
+            # Only a file that is written from scratch counts, so a log that is appended to does
+            # not.
             elif arguments[2] & (os.O_TRUNC | os.O_EXCL):  # "open" has (path, mode, flags)
                 self.on_write(os.path.abspath(path))
             elif self._step is None and self._record.saves and not arguments[2] & os.O_ACCMODE:

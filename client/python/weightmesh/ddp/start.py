@@ -9,6 +9,9 @@ A copy and a run need the number of machines beforehand, so they are tried again
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+gather_from_nodes(name, value) is an all-gather that returns one value for each machine that is
+still present, by node rank. `refuse` ends the script with an explanation.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ class Starter:
     ) -> tuple[module_sync.NamedTensors, int]:
         """Refuses different shapes. Returns the tensors, and the number of present machines."""
         named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
+        # The script may have told DDP to leave some tensors alone.
         tensors = {name: x.detach() for name, x in named if name not in ignored_names(module)}
         shapes = str([(name, *value.shape, value.dtype) for name, value in tensors.items()])
         trained = [each for each in module.parameters() if each.requires_grad]
@@ -100,6 +104,7 @@ class Starter:
         def try_to_enter(nnodes: int) -> None:
             with contextlib.suppress(IndexError):  # leave the run of a failed try, if there is one
                 made.pop().leave()
+            # Each try needs a run name of its own, so that it cannot meet an earlier try.
             agent.run_count += 1
             suffix = f".{agent.run_count}" if agent.run_count > 1 else ""
             made.append(enter(os.environ["TORCHELASTIC_RUN_ID"] + suffix, nnodes))

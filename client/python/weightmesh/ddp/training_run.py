@@ -15,6 +15,11 @@ the weights. A *jump* is a large change that stays, such as a reset.
 
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
+
+In each step the hooks call `on_step_start`, `after_backward`, `before_update` and `after_update`.
+An *average* is a blocking sync that makes all machines equal. `watch.is_averaged` says that no
+update has followed the last one, and redo_average() writes it back if the script has since restored
+older weights. `loop.is_framework` means transformers or Lightning.
 """
 
 from __future__ import annotations
@@ -72,11 +77,13 @@ class TrainingRun:
         Returns False if this rank alone calls the model, so that no step begins.
         """
         watch = self.watch
+        # Examines the edit that the weights had when the last update began.
         watch.check_last_update()
         now = watch.sample()
         # A backup from before the last average would undo that average, so it is applied again.
         has_restored = self.averager.backups.redo_average(now)
         now = watch.sample() if has_restored else now
+        # The local ranks must take the same branches below, because those contain collectives.
         flags = self._any_local_rank(
             watch.is_perturbed(now),
             watch.restores_before_updates,
@@ -86,16 +93,19 @@ class TrainingRun:
         if not flags:
             return False
         is_perturbed, self._syncs_after_updates, has_restored, wants_shards = flags
+        # Under FSDP2 a rescue file needs the shards of all local ranks.
         if wants_shards:
             self._rescue.offer_shards()
         if has_restored:
             self.replica.broadcast_within_machine(watch.parameters)
         if watch.is_averaged and self._agent.local_world_size > 1:
             now = watch.sample()  # the broadcast or an average may have changed the weights
+        # `may_defer_sync` turns false after too many steps without an update that the hooks saw.
         syncs_later = is_perturbed or (self._syncs_after_updates and watch.may_defer_sync())
         if not syncs_later:
             has_jumped = watch.on_sync_point(now)
             if has_jumped:
+                # Makes the machines meet at this step. The reset may have changed the buffers, too.
                 self.averager.on_jump()
                 self._has_common_buffers.clear()
             return self._pass_step_barrier() and self._sync()
@@ -124,8 +134,10 @@ class TrainingRun:
         """Syncs here, if the script restores its weights just before each update."""
         self.watch.after_update()
         self.averager.backups.free()
+        # The next backward pass sets this flag again.
         self._passes.awaits_update = False
         is_due = self._syncs_after_updates and self._synced_step != self._passes.step
+        # In a GAN, another model's forward pass may still need the present weights.
         if not is_due or self._passes.has_open_graph():
             return
         if not (flags := self._any_local_rank(self._has_restored)):
@@ -133,6 +145,7 @@ class TrainingRun:
         (any_has_restored,) = flags
         if any_has_restored:
             self.replica.broadcast_within_machine(self.watch.parameters)
+            # The broadcast is not an edit by the script.
             self.watch.after_sync()
         self._has_restored = False
         has_jumped = self.watch.check_last_update()
@@ -140,6 +153,7 @@ class TrainingRun:
         if has_jumped:
             self.averager.on_jump()
             self.averager.broadcast_buffers()
+        # A framework has passed the barrier at the start of this step.
         if self._loop.is_framework or self._pass_step_barrier():
             self._sync()
 
@@ -156,8 +170,10 @@ class TrainingRun:
         Returns False if the other local ranks do not come.
         """
         agent = self._agent
+        # A machine that has joined late is a full member from its first barrier on.
         agent.is_joining = False
         self.ending.at_step_barrier()
+        # The reply names the present machines, unless it is the empty one that ends a deadlock.
         if not agent.request(Op.STEP_BARRIER).present:
             return False
         self._reports.on_absent(agent.absent_ranks())

@@ -11,6 +11,10 @@ or the pull of the Lookahead optimizer towards its slow weights. A swap is told 
 - its size, which may be that of a *jump*: far larger than an optimizer update;
 - its *residual*, the part that neither Lookahead nor a weight decay explains;
 - its direction. Noise is all residual too, but only a swap leads back to earlier weights.
+
+The caller is the Averager. It builds this rank's Vote, all-gathers the votes, and then calls
+`find_obstacle`, or `find_obstacle_of_shards` under FSDP2. An *obstacle* is a reason against the
+average, as text for the user.
 """
 
 from __future__ import annotations
@@ -55,14 +59,17 @@ class Edit(NamedTuple):
 
     @property
     def is_rewrite(self) -> bool:
+        """Whether it changes most of the model, unlike a clamp."""
         return self.share > _REWRITE_SHARE_MIN
 
     @property
     def is_explained(self) -> bool:
+        """Whether Lookahead or a weight decay accounts for nearly all changed elements."""
         return self.residual_share < _RESIDUAL_PART_MAX * self.share
 
     @property
     def leads_back(self) -> bool:
+        """Whether it moves towards earlier weights, as a swap to a moving average does."""
         return self.backward_share > _BACKWARD_SHARE_MIN
 
     def is_jump(self, last_move: float) -> bool:
@@ -70,7 +77,11 @@ class Edit(NamedTuple):
         return self.distance > _JUMP_UPDATES_MIN * last_move
 
     def exceeds(self, usual: Edit, ratio: float, last_move: float) -> bool:
-        """Whether it changes more than the code that made `usual` could have."""
+        """Whether it changes more than the code that made `usual` could have.
+
+        `ratio` is the tolerated factor on distances, and one update (`last_move`) is added as
+        slack.
+        """
         return (
             self.share > usual.share + _REWRITE_SHARE_MIN
             or self._has_other_direction(usual)
@@ -80,6 +91,8 @@ class Edit(NamedTuple):
 
     def may_be_swap(self, last_edit: Edit, last_move: float) -> bool:
         """Whether this edit may be temporary. `last_edit` is the one that usually stays."""
+        # If the script does not usually rewrite its weights, any unexplained rewrite or jump is
+        # suspect. If it does, the edit must differ from the usual one, in direction or in size.
         if not last_edit.is_rewrite:
             return (self.is_rewrite and not self.is_explained) or self.is_jump(last_move)
         if self._has_other_direction(last_edit):
@@ -148,6 +161,7 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
     for rank, vote in votes.items():
         if vote.obstacle:
             return f"rank {rank} {vote.obstacle}"
+    # A rank that is beyond `step` contributes the edit that it made at that step.
     edits = [
         vote.edit if vote.step == step and vote.edit.share else vote.edit_at_step
         for vote in votes.values()
@@ -161,6 +175,7 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
     ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
     for rank, vote in votes.items():
         edit = vote.edit
+        # A rank at another step is compared with what it usually does.
         usual = common if vote.step == step else vote.last_edit
         neighbour = votes.get(rank - rank % local_world_size, vote).edit  # of local rank 0
         # More writes reveal a swap to nearby weights. But after the first attempt they may also
@@ -173,6 +188,7 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
         beyond_common = Edit(distance=vote.edit_at_step.distance - ratio * common.distance)
         if beyond_common.is_jump(vote.last_move):
             return f"rank {rank} {HAS_JUMPED}"
+        # Under DDP the ranks of one machine have equal weights, so their edits must match.
         if edit.is_rewrite and not math.isclose(
             edit.distance, neighbour.distance, rel_tol=_DISTANCE_TOLERANCE_WITHIN_MACHINE
         ):
@@ -196,6 +212,7 @@ def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, 
             return obstacle
     swapped = [rank for rank, vote in votes.items() if vote.may_be_swapped]
     is_one_line = len({vote.site for vote in votes.values()}) == 1
+    # Only some of the shards are swapped.
     if 0 < len({rank % shards for rank in swapped}) < shards and not is_one_line:
         return f"rank {swapped[0]} has swapped in weights that the other ranks do not have"
     return _at_different_lines(votes)
@@ -203,5 +220,6 @@ def find_obstacle_of_shards(votes: Mapping[int, Vote], step: int, attempt: int, 
 
 def _at_different_lines(votes: Mapping[int, Vote]) -> str:
     """An obstacle if ranks have swapped weights at different lines, which may be different ones."""
+    # A rank at the end of its script has no line to compare.
     lines = {x.site for x in votes.values() if x.may_be_swapped and not x.is_final} - {None}
     return AT_DIFFERENT_LINES if len(lines) > 1 else ""

@@ -9,6 +9,10 @@ machines must not average their weights during a temporary edit, so the kinds mu
 - Noise moves towards none of them.
 
 This class tracks those targets for a sample of the weights, and fits each edit to their directions.
+
+Its owner calls `add` at each sync, and `explain` or `is_noise` for an edit. The owner also sets
+`slow_weights` after each large edit that stays, and `has_lookahead` once such an edit fits
+Lookahead. A sample's `values` are a few elements of each parameter, in one flat tensor.
 """
 
 from __future__ import annotations
@@ -51,10 +55,12 @@ class WeightHistory:
         `backward_share` says how much of it the directions to earlier weights explain.
         """
         edit = after.edit_since(before)
+        # `share` is the share of elements that have changed, so 0 means no edit.
         if not edit.share or not self._can_compare(before, after):
             return edit
         change = after.values - before.values
         rest = _residual(change, self.slow_weights.values - before.values, before.values)
+        # `precision` is the relative rounding error of the parameters' type.
         rounding = (after.precision * before.values.abs()).minimum(change.abs() / 2)
         is_explained = rest.abs() <= _PULL_TOLERANCE * change.abs() + rounding
         is_left = (change != 0) & ~is_explained
@@ -86,6 +92,7 @@ class WeightHistory:
 
     def _directions_to_averages(self, start: WeightSample) -> torch.Tensor:
         """The directions from `start` to each moving average."""
+        # Before the first `add`, or after a resize, there are no averages.
         if self._averages.shape[1] != len(start.values):
             return torch.zeros_like(start.values)[None]
         return self._averages - start.values

@@ -11,6 +11,29 @@ the weights of a script that does not expect it. A change by the script itself i
 
 This class only detects these cases, from small samples of the weights, and its callers act on them.
 `now` is always the present sample. A *rewrite* is an edit of a large share of the elements.
+
+In each training step the callers come in this order:
+
+1. At the first forward pass: `check_last_update`. Then `on_sync_point` and, after the sync,
+   `after_sync`; or `on_deferred_step` if the sync must wait.
+2. Around the optimizer's step: `before_update` and `after_update`. If `restores_before_updates` is
+   set, the calls for the sync follow here instead.
+
+`before_average` and `after_average` surround an average, which may come at any point.
+
+`passes.awaits_update` is set by each backward pass, and cleared just after `after_update`. So if it
+is still set at a forward pass, the script accumulates gradients, or makes a second pass as SAM
+does, or has an optimizer that runs no hooks.
+
+An Edit describes the difference between two samples:
+
+- `share` is the share of elements that have changed, and `distance` the Euclidean distance.
+- `is_explained`: a weight decay or a Lookahead move accounts for nearly all changed elements.
+- `leads_back`: the unexplained part points towards earlier weights. `backward_share` measures that.
+- is_jump(move): the distance is several times `move`, the distance of an optimizer update.
+- may_be_swap(usual, move): it is unlike `usual`, the edit that the script regularly makes and
+  keeps. If `usual` is no rewrite, any jump or unexplained rewrite is unlike it. Otherwise the edit
+  must have another direction, or be a jump of over twice the usual distance.
 """
 
 from __future__ import annotations
@@ -68,6 +91,8 @@ class WeightWatch:
         # The weights as an optimizer or the library has left them, and the step of that moment.
         self._baseline, self._baseline_step = self._sampler.take(), passes.step
         self._at_forward = self._baseline  # the weights at the start of this step, before its sync
+        # Tracks moving averages of the weights, and `slow_weights`, the target of a Lookahead move.
+        # Its `explain` returns the Edit between two samples, judged against those targets.
         self._history = WeightHistory(self._baseline)
         # The weights at the start of this step, if its sync was deferred.
         self._at_deferred_forward: WeightSample | None = None
@@ -81,12 +106,14 @@ class WeightWatch:
         self._accepted: collections.deque[tuple[int, Edit]] = collections.deque(
             maxlen=_REMEMBERED_EDITS
         )
+        # Without an optimizer no update will come, so no sync waits for one.
         self._deferred_steps_max = _FIRST_DEFERRED_STEPS_MAX if has_optimizer else 0
         self._deferred_steps = 0
         self.updates = 0  # of the optimizers, so far
         self.jump_step = -1  # of the last accepted edit that was a jump
         self.last_edit = Edit()  # the accepted edit that is a usual part of the script's steps
         self._last_kind = _Kind.CLAMP
+        # Some accepted edit has been a rewrite.
         self._has_rewritten = False
         self.is_averaged = False  # the baseline is the result of an average
         # The script has changed its weights between a forward pass and the update, as with weight
@@ -102,14 +129,17 @@ class WeightWatch:
         return self._sampler.take()
 
     def edit(self, now: WeightSample) -> Edit:
+        """The script's change to the weights since the baseline. Its `share` is 0 without one."""
         return self._history.explain(self._baseline, now)
 
     def is_perturbed(self, now: WeightSample) -> bool:
         """Whether the weights are edited between a backward pass and its update."""
+        # A restored backup is no perturbation, because the caller repairs it.
         expects_update = self._passes.awaits_update and self.may_defer_sync()
         return expects_update and not (now.equals(self._baseline) or self.has_undone_average(now))
 
     def may_be_swapped(self, now: WeightSample) -> bool:
+        """Whether the weights hold an edit that is unlike the usual one, and may be temporary."""
         edit = self.edit(now)
         return bool(edit.share) and edit.may_be_swap(self.last_edit, self.last_move())
 
@@ -121,6 +151,7 @@ class WeightWatch:
         """The parameters that have exactly their values from before the last average again."""
         if (before := self._old_weights(now)) is None:
             return []
+        # `distances` has one value for each parameter.
         is_old = (now.distances(before) == 0) & (now.distances(self._baseline) > 0)
         return [each for each, old in zip(self.parameters, is_old.tolist()) if old]
 
@@ -132,6 +163,7 @@ class WeightWatch:
     def has_mostly_old_elements(self, now: WeightSample) -> bool:
         """True for a restored backup, also after a clamp or a mask."""
         before = self._old_weights(now)
+        # Over half of the elements that the average has changed have their old values again.
         return before is not None and now.undone_share(before, self._baseline) > 0.5
 
     def is_near_old_weights(self, now: WeightSample) -> bool:
@@ -160,9 +192,11 @@ class WeightWatch:
         return after.edit_since(before).distance
 
     def accepted_edit(self, step: int) -> Edit:
+        """The edit that the script made and kept at `step`, or an empty one."""
         return next((edit for at, edit in self._accepted if at == step), Edit())
 
     def on_deferred_step(self, now: WeightSample) -> None:
+        """Counts a step without a sync, and keeps its weights for `check_last_update`."""
         self._deferred_steps += 1
         if self._passes.awaits_update:
             self._at_deferred_forward = now
@@ -183,13 +217,16 @@ class WeightWatch:
         return has_jumped
 
     def after_sync(self) -> None:
+        """Makes the present weights the baseline, so that a sync is not taken for an edit."""
         self._baseline, self._baseline_step = self.sample(), self._passes.step
 
     def before_update(self) -> None:
+        """Samples the weights as the step's first optimizer finds them, for a later comparison."""
         if self._passes.awaits_update and self._unchecked is None:
             self._unchecked = self._baseline, self.sample(), self._baseline_step
 
     def after_update(self) -> None:
+        """Makes the updated weights the baseline. The hooks work, so syncs may now wait longer."""
         self.after_sync()
         self._last_move = self._at_forward, self._baseline
         if self._passes.awaits_update:  # further optimizers of the same step do not count
@@ -212,7 +249,10 @@ class WeightWatch:
         baseline, before_update, step = unchecked
         if baseline.equals(before_update):
             return False
+        # The edit is not a part of the update's distance.
         self._last_move = before_update, self._baseline
+        # If the edit was not yet there at the forward pass, the script has changed the weights
+        # between that pass and the update. A sync at the forward pass could then be undone.
         forward = self._at_deferred_forward
         self.restores_before_updates |= forward is None or not forward.equals(before_update)
         return self._accept(baseline, before_update, step)
@@ -240,12 +280,14 @@ class WeightWatch:
         if not edit.is_rewrite:
             return _Kind.CLAMP
         self._has_rewritten = True
+        # Compare the edit with an update, both apart from a uniform scaling of the weights.
         usual = WeightSample.change_beyond_decay(*self._last_move) if self._last_move else 0
         if after.change_beyond_decay(before) <= _LOOKAHEAD_MOVE_MIN * usual:
             return _Kind.DECAY
         is_reset = self._is_jump(edit)
         if not (edit.is_explained or is_reset) and self._history.is_noise(before, after):
             return _Kind.NOISE
+        # This may have been a move of Lookahead, whose next move would then aim at its result.
         self._history.slow_weights = after
         self._history.has_lookahead |= edit.is_explained or edit.leads_back
         return _Kind.MOVE
@@ -260,6 +302,7 @@ class WeightWatch:
         is_jump = self._is_jump(edit)
         if is_jump:
             self.jump_step = step
+        # A rare, huge edit such as a reset must not become the usual one.
         is_usual = not self._last_move or edit.distance <= _REPLACEMENT_FACTOR * self.last_move()
         # A lesser edit in every step must not hide the move of Lookahead in every fifth.
         if is_usual and kind >= self._last_kind:
@@ -270,6 +313,11 @@ class WeightWatch:
         return is_jump
 
     def _is_jump(self, edit: Edit) -> bool:
+        """Whether the edit is far larger than an update, and not one that the script usually makes.
+
+        Size alone is not enough: Lookahead also moves by several updates, but does so regularly.
+        `may_be_swap` is false for such a regular edit. Before the first update nothing is a jump.
+        """
         move = self.last_move() if self._last_move else math.inf
         return edit.is_jump(move) and edit.may_be_swap(self.last_edit, move)
 
@@ -279,5 +327,6 @@ class WeightWatch:
             usual = WeightSample.distances(*self._last_move)
             is_far = after.distances(before) > _REPLACEMENT_FACTOR * usual
             replaced = [each for each, far in zip(self._trained, is_far.tolist()) if far]
+            # While an update is awaited, a rewrite is probably that update, unseen by the hooks.
             if replaced or (edit.is_rewrite and not self._passes.awaits_update):
                 self._on_large_edit(replaced)
