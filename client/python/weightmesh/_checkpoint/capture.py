@@ -3,6 +3,9 @@
 A background write needs a copy of every tensor in host memory, because the training changes the
 originals meanwhile. A blocking write needs no copy. This module makes the copies, and checks
 beforehand that the host has enough free memory for them.
+
+A writer calls `check_room` if it needs copies, and then passes the state_dicts to the `simplify`
+method of a Capturer. That calls `_convert` for each nested value.
 """
 
 from __future__ import annotations

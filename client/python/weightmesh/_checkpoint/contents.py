@@ -9,6 +9,8 @@ MODEL of its `state`, which this module writes and checks at a resume. Its entri
 - "base": checksums of frozen weights that the file leaves out, as for LoRA.
 
 `rest` is always the checkpoint without its weights, and `own` the module's present state_dict.
+
+A save calls `to_store`. A load calls `check`, and then `load`.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ class Contents:
         # parameters.
         needed = {} if added else hidden_parameters(self._module, self.own)
         needed.update({name: parameters[name] for name in hidden if name in parameters})
+        # Without such hooks, a trained parameter that the file lacks could not be restored.
         if hidden or not has_own_loader(self._module, None):
             check_model(path, hidden, needed)
         differing = [name for name in base if whole_checksum(self.own[name]) != base[name]]
@@ -87,6 +90,8 @@ class Contents:
             weights, metadata.get("notes")
         )
         try:
+            # `assign` is load_state_dict that also resizes buffers. It raises NotTaken, and changes
+            # nothing, if the module ignores an entry whose value differs.
             assign(self._module, {**self.own, **joined})
         except NotTaken as error:
             raise FatalCheckpoint(f"the checkpoint {path} does not fit: {error}") from None

@@ -37,6 +37,8 @@ class Draft:
     A folder cannot be replaced atomically, so `path` becomes a symbolic link to the folder.
 
     The writer keeps its draft locked. Each new Draft removes the drafts of writers that have died.
+
+    Always call `close` at the end, also after `commit`.
     """
 
     def __init__(self, path: Path, is_folder: bool = False) -> None:
@@ -160,6 +162,7 @@ def _remove_abandoned_drafts(path: Path) -> None:
         with contextlib.suppress(OSError):  # its writer has just removed it, or is another user
             if match and _is_abandoned(draft, is_local=match[1] == _domain(path)):
                 folder = _linked_folder(draft, path)
+                # Keep the folder if it is the present checkpoint.
                 if folder is not None and folder != _linked_folder(path, path):
                     _remove(folder)
                 _remove(draft)
@@ -172,6 +175,7 @@ def _is_abandoned(draft: Path, is_local: bool) -> bool:
     is_held = is_locked(draft / _HOLDER if draft.is_dir() else draft)  # None: it cannot be known
     if is_held:
         return False
+    # A missing lock proves the death only where locks are visible. Otherwise the age decides.
     if is_held is False and is_local:
         return True
     files = [draft, *draft.iterdir()] if draft.is_dir() else [draft]

@@ -6,6 +6,9 @@ build the errors for files that are damaged or belong to another model.
 
 Several *replicas* of a model train together in a *run*, and may write to the same path. A *job* is
 one training across all its runs. A ModelVersion names the run and the step, and ranks two models.
+
+A write uses `make_entries` and `check_for_nan`. A read uses `read_header`, `restore_entries` and
+`check_model`, in that order.
 """
 
 from __future__ import annotations
@@ -104,6 +107,7 @@ def make_entries(
     It records the original types under "types", so that `restore_entries` can undo that.
     """
     entries = {"format": FORMAT, **rest.version._asdict()}
+    # Stored only if true: the weights descend from an 8-bit copy of the model.
     if not rest.version.is_quantized:
         del entries["is_quantized"]
     entries["model"] = simplifier.simplify(dict(weights), "model")
@@ -157,8 +161,10 @@ def _version(entries: Mapping[str, Any]) -> ModelVersion:
     step = entries["step"]
     return ModelVersion(
         entries["run_id"],
+        # The last step that the replica took together with its run. Later ones were alone.
         shared_step=int(entries.get("shared_step", step)),
         step=step,
+        # The weights are the result of a global average.
         is_agreed=bool(entries.get("is_agreed")),
         is_quantized=bool(entries.get("is_quantized")),
     )

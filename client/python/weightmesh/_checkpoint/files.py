@@ -9,6 +9,12 @@ ZipCheckpoint has the logic that does not depend on the kind of model:
 
 Its subclasses are ArrayFile here, for NumPy arrays, and ModuleFile in module.py, for PyTorch.
 `rest` is always the checkpoint without its weights. format.py describes the contents.
+
+A save has two phases: `prepare` takes the snapshot on the training thread, and returns the function
+that writes it. `capture.copies` says that the snapshot must be a copy, because the training goes
+on. A ReplacePolicy gives the rules for the commit: only a file written after its `since` can
+supersede ours, its `cancellation` lets another thread end the write, and `is_allowed` is the last
+check.
 """
 
 from __future__ import annotations
@@ -73,7 +79,9 @@ class ZipCheckpoint(abc.ABC):
         """Takes the snapshot now, and returns the function that writes it on any thread."""
         weights, stored = self._to_store(rest)
         if capture.copies:
+            # Raises NoRoom if the copy would not fit into the host's memory.
             check_room([weights, stored.state])
+        # Converts the values to plain ones, and makes the copies.
         capturer = Capturer(self._uses_torch, capture, streams=self._uses_torch)
         entries = self._completed(make_entries(weights, stored, capturer))
         if not capture.copies:
@@ -158,6 +166,8 @@ class ZipCheckpoint(abc.ABC):
     def _is_superseded(self, path: Location, version: ModelVersion, since: float) -> bool:
         """Whether a checkpoint ahead of `version` has been written to `path` after `since`."""
         found = self._version_after(path, since)
+        # A version is ahead if it is of the same run and has more of that run's training. Exact
+        # weights are always ahead of 8-bit ones.
         return found is not None and found.is_ahead_of(version)
 
     def _version_after(self, path: Location, since: float) -> ModelVersion | None:

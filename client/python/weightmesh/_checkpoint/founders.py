@@ -9,6 +9,14 @@ A founder whose weights are dropped *yields*. A user who wants a new job instead
 over*, and gives that request a name, so that it takes effect only once.
 
 A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
+
+A report's `holds` says where the weights come from: NOTHING for a new model, CHECKPOINT and
+NAMED_FILE for the files of Mesh(checkpoint=) and Mesh(resume=), WEIGHTS if the script has loaded
+them, and UNUSABLE for a file that cannot be loaded.
+
+The library's Choice has a `verdict`, the index of the `best` report, and for each report whether it
+`yields`. `enters_again` says that the daemons have handed out other weights than the best, so all
+founders must enter the run once more.
 """
 
 from __future__ import annotations
@@ -60,6 +68,7 @@ class Report(NamedTuple):
             is_quantized=self.is_quantized,
             is_of_run=self.run_id == run_id,
             saved_at_ms=max(int(1000 * self.saved_at), 0),
+            # The struct takes a hash of each name.
             started_over=number_of(self.started_over),
             starts_over=number_of(self.starts_over),
         )
@@ -69,6 +78,7 @@ class Report(NamedTuple):
         if self.problem:
             return f"{self.replica}: {self.problem}"
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.saved_at))
+        # The upper 24 bits of the job's number are enough to tell jobs apart in a message.
         job = f"run {self.run_id}" if self.job_is_guessed else f"job {self.job >> 40:06x}"
         return f"{self.replica}: {self.path} has step {self.step} of {job}, from {when}"
 
@@ -94,6 +104,7 @@ def report_of(header: Header | None, holds: Holding, path: str) -> Report:
 
 def discounted_step(step: int) -> int:
     """The lower step that quantized weights of `step` count as when they meet exact ones."""
+    # `count_steps` is the library's rule for how many of a replica's steps count.
     holder = Report(Holding.CHECKPOINT, step, step, is_quantized=True).holder("")
     return max(count_steps(holder, holder), 1)
 
@@ -140,6 +151,7 @@ def _disagrees(highest: Report, own: Report, run_id: str, step: int) -> bool:
         choice.verdict == Verdict.RESUME and choice.best == 0 and not choice.enters_again
     )
     _, own_yields = choice.yields
+    # A file that is dropped, or is of another job, must be known to all founders.
     has_other_file = own.holds != Holding.NOTHING and (own_yields or own.job != highest.job)
     return not resumes_highest or has_other_file
 

@@ -6,6 +6,9 @@ of the state_dict that a resume could not restore are reported when the first ch
 not hours later when it is needed.
 
 A *replica* is one copy of the model. It has one process, or several ranks under DDP or FSDP2.
+
+`note_resume` follows the load of a checkpoint. Before each write comes `without_base` or
+`warn_if_mostly_base`, as the user's `frozen` option says, and then `warn_of_losses`.
 """
 
 from __future__ import annotations
@@ -53,9 +56,11 @@ class InitialModel:
         self._names = set(own)
         self._buffers = set(buffers_of(self._module))
         self._restorer = CodeRestorer(own, keeps_tensors=True)  # knows the initial functions
+        # The initial checksums of the entries that load_state_dict would ignore.
         self._unloaded = self._find_unloaded(own)
         self._base: dict[str, str | None] = {}  # by entry: the checksum of this rank's shard
         has_frozen = not all(value.requires_grad for value in self._module.parameters())
+        # A parameter with optimizer state has been trained, even if it is frozen now.
         stepped = weights.optimizers.stepped() if has_frozen else ()
         for name, part, key, value in _entries_of_parameters(self._module, own):
             seen = _first_seen.setdefault(part, {})
@@ -63,6 +68,7 @@ class InitialModel:
             if is_trained:
                 seen[key] = None
             elif key not in seen:
+                # Only the rank that writes ever compares checksums, so the others compute none.
                 seen[key] = checksum(own[name]) if self._writes else "unused"
             if seen[key] is not None:
                 self._base[name] = seen[key]
@@ -84,6 +90,7 @@ class InitialModel:
         if unite is not None:
             self._kept = unite(self._ranks.on_first(lambda: self._kept))
         base = {
+            # A DTensor needs the checksum of the whole tensor, so that any sharding can resume.
             name: whole_checksum(own[name]) if hasattr(own[name], "placements") else known
             for name, known in self._base.items()
             if name not in self._kept
@@ -115,6 +122,7 @@ class InitialModel:
         if self._ranks.rank > 0:
             return
         stored = {name: value for name, value in own.items() if name not in left_out}
+        # `unreadable` are the tensors that a safe torch.load would refuse.
         unloaded, unreadable = self._find_unloaded(own), find_unreadable(stored, own)
         gained_or_lost = (own.keys() - self._buffers - self._names) | (self._names - own.keys())
         changed = {name for name, now in unloaded.items() if now != self._unloaded.get(name, now)}
@@ -147,10 +155,12 @@ class InitialModel:
             names = self._names - self._kept if self._writes else ()
             return self._kept | {x for x in names if checksum(own.get(x)) != self._base[x]}
 
+        # Under DDP rank 0 may be here alone. Under FSDP2 a change in any shard counts.
         self._kept = changed() if self._is_group else set().union(*self._ranks.on_all(changed))
 
     def _find_unloaded(self, own: Mapping[str, Any]) -> dict[str, str | None]:
         """The checksums of computed entries, which load_state_dict would silently ignore."""
+        # The entries that hooks or layers have added, beyond parameters and buffers.
         added = added_names(self._module, own)
         # A computed entry has new memory in each state_dict, or none at all.
         again = self._module.state_dict() if added else {}

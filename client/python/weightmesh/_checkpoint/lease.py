@@ -65,6 +65,7 @@ class Lease:
         with contextlib.suppress(OSError):  # the write itself will show what is wrong
             while not self._is_own(content := self._read()):
                 if content != seen:
+                    # The file has changed between two reads, so its holder is alive.
                     if seen and content:
                         self._on_heartbeat_seen()
                     seen, seen_at = content, time.monotonic()

@@ -6,6 +6,10 @@ unpickling without running code, also on PyTorch versions where `weights_only` i
 
 A checkpoint is a dict of *entries*, such as "step" and "model". The methods of ModuleFile implement
 the abstract ones of ZipCheckpoint.
+
+A save calls `_to_store`, `_completed` and `_dump`. A load calls `_peek`, `_parse` and `_assign`.
+Contents adds and checks the metadata that a plain state_dict lacks, such as the checksums of frozen
+weights that the file leaves out.
 """
 
 from __future__ import annotations
@@ -83,6 +87,7 @@ class ModuleFile(ZipCheckpoint):
         self._contents.load(path, weights, rest)
 
     def _completed(self, entries: dict[str, Any]) -> dict[str, Any]:
+        # Adds the state_dict's `_metadata`, without which some layers expect old keys.
         return {**entries, "model": with_versions(entries["model"], self._module)}
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
@@ -97,6 +102,7 @@ class ModuleFile(ZipCheckpoint):
             torch.save(entries, cast(IO[bytes], writer))
         finally:
             _dumping.discard(threading.get_ident())
+            # The setting is global, so only the last writing thread restores it.
             if lacks_checksums and not _dumping:
                 torch.serialization.set_crc32_options(False)
         if writer.error is not None:

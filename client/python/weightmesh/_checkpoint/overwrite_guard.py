@@ -6,6 +6,9 @@ replicas that train together now, and has a name. Each checkpoint's header has b
 The checkpoint's path may hold the result of an earlier experiment, or something that is no
 checkpoint at all. Such a file is renamed, for example to `model.pt.RUN_ID-step-500`, before the
 write replaces it.
+
+At the start, the resume logic sets `rejected` and `loaded`, and calls `clear`. After that each
+write calls `make_room`, just before it replaces the file.
 """
 
 from __future__ import annotations
@@ -33,6 +36,10 @@ class OverwriteGuard:
 
     `tracker` knows our job and run. `peek` reads the header of a checkpoint, and raises
     UnfitCheckpoint or OSError.
+
+    `tracker.began_at` is the time of this launch, and `tracker.job_at` the time since which our
+    model belongs to its job. `tracker.job.start_over` is set if the job began with a request to
+    start over.
     """
 
     def __init__(self, tracker: VersionTracker, peek: Callable[[Location], Header]) -> None:
@@ -105,6 +112,7 @@ class OverwriteGuard:
         if earlier and earlier.job == header.job and header.version.is_ahead_of(earlier.version):
             earlier_location.unlink(missing_ok=True)
         is_file = isinstance(location, Url) or location.is_file()
+        # Only a file that was written since our launch shows a job that is still running.
         if header.saved_at > self._tracker.began_at and is_file:
             self._latest[path] = header, location
         return location

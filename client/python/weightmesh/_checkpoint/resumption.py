@@ -16,6 +16,13 @@ To *start over* is the user's request for a new job. It has a name, and takes ef
 
 *Quantized* weights descend from an 8-bit copy. If a framework has loaded such weights, the replica
 first enters with a lower, *discounted* step, and with its true step only if it still wins.
+
+A Report describes what a replica has loaded. Its `holds` is NOTHING for a new model, CHECKPOINT or
+NAMED_FILE for the file of Mesh(checkpoint=) or Mesh(resume=), WEIGHTS if the script has loaded
+them, or UNUSABLE with a `problem`. Its `continues_job` is false for the mere base of a new job.
+
+`entry` is the result of entering. Its `step` is that of the weights that have won, `in_mesh` is
+false without a daemon, and `start_id` is nonzero only for founders. `tracker` keeps the run's job.
 """
 
 from __future__ import annotations
@@ -154,6 +161,7 @@ class Resumption:
         return self._start
 
     def _is_discounted(self) -> bool:
+        """Whether we enter with a lower step than we have, because our weights are quantized."""
         return self._start is not None and 0 < self._start.step < self._own_start.step
 
     def outside_steps(self, run_id: str, version: ModelVersion | None) -> int:
@@ -168,6 +176,7 @@ class Resumption:
         """Loads `checkpoint`, or else `resume`, or else keeps the script's weights."""
         options, name = self._options, self._start_over_name
         header = self._peek(self._best_file(options.checkpoint)) if name else None
+        # A trained checkpoint that bears this name shows that the request has been carried out.
         has_started_over = header and header.version.step and header.job.start_over == name
         starts_over = bool(name) and not has_started_over
         start = None if starts_over else self._read_checkpoint()
@@ -214,6 +223,7 @@ class Resumption:
             return None
         if self._initial_model is not None:
             self._initial_model.note_resume(found.state)
+        # Gives all ranks the model that rank 0 has loaded.
         weights.equalize(has_resumed=True)
         with weights.masters_follow():
             state.resume(found.state, follows_edits=holds == Holding.CHECKPOINT)
@@ -231,6 +241,7 @@ class Resumption:
         return Start(found.version.step, found.course, found.version)
 
     def _best_file(self, named: Any) -> Location:
+        """The file with the most training: `named`, or a fallback that a failed write has left."""
         find = functools.partial(find_header, header_reader(self._weights.model))
         with reading(named):
             best: Location = self._weights.ranks.on_first(lambda: find_best(named, find))
@@ -257,6 +268,7 @@ class Resumption:
         if not self.needs_run_job or self._start is None or self._weights.ranks.rank > 0:
             return True
         record, run_id = read_blob(blob), tracker.run_id
+        # We are ahead of the run, or cannot tell, so ask the library how many of our steps count.
         if record is None or self._start.step > record["step"]:
             (number, request, _), is_resumed = (record or {}).get("job", (Job(0), False))
             began_with = Holding.CHECKPOINT if is_resumed else Holding.NOTHING
@@ -327,6 +339,7 @@ class Resumption:
         try:
             reports = ranks.on_first(lambda: self._gather(own, replica, handover, tracker, entry))
         except TransferError as error:
+            # A founder is lost. Only a replica with a file can get its own weights back.
             if own.holds not in (Holding.CHECKPOINT, Holding.NAMED_FILE):
                 raise
             self._start = None  # the weights may be another founder's by now
@@ -340,6 +353,7 @@ class Resumption:
         yields, best = choice.yields[own_index], reports[choice.best]
         if yields and not self._has_yielded:
             self._forget_file()
+        # `enters_again` says that the daemons have handed out other weights than the `best`.
         if choice.verdict == Verdict.RESUME and not choice.enters_again:
             self._take_job(tracker, best, number)
             return yields
@@ -375,6 +389,7 @@ class Resumption:
         overwrite_guard.loaded, self._local = self._header, None
         if self._weights.ranks.rank > 0:
             return overwrite_guard
+        # The job began with a request to start over, so the user expects the file to be dropped.
         is_explicit = tracker.job.start_over not in ("", report.started_over)
         if report.problem:
             _log.warning("this replica does without its file, and keeps it: %s", report.problem)

@@ -2,6 +2,9 @@
 
 A periodic write is tried twice. The last write before an exit matters more: it is retried for two
 minutes, and the model is also saved to a local disk, where the next start finds it (fallbacks.py).
+
+The only caller is the code that writes a Mesh's checkpoints. A StoreError is a failure of a bucket,
+which may pass. Any other OSError is final, and only leads to the local copy.
 """
 
 from __future__ import annotations
@@ -66,9 +69,11 @@ class Retries:
 
         Raises OSError if `location` does not get the model, even if a local copy was saved.
         """
+        # The local paths at which the next start looks for a fallback copy.
         paths = self._writers.on_first(lambda: local_locations(location))
         copy = _LocalCopy(paths, write_copy, is_early=may_be_killed and isinstance(location, Url))
         try:
+            # `writing` adds the path and advice for the user to an OSError.
             with writing(location), contextlib.closing(copy):
                 try:
                     saved = try_twice(write)

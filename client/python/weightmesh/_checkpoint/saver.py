@@ -10,6 +10,17 @@ the result of a blocking *global average*, the *global model* that local_steps="
 background, or the replica's *own* weights.
 
 A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
+
+The collaborators:
+
+- `weights.holders` are the ranks with a copy of the same weights: all under DDP, and only this one
+  under FSDP2. on_first(f) runs f on the first of them, and gives its result to all. `weights.shard`
+  is None unless the model is sharded.
+- `_tracker` knows the model's version. Its `shared_step` is the last step taken together with the
+  run, and `is_agreed` says that the weights are a global average. The tracker's `is_apart` means
+  that this replica is cut off from its run.
+- `initial_model` knows the *base*: the frozen weights that still have their initial values.
+- `overwrite_guard` moves another job's file aside before a write replaces it.
 """
 
 from __future__ import annotations
@@ -120,6 +131,7 @@ class Saver:
         find = functools.partial(stored_version, location, self._weights.model)
         found = self._weights.holders.on_first(find) if is_past else None
         self._watch_names(str(location), stop.step, is_new_and_late=is_past and found is None)
+        # Keep only a file from between the loop's stop and the present step.
         if found is None or not stop.step <= found.step < own.step:
             return False
         # If the loop has trained nothing, we have resumed, and so the run's name may differ.
@@ -146,6 +158,7 @@ class Saver:
             lambda: state.update(self._state.for_checkpoint(self._weights.model, in_step))
         )
         self._add_frozen_base(state, frozen, agreed, reason == SaveReason.EXPLICIT)
+        # True if there is a global model, and the script has not changed the weights.
         is_global = not (agreed or wants_own) and self._training.is_untouched()
         return holders.on_first(
             lambda: self._prepare(locate(path), state, reason, is_global)(Cancellation())
@@ -200,9 +213,12 @@ class Saver:
             if frozen is None:
                 self._initial_model.warn_if_mostly_base(state, is_explicit)
             elif not frozen:
+                # After an average any replica may resume from this file. So `unite` collects the
+                # frozen weights that any of them has changed, and those are stored.
                 state.update(
                     self._initial_model.without_base(self._training.unite if agreed else None)
                 )
+            # Logs the entries of the state_dict that a resume could not restore.
             self._initial_model.warn_of_losses(state)
 
     def _prepare(
@@ -216,10 +232,14 @@ class Saver:
     ) -> Callable[[Cancellation], Saved]:
         """Takes the snapshot, of the global model if `is_global`, and returns the write."""
         version, course = self._tracker.version(), self._training.course
+        # The file must say that its weights descend from an 8-bit copy, so that it never replaces
+        # an exact one.
         if not version.is_agreed and self.writers.holds_on_any(self._replica.is_quantized()):
             version = version._replace(is_quantized=True)
+        # A file that was written before `since` may be replaced, whatever its version.
         is_explicit, since = reason == SaveReason.EXPLICIT, self._tracker.replaces_until()
         make_room = functools.partial(self._overwrite_guard.make_room, is_explicit=is_explicit)
+        # The state of the sync schedule.
         record = course.record() if course.has_local_steps else None
         rest = Checkpoint(version, state, record, self._tracker.job)
         capture = Capture(copies, self._training.global_copy() if is_global else None)
@@ -243,6 +263,7 @@ class Saver:
 
             # No later write will make up for a failure of these, so they are retried for longer.
             if reason == SaveReason.LAST or (is_explicit and isinstance(path, Url)):
+                # They also fall back to a local disk.
                 return self._retries.write(path, attempt, write_at, may_be_killed=not is_explicit)
             with writing(path):
                 return try_twice(attempt)

@@ -7,6 +7,11 @@ skipped, if another replica has just written a later version to the same path.
 
 `ranks.on_all(f)` runs f on all ranks, and `ranks.on_first(f)` on rank 0. Both give all ranks the
 result or the error, so no rank hangs if another fails. `rest` is a checkpoint without its weights.
+
+A save calls `prepare`, and then the function that it returns. Its ReplacePolicy gives the rules for
+the commit: only a folder written after `since` can supersede ours, and `is_allowed` is the last
+check. The *entries* are the checkpoint's top-level values, such as "model" and "state". Contents
+adds and checks the metadata that a plain state_dict lacks.
 """
 
 from __future__ import annotations
@@ -128,6 +133,7 @@ class ShardFolder:
             return drafts[0].commit(lambda: policy.is_allowed(path, is_superseded()))
 
         weights, rest = self._contents.to_store(rest)
+        # Converts the values to plain ones. It may substitute the model that all replicas share.
         capturer = Capturer(True, capture, streams=False)
         ranks.on_all(lambda: entries.update(make_entries(weights, rest, capturer)))
         ranks.on_all(lambda: check_for_nan(path, entries["model"]))
@@ -137,6 +143,8 @@ class ShardFolder:
                 return False
             if not all(ranks.on_all(folder.is_dir)):
                 raise ValueError(f"not all ranks see {path.parent}. Name a folder that they share")
+            # "types" records the original types of converted values, and goes only into the
+            # outline.
             stored = {name: value for name, value in entries.items() if name != "types"}
             # Only rank 0 has the global model's values of the tensors that are not sharded.
             planner = DefaultSavePlanner(dedup_save_to_lowest_rank=True)
@@ -158,6 +166,7 @@ class ShardFolder:
                 return None if folder is None else self._read(path, folder)
             except UnfitCheckpoint:
                 tried, folder = folder, self._ranks.on_first(lambda: find_folder(path))
+                # Try again only if another replica has replaced the folder meanwhile.
                 if folder == tried:
                     raise
         return None if folder is None else self._read(path, folder)

@@ -3,6 +3,9 @@
 A checkpoint's location may be a Path or a Url, and the checkpoint code treats both alike. This
 class wraps fsspec, converts the errors of all stores to OSError, and keeps the credentials in a URL
 out of every message. Any thread may use it.
+
+`connections` caches the fsspec file systems. A connection that `is_abortable` is one whose requests
+`abort_requests` can end from another thread.
 """
 
 from __future__ import annotations

@@ -11,6 +11,14 @@ At step boundaries the Checkpointer passes a SavePlan, whose `write` names one o
 The plan's `sequel` says whether the script continues, stops or exits afterwards.
 
 A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
+
+The Checkpointer calls `write` for a plan without a global average, and `write_together` after an
+average or at the end of the run. `write_unsaved_steps` is for a loop that has ended without notice.
+
+`saver.progress()` says how far the training is: the step, whether the weights are a global average
+(`is_agreed`), and the schedulers' counts. `controller.writes` runs one write at a time. Its
+`is_incomplete` says that the last one has failed or was cancelled, and note() restarts the interval
+without a write. `weights.shard` is None unless the model is under FSDP2.
 """
 
 from __future__ import annotations
@@ -97,6 +105,7 @@ class CheckpointFile:
                 self.wait()  # a running write has everything, unless it fails
             if self.is_behind() or self._lacks_local_steps:
                 self._start(plan, in_step)
+        # Only rank 0 takes part in an election. For the other ranks `_start` writes nothing.
         elif plan.write == WriteKind.OWN or self._weights.holders.rank > 0:
             self._start(plan, in_step)
         elif self.is_behind():
@@ -111,6 +120,7 @@ class CheckpointFile:
         """
         self.mark_saved()
         stops = plan.sequel == Sequel.STOP
+        # The job has resumed from its final average, and has not trained since.
         has_final_model = self._final == self._saver.progress()._replace(is_agreed=False)
         if stops or not has_final_model:
             path, frozen = self._options.path, self._options.frozen
@@ -123,6 +133,7 @@ class CheckpointFile:
 
     def write_unsaved_steps(self) -> None:
         """Writes the steps of a loop that has not reached its end."""
+        # A resume could not load a model whose parameters differ from those that it builds.
         if self.is_behind() and _shapes_of(self._weights.model) != self._shapes:
             self.warn_of_unsaved_steps("the script has changed the model's parameters since")
         else:
@@ -152,6 +163,7 @@ class CheckpointFile:
                 )
             return self.election.is_over, self.election.recent, self.election.write_seconds
 
+        # `recent` is the header of a file that another replica has just written, or None.
         is_over, recent, seconds = self._saver.writers.on_first(poll)
         if not is_over:
             return

@@ -9,6 +9,15 @@ A loop over Mesh.until saves between two iterations, where the script has also s
 schedulers. Unlike a framework's loop, the script's loop may end without notice: by `break`, by an
 exception, or by the exit of the process. The unsaved steps are then written by `close` or
 `at_exit`.
+
+Within `busy`, each iteration calls `before_iteration`, and each Mesh.step calls `after_step`. A
+loop ends with `at_stop` if more training follows, and otherwise with `at_end` and `after_end`.
+`close` or `at_exit` comes last.
+
+A plan's `sequel` is what follows its write: for example INTERRUPT passes Ctrl-C on to the script,
+and EXIT ends the process after a signal. `file.is_behind()` says that the checkpoint lacks some
+training. signals.hold(self) defers signals, `release` ends that for now, and `detach` for good.
+`weights.shard` is None unless the model is under FSDP2, where no rank can save alone.
 """
 
 from __future__ import annotations
@@ -80,6 +89,7 @@ class Checkpointer(CheckpointHooks):
 
     @contextlib.contextmanager
     def busy(self) -> Iterator[None]:
+        """Surrounds each loop and each call of the Mesh. Signals are deferred within it."""
         self._depth += 1
         if self._depth == 1 and self._is_open():
             signals.hold(self)
@@ -91,6 +101,7 @@ class Checkpointer(CheckpointHooks):
                 self._become_idle()
 
     def before_iteration(self) -> None:
+        """A loop is about to yield its next step, so the model and schedulers are at one step."""
         self._steps_in_iteration, self._awaits_step = 0, False
         # The script may have stepped a scheduler since the last loop saved.
         is_outdated = self._ended_with not in (None, self._saver.progress())
@@ -105,28 +116,33 @@ class Checkpointer(CheckpointHooks):
         # several ranks, that is possible only after they have agreed on it.
         is_interrupted = self._weights.ranks.count == 1 and signals.is_interrupted()
         is_interrupted |= bool(self._controller.events.is_interrupted)
+        # The step time decides how long Ctrl-C may be deferred.
         signals.interrupt.note_step()
         # A loop normally saves in `before_iteration`, unless its body takes several steps.
         if not in_loop or self._steps_in_iteration > 1 or is_interrupted:
             self._handle_boundary(Boundary.AFTER_STEP)
 
     def at_stop(self, is_epoch: bool) -> None:
+        """A loop has reached its last step, and more training follows."""
         self._awaits_step = not is_epoch
         if is_epoch and self._handle_boundary(Boundary.EPOCH_END).write:
             self.file.mark_outdated()  # the script's end-of-epoch code may change any state
 
     def at_end(self, is_sure: bool) -> None:
+        """A loop has ended that may be the last. `is_sure`: the script gave the run's length."""
         self._handle_boundary(Boundary.RUN_END)
         self._ended_with = self._saver.progress()
         # The script may be about to step an epoch scheduler, and a resume needs that result.
         self._awaits_step = not is_sure and self._saver.has_epoch_schedule()
 
     def after_end(self) -> None:
+        """The last loop is about to return, after the script's end-of-epoch code."""
         if not self._awaits_step:
             self._handle_boundary(Boundary.AFTER_RUN)
 
     @contextlib.contextmanager
     def saving(self, path: LocationLike) -> Iterator[None]:
+        # Mesh.save to our own path replaces the running write, and counts as our checkpoint.
         is_own = resolved(locate(path)) == resolved(self._path)
         if is_own:
             self.file.cancel()
@@ -142,6 +158,7 @@ class Checkpointer(CheckpointHooks):
         error = sys.exc_info()[1]
         has_failed = bool(error.code) if isinstance(error, SystemExit) else error is not None
         signal_number = self._finish(has_failed)
+        # `handled_signal` is set if the script's own handler has run, and chose not to exit.
         if signal_number and error is None and not self._controller.handled_signal:
             raise SystemExit(128 + signal_number)
         if signal_number and not has_failed:  # the script may have more to save before it exits
@@ -198,6 +215,7 @@ class Checkpointer(CheckpointHooks):
             is_agreed = plan.averages and agree is not None and agree()
             self.file.write_together(plan, is_agreed, in_step)
         elif plan.sequel == Sequel.INTERRUPT:
+            # A deferred Ctrl-C does not time out during this write.
             with signals.interrupt.saving():
                 self.file.write(plan, in_step)
         elif plan.write:
@@ -249,6 +267,7 @@ class Checkpointer(CheckpointHooks):
             if self._weights.shard is None:
                 with signals.interrupt.saving():
                     self.write_unsaved_steps()
+        # Keep deferring signals as long as something remains to be saved or finished.
         is_needed = self.writes.is_running() or self.file.is_behind() or controller.handled_signal
         if not is_needed or not is_main_thread():  # another thread may never poll for signals again
             signals.release(self)

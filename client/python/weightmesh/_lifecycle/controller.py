@@ -11,6 +11,17 @@ of an *adapter*, of which there are three:
 - the package `ddp`, for unchanged torchrun scripts.
 
 At each boundary the adapter calls `decide`, and then `write` and `conclude` as the plan says.
+
+The sequels are:
+
+- CONTINUE: the training goes on.
+- CALL_HANDLER: run the script's own signal handler, and take one more step.
+- INTERRUPT: pass Ctrl-C on to the script.
+- EXIT: exit with 128 + the signal's number.
+- RETURN: end the loop, and let the script continue.
+- STOP and RESTART: exit for an operator, or restart on all machines, unless the write has failed.
+
+`signals` is the process's record of deferred signals. A write of kind LAST precedes an exit.
 """
 
 from __future__ import annotations
@@ -79,6 +90,7 @@ class Controller:
             at_next_save=request.stops and at_next_save(),
             **events,
         )
+        # This rank's own plan only shows whether the ranks need to compare their events.
         plan = plan_save(boundary, own, state)
         has_anything_to_do = any(own) or any(plan)
         if self._ranks.holds_on_any(has_anything_to_do):
@@ -100,6 +112,7 @@ class Controller:
         if is_final or plan.sequel == Sequel.STOP:
             answered = None  # whichever request is open when the write ends
         elif stops:
+            # No ticket, so that the stop stays open.
             answered = 0
         else:
             answered = ticket

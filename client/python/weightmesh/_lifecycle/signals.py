@@ -6,6 +6,14 @@ saves. Then the script's handler runs, or the process ends. If no holder is trai
 arrives, all holders save at once.
 
 Signal handlers belong to the process, so the single object `signals` serves all meshes.
+
+A holder calls `hold` in each step. After a signal it saves, and calls `run_script_handlers` or
+`pass_interrupt_on`. It calls `release` while it has nothing to save, and `detach` at its end.
+
+`interrupt` has the state of Ctrl-C. `is_pending` is true from the key press until the script's
+handler runs. The deferral `is_overdue` after a few step times, but never while `is_saving`. A
+helper thread then sends SIGINT again, which does not count as a second key press. `has_cut_step`
+says that the handler had to run in the middle of a step.
 """
 
 from __future__ import annotations
@@ -199,6 +207,7 @@ class HeldSignals:
                     each.write_unsaved_steps()
         finally:
             self._is_acting = False
+        # Without a handler of the script, the default action ends the process.
         for number in signal.SIGTERM, signal.SIGHUP:
             if number in self._held and not callable(self._held[number]):
                 _die_of(number)
@@ -230,6 +239,7 @@ class HeldSignals:
             self._call_handler(signal.SIGINT, replaced)
         elif interrupt.is_pending and not interrupt.is_saving:
             self.act_if_idle()
+            # An exception within weightmesh could leave half-changed weights, or half a file.
             if interrupt.is_overdue() and not is_in_critical_section(frame):
                 self.pass_interrupt_on(has_cut_step=True)
 

@@ -3,6 +3,10 @@
 It keeps the result of the last write, and reports it to the daemon. That is how `weightmesh status`
 shows it, and how `weightmesh checkpoint` and `weightmesh stop` learn that their request is done.
 Each such request of an operator has a number, its *ticket*.
+
+The owner calls `cancel` or `wait`, and then `start`. It polls `is_running` in each step, which also
+collects the result of a background write. A Cancellation is shared with the writing thread. Its
+cancel() returns False once that thread has begun to replace the file.
 """
 
 from __future__ import annotations
@@ -91,6 +95,7 @@ class Writes:
         """
         assert self._running is None
         write = _Write(ticket, in_background)
+        # The write counts as incomplete until it runs on its thread, or has succeeded here.
         self._began_at, self.is_incomplete = monotonic(), True
         if in_background:
             # On the main thread an atexit handler waits for the write, so a daemon thread suffices.
@@ -137,6 +142,7 @@ class Writes:
         self.is_incomplete = write.error is not None
         ticket = self._operator.poll_request().ticket if write.ticket is None else write.ticket
         if write.error is not None:
+            # A MemoryError has no text.
             cause = without_url_secrets(str(write.error)) or "no memory"
             self._operator.report_checkpoint(ticket, 0, "", cause)
             if is_new_error and self._logs_errors:
