@@ -6,6 +6,10 @@ Before a sync, `load` fills the copies from the model. Afterwards `store` writes
 
 Both work on *pieces*, each a tuple (tensor index, begin, end) of elements in memory order. So a
 sync of a part of the model touches only that part.
+
+The owner calls `add` for each tensor, and then `load` and `store` around each sync. `permuted`
+orders a tensor's dimensions as they lie in another's memory, `flat` is a one-dimensional view in
+memory order, and `views_of` returns the views that cover a range of such elements.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ class Copies(Dict[int, torch.Tensor]):
         if master is not None:
             self[k], self._mastered[k] = source, permuted(tensor.data, tensor)
         is_alike = source.device == self._device and source.stride() == tensor.stride()
+        # The library can work on such a tensor in place.
         if is_alike and source.dtype == torch.float32 and is_dense(source) and is_aligned(source):
             return
         self._sources[k] = permuted(source, tensor)
@@ -95,6 +100,7 @@ class Copies(Dict[int, torch.Tensor]):
             index, _, _ = piece
             if (tensor := links.get(index)) is not None:
                 kinds.setdefault((tensor.dtype, tensor.device), []).append(piece)
+        # `batches` limits the elements in one batch, which bounds the temporary memory.
         for batch in (batch for alike in kinds.values() for batch in batches(alike)):
             tensors, copies = [], []
             for k, begin, end in batch:

@@ -4,6 +4,9 @@ A resume from a checkpoint uses this, and so does a rank that copies the model o
 load_state_dict alone is not enough. Quantized layers and hooks add entries that it does not load,
 and buffers may have changed their shape since the module was built. `assign` handles those cases,
 and fails instead of silently skipping an entry.
+
+`local_part` gives this rank's shard of a DTensor. A *plain* tensor is dense, and has memory of its
+own.
 """
 
 from __future__ import annotations
@@ -54,12 +57,14 @@ def added_names(module: torch.nn.Module, entries: Mapping[str, Any]) -> list[str
     known = set()
     for prefix, part in members(module):
         takes_extra = type(part).set_extra_state is not torch.nn.Module.set_extra_state
+        # EXTRA is "_extra_state", the entry of get_extra_state.
         leaves = [*part._parameters, *part._buffers, *([EXTRA] if takes_extra else [])]
         known |= {prefix + leaf for leaf in leaves}
     known_memory = {memory_of(x) for x in (*module.parameters(), *module.buffers())} - {None}
     return [
         name
         for name, value in entries.items()
+        # An entry under another name that shares a parameter's memory is loaded with it.
         if name not in known and memory_of(value) not in known_memory
     ]
 

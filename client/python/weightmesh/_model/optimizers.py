@@ -7,6 +7,14 @@ them to read the learning rate and the weight decay, to repair their state after
 
 This module also warns about two mistakes: an optimizer with another copy of the weights, which
 would undo each sync, and a call of Mesh.step after each of several optimizers.
+
+`watch` is called in each Mesh.step, `note_call` after each optimizer's step in this process, and
+`release` when the Mesh leaves.
+
+A TrackedOptimizer observes one optimizer. It has the `ids` of its parameters, counts the `steps`
+since it was found, and knows whether it `has_updated` in the last one. Its `superseded_steps`
+counts the steps since then in which others have updated its parameters. `masters` looks for a state
+entry that rounds to its parameter, and sets `found` once it is sure.
 """
 
 from __future__ import annotations
@@ -76,6 +84,7 @@ class Optimizers:
         """Updates all observations. Call it in each Mesh.step, with `step` counted from 1."""
         if step == _FIRST_SEARCH or (step == _SECOND_SEARCH and not self.tracked):
             self._search()
+            # From now on a global step hook calls `note_call`.
             step_calls.listeners[id(self)] = self
         self._note_updates()
         if self._search_after <= self.idle_steps < step:  # a new one may be stepping without hooks
@@ -83,6 +92,7 @@ class Optimizers:
         if self._searches_copies and self.masters.found is None:
             self._find_weight_copies(_alive(x for x in self.tracked if x.steps in _COPY_STEPS))
         self.are_several = len({each.ids for each in self.tracked}) > 1
+        # The last of `tracked` is the newest optimizer.
         if self.are_several and self.tracked[-1].steps <= _ALTERNATION_STEPS:
             self._detect_alternation()
 
@@ -175,6 +185,7 @@ class Optimizers:
             names = optimizer.state[parameter]
             # Test every entry, because each test also records a sample for the next one.
             candidates = [x for x in names if self.masters.may_be_master(optimizer, parameter, x)]
+            # A possible master needs no warning, because it is adopted once that is certain.
             if candidates:
                 continue
             for name, value in optimizer.state[parameter].items():
@@ -184,6 +195,7 @@ class Optimizers:
                 # A copy is much closer to its parameter than to 0.
                 if (local_part(value).to(weights) - weights).norm() < 0.5 * weights.norm():
                     self._searches_copies = False
+                    # A copy of the same type that is in `state` gets synced, so it is harmless.
                     if value.dtype == parameter.dtype and self._is_in_state(value):
                         return
                     _log.warning(
@@ -199,6 +211,7 @@ class Optimizers:
 
     def _is_in_state(self, value: torch.Tensor) -> bool:
         """Whether the copy is in Mesh's `state`, where joins and averages keep it in sync."""
+        # Shadows finds the tensors in those objects that resemble the model's parameters.
         shadows = Shadows(self.state_parts, self._module).values()
         return any(each.tensor.data_ptr() == local_part(value).data_ptr() for each in shadows)
 
@@ -208,6 +221,7 @@ class Optimizers:
         if updated_before is None:
             return
         self._versions = now = {each: each.version() for each in self.tracked}
+        # An optimizer without state shows its update only in its parameters' version counters.
         self._updaters = {x for x in now if x.has_updated or now[x] != before.get(x, now[x])}
         # A switch to a new optimizer for good is fine. Only the return of an earlier one counts.
         comes_back = not self._past_updaters.isdisjoint(self._updaters)

@@ -7,6 +7,9 @@ Mesh as `state`, its *parts*, which may be of any class. So shadows are recogniz
 1. All tensors in the parts' state_dicts are grouped into *families* by their keys.
 2. A tensor looks like a copy if it resembles a parameter of the same size.
 3. A family counts if most of its elements look like copies.
+
+The constructor does the search, and `take` later writes the synced values back. `local_part` gives
+this rank's shard of a DTensor. A *plain* tensor is dense, and has memory of its own.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ class Shadows(Dict[str, Shadow]):
         # By size: the indices of the parameters of that size, and a sample of each.
         self._samples: dict[int, tuple[list[int], torch.Tensor]] = {}
         tensors = *self.parameters, *map(local_part, module.buffers())
+        # The model's own tensors are no shadows, and shared memory counts only once.
         seen = {each.data_ptr() for each in tensors if is_plain_tensor(each)}
         families = collections.defaultdict(list)
         for path, tensor, is_trained in _leaves(self._states, (), False):
@@ -131,6 +135,7 @@ def _leaves(
         yield path, local_part(value).detach(), is_trained
     elif isinstance(value, Mapping):
         for position, (key, item) in enumerate(value.items()):
+            # A key that differs between processes is replaced by its position.
             is_stable = isinstance(key, str) or (isinstance(key, int) and key < _INDEX_END)
             inner = *path, (key if is_stable or not path else position)
             yield from _leaves(item, inner, is_trained or "param_groups" in value)

@@ -6,6 +6,9 @@ so it is summed here from the learning rate of each observed update.
 
 An update is seen through PyTorch's step hook, or else through changed counters in the optimizer's
 state. The parameters themselves are no evidence, as another optimizer may move them.
+
+`note_call` follows each step of the optimizer, and `watch` each Mesh.step. `take_decays` is called
+before a sync, and resets the sums. The owner maintains `superseded_steps`.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ class TrackedOptimizer:
         """The optimizer's `step` has returned. `is_wrapper`: it has stepped another optimizer."""
         self.may_be_wrapper = is_wrapper
         for group, options in self._read_groups():
+            # A group without gradients was skipped, and so has had no decay.
             if any(value.grad is not None for value in options["params"]):
                 group.was_called = True
                 self._add_update(group, options)
@@ -69,6 +73,7 @@ class TrackedOptimizer:
             before, group.counters = group.counters, self._counters(options)
             if group.was_called:
                 self.has_updated, group.was_called = True, False
+            # No hook has fired, but the state has changed.
             elif before != group.counters:
                 self.has_updated = True
                 self._add_update(group, options)

@@ -6,6 +6,10 @@ the others at the start, when a replica joins, and after a global average. Entri
 `patterns`, which is Mesh's argument `local`, are never copied.
 
 A *replica* is one of the copies of a model that train together in a *run*, usually one per machine.
+
+The sender calls `read_values`. The receiver calls it too, and then `write_values`. EXTRA is
+"_extra_state", the last part of an extra state's name. A *plain* tensor is dense, and has memory of
+its own.
 """
 
 from __future__ import annotations
@@ -49,6 +53,7 @@ def read_values(
         for name in part._buffers.keys() - part._non_persistent_buffers_set:
             if prefix + name in buffers:
                 values[prefix + name] = buffers[prefix + name]
+    # Bytes may be a pickle, which could run code on the receiver.
     values.update({k: (v,) for k, v in _extra_states(module).items() if not holds_bytes(v)})
     values = {k: v for k, v in values.items() if k not in left_out and not matches(k, patterns)}
     values = {k: local_part(v).detach() if torch.is_tensor(v) else v for k, v in values.items()}

@@ -10,6 +10,9 @@ and for PyTorch modules. Many methods do nothing here, because only a module nee
 - The caller *lends* the weights for each call of the library. `load` prepares the memory before the
   call, which may mean float32 copies, and `store` writes the result back to the model.
 - Lending *by touch* loads and stores only the ranges that the library names through `touch`.
+
+`lent` calls `load`, the library calls `touch` any number of times, and `store` ends the lending. A
+subclass must provide `model`, `_value` and `_fill`.
 """
 
 from __future__ import annotations
@@ -87,6 +90,7 @@ class Weights:
         self._addresses = (ctypes.c_void_p * len(tensors))()
         # The struct that the library's calls take. It is valid between `load` and `store`.
         self.loaded = _library.Weights(data=ctypes.addressof(self._addresses), count=len(tensors))
+        # One flag for each tensor, which a subclass sets if no optimizer trains it.
         self._untrained = (ctypes.c_uint8 * len(tensors))()
         self.loaded.untrained = ctypes.addressof(self._untrained)
 
@@ -111,6 +115,7 @@ class Weights:
         try:
             yield
         finally:
+            # Not the subclass's `store`, which would write back and may be a collective.
             Weights.store(self)
 
     def stretches(self) -> list[Stretch]:
@@ -144,17 +149,20 @@ class Weights:
         """The library will now use `count` elements of the flattened model. Loads the new ones."""
         if self._touched is None:
             return
+        # `cover` adds the range to the list, and returns the parts that were not in it yet.
         if new := cover(self._touched, first, first + count):
             self._load_pieces([piece for each in new for piece in self._pieces(*each)])
         if writes:
             cover(self._written, first, first + count)
 
     def _written_pieces(self) -> list[Piece]:
+        """The pieces that the library may have changed during this lending."""
         if self._written is None:
             return self._all_pieces
         return [piece for each in self._written for piece in self._pieces(*each)]
 
     def _load_pieces(self, pieces: Sequence[Piece]) -> None:
+        """Prepares these pieces for the library. The base class only hides their -inf."""
         if self._masked:
             self._hide(piece for piece in pieces if piece[0] in self._masked)
 
@@ -269,6 +277,7 @@ class Weights:
             self.hide_infinities()
 
     def _hide(self, pieces) -> None:
+        """Replaces -inf by 0 in these pieces, and notes where, for `store`."""
         for k, begin, end in pieces:
             value = flat(self._value(k))[begin:end]
             mask = value == -math.inf

@@ -9,6 +9,8 @@ which the joiner rebuilds them. *Synced weights* are those that the joiner recei
 - On a slow link the joiner asks for *brief* state. Then Adam's first moment is also replaced by
   zeros, and its second moment by row and column means, as in Adafactor. A few steps of training
   restore both.
+
+`local_part` gives this rank's shard of a DTensor, and any other value unchanged.
 """
 
 from __future__ import annotations
@@ -44,6 +46,8 @@ class Shortener:
         if _is_dense(data) and (number := self._find_weight(local_part(data))) is not None:
             return _stand_in(data, "weight", number)
         data = _mapped(data, lambda key, item: self.shorten(item, notes, f"{path}[{key!r}]"))
+        # A state_dict of an optimizer has "param_groups", and "state" with an entry for each
+        # parameter.
         is_optimizer = isinstance(data, dict) and "param_groups" in data
         if self._is_brief and is_optimizer and isinstance(states := data.get("state"), dict):
             for key, state in states.items():
@@ -72,6 +76,7 @@ def fill_up(data: Any, weight: Callable[[int], torch.Tensor], device_mesh: Any =
             return tensor.copy_(weight(*details))
         return tensor.zero_() if kind == "zeros" else _multiply(tensor, *details)
 
+    # `decode` calls `make` for the tensor's local data, and rebuilds a DTensor around it.
     return decode(outline, {"attached": make}, device_mesh)
 
 

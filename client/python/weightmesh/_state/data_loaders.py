@@ -9,6 +9,10 @@ from their names, classes and state. The rules for a loader are:
 - It loads a checkpoint that is this replica's to continue.
 - Otherwise it keeps its own state if the other has a data order, or if it has a position already.
 - Otherwise it loads the state, with a warning if that comes from a peer.
+
+The calls come in this order. For a resume: `claim`, `keep_first`, `before_resume`, and
+`restore_initial` if the file is rejected. For a join: `before_join`. In both cases `keeps_own` is
+asked for each object before it loads. `note_step` follows when the training begins.
 """
 
 from __future__ import annotations
@@ -69,6 +73,7 @@ class DataLoaders:
 
         Of the replicas that resume from one file, only the first to take `lock` does.
         """
+        # Only rank 0 takes the lock, and all ranks of the replica get its result.
         self._owns_file = ranks.on_first(lambda: self._take_lock(lock))
         self._ranks = ranks.count
 
@@ -139,11 +144,13 @@ class DataLoaders:
                     name,
                 )
             return False
+        # The state belongs to another replica, which goes on reading from that position.
         is_foreign = is_from_peer or not self._owns_file
         if is_foreign and (has_order or name in self._positioned):
             _log.info("state[%r] reads data, so this replica keeps its own", name)
             return True
         self._positioned.add(name)
+        # Within a replica all ranks load the state of rank 0, and so get the same order.
         if is_from_peer or (has_order and self._ranks > 1):
             _log.warning(
                 "state[%r] has taken the place in the data of %s. Both read the same batches, "

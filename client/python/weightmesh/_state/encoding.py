@@ -55,6 +55,8 @@ def encode(value: object, path: str, attach: Callable[[Any], Any] | None = None)
     attach(array) takes over each tensor or array, and returns its reference for the JSON. Without
     `attach`, small ones are written inline, and a large one raises NeedsTransfer.
     """
+    # The Simplifier reduces the value to dicts, lists, tuples, numbers, strings and arrays. It
+    # numbers the nested values, and its `types` has the original type of each changed one.
     simplifier, numbers = Simplifier(uses_torch=None), itertools.count()
 
     def of_array(array: Any) -> Any:
@@ -142,6 +144,7 @@ def is_plain_tensor(tensor: torch.Tensor) -> bool:
 
 def _with_type(node: Any, kind: str, *details: Any) -> list[Any]:
     """Tags a node with its original type. "made" is the general form; the others predate it."""
+    # These short forms stay, because older releases and checkpoints use them.
     if kind in ("Counter", "set", "tuple"):
         content = node[1]
         return [kind.lower(), content]

@@ -15,6 +15,11 @@ The end of each inner loop is a *stop*. This module corrects three cases:
 - The loaded state may have been saved just before the scheduler's step. Then that step counts.
 - A global average may move the run back to before a stop that the schedulers have passed. Their
   state is then *held* until the run gets there again, so that they do not step twice.
+
+The calls come in this order. `note_load` follows a resume or a join. Mesh.epochs calls
+`begin_epoch` for each epoch. A loop with steps to do calls `begin_loop`, and then `note_step` in
+each step. A loop that finds the run at or past its stop calls `note_past_stop`. `undo_repeats`
+corrects the schedulers before training goes on, and at the end of the last loop.
 """
 
 from __future__ import annotations
@@ -80,6 +85,7 @@ class EpochSchedules:
 
     def dump(self) -> dict[str, Any]:
         """What a checkpoint must store for `note_load`, besides the schedulers' own states."""
+        # While states are held, exactly those schedulers are ahead of the run.
         moved = list(self._held) or [name for name in self._all if not self._counts_steps(name)]
         dump: dict[str, Any] = {}
         if followers := self.followers():
@@ -109,6 +115,7 @@ class EpochSchedules:
         names = [name for name in self.followers() if name in self._loaded]
         if any(self._all[name].last_epoch != epoch for name in names):
             self._move(dict.fromkeys(names, epoch))
+        # A scheduler whose count equals the epoch is taken to step once in each epoch.
         self._followers = [
             name
             for name in self._schedules
@@ -135,6 +142,7 @@ class EpochSchedules:
         """
         if not is_present_step:
             self._has_earlier_stop = True
+        # After a join exactly at the stop, the script's next scheduler step is a real one.
         if self._repeated is None and (self._is_resumed or not is_present_step):
             self._loaded = {name: self._snapshot(name) for name in self._loaded}
             self._expected = {name: each.last_epoch for name, each in self._loaded.items()}
@@ -146,6 +154,7 @@ class EpochSchedules:
         targets = {}  # the `last_epoch` that each scheduler should have
         repeated = self._repeated or {}
         for name in repeated:
+            # `moves` is how often the script has stepped the scheduler since the last call.
             if moves := self._all[name].last_epoch - self._expected[name]:
                 repeated[name] += moves
                 loaded = self._loaded[name].last_epoch

@@ -11,6 +11,15 @@ KiB that its daemon serves at any time. Everything else goes by a bulk *transfer
   gives a priority, and all get the values of the highest one, the *winner*.
 
 Within a replica of several processes only the first one transfers, and it passes the result on.
+
+A join goes through these calls. The running replica publishes its `blob`. The joiner reads it in
+`prepare_join`, both sides get `open_state` from the library, and the joiner ends with `take`.
+
+`weights` is the model as the library sees it. `weights.unmixed()` returns the unmixed tensors by
+name, and weights.take(values) loads such tensors. `weights.holders` are the processes with the same
+weights; holders.on_first(f) runs f on the first, and gives its result to all. Within
+`masters_follow()`, an optimizer's float32 master weights adopt any new parameter values. A Packed
+lays values out for a transfer, and its `received()` returns those that differed.
 """
 
 from __future__ import annotations
@@ -87,6 +96,7 @@ class Handover:
         It fills in the weightmesh_transfer at `address`. Returns False to do without a transfer.
         """
         transfer = Transfer.from_address(address)
+        # A joiner on a slow link asks for brief state, in which Adam's moments are approximated.
         packed = self._snapshot(transfer.asks_for_brief()) if sends else self._begin_fetch()
         if packed is not None:
             parts = packed.parts()
@@ -109,7 +119,8 @@ class Handover:
             from .brief import Shortener  # it needs PyTorch
 
             shortener = Shortener(self._weights.finder(), is_brief)
-        # Frozen parameters may be most of the model, and usually stay as they are.
+        # Frozen parameters may be most of the model, and usually stay as they are, so they are sent
+        # without a copy.
         constant = () if self._has_moving_frozen else self._weights.frozen_names
         try:
             values = {**self._weights.unmixed(), STATE: self._state.for_transfer(shortener)}
@@ -135,9 +146,11 @@ class Handover:
         record = read_blob(blob)
         if record is None:
             needs_blob = self._weights.has_unmixed or not self._state.is_empty or self._needs_job
-            # Wait for a blob if there is anything to get, until the tries are used up.
+            # Wait for a blob if there is anything to get. `note_failure` returns False when the
+            # tries are used up, and the join then goes on without one.
             return not needs_blob or not self._blob_tries.note_failure()
         self._blob_tries = Tries(RetryReason.NO_BLOB)
+        # "large" names the objects in `state` that did not fit into the blob.
         self._needs_transfer = self._weights.has_unmixed or bool(record["state"]["large"])
         return True
 
@@ -176,8 +189,10 @@ class Handover:
         fetched = self._weights.holders.on_first(lambda: self._unpack(packed))
         large = fetched.pop(STATE, None) or {}  # the objects that were too large for the blob
         if self._weights.optimizers is not None:
+            # Tells the search for master weights where the sender's optimizer keeps them.
             self._weights.optimizers.masters.of_donor = fetched.pop(_MASTERS, set())
         self._weights.take(fetched)
+        # A blob of an older release has no job.
         if record is not None and "job" in record:
             job, is_resumed = record["job"]
             self._tracker.take_job(Job(*job), is_resumed)
@@ -216,6 +231,7 @@ class Handover:
         """
         priority = own_step
         offered = {}  # our pretrained weights, where the run's have overwritten them
+        # SIGNAL_STEP is the pseudo step 1. `pretrained.taken` is our optimizer's step count.
         if pretrained is not None and step == SIGNAL_STEP:
             offered = self._weights.holders.on_first(pretrained.replaced)
             # Among equal optimizer counts, prefer the weights that all replicas have already.
@@ -228,6 +244,7 @@ class Handover:
             return course
         values = {**self._weights.unmixed(), **offered}
         if step:
+            # Only a replica whose weights have won offers its optimizers' state.
             values[STATE] = self._state.for_transfer() if own_step == step else {}
             values[_COURSE] = course
         received = self._copy(transfer_id, replicas, priority, values, takes_state=own_step < step)

@@ -15,6 +15,9 @@ state_dict, such as "['groups'][0]". The kinds are:
 - "tensor": a Tensor subclass. The detail has its plain attributes.
 - "wrapper": a Tensor subclass that wraps other tensors. The details are its shape and stride.
 - "gaps": the details are [position, key] of each function that was removed from a dict.
+
+The writer makes a Split. The loader makes a CodeRestorer from its own state_dict, and calls `join`.
+`lacks` lets the writer find out in advance what a loader would miss.
 """
 
 from __future__ import annotations
@@ -171,6 +174,7 @@ class CodeRestorer:
         try:
             return _make(data, kind, self._find(path, kind, name), *details)
         except (TypeError, ValueError, LookupError):
+            # Our own notes are only a guess about the data, so a mismatch with them is no fault.
             if notes is not self._own_notes:
                 self.faults.append(_describe(path, notes[path]))
             return data

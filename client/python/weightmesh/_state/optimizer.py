@@ -8,6 +8,10 @@ steps. The functions here call it, and then repair those effects.
 
 A state is stored without its functions and classes. objects.py *splits* those off, and describes
 them in *notes*, a dict that is stored next to the state. This module adds one note of its own.
+
+A caller stores `note_types` with the state. To load it, it calls `load_optimizer` within
+`keeping_tensors`. `local_part` gives this rank's shard of a DTensor, and `is_plain_tensor` says
+that a tensor is dense and has memory of its own.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ def load_optimizer(
     groups = [dict(group) for group in data["param_groups"]]
     default = sys.modules["torch"].optim.Optimizer.load_state_dict
     has_default_load = type(optimizer).load_state_dict is default
+    # An overridden load_state_dict may need the arrays and strings, so it gets them.
     plain = _plain(state["state"], hides=has_default_load)
     optimizer.load_state_dict({**state, "state": plain, "param_groups": groups})
     # PyTorch copies the groups, so their functions and classes are put in only now.
@@ -157,7 +162,8 @@ def _exact(loaded: Any, saved: Any, keeps_types: bool) -> Any:
 def _refill(old: Any, new: Any, protected: set[int]) -> Any:
     """Returns `new`, with its values moved into the tensors of `old` wherever those fit.
 
-    `protected` has the addresses that must not be protected, or not a second time.
+    `protected` has the addresses that must not be overwritten: those of parameters, and those that
+    this call has filled already.
     """
     if isinstance(old, dict) and isinstance(new, dict):
         for key in new.keys() & old.keys():

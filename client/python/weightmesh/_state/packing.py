@@ -8,6 +8,9 @@ replicas agree on the layout without talking.
 A part is a sequence of values. Each value is an 8-byte length, a JSON text of that length
 (encoding.py), and then the raw memory of its tensors, which the JSON calls "attached". A part is
 read and written in *pieces*, which are views of that memory, so that it is never copied as a whole.
+
+The user makes a Packed, passes its `parts()` to the transfer, and afterwards calls `received`.
+`encode` turns a value into JSON, and calls `attach` for each tensor in it. `decode` reverses that.
 """
 
 from __future__ import annotations
@@ -191,6 +194,8 @@ def checksum(value: object) -> str | None:
         return [str(array.dtype), *array.shape, zlib.crc32(_memory(dense))]
 
     try:
+        # Split removes functions and classes, and `local_part` takes this rank's shard of a
+        # DTensor.
         text = json.dumps(encode(Split(local_part(value)).data, "a value", attach))
     except TypeError:
         return None

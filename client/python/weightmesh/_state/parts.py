@@ -9,6 +9,15 @@ it resumes from a checkpoint or joins a running job. State goes three ways:
 
 Functions and classes are never stored. objects.py *splits* them off, and leaves *notes* from which
 the loading side puts its own code back. Notes are stored beside each part, under `_notes_of(name)`.
+
+Four helpers correct what load_state_dict alone would get wrong:
+
+- A Schedule follows one learning rate scheduler. Its `moves` is positive if the scheduler steps
+  with the optimizer, negative if it does not, and 0 while that is unknown. `lag` is 1 if the script
+  steps it after Mesh.step. `ahead` counts the steps by which it leads a run that has gone back.
+- `epochs` keeps per-epoch schedulers at the run's epoch.
+- `readers` decides whether a data loader keeps its own position.
+- `_settings` applies the user's edits of hyperparameters after a resume.
 """
 
 from __future__ import annotations
@@ -151,6 +160,7 @@ class State:
         part, notes = self._parts[name], split.notes
         if is_optimizer(part, split.data):
             notes = {**notes, **note_types(part, split.data)}
+        # Empty notes are stored too, because without any the loader would assume its own code.
         has_notes = notes or self._first_code[name].has_code
         return {name: split.data, _notes_of(name): notes} if has_notes else {name: split.data}
 
@@ -218,6 +228,7 @@ class State:
         The run has done `steps_since` steps since the dump, so the schedulers move on by that much.
         """
         small = {name: decode(encoded, None, self._device_mesh) for name, encoded in dump["small"]}
+        # A joiner must not continue the data position that it has read from a shared file.
         self.readers.before_join()
         self._load({**large, **small}, is_from_peer=True)
         for name, rates in dump["rates"]:
@@ -233,6 +244,7 @@ class State:
         With `follows_edits`, settings that the user has edited in the script since then take
         effect. That raises ValueError if it is impossible.
         """
+        # Keeps the loaders' initial states, in case the run rejects this file.
         self.readers.keep_first()
         self.restore(dicts, is_from_peer=False, follows_edits=follows_edits)
 
@@ -254,6 +266,7 @@ class State:
             self._settings.follow_edits(dicts)
         for schedule in self._schedules.values():
             schedule.skip(0)  # so that it does not take the load for a step by the script
+        # "owed" lists the schedulers that were saved before or beyond the checkpoint's step.
         about = dicts.get(_SCHEDULES, {})
         for name, dumped in about.get("owed", ()):
             if name in self._schedules:
@@ -268,6 +281,8 @@ class State:
             if name not in dicts:
                 _log.warning("the run has no state[%r], so it stays as it is", name)
                 continue
+            # A data loader does not take another replica's order, or both would read the same
+            # batches.
             if self.readers.keeps_own(name, dicts[name], is_from_peer):
                 continue
             own, notes = part.state_dict(), dicts.get(_notes_of(name))
@@ -283,6 +298,7 @@ class State:
             if is_from_peer:
                 keep_own(state, own)  # a layer might unpickle the peer's extra state
             try:
+                # Afterwards an optimizer uses its old tensors again, with the new values in them.
                 with keeping_tensors(part):
                     if is_optimizer(part, state):
                         load_optimizer(part, dicts[name], state, notes or {})
@@ -339,6 +355,8 @@ def _load_part(part, state, own) -> None:
 
         # Unlike load_state_dict, `assign` also fills buffers that are None or of another shape.
         keys_fit = own.keys() <= state.keys() <= {*own, *buffers_of(part)}
+        # Hidden parameters are trained ones that the state_dict omits, which only the module's own
+        # load hooks could restore.
         if keys_fit and not hidden_parameters(part, own):
             return assign(part, state)
     # `_metadata` has the versions of a module's layers.

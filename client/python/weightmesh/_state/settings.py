@@ -13,6 +13,9 @@ script now builds another value. The code uses five versions of the settings:
 - `new`: what `built` leads to at that step.
 
 `old` and `new` are found by replaying all steps of the schedulers. That happens only after an edit.
+
+Mesh creates a Settings before it loads anything, which records `built`. A resume then calls
+`replaced`, loads the other objects, and calls `follow_edits`. `for_checkpoint` is for each save.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ class Settings:
             if _has_groups(part) and self._unit_of(part) is None:
                 self._units.append(_Unit(name, part, {}))
         for name, part in parts.items():
+            # `unwrap` finds the scheduler within a wrapper, such as that of accelerate.
             optimizer = getattr(scheduler := unwrap(part), "optimizer", None)
             if _has_groups(optimizer) and _is_scheduler(scheduler):
                 unit = self._unit_of(optimizer)
@@ -158,6 +162,7 @@ class _Unit:
         self._check_tensors(was, built)
         # How often to step each scheduler in a replay. None: it cannot be replayed.
         counts = {name: _count(dicts[name]) for name in names}
+        # A replaced scheduler is replayed for as many steps as its predecessor has taken.
         for name in replaced:
             if _count(built.schedulers[name]) is None:
                 counts[name] = None
@@ -172,6 +177,7 @@ class _Unit:
         except (ValueError, ArithmeticError) as error:
             raise self._refusal(f"{', '.join(edits)} does not suit that step ({error})") from None
         for name in replaced:
+            # A replaced scheduler has loaded nothing, so its replayed state stands in.
             saved.schedulers[name] = new.schedulers[name]
         self._write(self._merge(was, built, old, new, saved))
         for name in names:
@@ -251,6 +257,7 @@ class _Unit:
             {k: x for k, x in _plain(_without(group, _NO_SETTINGS)).items() if _is_setting(x)}
             for group in self.optimizer.param_groups
         ]
+        # Split leaves out the functions, such as the lambdas of LambdaLR.
         states = {k: _plain(Split(x.state_dict()).data) for k, x in self.schedulers.items()}
         return _Values(groups, states)
 
@@ -259,6 +266,7 @@ class _Unit:
         for name, state in values.schedulers.items():
             if name in self.schedulers:
                 own = self.schedulers[name].state_dict()
+                # CodeRestorer puts the scheduler's own functions back.
                 state = _with_tensors(CodeRestorer(own).join(copy_containers(state), None), own)
                 self.schedulers[name].load_state_dict(state)
         for group, settings in zip(self.optimizer.param_groups, values.groups):
@@ -283,6 +291,7 @@ class _Unit:
             for k in range(most):
                 # Interleave them evenly, because one may count steps and another epochs.
                 for name, count in moves.items():
+                    # True in exactly `count` of the `most` iterations, at even intervals.
                     if (k + 1) * count // most > k * count // most:
                         self.schedulers[name].step()
         groups, states = self._read()

@@ -10,6 +10,9 @@ The table `types` records what the converted values were. Its key is the value's
 post-order walk: each container comes after its items, and each key before its value.
 
 PyTorch and NumPy are both optional, so this module imports them only for values that need them.
+
+A writer calls `simplify` of one Simplifier for each value, and stores its `types` too. The reader
+passes the results, in the same order, to `restore`.
 """
 
 from __future__ import annotations
