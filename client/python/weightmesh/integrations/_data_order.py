@@ -49,7 +49,9 @@ def give_own_order(loader: Any, seed: int, step: int, replicas: int, shuffles: b
     passes = min(max(replicas, 2), _PASSES_MAX)
     is_reseeded = name != "dataset" and _reseed(source, seed, step)
     if not is_reseeded:
+        # A loader with a state_dict saves its position, and a _Reordered is already changed.
         is_fixed = hasattr(loader, "state_dict") or isinstance(source, (_Reordered, IterDataPipe))
+        # With one replica no other order is needed.
         if replicas == 1 or is_fixed or (name != "dataset" and not shuffles):
             return False
         if name != "dataset":
@@ -82,6 +84,7 @@ def _warn_of_shuffle(what: str) -> None:
 def _reseed(sampler: Any, seed: int, step: int) -> bool:
     """Adds `seed` to the seed of this or an inner sampler. False: none has a known seed."""
     while sampler is not None and not isinstance(sampler, _Reordered):
+        # A sampler that does not shuffle ignores its seed.
         if getattr(sampler, "shuffle", True):
             if isinstance(getattr(sampler, "initial_seed", None), int):  # accelerate's
                 sampler.initial_seed = (sampler.initial_seed + seed) % _SEED_END

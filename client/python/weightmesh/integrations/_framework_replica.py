@@ -7,6 +7,14 @@ average (a *consensus*) before evaluations and checkpoints, and spreads an early
 
 A Trainer may have loaded a checkpoint of another run. If our run already has a model, that replaces
 the checkpoint's weights, and the other run is called *dropped*.
+
+The callback calls `step` after each optimizer step, `average` before an evaluation or a save,
+perhaps `take_best` at the end, and `leave` last.
+
+`mesh.consensus_is_due` says that other replicas are waiting in an average, and `mesh.should_stop`
+that some replica has asked the run to stop early. A version's `shared_step` is the last step taken
+together with the run. It `is_agreed` if it is a global average, and `is_quantized` if it descends
+from an 8-bit copy. `stop_handler` decides when to save for a signal or an operator.
 """
 
 from __future__ import annotations
@@ -68,6 +76,7 @@ class ResumedMesh(Mesh):
         self._given_version = version
         self._starts_quantized = version is not None and version.is_quantized
         super().__init__(model, **arguments)
+        # Mesh's private parts: the version that was loaded, and the state of the training.
         resumed, training = cast(Any, self._resumed), cast(Any, self._training)
         is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
         # The name of the dropped run, or None.
@@ -80,6 +89,7 @@ class ResumedMesh(Mesh):
 
     def _start(self, *arguments: Any) -> None:
         """Mesh calls this to enter the run. It gets the record as if from its own checkpoint."""
+        # The record describes the checkpoint's step, and does not fit any other.
         self._record = self._given_record if self.steps == self._given_step else None
         if self._given_version is not None:
             cast(Any, self)._resumed = self._given_version._replace(step=self.steps)
@@ -87,6 +97,7 @@ class ResumedMesh(Mesh):
 
     def record(self) -> Record:
         """What the framework must store in its checkpoint, for the constructor's `record`."""
+        # The course is the sync schedule. It has a state only if syncs are several steps apart.
         course = cast(Any, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
         version = self.version()
@@ -217,6 +228,7 @@ class FrameworkReplica:
             done = self.mesh.step(loss)
             break
         self._has_averaged = None
+        # `rejoined` says that the run's weights have replaced ours.
         has_exchanged = done.round != 0 or done.rejoined  # round 0 is a step without a sync
         self._note_stop(was_stopping, has_exchanged)
         # A replica hears of the others' average one step early, so that it can first reach their
@@ -234,6 +246,7 @@ class FrameworkReplica:
     def average(self) -> None:
         """Does a global average, at most once per step."""
         if self._has_averaged is None:
+            # Warns about callbacks that keep a copy of the weights, such as an EMA.
             self._callbacks = warn_of_copies(self._callbacks, self._model)
             was_stopping = self.mesh.should_stop
             # Finish an empty loop first. Then an average that the others have already completed

@@ -5,6 +5,9 @@ forwards when it joins late or skips steps to keep up, and backwards when it rej
 behind it. Lightning has no public way to follow that, so this module writes the private counters of
 its loops. No other module does. Where Lightning's own annotations do not describe those, `trainer`
 is typed as Any.
+
+Lightning counts each epoch and each batch in four stages: ready, started, processed and completed.
+A tracker named `total` covers the whole training, and one named `current` the present epoch or fit.
 """
 
 from __future__ import annotations
@@ -93,6 +96,7 @@ def move(trainer: Any, target: Position, is_before_batch: bool) -> None:
     Call it from on_train_batch_start with `is_before_batch=True`, or else from on_train_batch_end.
     """
     loop, batches = trainer.fit_loop.epoch_loop, trainer.num_training_batches
+    # The target is the end of an epoch, so the coming batch is the first of the next one.
     if is_before_batch and target.batch >= batches:
         target = target._replace(epoch=target.epoch + 1, batch=0)
     begin_epochs(trainer, last=target.epoch)

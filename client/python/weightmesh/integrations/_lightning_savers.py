@@ -4,6 +4,10 @@ Those Trainers, the *replicas*, train one model together. Each would otherwise w
 and delete those that another considers the best. With SharedFolder only one replica does each save.
 It leaves *notes* with its ModelCheckpoint's bookkeeping, such as the best score, and the other
 replicas copy them into their own. A ModelCheckpoint is called a *saver* here.
+
+SharedFolder.save(kind, version, write, follow) takes the folder's lock. If another replica has made
+the last save of that kind, follow() gets its notes. Then write() runs, unless that save has our
+version or a later one. It returns whether write() has run. `ranks` are this Trainer's processes.
 """
 
 from __future__ import annotations
@@ -45,6 +49,7 @@ class SharedSaver:
 
     def begin(self) -> None:
         """Wraps the saver's methods. Call it once this replica has joined the run."""
+        # From here on the folder ignores the saves of earlier jobs.
         self._folder.begin(self._version().step)
         for name in _NOTED:
             method = getattr(self._saver, name)

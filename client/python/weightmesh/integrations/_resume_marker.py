@@ -9,6 +9,10 @@ starts at step 0 again, as it would without the callback. The marker has these f
   them. The *stamp* is a hash that shows whether the file is still the same.
 - "model": a hash of the parameters' names and shapes, so that another model does not resume.
 - "rates": the script's learning rates, so that an edit of them can take effect.
+
+The calls come in this order: `start_over` if the user wants that, `find`, `rate_factors`, then
+`note_checkpoint` after each save and `activate` at an interruption, and `finish`. ranks.on_first(f)
+runs f on rank 0, and gives its result to all ranks.
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ class ResumeMarker:
         self._file = self._folder / f".weightmesh-stopped-{self._label}-{_finished[self._key]}"
         # The later paths are fallbacks, in case the folder refuses a write.
         self._files = [self._file, *local_locations(self._file)]
+        # Use an existing file, and prefer a fallback, which is written only after a failure.
         self._file = next(filter(os.path.exists, reversed(self._files)), self._file)
         self._ranks = ranks
         self._writes = ranks.rank == 0 and "://" not in folder  # a URL gets no marker
@@ -108,6 +113,8 @@ class ResumeMarker:
     def note_checkpoint(self, step: int, path: str) -> None:
         """Records a complete checkpoint, and updates the marker if there is one."""
         self._last = step, path
+        # An existing marker follows the checkpoints too, so that a resumed training that crashes
+        # goes on from its latest one.
         if self._writes and (self.is_active or self._file.exists()):
             self._write(step, path)
 
@@ -193,6 +200,7 @@ class ResumeMarker:
         """Writes the marker, unless another replica has marked a later step."""
         stamp, note = _stamp(path), self._read()
         has_changed = note != self._at_start  # a replica of this job has written it
+        # The entries of an old marker that we have not resumed from belong to another training.
         entries = self._intact(note) if self._has_resumed or has_changed else []
         has_later_step = has_changed and entries and entries[0][0] > step
         if stamp is None or has_later_step:

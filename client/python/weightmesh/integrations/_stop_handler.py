@@ -7,6 +7,11 @@ but a callback cannot save at any moment, so the work is split over the framewor
    weights with the other machines first, and the *sequel*, which is what happens afterwards.
 2. If the plan has a write, the framework saves in a later hook, through `save`.
 3. Then `conclude` carries out the sequel: it goes on, ends the loop, or ends the script.
+
+A write is OWN if an operator has asked for a checkpoint, and LAST if it precedes an exit. The
+sequel is STOP for an operator's stop, INTERRUPT for Ctrl-C, EXIT after another signal, RETURN to
+end only the loop, and CALL_HANDLER if the script has a signal handler of its own. `signals` is the
+process's record of deferred signals.
 """
 
 from __future__ import annotations
@@ -59,10 +64,13 @@ class StopHandler:
     def decide(self) -> None:
         """Sets `plan`. Call it at the end of each step."""
         signals.hold(self, ENDING)
+        # The step time decides how long Ctrl-C may be deferred.
         signals.interrupt.note_step()
+        # `take_signal` is true after SIGUSR1, with which Slurm announces its time limit.
         self.plan = self._controller.decide(
             Boundary.AFTER_STEP, is_time_up=_time_limit.take_signal()
         )
+        # The deferral of Ctrl-C must not time out before `conclude`.
         signals.interrupt.is_saving = self.plan.sequel == Sequel.INTERRUPT
 
     def save(self, folder: str, save: Callable[[str], Saved]) -> None:

@@ -3,6 +3,13 @@
 Each of these *replicas* would otherwise write the same checkpoints, and delete those that another
 considers the best. With SharedFolder only one replica does each save. It leaves *notes* on which
 checkpoint is the best, and the other replicas copy them into their TrainerState.
+
+SharedFolder.save(kind, version, write, follow) takes the folder's lock. If another replica has made
+the last save, follow() gets its notes. Then write() runs, unless that save has our version or a
+later one. `folder.held()` takes only the lock.
+
+The Trainer calls `save_checkpoint` during the training. `remove_all_but_best` follows its last
+epoch, and `take_best` comes at its end.
 """
 
 from __future__ import annotations
@@ -45,6 +52,7 @@ class Saver:
         """Saves without coordination, for a folder to which no other replica writes."""
         self._state.stateful_callbacks[RECORD] = self._replica.record()
         save = functools.partial(self._trainers_save, *arguments, **named)
+        # Runs the save so that all ranks get its path or its error.
         save_with_transformers(self._trainer, self._replica.ranks, save)
 
     def remove_all_but_best(self) -> None:
@@ -64,6 +72,7 @@ class Saver:
         """Fetches the run's best model if a peer has a better one. Ours must be loaded already."""
         state = self._state
         own = None if state.best_model_checkpoint is None else self._sign * float(state.best_metric)
+        # All replicas get the model with the highest score. This is that score, if it beats ours.
         better = self._replica.take_best(own)
         if better is not None:
             folder = os.path.join(self._args.output_dir, BEST_NAME)

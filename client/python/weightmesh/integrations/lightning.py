@@ -7,6 +7,11 @@ run's step. The callback forwards Lightning's hooks to a _Training, which lasts 
 - does a global average (a *consensus*) before Lightning validates or saves;
 - moves the Trainer's counters when the run's step jumps, as after a join (_lightning_position.py);
 - saves on signals and stops, and leaves a *marker* file from which the next `fit` resumes.
+
+`_replica.stop_handler.plan` says what to save after this step. Its `write` is LAST before an exit,
+and `averages` says that a global average comes first. A signal `is_urgent` if it leaves no time for
+one. `mesh.should_stop` means that some replica has stopped the run early. `mesh.dropped_run` names
+the run of a loaded checkpoint whose weights our run has replaced.
 """
 
 from __future__ import annotations
@@ -109,6 +114,7 @@ class MeshCallback(pl.Callback):
         # Where Lightning sees Slurm, it saves and requeues by a handler of its own.
         cluster = trainer._accelerator_connector.cluster_environment
         if not getattr(cluster, "auto_requeue", False):
+            # SIGUSR1 announces Slurm's time limit. It then makes the Trainer save and stop.
             _time_limit.watch()
         elif cluster.requeue_signal == signal.SIGUSR1:
             _time_limit.leave_to_framework()
@@ -119,6 +125,7 @@ class MeshCallback(pl.Callback):
         if marker is not None:
             schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
             scale_rates(marker.rate_factors(self._rates), trainer.optimizers, schedulers)
+        # Removes Lightning's SIGTERM handler, which would exit without a checkpoint.
         take_sigterm(trainer)
         self._training = _Training(trainer, self._settings, self._record, marker)
         self.mesh = self._training.mesh
@@ -270,6 +277,7 @@ class _Training:
                 self._activate_marker()
                 self._save_for_resume(plan.averages)
                 own_exit = functools.partial(make_exit, self._trainer)
+                # `conclude` raises if the script must exit, and returns whether the loop must end.
                 self._trainer.should_stop |= self._replica.stop_handler.conclude(own_exit)
             elif plan.write:  # an operator has asked for a checkpoint
                 self._save_for_resume(self._averages_checkpoints)
@@ -389,6 +397,7 @@ class _Training:
         trainer, model = self._trainer, self._module
         local = settings.options.get("local", ())
         local = [local] if isinstance(local, str) else local
+        # An Average presents a callback's averaged model, such as an EMA, as a module.
         averages = [Average(each, local) for each in trainer.callbacks if Average.fits(each)]
         if averages:
             model = torch.nn.ModuleDict({"model": model, "averages": torch.nn.ModuleList(averages)})

@@ -8,6 +8,14 @@ itself. During each `train` call a _Training
 - does a global average (a *consensus*) before the Trainer evaluates or saves;
 - moves the Trainer's step and epoch when the run's step jumps, as after a join;
 - saves on signals and stops, and leaves a *marker* file from which the next `train` resumes.
+
+In each step MeshCallback.on_step_end syncs first. Then come the hooks of _Training: `on_step_end`,
+`on_evaluate`, and after a save `on_save`. `finish` or `abort` ends the training.
+
+`_replica.stop_handler.plan` says what to save after this step. Its `write` is LAST before an exit,
+and `averages` says that a global average comes first. A signal `is_urgent` if it leaves no time for
+one. `mesh.should_stop` means that some replica has stopped the run early. `mesh.dropped_run` names
+the run of a loaded checkpoint whose weights our run has replaced.
 """
 
 from __future__ import annotations
@@ -113,6 +121,7 @@ class MeshCallback(transformers.TrainerCallback):
     ) -> None:
         if self._training is not None:  # the last training has ended with an error
             self._training.leave()
+        # From now on SIGUSR1, with which Slurm announces its time limit, makes the Trainer save.
         _time_limit.watch()
         variables, loader = _trainers_variables(), parts["train_dataloader"]
         trainer = variables["self"]
@@ -152,6 +161,7 @@ class _Training(transformers.TrainerCallback):
         self._args, self._state = trainer.args, trainer.state
         self._batches = _length(loader)  # of an epoch; 0: unknown
         self._epoch_steps = math.ceil(self._batches / self._args.gradient_accumulation_steps)
+        # The sync schedule of local steps uses the loss of each step.
         self._needs_loss = settings.options.get("local_steps") is not None
         self._loss_sum: Any = None  # the Trainer's sum of losses before the step
         self._has_jumped = False  # the run's step has differed from the Trainer's own count
@@ -218,6 +228,7 @@ class _Training(transformers.TrainerCallback):
             if not has_left and stop_handler.is_signalled():
                 self._activate_marker()
                 is_unsaved = self._saved_step != self._state.global_step
+                # With several ranks no save is possible here, because the others may be anywhere.
                 if stop_handler.may_save_at_error() and is_unsaved:
                     self._trainer._save_checkpoint(self._trainer.model, None)
         finally:
@@ -261,6 +272,7 @@ class _Training(transformers.TrainerCallback):
 
     def on_save(self, *unused: object, **unused_too: object) -> None:
         """After a save for a signal or a stop, ends the script or the loop."""
+        # `conclude` raises if the script must exit, and returns whether the loop must end.
         if not self._is_cut_short and self._replica.stop_handler.conclude():
             self._is_cut_short = self._trainer.control.should_training_stop = True
             if self._args.save_total_limit == 1:
@@ -279,6 +291,7 @@ class _Training(transformers.TrainerCallback):
     def on_prediction_step(self, *unused: object, **unused_too: object) -> None:
         if self._replica.stop_handler.is_signalled():
             self._activate_marker()
+            # Raises after SIGTERM, because SIGKILL may come before the evaluation ends.
             self._replica.stop_handler.leave_evaluation()
 
     def on_evaluate(self, *unused: object, **unused_too: object) -> None:
@@ -291,6 +304,7 @@ class _Training(transformers.TrainerCallback):
         stop_handler, usual = self._replica.stop_handler, str(self._args.output_dir)
 
         def save(folder: str) -> Saved:
+            # Only the newer Trainer lets replicas share a folder. A fallback folder is ours alone.
             if folder == usual and self._trainers_epoch is not None:
                 self._saver.save_checkpoint(*arguments, **named)
             else:
@@ -304,6 +318,7 @@ class _Training(transformers.TrainerCallback):
                 self._marker.note_checkpoint(self._saved_step, path)
             return Saved.at(self._saved_step, path)
 
+        # The handler adds a fallback to the local disk, and answers the operator's request.
         if stop_handler.plan.write or stop_handler.is_signalled():
             stop_handler.save(usual, save)
         else:
@@ -374,6 +389,7 @@ class _Training(transformers.TrainerCallback):
             self._set_step()
             flow.on_step_end(args, state, control)
             if args.logging_strategy == "steps":
+                # Log now if the jump has passed a step at which the Trainer would have logged.
                 control.should_log |= next_multiple(counted, state.logging_steps) <= steps
         if self._has_jumped and self._epoch_steps:
             self._set_epoch()
