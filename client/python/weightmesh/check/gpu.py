@@ -7,6 +7,10 @@ daemon. One sync is a *round*.
   format on the network (the *wire*). It also times a round.
 - check_shared_memory: a round must work if the daemon keeps the published weights, the *snapshots*,
   in GPU memory that it shares with the replicas. GPUDirect RDMA needs that.
+
+context.recorder.run(name, check) records a check as passed with the text that it returns, as failed
+if it raises, or as not tested for NotTested. `progress` notes what the check is doing, in case it
+hangs. `raise_if_warned` fails the check if the library has fallen back from the GPU to the CPU.
 """
 
 from __future__ import annotations
@@ -93,10 +97,13 @@ def check_shared_memory(context: Context) -> None:
             "--paths=tcp", "--insecure-tcp-weights", "--gpu-snapshots=any-network"
         )
         context.recorder.progress("waiting for doctor")
+        # `weightmeshctl doctor` makes the daemon copy test data in GPU memory, and times that.
         copy = daemon.examine().gpu_memory
         if is_refusal(copy.problem):
             raise NotTested(f"only GPUDirect needs it, and the daemon says: {copy.problem}")
         context.recorder.progress("waiting for a gossip round")
+        # A KnownReplica has known weights, and its `exchange` raises unless a round gives their
+        # mean.
         replicas = in_two_threads(
             lambda k: KnownReplica("check", k, daemon.socket, gpu, snapshot_memory="cuda")
         )

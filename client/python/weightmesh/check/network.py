@@ -5,6 +5,12 @@ UCX, RDMA, or GPUDirect RDMA. For each path, two copies of a small model do a *g
 must give exactly their mean. Then `weightmeshctl doctor` measures the path's speed.
 
 Each daemon may use only the path under test, so that no fallback can hide a fault.
+
+context.recorder.run(name, check) records a check as passed with the text that it returns, as failed
+if it raises, or as not tested for NotTested. A KnownReplica has known weights, and its `exchange`
+raises unless a round gives their mean. daemon.examine() runs doctor. In its result `host_memory`
+and `gpu_memory` are the measured transfers, whose describe() returns the speed or raises the
+problem.
 """
 
 from __future__ import annotations
@@ -153,6 +159,7 @@ class _Link:
     def _agree_on_next(self, replica: KnownReplica, own_obstacle: str, feature: str) -> None:
         """Does a last round, which tells each machine whether the other can test `feature`."""
         self._context.recorder.progress("waiting for the other machine's measurement")
+        # `exchange` returns whether both machines have set the flag.
         if not replica.exchange(flag=not own_obstacle):
             self._obstacle = own_obstacle or f"the other machine has no {feature}; see its report"
         replica.leave()
@@ -170,6 +177,7 @@ class _Link:
             return str(error)
         found = probe.examine()
         probe.process.kill()
+        # The problem is empty if the daemon has opened an RDMA device without trouble.
         if found.uses_rdma or found.rdma_problem:
             return found.rdma_problem
         return (
@@ -183,4 +191,5 @@ class _Link:
             usable_gpus(self._context)
         except (NotTested, RuntimeError) as error:
             return str(error)
+        # The daemon has declined to hold GPU memory. Any other problem is left to the check.
         return found.gpu_memory.problem if is_refusal(found.gpu_memory.problem) else ""

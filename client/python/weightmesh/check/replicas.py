@@ -78,6 +78,7 @@ class KnownReplica:
         """
         self._write([*_values(self._index)[:-1], float(flag)])
         done = self._mesh.step()
+        # The model is pulled in segments, and a round without any has not taken place.
         if not done.segments or done.arrived < done.segments:
             raise RuntimeError(f"{done.arrived} of {done.segments} segments of a round arrived")
         *found, flags = self._weights.tolist()

@@ -4,6 +4,9 @@ A broken driver may crash or hang whatever touches it, and the user must still g
 process runs no check itself. It starts the workers one after the other, each when the previous one
 has ended or used up its head start. Each worker records its progress in a file. At the deadline, a
 check that is still running counts as failed, with what it was doing, and all processes are killed.
+
+A Group has the names of its `checks`, in order, and its `head_start_seconds`. A Result is a check's
+name, its outcome and a text. While the outcome is RUNNING, the text says what the check is doing.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ adopts all orphans among its descendants, and at its end it sends them SIGTERM, 
 grace period. The period is longer for a process that has a checkpoint to write.
 
 The rest of this file reads single facts about a process from /proc/PID/stat.
+
+The launcher calls `adopt_orphans` at its start, `reap_orphans` while it runs, and `end_children` at
+its end.
 """
 
 from __future__ import annotations

@@ -316,6 +316,7 @@ def _read_ddp(options: argparse.Namespace, environment: Mapping[str, str]) -> pl
     ddp = plan.read_plan(options)
     if ddp is None:
         return None
+    # Each Slurm task runs --local nodes, so its first node rank follows from its number.
     task = SlurmTask.find(environment)
     node_rank = task.number * options.local if task else 0
     if options.socket is None:  # the launcher starts a daemon of its own
@@ -345,6 +346,7 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
         raise ValueError("the command is missing, as in: weightmesh run --local 4 train.py")
     task = SlurmTask.find(environment)
     has_join = options.join is not None  # the user has typed --join
+    # Under --ddp all machines may have --nnodes, as they do with torchrun.
     if has_join and options.replicas is not None and not options.ddp:
         raise ValueError("--replicas is for the first machine, and --join for the others: omit one")
     torchrun_flags.translate(options, has_scheduler=task is not None)
@@ -369,6 +371,7 @@ def make_request(options: argparse.Namespace, environment: Mapping[str, str]) ->
             f"--replicas {options.replicas} is less than --local {options.local}: it counts the "
             "replicas of all machines"
         )
+    # Slurm's tasks find each other by themselves, unless an address says where to join.
     slurm = None if joins else task
     slurm_replicas = None if slurm is None else slurm.count * options.local
     is_open = joins or slurm is not None or options.replicas is not None

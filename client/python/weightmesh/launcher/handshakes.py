@@ -60,6 +60,7 @@ class Handshakes:
     def contact(self, member: Address) -> HandshakeResult:
         """Connects directly, and through the HTTP proxy only if that fails."""
         direct = self._contact(member, socket.create_connection)
+        # `serves` says that a proxy is configured, and that `no_proxy` allows it for this member.
         if not direct.problem or not proxy.serves(member):
             return direct
         try:
@@ -71,6 +72,7 @@ class Handshakes:
         if direct.is_final:
             return direct
         problem = f"{direct.problem}; and through the proxy, which must not inspect TLS, "
+        # If the port is merely closed, the member may still start, whatever the proxy has met.
         is_final = proxied.is_final and not direct.is_closed
         return direct._replace(problem=problem + proxied.problem, is_final=is_final)
 

@@ -12,6 +12,9 @@ states:
 
 Each launch also keeps a copy on its own node while it runs, and after a failure. So the same
 command, started again, returns to its job.
+
+Task 0 calls `publish`, polls `pending`, and calls `withdraw` at its end. The other tasks call
+`take`, poll `raise_if_withdrawn` while they connect, and then call `acknowledge`.
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ class JoinFiles:
     def __init__(self, task: SlurmTask, command: Sequence[str]) -> None:
         self._task = task
         self._folder = Path(os.environ.get(VARIABLE) or os.path.expanduser("~")).absolute()
+        # `task.step` identifies this srun, so that the files of other ones do not match.
         self._prefix = f".weightmesh-job.{task.step}.task-"  # the task's number and a time follow
         self._published: dict[int, Path] = {}  # on task 0: the file for each other task
         self._taken: Path | None = None  # on the others: the file that `take` has read

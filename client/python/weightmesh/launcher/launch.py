@@ -7,6 +7,18 @@ This module has the order of the steps, and the modules that it imports implemen
   *token*. A job is *open* if other machines can take part.
 - A *trainer* is a process that runs the user's script, and trains a *replica* of the model.
 - The *daemon* exchanges the replicas' weights with the other machines. Node supervises it.
+
+`_job` is the channel to the daemon. update() sends the state of this launch, and poll() fetches
+that of the whole job:
+
+- `has_begun`: the training has started somewhere. `has_trained`: this machine has taken part.
+- `awaited_failure` describes another machine that has failed before the start, and may return.
+- "is_over": a trainer has finished, and no replica trains. "is_stopped": by `weightmesh stop`.
+- "opener_is_lost": the first machine has not finished, and does not answer.
+- "awaits_lost": our daemon stays to tell lost machines that the job is over.
+
+Stop is an error with a message and an exit code. The code JOB_IS_OVER tells a supervisor not to
+start the command again.
 """
 
 from __future__ import annotations
@@ -127,10 +139,12 @@ class Launch:
         request, join_files = self._request, self._join_files
         # 1. Settle the token, and the members through which to join.
         if self._is_first and request.is_open and request.token_file:
+            # Refuses once if the previous launch has noted that this token's job is finished.
             ended_job.raise_if_ended(request.token_file, self._token)
         if self._draws_token and (unused := unused_token.take(request)):
             self._token = unused
             say("the previous launch failed before training began, so its token is used again")
+        # Under Slurm, a launch that follows a failure on this node returns to the same job.
         earlier = join_files.of_earlier_launch() if join_files else None
         members, target = request.members, earlier
         if join_files and not self._is_first:
@@ -138,7 +152,7 @@ class Launch:
             members = [target.address]
         if target:
             self._token = target.token
-        # 2. Probe those members, and choose our own address.
+        # 2. Probe those members with a certificate derived from the token, and choose our address.
         ctl = Ctl(self._programs.ctl, self._folder / "tls", self._token)
         handshakes = Handshakes(ctl.user_certificate)
         rendezvous = Rendezvous(members, handshakes, request.join_seconds) if members else None
@@ -149,17 +163,20 @@ class Launch:
         may_return = request.is_open and known_token is not None
         needs_same_port = self._is_first or ports.fixed_port(request)
         if may_return and needs_same_port and not join_files:
+            # The previous launch of this job may still be ending, and hold the port.
             ports.await_predecessor(request, hosts, handshakes)
         # 3. Start the daemon.
         self._job = JobLink(
             machine=str(_machine_id(request, hosts)),
             opens=self._is_first,
             replicas=replicas if request.is_open else 0,
+            # No other machine can take the place of one that fails.
             is_fixed=join_files is not None or not request.is_open,
             may_return=may_return,
             trainers=request.local,
         )
         self._start_over = start_over.variables(request, self._is_first)
+        # The name in our certificate tells other launchers the job's size and its start-over id.
         name = peer_name(self._machine, replicas, self._learn_start_over(rendezvous))
         options = [f"--tls={ctl.certify('peer', name)}"]
         options += [f"--seed={member}" for member in members]
@@ -218,6 +235,7 @@ class Launch:
             say(
                 f"port {CONTROL_PORT} is in use, so this job uses port {port}: include it in --join"
             )
+        # Advice if other machines may be unable to reach this address.
         if reach := ports.describe_reach(request, hosts):
             say(reach)
         if self._is_first:
@@ -281,6 +299,7 @@ class Launch:
                 common.setdefault("OMP_NUM_THREADS", "1")
         elif is_speaker and plan.looks_like_ddp(request.command):
             say(f"the script seems to create no Mesh, so it trains alone. {plan.FLAG_ADVICE}")
+        # The script seems to write files, so its copies could overwrite each other's.
         elif has_copies and is_speaker and file_collisions.may_collide(request.command):
             say(_ONE_FOLDER)
         self._console = console = Console(request.local, "rank" if request.ranks else "replica")
@@ -312,6 +331,7 @@ class Launch:
             job.update(failure=f"the launcher of {self._title} has failed ({failure})")
         if self._join_files:
             reason = failure or (monitor.failure if monitor else "") or "task 0 has finished"
+            # Tells the Slurm tasks that have not joined yet why the job has ended.
             self._join_files.withdraw("" if is_stopped and not failure else reason)
             self._join_files.acknowledge()
         if self._node is not None:
@@ -319,6 +339,7 @@ class Launch:
             self._node.show_repeats()
             if monitor and code in (0, JOB_IS_OVER) and job.has_trained:
                 self._summary = self._summarize(self._node)
+            # The user has pressed Ctrl-C.
             if monitor and monitor.is_interrupted:
                 self._summary += self._describe_others(self._node)
             job.update(trainers=0, has_finished=has_finished, leaves=True)
@@ -336,6 +357,7 @@ class Launch:
         # If the first machine has missed the job's end, its restart must not begin a new job. But a
         # job that an operator or a scheduler has stopped is meant to be resumed.
         first_missed_end = not has_finished if self._is_first else job.flag("opener_is_lost")
+        # An operator has stopped the job, or a signal to one machine has ended it on all.
         was_steered = job.flag("is_stopped") or (monitor is not None and monitor.was_steered)
         was_preempted = self._reporter is not None and self._reporter.was_preempted
         has_ended = job.flag("is_over") and not (was_steered or was_preempted)
@@ -346,6 +368,7 @@ class Launch:
         if self._draws_token and monitor is not None and has_failed and not job.has_begun:
             unused_token.keep(self._request, self._token)
         if self._is_first and monitor is not None:
+            # Forgets the --start-over request if its job has ended.
             start_over.conclude(self._request, code)
 
     def _summarize(self, node: Node) -> list[str]:

@@ -4,6 +4,10 @@ The daemon exchanges weights between this machine's *trainers*, which run the us
 other machines of the job. Training can go on without it for a while, so its death is not fatal.
 This module chooses the daemon's options, restarts it when it dies or the machine's address changes,
 and copies the warnings from its log to the user's terminal.
+
+After the constructor, the launcher calls `watch` and `show_warnings` a few times a second, and
+`show_repeats` at its end. `hosts` has the address on which the daemon listens, the one that it
+advertises, and the `inner` one for this machine. `request` has the user's options.
 """
 
 from __future__ import annotations
@@ -105,11 +109,13 @@ class Node:
         public_port = given.port if given and given.port else port  # a NAT may map the port
         self.address = Address(hosts.advertised, public_port)
         self.inner_address = Address(hosts.inner, port)
+        # --launched makes the daemon talk to us on its standard input.
         options = "--launched", f"--advertise={self.address}", *self._options
         self.daemon = self._make_daemon(*options, listen=str(Address(hosts.listen, port)))
 
     def _follow_address(self) -> None:
         """Restarts the daemon if our address has changed. It keeps its identity, and reconnects."""
+        # Our address if the machine still has it, or else its replacement, or None.
         host = self._own_host.find()
         listen, advertised = self._hosts
         if host is None or host == advertised:
@@ -178,11 +184,13 @@ class Node:
         """Prints one warning, unless it is expected or a duplicate."""
         if re.match(rf"warning node \w+ at {re.escape(str(self.address))} ", warning):
             return  # it is about this machine's own daemon before a restart
-        # On a slow link, a daemon that leaves in order may be gone before its goodbye arrives.
+        # On a slow link, a daemon that leaves in order may be gone before its goodbye arrives. That
+        # is expected once the job `is_ending`: a trainer on some machine has finished.
         if re.search(" has left the mesh| is silent: ", warning) and self._job.is_ending:
             return
         if re.search("a caller was refused: .* authority", warning):
             warning = "a machine with another token is connecting to this port"
+            # This launch has drawn its token itself.
             if self._request.token is None and self._request.slurm is None:
                 warning += (
                     ". It may belong to an earlier job that is still running. This launch has "
@@ -199,6 +207,7 @@ class Node:
         self._logged_at = {
             kind: at for kind, at in self._logged_at.items() if now < at + _once.SECONDS
         }
+        # `kind_of` gives equal keys to warnings that differ only in their numbers.
         first_seen_at = self._logged_at.setdefault(_once.kind_of(warning), now)
         if first_seen_at == now:
             say(warning, speaker="weightmeshd")

@@ -7,6 +7,10 @@ the output of `weightmeshctl topology`. Both are protobuf's JSON, where 64-bit i
 - An *incident* is a bottleneck that has held for part of the run.
 - *Local steps* are the optimizer steps that a machine takes between two syncs with the others.
 - A *replica* is one copy of the model in training, and a *node* is one machine's daemon.
+
+A machine's `training_share` is its share of the steps that all machines have taken. A bottleneck's
+kind is _UNKNOWN while too few steps have been measured, and _NONE if only the trainers' own speed
+limits the run.
 """
 
 from __future__ import annotations

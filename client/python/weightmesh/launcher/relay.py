@@ -3,6 +3,11 @@
 `weightmesh run` may start several processes, the *sources*, whose lines must not cut into each
 other or into its progress line. So each source writes to a pipe or a pseudo-terminal of its own,
 and a Relay reads them all. This module does the I/O, and lines.py decides how the output is merged.
+
+The owner calls `open` for each process that it starts, `say` and `show_status` at any time, and
+`finish` at the end. The methods of `_lines` return the bytes to write. It holds back a source's
+unfinished line, so that no other source writes into it. held() lists those, and release() shows
+one.
 """
 
 from __future__ import annotations
@@ -143,6 +148,7 @@ class Relay:
             self._catch_up()
             for reader in tuple(self._readers):
                 self._close(reader)
+            # An empty status erases the progress line.
             self._write(self._lines.show_status(b""))
 
     def _catch_up(self) -> None:

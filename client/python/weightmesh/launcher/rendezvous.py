@@ -7,6 +7,10 @@ members with TLS handshakes (handshakes.py). The wait ends in one of three ways:
 - The daemon has met the job, and the job's size is known.
 - All members refuse us for good, as with a wrong token. That fails within a few seconds.
 - The time limit passes. The error then has the cause that the last probes have shown.
+
+A probe's `problem` is empty if the member has accepted our token. It `is_final` if retrying cannot
+help, and `is_closed` if the machine answers but nothing listens on the port. `job` is the channel
+to our daemon, whose flag "has_met" says that another daemon of the job has answered.
 """
 
 from __future__ import annotations
@@ -67,6 +71,7 @@ class Rendezvous:
         awaits_next = False  # the members are still in a job that this machine has finished
         while not (job.flag("has_met") and (job.replicas or self.replicas)):
             time.sleep(_PAUSE_SECONDS)
+            # Restarts our daemon if it has died.
             node.watch()
             job.poll()
             now = time.monotonic()

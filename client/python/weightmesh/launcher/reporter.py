@@ -7,6 +7,15 @@ weightmesh.Mesh, and so will publish the others.
 
 Of a trainer in C or C++ only the daemon's flag `has_trained` is known: it has been in a training
 run.
+
+The launcher calls `follow` while the trainers run, and then `conclude`. The other events are:
+
+- START: the step at which the training begins.
+- PROGRESS and SAVE: the present step, and the path and step of the last checkpoint.
+- FINISHED: the step of a resumed job that had nothing left to do.
+- KEPT: where the old checkpoint is after --start-over.
+- ENTERED: when a trainer's Mesh was ready.
+- PREEMPTED: see `was_preempted`.
 """
 
 from __future__ import annotations

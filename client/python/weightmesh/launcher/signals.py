@@ -7,6 +7,9 @@ The user signals the outer process, which forwards each signal as one byte on a 
 signals count. A signal that also reaches the inner process directly shows that its sender, such as
 Slurm, has signalled all processes of the job. The launcher must then not send it to the trainers
 again.
+
+The launcher runs its start within `interrupting`. After that it calls `wait` in a loop, and asks
+`has_reached_all` for each signal that it is about to pass on.
 """
 
 from __future__ import annotations

@@ -49,6 +49,7 @@ def find_daemons(ctl: Path) -> Iterator[DaemonClient]:
     for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
         with contextlib.suppress(OSError, KeyError):
             words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+            # The launcher starts its daemon with this flag.
             if "--launched" not in words or process.stat().st_uid != os.getuid():
                 continue
             if os.readlink(process / "ns/net") != network:  # its address would be out of reach
@@ -57,6 +58,7 @@ def find_daemons(ctl: Path) -> Iterator[DaemonClient]:
             listen = parse_address(options["--listen"], CONTROL_PORT)
             # Through /proc/PID/root the path also works if the daemon has mounts of its own.
             folder = Path(f"{process}/root{options['--state-directory']}").parent
+            # `inner` turns a wildcard address into loopback.
             address = Address(Hosts(listen.host, "").inner, listen.port)
             yield DaemonClient(ctl, address, folder / "tls" / USER_CERTIFICATE)
 
@@ -83,10 +85,12 @@ def _describe_run(run: Json, progress: Json | None, topology: Json, stats: Json)
     """The lines on one run: its pace, bottlenecks, reported values and checkpoints."""
     name, live = run["run_id"], count(int(run["live_replicas"]), "replica")
     if not run["started"]:
+        # The run starts once `replicas_min` replicas have connected.
         yield f"run {name} waits: {live} of {run['founding']['config']['replicas_min']}"
         return
     trainers = _trainers(topology, name)
     parts = [live, describe_pace(progress)] if progress else [live]
+    # A trainer has seen an operator's request to stop.
     if any(each["stops"] for each in trainers):
         parts.append("stopping")
     yield f"run {name}: {', '.join(parts)}"
@@ -150,6 +154,8 @@ def _describe_parts(replicas: list[Json]) -> list[str]:
     if not parts:
         return [""] * len(_PART_COLUMNS)
     owned = sum(int(part["owned_parameters"]) / int(part["parameters"]) for part in parts)
+    # How many of a replica's updates have entered the model, how many of those have missed a sync,
+    # and how many segments it has had to copy from another replica.
     updates, late, repairs = (
         sum(int(part[name]) for part in parts) for name in ("updates", "late_updates", "repairs")
     )

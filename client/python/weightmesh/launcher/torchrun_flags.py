@@ -7,6 +7,10 @@ module:
 
 - Flags that describe the job, such as --master-addr, become the launcher's own options.
 - Flags that have no meaning here are accepted and ignored, with a message that says why.
+
+The calls come in this order: `add_options`, `of_inner_launcher` for a second pass of the parser,
+and `translate`. In `options`, `replicas` is --nnodes, and `local` is the number of nodes that this
+launch simulates on its machine.
 """
 
 from __future__ import annotations
@@ -105,6 +109,7 @@ def translate(options: argparse.Namespace, has_scheduler: bool) -> None:
         if (options.replicas or 1) > options.local or options.join is not None:
             raise ValueError("--standalone is for one machine: omit it, or --nnodes and --join")
         options.replicas = None
+    # Slurm, --join or a running daemon already says how the machines find each other.
     if has_scheduler or options.join is not None or options.socket is not None:
         ignored.update(dict.fromkeys(_ENDPOINT, _RENDEZVOUS))
     elif (options.replicas or 1) <= options.local:
@@ -135,7 +140,8 @@ def _read_endpoint(options: argparse.Namespace) -> Address:
 def _meet_at(endpoint: Address, options: argparse.Namespace) -> None:
     """Makes this launch open the job or join it. The first daemon listens on the `endpoint`."""
     if options.rdzv_endpoint and options.node_rank is None:
-        # All machines have the same command line. The one that owns the address opens the job.
+        # All machines have the same command line. The one that owns the address, and so can bind to
+        # it, opens the job.
         is_first = bool(try_port(endpoint.host, 0)) and _claim(endpoint.port)
     else:
         is_first = not options.node_rank

@@ -6,6 +6,16 @@ whose state the local daemon reports. An *operator* is a user who runs `weightme
 A few times a second the loop forwards signals to the trainers, restarts failed ones, reports their
 exits to the daemon, and ends them if the daemon says that the job is over. It also derives the
 launcher's exit code, from which a supervisor such as systemd learns whether to restart the command.
+
+`job` has the daemon's view. `has_begun` says that the training has started somewhere, and
+`has_trained` that this machine has taken part. Its flags are:
+
+- "is_over": a trainer has finished, and no replica trains.
+- "has_refused": the daemon has turned one of our trainers away for that reason.
+- "is_stopped" and "is_evicted": an operator has stopped the job, or removed this machine.
+
+Stop is an error with a message and an exit code. The code JOB_IS_OVER tells a supervisor not to
+start the command again.
 """
 
 from __future__ import annotations
@@ -140,6 +150,7 @@ class TrainerMonitor:
                 self.is_interrupted = True
             if number in WARNING:
                 self._warned_at = time.monotonic()
+            # A scheduler may have sent the signal to the trainers, too.
             if not self._signals.has_reached_all(number):
                 self._trainers.send(number)
             if number in ENDING and self._endings == _SIGNALS_UNTIL_KILL - 1:
@@ -149,6 +160,7 @@ class TrainerMonitor:
         if self._signals.is_orphaned:
             self._ended_at = min(self._ended_at, time.monotonic())
         waited = time.monotonic() - self._ended_at
+        # The grace period is longer for a trainer that has a checkpoint to write.
         is_late = all(is_grace_over(each.pid, waited) for each in self._trainers.running.values())
         if self._endings >= _SIGNALS_UNTIL_KILL or is_late:
             self._trainers.send(signal.SIGKILL)
@@ -166,18 +178,21 @@ class TrainerMonitor:
         elif job.flag("is_stopped") or self._dismissed_at:
             self._dismiss_others()
         elif job.flag("is_over") and awaits_ranks and (code := self._trainers.crash_code()):
+            # All our trainers have crashed, and were still waiting to get back into the job.
             self._end_trainers(Stop(_NOT_BACK, code))
         elif job.flag("is_over") and not job.has_trained:
             self._end_trainers(Stop(TOO_LATE, JOB_IS_OVER))
         elif job.flag("has_refused"):  # one trainer came too late, but the others may still save
             self._stop = Stop(TOO_LATE, JOB_IS_OVER)
         elif error := job.start_error or (awaits_ranks and job.final_failure):
+            # The daemon says that the run can never start, or a failed machine cannot be replaced.
             text = f"{error} before the run's start, so the others would wait forever"
             self._end_trainers(Stop(text))
         elif not job.has_begun and not self.failure and (absent := self._absent()):
             self.failure = absent
             job.update(failure=absent)
         elif job.awaited_failure != self._reported_failure:
+            # Another machine has failed before the start and may return, or it has returned.
             self._reported_failure = job.awaited_failure
             if self._reported_failure:
                 say(describe_wait(self._reported_failure))
@@ -189,6 +204,7 @@ class TrainerMonitor:
             if k in self._dismissed_at:
                 if is_grace_over(process.pid, now - self._dismissed_at[k]):
                     trainers.send(signal.SIGKILL, only=[k])
+            # `is_loading` says that the trainer has not yet joined the training.
             elif not self._job.has_trained or trainers.is_loading(k):
                 self.was_steered, self._dismissed_at[k] = True, now
                 trainers.send(signal.SIGTERM, only=[k])

@@ -3,6 +3,10 @@
 `weightmesh run --local N` has N of them. Under --ddp each trainer is an *agent*, which starts the
 script's ranks as torchrun would. A trainer has *entered a run* once its script has connected to the
 daemon and joined the training. trainer_monitor.py decides when to call the methods here.
+
+The constructor starts all trainers, and `poll` is then called a few times a second until `running`
+is empty. `reporter.entered_at` tells when a trainer last entered a run. The exit code JOB_IS_OVER
+means that the job has ended or was stopped, so a restart would be pointless.
 """
 
 from __future__ import annotations
@@ -100,6 +104,7 @@ class Trainers:
 
     def poll(self, may_restart: Callable[[int], bool], has_trained: bool) -> None:
         """Updates `running` and `ended`, and restarts a failed trainer if may_restart(its code)."""
+        # Prints the trainers' progress and checkpoints.
         self._reporter.follow(has_trained)
         for k in list(self.running):
             code = self.running[k].poll()
@@ -129,6 +134,7 @@ class Trainers:
     def is_loading(self, k: int) -> bool:
         """Whether trainer `k` has certainly not entered a run since it or its workers started."""
         pid = self.running[k].pid
+        # If the command is torchrun, it may have restarted its workers since.
         began = max(map(started_at, [pid, *torchrun.workers_of(pid)]))
         return self._reporter.entered_at(self._environments[k]["WEIGHTMESH_LOCAL_REPLICA"]) < began
 
@@ -160,7 +166,8 @@ class Trainers:
         for k, process in self.running.items():
             if only is not None and k not in only:
                 continue
-            # A scheduler's warning would kill torchrun, so it goes to torchrun's workers instead.
+            # A scheduler's warning of its time limit, SIGUSR1 or SIGUSR2, would kill torchrun. So
+            # it goes to torchrun's workers instead.
             workers = torchrun.workers_of(process.pid) if number in WARNING else []
             if workers:
                 self.has_torchrun = True
