@@ -7,6 +7,8 @@ process that created the file with the highest number, and exclusive creation le
 
 The holder keeps its file locked with flock, and also rewrites it every second as a heartbeat. Where
 flock works, it shows at once that the holder has died. Elsewhere the missing heartbeat does.
+
+`take` tries once, and `held` waits. Either is followed by `release`, which also runs at the exit.
 """
 
 from __future__ import annotations
@@ -70,6 +72,7 @@ class FolderLock:
             # A holder that has just released looks dead, and another one may have come since, with
             # a lower number. So a new file counts only if no older one is locked.
             older = map(self._path, numbers - {newest, preempts})
+            # Each pass creates a file, and the next pass confirms that it is still the newest.
             if self._is_own(newest) and not (is_new and any(map(is_locked, older))):
                 for number in numbers - {newest}:
                     self._path(number).unlink(missing_ok=True)
@@ -165,6 +168,7 @@ class FolderLock:
             if is_held is False and text.startswith(lock_domain(self._folder)):
                 return False
             if text != self._seen:
+                # The file has changed at some time since our previous read.
                 self._seen, self._beat_at = text, self._read_at
             now = self._read_at = time.monotonic()
             if now < self._beat_at + _FRESH_SECONDS:

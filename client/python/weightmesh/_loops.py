@@ -9,6 +9,10 @@ and it jumps when this machine resumes, joins late, or skips steps to keep up. A
 at which one loop ends, and `total` is the length of the whole run. The loops tell the checkpoint
 logic and the per-epoch schedulers where the script is, and they warn about a loop that never calls
 Mesh.step.
+
+`checkpointer` may save, or exit on a signal, in any of its hooks. `schedules` corrects per-epoch
+schedulers that the script steps again after loops which a resumed run has already finished. A
+LoopEnd has a loop's stop as its `step`, and how many `iterations` the loop has made.
 """
 
 from __future__ import annotations
@@ -87,6 +91,7 @@ class Loops:
         """Mesh.step is called at `step`."""
         self._awaits_first_step = False
         if self.reached is not None and self.stop is None:  # the script trains on outside a loop
+            # Later scheduler steps are then real ones, and must not be undone.
             self._schedules.forget_load()
         self._schedules.note_step(step)
         self.reached = None
@@ -100,6 +105,7 @@ class Loops:
             # The run was past the stop already, or has jumped over it.
             if not iterations or (stop < mesh.steps and not self._is_overrun):
                 self._schedules.note_past_stop(is_present_step=stop == mesh.steps)
+            # Without `total`, any loop may be the last.
             if total is None or stop >= total:
                 self._checkpointer.after_end()
 

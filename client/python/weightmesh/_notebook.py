@@ -116,6 +116,7 @@ class Job:
             if value is not None:
                 os.environ[name] = value
         with contextlib.closing(self._pipe):  # last, because it cuts the daemon's drain short
+            # `_meshes` has this process's live meshes. Each key includes the daemon's socket.
             for key, mesh in list(_meshes.items()):
                 if self._socket and self._socket in key:
                     mesh.leave()

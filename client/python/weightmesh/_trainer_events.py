@@ -6,6 +6,9 @@ progress and its checkpoints, but only the Mesh inside a trainer knows those.
 Each kind of event is one small JSON file in the launcher's private folder, and the last writer
 wins. So a trainer never waits for the launcher. launcher/reporter.py polls the files. Without a
 launcher, the functions here do nothing.
+
+A Mesh makes one EventPublisher. It calls `publish_start` once, `publish_loop` at the start of each
+loop, and `publish_step` in each step.
 """
 
 from __future__ import annotations

@@ -7,6 +7,12 @@ that model contains. The file serves two purposes:
 
 - The other replicas see when the writer hangs or is cut off from the run, and take over.
 - A replica that has trained alone sees that the folder has a better model, and does not write.
+
+`own`, a VersionTracker, describes our model. A version's `shared_step` is the last step taken
+together with the run, and `is_agreed` says that the model is a global average. Versions compare by
+`shared_step` first. `own.is_apart` means that we are cut off from the run, and `has_left` that our
+Mesh has ended. own.replaces_until() is the time of our launch, or of the average that our model
+comes from. Anything written before then is outdated.
 """
 
 from __future__ import annotations
@@ -103,6 +109,7 @@ class _Folder:
             self._granted_step = None if own is None else own.step
             self.write_status()
             return True
+        # Another writer from our own run is the normal case, and needs no warning.
         if not self._has_warned and (is_behind or not self._has_writer_of_run(own)):
             self._has_warned = True
             _log.warning(
@@ -177,6 +184,7 @@ class _Folder:
             hangs = status.stands_still and behind >= _STEPS_BEHIND
             if not (status.is_apart or has_missed_consensus or hangs):
                 break
+            # The writer has not recovered within the grace period.
             if time.monotonic() > began + _GRACE_SECONDS:
                 return self._lock.take(preempts=status.holder)
             time.sleep(_POLL_SECONDS)

@@ -8,6 +8,17 @@ within that call, and calls back at each *stage* so that Python can prepare the 
 the result.
 
 The structs here must match the header, which documents their fields.
+
+The stages of a step with a round come in this order:
+
+1. PREPARE: Python makes the weights ready, and the library then exchanges them.
+2. EXCHANGE: the round is over, and Python describes its result in the event.
+3. FOLLOW: the learning rate schedulers follow the plan's step.
+4. FINISH: the plan is complete.
+
+The stages RECORD and NOTICE may come with any event. A *fragment* is the part of the model that one
+round syncs, and the *warm-up* is the start of the run, in which syncs are frequent and have no
+outer step.
 """
 
 from __future__ import annotations
@@ -174,6 +185,7 @@ class Course:
         _check(_library.library().weightmesh_course_init(self._course, given, options))
         # The library has pointed `settings` into its own memory. Assigning it makes a copy.
         options.settings = options.settings
+        # This event changes nothing, but fills in the first `plan`.
         self.drive(Kind.MARKS)
 
     def drive(
@@ -223,12 +235,14 @@ class Course:
         elif stage == _RECORD:  # a sharded model gives one record for each shard
             records = [_read_record(saved) for saved in self.fetch_records() if saved]
             if records:
+                # Only the first mark and the length of the warm-up are taken from the records.
                 marks = [max(each.marks[0] for each in records)]
                 warm_up = max(each.warm_up_steps for each in records)
                 self.describe({"step": 0, "marks": marks, "warm_up": warm_up})
         elif stages is not None:
             next(stages, None)
         if stage == _PREPARE:
+            # Marks that this stage has raised must still travel with this round.
             self._hand_over_marks()
 
     def _hand_over_marks(self) -> None:
@@ -274,6 +288,8 @@ class Course:
             "marks": record.marks[:],
             "options": [record.local_steps, record.fragments],
             "warm_up": record.warm_up_steps,
+            # The course's summary of the loss so far: its first value, and means over stretches of
+            # steps.
             "curve": [record.first_loss if means else None, means, record.loss_stretch],
         }
 

@@ -4,6 +4,12 @@ With local steps, machines average their weights only now and then. An *outer st
 momentum to the move from the last result to the new average. _outer_optimizer.py computes that
 step, but the C library decides its size. The library does not see the tensors, which may be on a
 GPU. This module sends it a summary of each instead: a few sampled elements and the extremes.
+
+For each outer step the caller iterates over `choose`, which yields a Step for each tensor. With the
+last result x, the new average w and a velocity v, the caller then computes v = momentum * v + (w -
+x) and x = w + lead * v, and clamps x between `low` and `high`. `only_averages` means that no
+optimizer has made the change, so x becomes w and v becomes 0. An element of w that is exactly 0 has
+been pruned, and stays 0.
 """
 
 from __future__ import annotations

@@ -8,7 +8,9 @@ joins the run again by itself when it can.
 
 An argument `position` says where the weights are in the training. It has their `step`, and their
 `marks`: numbers that travel with them, of which all replicas keep the maxima. It is the
-schedule of syncs (a Course), its plan, or an earlier Result.
+schedule of syncs (a Course), its plan, or an earlier Result. The calls are `enter`, then `exchange`
+or `agree` any number of times, and `leave`. The *blob* is a small record for joiners, `totals` has
+the library's counters, and in *lockstep* each replica waits for every round.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ of each *replica*, a copy of the model, consists of numbered *parts*, each a seq
 replica is the *winner*, and the others receive those of its parts that differ from their own. The C
 library streams the bytes through callbacks, so no second copy of the state is needed.
 _state/packing.py turns tensors into parts.
+
+The caller makes a Parts and a Transfer, and calls `run`. For a join the library owns the struct,
+and the caller only calls `describe`. The library then reads our parts, asks `wants` for each part
+that differs, writes the wanted ones, and finally calls `end`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@ function on one rank or on all, and shares the results and the errors.
 
 Control messages go over a gloo group with the same ranks. NCCL is unsuitable for them: it sends
 objects through the current GPU and syncs it, takes no CPU tensors, and times out after ten minutes.
+
+All ranks call `on_all`, `on_first`, `holds_on_any` and `broadcast` together. A *stop* is a script's
+request to end the training early. One rank may call `request_stop` alone, and the next `on_all`
+then sets `knows_of_stop` on all ranks. If all ranks request it in one step, `all_request_stop`
+finds that out at once.
 """
 
 from __future__ import annotations

@@ -9,6 +9,15 @@ runs know nothing of each other, so ShardedReplica keeps them consistent:
 - The library must not rejoin for a single shard. This module rejoins for all of them together.
 
 An argument `position` has the `step` of the weights, and the `marks` that travel with them.
+
+The Mesh calls `enter`, then `exchange` or `agree` any number of times, and `leave`. These fields of
+a shard's Result carry the decisions:
+
+- `in_mesh`: the shard is in its run. `start_id` is nonzero if it has founded that run with others.
+- `rejoined`: the run's weights have replaced the shard's own.
+- `rounds_before`: after a join, the rounds that the others still make before its first one.
+- `arrived`: how many segments of the peers' weights a round has brought, and `heard`: their step.
+- `fell_behind`: the others have made rounds without it.
 """
 
 from __future__ import annotations
@@ -78,6 +87,7 @@ class ShardedReplica:
                 results = self.on_all(
                     lambda: result if is_first else self._shard.enter(position, yields)
                 )
+                # If some shard has not founded its run at the same step, all join below instead.
                 are_founders = all(one.start_id and one.step == result.step for one in results)
                 result = (
                     results[self._weights.shard] if are_founders else result._replace(start_id=0)
@@ -151,6 +161,7 @@ class ShardedReplica:
         self._update_status(in_mesh)
         if not in_mesh:
             return _ALONE
+        # `mixed` says which segments were averaged, and so must be this shard's own.
         return _combine(results)._replace(mixed=results[self._weights.shard].mixed)
 
     def _join(self, position, timeout_ms: int, patience_ms: int) -> Result:
