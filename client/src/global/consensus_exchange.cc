@@ -6,6 +6,20 @@
 // a *vote* with a digest of all results. Equal digests from all members mean success. A vote with
 // the digest 0 says that its sender takes part but still lacks results. Votes can be lost, so Tick
 // asks again for those that are missing.
+//
+// Call order: Begin; then OnVersionChanged, OnVote, Forget and Tick, until `state_` turns from
+// kOpen to kAgreed or kFailed; then End, which sets kNone.
+//
+// State:
+// - `missing_` has the segments without a result, and `results_` the others' values, which the
+//   trainer copies into its weights. `moved_` has the segments that have changed at all since
+//   Begin.
+// - `sum_` adds up the results' version ids, which are hashes of the values' history. It becomes
+//   this replica's `digest_` when no result is missing.
+// - `votes_` and `progress_` hold what each other member last sent. `early_` holds votes that came
+//   before their Begin, and `earlier_` is this replica's vote in the previous consensus.
+// - `context_` is shared by the whole sync protocol. It has the model, the peers (including this
+//   replica), the outgoing messages, and the time in seconds.
 #include "client/src/global/consensus_exchange.h"
 
 #include "proto/invariant.h"
@@ -59,7 +73,8 @@ void ConsensusExchange::Announce(uint64_t digest) {
 }
 
 void ConsensusExchange::SendVote(PeerId to, bool needs_reply) {
-  // This number rises while outer steps arrive, which shows the others that waiting is worthwhile.
+  // This number rises while averaged segments arrive, which shows the others that waiting is
+  // worthwhile. Each segment counts once when it changes, and once more when it has its result.
   const uint64_t progress = moved_.size() + context_.model.layout().count() - missing_.size();
   context_.outbox.Post(to, VoteMessage{needs_reply, key_, progress, digest_});
 }
@@ -70,6 +85,7 @@ void ConsensusExchange::OnVersionChanged(uint32_t segment) {
   GlobalModel& model = context_.model;
   if (state_ != State::kOpen || HasResult(segment) || model.is_quantized(segment)) return;
   moved_.insert(segment);
+  // The record names the consensus that has made this version, or 0 for ordinary training.
   if (model.RecordOf(segment).consensus != key_) return;
   missing_.erase(segment);
   results_[segment] = EncodeSegment(model.layout().segments[segment], model.ValuesOf(segment), 32);
@@ -91,6 +107,7 @@ void ConsensusExchange::OnVote(PeerId from, const VoteMessage& vote) {
   if (vote.needs_reply) SendVote(from, /*needs_reply=*/false);
   if (vote.progress > progress_[from]) {
     progress_[from] = vote.progress;
+    // The waiting trainer watches this counter, and does not time out while it rises.
     ++context_.counts.awaited_messages;
   }
   uint64_t& digest = votes_[from];
@@ -110,6 +127,7 @@ void ConsensusExchange::Forget(PeerId peer) {
 // members have sent this replica's digest.
 void ConsensusExchange::Count() {
   if (state_ != State::kOpen) return;
+  // Only a real digest is odd.
   const bool has_own_digest = digest_ % 2 == 1;
   uint32_t agreeing = has_own_digest ? 1 : 0;
   // The replicas that can count: all present ones, and those that have voted and then left.
@@ -121,6 +139,7 @@ void ConsensusExchange::Count() {
     if (digest != 0 && digest == digest_) ++agreeing;
   }
   const bool is_overdue = context_.now > began_at_ + kFirstVoteTimeouts * context_.ReplyTimeout();
+  // `votes_` lacks this replica's own vote, hence the + 1.
   const bool lacks_voters = votes_.size() + 1 < members_;
   if (possible_voters < members_ || (is_overdue && lacks_voters)) state_ = State::kFailed;
   if (agreeing >= members_) state_ = State::kAgreed;
@@ -128,6 +147,7 @@ void ConsensusExchange::Count() {
 
 // Periodically asks each peer whose digest is missing to vote again.
 void ConsensusExchange::Tick() {
+  // OverloadAllowance is the time that is added to timeouts while the daemon is overloaded.
   const double pause =
       std::min(context_.ReplyTimeout() / 2, kVotePauseMax + context_.OverloadAllowance() / 4);
   if (state_ != State::kOpen || context_.now < repeated_at_ + pause) return;
@@ -139,6 +159,7 @@ void ConsensusExchange::Tick() {
     const bool has_voted = vote != votes_.end();
     const bool is_awaited = has_voted ? vote->second == 0 : votes_.size() + 1 < members_;
     if (!is_awaited) continue;
+    // A *silent* peer has not replied in time, and is treated as if it had left.
     if (peer.is_silent) Forget(id);
     // This starts the timeout after which a member that does not reply counts as silent.
     if (has_voted) peer.requested_at = std::min(peer.requested_at, context_.now);

@@ -17,6 +17,20 @@
 //   the segment, and is 0 while the segment has no values.
 // - A piece's *peak* is the largest change that one outer step has made to it, relative to its
 //   norm. It tells training from scratch (large) from fine-tuning (small).
+// - A *consensus* is an exact average of all replicas, which a script requests.
+//
+// Call order: a replica either starts the run (Found), or joins it (BeginJoin, then TakeCopy or
+// Confirm for each segment). BeginFollowing comes when x is set to g. AddStep is then the usual
+// case, and TakeCopy and Refine repair a segment.
+//
+// State:
+// - `values_` is g. For each segment, `segments_` has the record, the last kStepsRemembered
+//   versions (`earlier`), and the last few `steps`, both with the newest last.
+// - `changes_` has, by segment, what x still lacks of g. It is filled only while `is_followed_`,
+//   and the trainer erases each entry that it has applied.
+// - `quantized_` lists the segments that have only 8-bit values.
+// - `moved_` lists the segments that TakeChangedSegments returns next, and `has_moved_` keeps
+//   duplicates out of it.
 #include "client/src/global/global_model.h"
 
 #include <cmath>
@@ -78,6 +92,7 @@ void GlobalModel::Count(uint32_t segment, int sign) {
   const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
   for (size_t k = 0; k < pieces.size(); ++k) {
     const Piece& piece = pieces[k];
+    // A peak of at least kTrainingPeak speaks for training from scratch, and a lower one against.
     const int vote = RecordOf(segment).pieces[k].peak >= kTrainingPeak ? sign : -sign;
     if (piece.is_matrix) scratch_surplus_ += vote * int64_t{piece.size()};
   }
@@ -131,6 +146,7 @@ void GlobalModel::Found(uint64_t step) {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     EditRecord(k, [&](Record& record) {
       record.origin = HashOf(ValuesOf(k));
+      // The fields are `training`, `id` and `step`. `origin` keeps the first id for the whole run.
       record.version = {1, record.origin, step};
     });
   }
@@ -149,6 +165,7 @@ void GlobalModel::BeginJoin() {
   regime_ = Regime::kAdaptive;
 }
 
+// x is about to be set to g. So the queued changes are obsolete, and each later one must be queued.
 void GlobalModel::BeginFollowing() {
   changes_.clear();
   is_followed_ = true;
@@ -166,6 +183,8 @@ void GlobalModel::Forget() {
   }
 }
 
+// How many steps have followed the version `id`. Returns nothing if that version is too old, or was
+// never part of this replica's history.
 std::optional<size_t> GlobalModel::StepsSince(uint32_t segment, uint64_t id) const {
   if (VersionOf(segment).id == id) return 0;
   const std::vector<Version>& earlier = segments_[segment].earlier;
@@ -173,6 +192,8 @@ std::optional<size_t> GlobalModel::StepsSince(uint32_t segment, uint64_t id) con
   return found != earlier.end() ? std::optional<size_t>(earlier.end() - found) : std::nullopt;
 }
 
+// Whether that time lies before all remembered versions, so that more than kStepsRemembered steps
+// have followed it.
 bool GlobalModel::IsLongPast(uint32_t segment, uint64_t training) const {
   const std::vector<Version>& earlier = segments_[segment].earlier;
   return earlier.size() == kStepsRemembered && training < earlier.front().training;
@@ -189,8 +210,11 @@ void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
   EditRecord(step.segment, [&](Record& record) {
     state.earlier.push_back(std::exchange(record.version, After(step)));
     record.consensus = step.consensus;
+    // The tags name the updates that the step has included or dropped.
     record.Add(step.tags);
     for (size_t k = 0; k < codes.size(); ++k) {
+      // In a step, a piece's note is its new peak. kReset says that most replicas have loaded other
+      // weights, so updates that began before `reset_at` will be dropped.
       if (std::isfinite(codes[k].note())) record.pieces[k].peak = codes[k].note();
       if ((codes[k].flags() & kReset) != 0) record.pieces[k].reset_at = record.version.training;
     }
@@ -221,10 +245,13 @@ void GlobalModel::SetValues(uint32_t segment, std::vector<float> values, bool mo
   }
   if (!is_followed_) return;
   if (moves_weights) QueueChange(segment, EncodeSegment(layout_.segments[segment], values, 32));
+  // g has changed by more than a sum of steps, so a GPU's copy of g cannot follow by adding them.
   changes_[segment].is_exact = false;
   changes_[segment].has_merge |= !moves_weights;
 }
 
+// Replaces a segment and its record with a peer's. `merges` says that the old values hold training
+// that the copy lacks, as after a network partition. x then keeps that training.
 void GlobalModel::TakeCopy(const CopyMessage& copy, bool merges) {
   SetValues(copy.segment, DecodeSegment(layout_.segments[copy.segment], *copy.code), !merges);
   EditRecord(copy.segment, [&](Record& record) { record = *copy.record; });
@@ -247,6 +274,7 @@ bool GlobalModel::Refine(const CopyMessage& copy) {
   return true;
 }
 
+// Takes a peer's version whose id shows that the values here are already the same.
 void GlobalModel::Confirm(uint32_t segment, const Version& version) {
   EditRecord(segment, [&](Record& record) { record.version = version; });
 }
@@ -269,6 +297,7 @@ void GlobalModel::QueueChange(uint32_t segment, SharedCode step) {
   const Segment& shape = layout_.segments[segment];
   size_t bytes = 0;
   for (const SharedCode& each : change.steps) bytes += each->size();
+  // One pass over x can apply at most kStepsAtOnce steps. CodeBytes(32) is the size in fp32.
   const bool is_small =
       change.steps.size() <= update_code::kStepsAtOnce && bytes <= shape.CodeBytes(32);
   if (is_small || change.steps.size() == 1) return;

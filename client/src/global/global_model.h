@@ -20,6 +20,10 @@
 //
 // Invariant: if two replicas have the same Version::id of a segment, they have the same bits,
 // unless one of them is_quantized.
+//
+// Life cycle: a replica either starts the run (Found), or joins it (BeginJoin, then TakeCopy or
+// Confirm for each segment). BeginFollowing comes when x is set to g. From then on AddStep and
+// TakeCopy change g, and the trainer brings x along by applying and erasing changes().
 #pragma once
 
 #include <algorithm>
@@ -36,14 +40,17 @@ namespace weightmesh::client::global {
 
 // What must still be applied to one segment of x: x += steps - own.
 struct Change {
+  // A SharedCode holds a segment's values in the quantized form in which they were sent.
   std::vector<SharedCode> steps;  // at most update_code::kStepsAtOnce
   // This replica's update that a step has included or dropped, or null.
   SharedCode own;
   // Whether g has changed by exactly these steps, so that a GPU's copy of g can add them, too.
+  // It is false after a copy has replaced the values, or several steps were replaced by their sum.
   bool is_exact = true;
   bool has_merge = false;  // x - g now holds the training of a losing branch
-  // The pieces in which a step contains an abnormally large update (kSpike), by Piece::number. The
-  // value is StepMessage::spike_began_at of the first such step.
+  // The pieces in which a step contains an abnormally large update, a *spike*, so that a trainer
+  // that rolls back can skip them. The key is the piece's index in the model. The value is the
+  // Version::training at which that update began, for the first such step.
   std::map<uint32_t, uint64_t> spikes = {};
 };
 
@@ -82,6 +89,7 @@ class GlobalModel {
   // Whether the run trains from scratch or fine-tunes.
   Regime regime() const { return regime_; }
   // Replicas may disagree about the regime, so each keeps the highest enumerator that it has seen.
+  // Their order is: unknown (kAdaptive), detected or read from a checkpoint, and given by the user.
   void ProposeRegime(Regime regime) { regime_ = std::max(regime_, regime); }
   // The segments that have got another version since the last call.
   std::vector<uint32_t> TakeChangedSegments();
@@ -105,6 +113,7 @@ class GlobalModel {
   // it was.
   bool Refine(const CopyMessage& copy);
   // Takes the version of a peer that has the same Version::id, and so the same values.
+  // A replica that joins again thus gets its logical clock back without fetching a copy.
   void Confirm(uint32_t segment, const Version& version);
   // Declares quantized values exact, as a new branch, because nobody has better ones.
   void AdoptQuantized(uint32_t segment);
@@ -140,7 +149,8 @@ class GlobalModel {
   bool is_followed_ = false;  // whether changes of g are queued for x
   std::set<uint32_t> quantized_;
   uint32_t missing_ = 0;
-  // The matrix weights that have changed by kTrainingPeak or more in one step, minus all others.
+  // The number of weights in matrices that one step has changed by 4 % of their norm or more
+  // (kTrainingPeak), minus the number in all other matrices.
   int64_t scratch_surplus_ = 0;
   Regime regime_ = Regime::kAdaptive;
   std::vector<uint32_t> moved_;  // what TakeChangedSegments returns next

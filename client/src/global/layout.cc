@@ -14,6 +14,9 @@
 // - A *statistic* is a buffer such as a running mean, which no optimizer trains.
 // - Values are sent quantized, in *blocks* of 128 (update_code::kBlock) that share one scale. A
 //   partial block is padded, so pieces of whole blocks waste nothing.
+// - A piece has three positions: `offset` in its tensor, `flat_first` in the concatenation of all
+//   tensors (the *flattened model*), and `first` in its segment. `stride` is the distance between
+//   its rows in the tensor. `piece_refs_` lists all pieces in the order of the flattened model.
 #include "client/src/global/layout.h"
 
 #include <algorithm>
@@ -79,9 +82,11 @@ TileCounts ChooseTiles(uint64_t rows, uint64_t columns, uint64_t size_max) {
 
 // Cuts one tensor into pieces of at most `size_max` parameters.
 std::vector<Piece> CutIntoPieces(const TensorShape& tensor, uint64_t size_max) {
+  // The tensor is viewed in two dimensions: its first one, and all others together.
   uint64_t rows = tensor.rows;
   uint64_t columns = tensor.parameters / rows;
-  // A shard of a tensor is judged by the shape of the whole tensor.
+  // A shard of a tensor is judged by the shape of the whole tensor. `whole` holds those rows and
+  // columns, and is zero if the tensor is no shard.
   const uint64_t whole_rows = std::max(rows, tensor.whole[0]);
   const uint64_t whole_columns = std::max(columns, tensor.whole[1]);
   const auto [shorter, longer] = std::minmax({whole_rows, whole_columns});
@@ -96,6 +101,8 @@ std::vector<Piece> CutIntoPieces(const TensorShape& tensor, uint64_t size_max) {
   uint64_t width = DivideRoundingUp(columns, across);
   // A range is rounded up to whole quantization blocks.
   if (!is_matrix) width = DivideRoundingUp(width, update_code::kBlock) * update_code::kBlock;
+  // A band is one row of tiles. A table may be cut into tiles, too, but its pieces never get
+  // `is_matrix`, which would let the owner orthogonalize them as a whole.
   std::vector<Piece> pieces;
   for (uint64_t band = 0; band < down; ++band) {
     const uint64_t top = rows * band / down;
@@ -133,6 +140,7 @@ uint64_t BusiestOwnersBytes(const Layout& layout, uint64_t replicas) {
 // their length. A tile consists of whole rows. A range of a table may begin and end in the middle
 // of a row, and those partial rows are left out. Any other piece has no rows.
 Piece::Rows Piece::Grid() const {
+  // `table_columns` is the length of a table's rows within the piece, and 0 outside tables.
   if (is_matrix || table_columns == columns) return {0, rows, columns};
   if (table_columns == 0) return {};
   const uint64_t skipped = DivideRoundingUp(offset, table_columns) * table_columns - offset;
@@ -162,6 +170,7 @@ Layout::Layout(std::span<const TensorShape> tensors, uint32_t replicas) {
   const uint64_t owners = std::max<uint64_t>(replicas, kOwnersMin);
   const uint64_t owner_share = parameters / owners;
   const uint64_t size_min = std::clamp(owner_share, kSegmentSizeMin, kSegmentSizeWanted);
+  // kPieceMax is the most values that the wire format allows in one piece.
   const uint64_t usual_size =
       std::clamp<uint64_t>(owner_share / kSegmentsPerOwner, size_min, update_code::kPieceMax);
   uint64_t best_size = usual_size;
@@ -191,6 +200,7 @@ void Layout::Fill(std::span<const TensorShape> tensors, uint64_t size_max) {
   std::optional<size_t> shared;  // the segment that collects small tensors
   uint64_t flat_first = 0;       // the index of tensor k's first value in the flattened model
   for (uint32_t k = 0; k < tensors.size(); ++k) {
+    // A tensor that is tied to an earlier one has no parameters of its own.
     if (tensors[k].parameters == 0) continue;
     for (Piece piece : CutIntoPieces(tensors[k], size_max)) {
       const uint32_t bytes = update_code::PieceBytes(piece.BitsFor(kSizingBits), piece.size());

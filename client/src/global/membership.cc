@@ -13,6 +13,14 @@
 // - A replica on a much slower link than most is *left out*: it owns no segments, and nobody waits
 //   for its updates.
 // - A peer is *silent* if it has not replied in time.
+//
+// The protocol calls Set when the daemon's list changes, and sets the peers' flags itself. After
+// either it calls Reassign, which fills these members. The id 0 means "nobody".
+// - `eligible_`: the replicas that may own segments.
+// - `assigned_` and `owners_`: by segment, the owner before and after silent ones are replaced.
+// - `delegates_`: by site and segment, the delegate.
+// - `targets_`: by segment, where this replica (`self_`, or own()) sends its update.
+// - `candidates_`: the inputs of the last assignment. `generation_` counts the assignments.
 #include "client/src/global/membership.h"
 
 #include <utility>
@@ -27,13 +35,17 @@ std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint6
   std::map<PeerId, Peer> before = std::exchange(peers_, {});
   for (const mail::Member& member : members) {
     Peer& peer = peers_[member.id];
+    // `peer.step` is the training step by which the peer's next update is expected. An owner counts
+    // the peer in its mean until shortly after that step.
     peer = {member, step};
     const auto known = before.find(member.id);
     if (known == before.end()) continue;
+    // The daemon's flag `is_joining` has gone from 0 to 1. The peer stays in `before`.
     const bool joins_again = member.is_joining > known->second.member.is_joining;
     if (joins_again) continue;
     peer = known->second;
-    // A replica that has just joined needs some rounds until its first update. Nobody waits for it.
+    // Here `peer.member` is still the previous entry. A replica that has just joined needs some
+    // time until its first update. So it is marked as absent, and no owner waits for it until then.
     peer.is_absent |= peer.member.is_joining != 0;
     if (peer.member.is_joining != 0) peer.step = 0;
     peer.member = member;
@@ -60,6 +72,7 @@ std::vector<PeerId> Membership::EligibleOwners() const {
 
 // Recomputes all roles. Returns false early if nothing that they depend on has changed.
 bool Membership::Reassign() {
+  // Slow replicas are left out only while they are a minority (IsLeftOut).
   int fast_minus_slow = 0;
   for (const auto& [id, peer] : peers_) {
     if (peer.member.is_joining == 0) fast_minus_slow += peer.is_slow ? -1 : 1;
@@ -76,6 +89,7 @@ bool Membership::Reassign() {
   ++generation_;
   owned_parameters_ = 0;
   delegates_.clear();
+  // Nobody can own, or the daemon does not list this replica yet. So all roles are 0.
   if (eligible.empty() || own() == nullptr) {
     owners_ = targets_ = std::vector<PeerId>(layout_.count());
     return true;

@@ -9,7 +9,11 @@
 // Terms:
 // - A *site* is a group of machines behind one slow uplink. For each segment, one replica there is
 //   the *delegate*, which sends the mean of the site's updates to the owner as one *sum*.
+// - A *target* is where a replica sends its update of a segment: its delegate, or else the owner.
 // - An *exchange* is one cycle of a segment: the updates go in, and one outer step comes out.
+//
+// Usage: the protocol calls Set when the daemon's list changes, and writes the flags of each Peer
+// itself as messages arrive or time out. After either it calls Reassign, which updates the roles.
 //
 // Replicas need not agree on the membership. While they differ, a segment either waits or has two
 // owners. Its history then forks, and the branch with more training wins (record.h).
@@ -41,6 +45,7 @@ struct Peer {
 
   // Whether it takes part in the training. It does not while it joins, has run ahead of replicas
   // that wait, or fails to reply.
+  // `is_joining` and `is_ahead` are the daemon's flags for the first two cases.
   bool trains() const { return member.is_joining == 0 && member.is_ahead == 0 && !is_silent; }
 };
 
@@ -71,6 +76,7 @@ class Membership {
   // By segment; 0 if there is no owner.
   const std::vector<PeerId>& owners() const { return owners_; }
   bool Owns(uint32_t segment) const { return owners_[segment] == self_; }
+  // How many replicas may own segments, and how many parameters this one owns.
   size_t owner_count() const { return eligible_.size(); }
   uint64_t owned_parameters() const { return owned_parameters_; }
   // By segment: where this replica sends its update. That is its site's delegate, or else the
@@ -102,6 +108,8 @@ class Membership {
     friend bool operator==(const Candidate&, const Candidate&) = default;
   };
 
+  // The replicas that neither join nor are left out. Those with an 8-bit model count only if there
+  // are no others.
   std::vector<PeerId> EligibleOwners() const;
   void ChooseDelegates(const std::vector<PeerId>& eligible);
   PeerId TargetOf(const Peer& peer, uint32_t segment) const;

@@ -11,6 +11,13 @@
 // Record if it is a copy, and its *code* (the quantized values, if any). Most numbers are varints.
 // The Pass* templates list the fields once, and run with either a writer or a reader, so the two
 // cannot disagree.
+//
+// WriteDatagram and ReadDatagram are the entry points. Both go through WireMessage, one struct with
+// the fields of all types of message (ToWire, FromWire). More terms:
+// - A *tag* identifies one update by its sender and a sequence number.
+// - A *piece* is the part of one tensor that lies in one segment.
+// - A Version has an `id`, which hashes the segment's history, and `training`, which counts the
+//   optimizer steps in it.
 #include "client/src/global/message.h"
 
 #define XXH_INLINE_ALL
@@ -23,7 +30,8 @@
 namespace weightmesh::client::global {
 namespace {
 
-// The flags of a datagram.
+// The flags of a datagram. They say that its sender has a slow link, or has only an 8-bit copy of
+// the model so far. In both cases it should own no segments.
 constexpr uint8_t kSlowSender = 1;
 constexpr uint8_t kQuantizedSender = 2;
 
@@ -128,6 +136,8 @@ void PassHeader(Stream& stream, AnyMessage& message) {
     stream.NumberAndCount(tag);
   });
   if (message.kind != WireMessage::Kind::kUpdate) return;
+  // Only an update has the remaining fields. `reach` is its sender's usual size of updates. Only a
+  // sum has `senders`, a `weight` (how many updates count), and `spreads` (how much they disagree).
   stream.Bytes(&message.reach, sizeof message.reach);
   stream.List(message.senders);
   if (!message.is_sum()) return;
@@ -159,7 +169,8 @@ size_t RecordBytesMax(size_t pieces, size_t senders) {
   return kRecordHeaderBytesMax + pieces * kRecordPieceBytesMax + senders * kRecordSenderBytesMax;
 }
 
-// The bytes of each type of message beyond its header and its code.
+// The bytes of each type of message beyond its header and its code. `open_update` is the tag of an
+// update that a request asks about, and that the reply repeats.
 size_t ListBytesMax(const HelloMessage& /*hello*/) { return 0; }
 size_t ListBytesMax(const VoteMessage& /*vote*/) { return 0; }
 size_t ListBytesMax(const StepMessage& step) { return step.tags.size() * kTagBytesMax; }
@@ -181,11 +192,13 @@ size_t ListBytesMax(const CopyMessage& copy) {
 // Validates a message from a peer, so that the protocol can index by its fields without checks.
 bool FitsLayout(const WireMessage& message, const Layout& layout) {
   using Kind = WireMessage::Kind;
+  // kVote is the last kind of message.
   if (message.kind > Kind::kVote || message.segment >= layout.count()) return false;
   const Segment& segment = layout.segments[message.segment];
   // A reply repeats the tags of its request, and must still fit into one datagram.
   const bool may_have_many_tags = message.kind == Kind::kUpdate || message.kind == Kind::kStep;
   if (!may_have_many_tags && message.tags.size() > 1) return false;
+  // Only a copy has a record.
   if (message.record != nullptr) {
     if (!message.record->IsValid()) return false;
     if (message.record->pieces.size() != segment.pieces.size()) return false;
@@ -200,11 +213,13 @@ bool FitsLayout(const WireMessage& message, const Layout& layout) {
   const bool has_values =
       message.kind == Kind::kUpdate || message.kind == Kind::kStep || message.kind == Kind::kCopy;
   if (message.code == nullptr) return !has_values;
+  // PiecesOf returns nothing if the code's size does not match the segment.
   return has_values && !PiecesOf(segment, *message.code).empty();
 }
 
 }  // namespace
 
+// Returns 0 for the types of message that concern no segment.
 uint32_t SegmentOf(const Message& message) {
   return std::visit(
       [](const auto& typed) -> uint32_t {
@@ -214,6 +229,7 @@ uint32_t SegmentOf(const Message& message) {
       message);
 }
 
+// Returns null for the types of message that carry no values.
 const Code* CodeOf(const Message& message) {
   return std::visit(
       [](const auto& typed) -> const Code* {
@@ -223,6 +239,7 @@ const Code* CodeOf(const Message& message) {
       message);
 }
 
+// Ignores Tag::count, so an update is found whether it was included or dropped.
 bool ContainsUpdate(std::span<const Tag> tags, const Tag& update) {
   return std::ranges::any_of(tags, [&](const Tag& tag) {
     return tag.sender == update.sender && tag.number == update.number;
@@ -238,6 +255,7 @@ Version After(const StepMessage& step) {
   return {step.parent.training + std::max<uint64_t>(step.local_steps, 1), id, step.run_step};
 }
 
+// The Version::id of values that no outer step has led to, such as the initial ones.
 uint64_t HashOf(std::span<const float> values) {
   return XXH3_64bits(values.data(), values.size_bytes());
 }

@@ -20,6 +20,12 @@
 // - A *spike* is an update far larger than usual, as after a loss spike.
 // - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
 //   the segment, and is 0 while the segment has no values.
+// - An *exchange* is one cycle of a segment: the updates go in, and one outer step comes out.
+// - A Version names a state of a segment: `id` hashes its history, and `training` orders it. A
+//   segment's Record holds its version, and says which updates were included or dropped.
+//
+// In ordinary training only UpdateMessage and StepMessage flow. A replica that learns of a newer
+// version sends a RepairRequest. It gets the missing steps and a VersionMessage, or a CopyMessage.
 #pragma once
 
 #include <algorithm>
@@ -72,6 +78,7 @@ struct UpdateMessage {
                                [&](const Tag& tag) { return record.HasSettled(tag, began_at); });
   }
 
+  // The index of the segment. It has this meaning in all messages.
   uint32_t segment = 0;
   Version version = {};  // the sender's version of the segment
   std::vector<Tag> tags = {};

@@ -1,12 +1,19 @@
-// Computes the outer step of one segment of the global model from the replicas' updates, or a
-// site's sum of them. outer_step.h has the formulas and their symbols.
+// Computes the *outer step* of one segment (slice) of the model that all replicas share, from their
+// *updates*, the changes made by local training. Replicas behind one uplink (a *site*) first
+// combine theirs into one *sum*, which this file computes, too. The entry point is
+// Reduction::Compute.
 //
 // A *piece* is one tile of a tensor, and a *part* is one update's values for it. ChooseParts
-// selects the parts that count. PieceStep then clips outliers, averages, adds momentum,
-// orthogonalizes, and quantizes with error feedback. A part's flags say that it is no ordinary
-// training: a kReset or kLoaded part comes from loaded weights, a kTrusted one is never clipped,
-// and a kPlain one gets no momentum. A *statistic*, such as a running mean of BatchNorm, is only
-// averaged.
+// selects the parts that count. With their mean a, and the momentum m, PieceStep then computes:
+// - the noise r: the mean length of the parts over the length of a, which is 1 if they agree;
+// - the push p = √r·a + 1.5·(r - 1)·m, orthogonalized as in Muon if the run is pretraining;
+// - the step: p quantized, with the error kept in `state.owed` and added to the next step.
+//
+// Flags mark a part that is no ordinary training: kReset (a rollback), kLoaded (a smaller load that
+// supports one), kTrusted (never clipped), kPlain (no momentum), and kExact (needs 32 bits). A
+// *statistic*, such as a running mean of BatchNorm, is only averaged. A *table* is an embedding or
+// output layer. A piece's *peak* is its largest relative change in one exchange, which is small in
+// fine-tuning. A *consensus* is an exact average of all replicas, which gets no momentum at once.
 #include "client/src/global/outer_step.h"
 
 #include <algorithm>
@@ -119,6 +126,7 @@ class PieceStep {
     std::ranges::fill(trained_, 0);
   }
 
+  // Appends the piece's outer step. Most replicas' rollback clears the momentum.
   void AppendStep(Code* code) {
     const double replicas = is_final_ ? 0 : reduction_.replicas;
     const bool is_reset = AreMost(parts_, replicas, IsReset);
@@ -130,6 +138,7 @@ class PieceStep {
     has_moved_ = Length(mean_) > 0;
     const std::span<float> full = is_final_ ? scratch_.Take(piece_.size()) : mean_;
     if (is_final_) std::ranges::copy(mean_, full.begin());
+    // `given` holds the user's own outer rate and momentum. One update alone is sent as it is.
     if (trained_count_ > 1)
       reduction_.given.has_value() ? AddGivenStep(*reduction_.given, full) : AddOuterStep(full);
     const uint8_t flags = is_reset ? kReset : SpikeFlag();
@@ -137,7 +146,7 @@ class PieceStep {
     Encode(full, &(*code)[offset]);
   }
 
-  // Returns the spread.
+  // Appends the mean of a site's parts. Returns their *spread*, which is r within the site.
   float AppendSum(Code* code) {
     SumParts(reduction_.result.weight);
     has_moved_ = Length(mean_) > 0;
@@ -160,6 +169,7 @@ class PieceStep {
   uint64_t spike_since() const { return spike_since_; }
 
  private:
+  // 32 if any part needs them, and otherwise the median of the parts' bits per value.
   uint32_t Bits() const {
     if (std::ranges::any_of(parts_, [](const Part& part) { return part.code.flags() & kExact; }))
       return 32;
@@ -225,6 +235,7 @@ class PieceStep {
     }
   }
 
+  // Notes when the oldest abnormally large update began. A sum already carries that with kSpike.
   void LookForSpike(const Part& part, double reach) {
     const bool is_far = reach > 0 && part.length > kSpikeFactor * reach && !piece_.is_statistic;
     if (is_final_ || (!part.Is(kSpike) && (!is_far || part.Is(kTrusted)))) return;
@@ -246,6 +257,7 @@ class PieceStep {
     return momentum;
   }
 
+  // The user's rule: m = momentum·m + a, and the step is a + lead·m.
   void AddGivenStep(const GivenStep& given, std::span<float> full) {
     if (given.lead == 0) return;
     const std::span<float> momentum = FadeMomentum(given.momentum);
@@ -318,6 +330,7 @@ class PieceStep {
   }
 
   // The peak of a table says little, because a new output layer moves far in fine-tuning, too.
+  // So the result, 0 for fine-tuning and 1 for pretraining, follows the peak only for a matrix.
   double PretrainingWeight() const {
     if (piece_.table_columns != 0) return IsPretraining(RegimeOf(peak_)) ? 1 : 0;
     if (!piece_.is_matrix) return 0;
@@ -327,6 +340,7 @@ class PieceStep {
   // Quantizes the step with error feedback. Weights that no replica has changed stay as they are.
   // If the result is not finite, it sends a step that changes nothing, and clears the state.
   void Encode(std::span<const float> full, uint8_t* code) {
+    // code[0] is the bits per value. One replica's exact update leaves no error to carry over.
     const bool carries = !piece_.is_statistic && has_moved_ && (share_ < 1 || code[0] != 32);
     const auto owed = carries ? OwnPart(reduction_.state.owed) : std::span<uint16_t>();
     if (carries && trained_count_ == 0 && code[0] == 32) std::ranges::fill(owed, 0);
@@ -345,6 +359,7 @@ class PieceStep {
   const size_t number_;
   float& peak_;
   std::vector<Part> parts_;
+  // Whether this is a consensus. It sends the plain mean, and owes the rest to later steps.
   const bool is_final_ = reduction_.result.consensus != 0;
   const std::span<const float> global_ = OwnPart(reduction_.global);
 
@@ -353,6 +368,7 @@ class PieceStep {
   const std::span<float> mean_ = scratch_.Take(piece_.size());
   bool has_moved_ = false;
   uint64_t spike_since_ = kNoSpike;
+  // By weight: 1 if most replicas take part, and all have pruned it to 0.
   std::vector<uint8_t> pruned_ = std::vector<uint8_t>(piece_.size());
   // Sums over the parts that an optimizer has made: of v, and of its lengths, steps and decays.
   const std::span<float> trained_ = scratch_.Take(piece_.size());
@@ -398,6 +414,7 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
     const double steps =
         static_cast<double>(update.local_steps) / static_cast<double>(update.tags.size());
     for (size_t k = 0; k < codes.size(); ++k) {
+      // An update that began before the last rollback holds discarded training.
       const bool is_outdated = update.began_at < reduction.pieces[k].reset_at;
       if (codes[k].bits() == 0 || update.weight == 0 || is_outdated) continue;
       parts[k].push_back({codes[k], steps, update.reach, static_cast<double>(update.weight),
@@ -419,6 +436,7 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
 
 void Reduction::Compute(Scratch* scratch) {
   std::vector<std::vector<Part>> parts = ChooseParts(*this);
+  // The result's tags name all updates. One without a part that counts is dropped (count 0).
   std::vector<bool> is_used(updates.size());
   for (const std::vector<Part>& each : parts) {
     for (const Part& part : each) is_used[part.update] = true;

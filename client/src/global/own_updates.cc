@@ -18,6 +18,18 @@
 //   for its updates.
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce. A nonzero
 //   *key* identifies it, and the key 0 means ordinary training.
+//
+// The life of an update: Submit opens and sends it. Send repeats it after a loss or a change of
+// owners, and TakeOverdue reports it if nothing comes back. FollowStep or FollowCopy then closes
+// it.
+//
+// State:
+// - `open_` has at most one update per segment. Its `is_late` is set by the first outer step that
+//   lacks it, and its `is_in_weights` is cleared by Detach.
+// - `accounts_` counts, by segment, the updates that were `made`, those that the model lacks
+//   (`dropped`), and the dropped ones that the next merge will bring back (`merged`).
+// - `lateness_` is the moving share of late updates, over `judged_` samples.
+// - `sender_` is this replica's random id in tags, and `owner_` its own work as an owner.
 #include "client/src/global/own_updates.h"
 
 #include <utility>
@@ -89,6 +101,7 @@ void OwnUpdates::Settle(uint32_t segment) {
   const bool closes = found != open_.end() && found->second.update.IsSettledBy(record);
   const bool stays_open = found != open_.end() && !closes;
   const uint32_t settled = stays_open ? account.made - 1 : account.made;
+  // The record counts only the included updates of each sender. The other settled ones are dropped.
   const Record::Sender* const recorded = record.Find(sender_);
   const uint32_t included = recorded != nullptr ? recorded->included : 0;
   const uint32_t dropped = settled - std::min(settled, included);
@@ -96,8 +109,11 @@ void OwnUpdates::Settle(uint32_t segment) {
     const Open open = std::move(open_.extract(found).mapped());
     // The update is subtracted from the trainer's weights in either case. If it was included, the
     // outer step brings it back as part of the average.
+    // `change` is what the trainer applies to this segment next: it adds the steps, and subtracts
+    // `own`.
     Change& change = context_.model.changes()[segment];
     if (open.is_in_weights) change.own = open.update.code;
+    // If this update had been dropped, the count would have risen.
     const bool was_included = dropped <= account.dropped;
     ++counts.settled_updates;
     if (was_included) ++counts.updates;
@@ -127,6 +143,7 @@ void OwnUpdates::Judge(bool is_late) {
   // A joiner's updates are delayed by the copies that it fetches, which says nothing about its
   // link.
   const Peer* const own = context_.membership.own();
+  // `is_quantized` marks such a joiner, which has only an 8-bit copy of the model so far.
   if (own != nullptr && own->is_quantized && !own->is_slow) return;
   // The average covers about one exchange of the whole model, and at least 16 updates. A large
   // model sends hundreds of updates in one training step, and one late step must not make it slow.
@@ -140,6 +157,7 @@ void OwnUpdates::Judge(bool is_late) {
 // and delayed steps show it sooner. The first step is ignored, because all updates of a run's start
 // leave at once and queue on any link.
 bool OwnUpdates::HasQueued(const StepMessage& step) const {
+  // The step sums the optimizer steps of all its updates, so this is one replica's sync interval.
   const uint64_t local_steps = step.local_steps / step.tags.size();
   return accounts_[step.segment].made > 1 && !context_.membership.Owns(step.segment) &&
          context_.trainer.step > step.run_step + local_steps + kLeadStepsMax;
@@ -157,12 +175,15 @@ void OwnUpdates::FollowStep(const StepMessage& step) {
   // A slow replica sends only what its link carries, so an update that it has not made counts as
   // late.
   if (context_.is_left_out() && has_most_replicas && found == open_.end()) Judge(true);
+  // Otherwise an outer step that has waited in a queue on its way here counts as a late sample.
   if (!context_.is_left_out() && has_most_replicas && !is_included && HasQueued(step)) Judge(true);
   if (found == open_.end()) return Settle(step.segment);
   Open& open = found->second;
+  // is_training() is false for a merge, and for weights that the script has set.
   const bool is_ordinary = open.update.consensus == 0 && open.update.is_training();
   // An update to this replica's own segment crosses no link, so it is no sample.
   const bool has_crossed_link = !context_.membership.Owns(step.segment);
+  // Each update gives one sample: on time if this step has it, and late if it has most others.
   if (is_ordinary && has_crossed_link && !open.is_late && (is_included || has_most_replicas)) {
     open.is_late = !is_included;
     Judge(open.is_late);
@@ -181,6 +202,7 @@ void OwnUpdates::Detach() {
 
 // Shortens the timeouts, because a consensus cannot wait as long as a slow replica would.
 void OwnUpdates::EnterConsensus() {
+  // OverloadAllowance is the time that is added to timeouts while the daemon is overloaded.
   const double end = context_.now + kProbePauseMax + context_.OverloadAllowance();
   for (auto& [segment, open] : open_) open.overdue_at = std::min(open.overdue_at, end);
 }
@@ -197,6 +219,7 @@ void OwnUpdates::LeaveConsensus() {
 // Returns some segments whose outer step is overdue, so that the caller asks their owners.
 std::vector<uint32_t> OwnUpdates::TakeOverdue() {
   std::vector<uint32_t> overdue;
+  // Each call checks only the next batch of segments, which bounds its time for a large model.
   for (const uint32_t segment : round_robin_.Next(open_)) {
     Open& open = open_.at(segment);
     if (context_.now < open.overdue_at) continue;

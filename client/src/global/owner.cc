@@ -27,6 +27,17 @@
 //   one. StopServing ends that for all segments at once, by advancing a counter, the *epoch*.
 // - A peer is *silent* if it has not replied in time, and *left out* if its link is much slower
 //   than most.
+//
+// State: `exchanges_` has an Exchange for each segment, with these fields:
+// - `pending`: the updates that wait. It also decides when enough have arrived.
+// - `state`: the outer optimizer's momentum. `reset_at` is the last rollback that it has seen.
+// - `sums`: a delegate's unsettled sums, at most one of training and one of a consensus.
+// - `follows`: by peer, the epoch since which it has got every step, or 0. `began_in` is the epoch
+//   in which this replica took its role.
+// - `is_reducing` is true from Close to Finish. No step is made before the time `opens_at`.
+// `candidates_` lists the segments for which Close is worth trying, and `waiting_` those with
+// updates or sums, which Tick revisits. `stopped_in_` has the epoch of each peer's last
+// StopServing.
 #include "client/src/global/owner.h"
 
 #include <utility>
@@ -54,6 +65,7 @@ bool IsDroppedIn(const UpdateMessage& update, PeerId id) {
 
 // The replicas whose training is in the update.
 std::vector<PeerId> Owner::SendersOf(const Peer& from, const UpdateMessage& update) const {
+  // A sum names its senders by the low 32 bits of their ids. They are all in the delegate's site.
   if (!update.is_sum()) return {from.member.id};
   std::vector<PeerId> senders;
   for (const auto& [id, peer] : context_.membership.peers()) {
@@ -75,6 +87,8 @@ bool Owner::IsTooStale(const UpdateMessage& update) const {
   const bool began_long_ago = model.IsLongPast(update.segment, update.began_at);
   if (!began_long_ago || update.sets_weights) return false;
   const uint64_t steps_per_replica = update.local_steps / update.tags.size();
+  // IdleStepsMax is about four sync intervals. After that many steps without an update, a replica
+  // no longer counts as training.
   return steps_per_replica > context_.IdleStepsMax();
 }
 
@@ -83,6 +97,7 @@ bool Owner::IsTooStale(const UpdateMessage& update) const {
 bool Owner::Hold(PeerId from, const UpdateMessage& update) {
   Peer* const source = context_.membership.Find(from);
   if (source == nullptr) return false;
+  // Tags name a sender by a random id. StopServing needs it to recognize this peer's updates.
   if (!update.is_sum()) source->sender = update.tags.front().sender;
   std::vector<PeerId> senders = SendersOf(*source, update);
   for (const PeerId id : senders) {
@@ -91,6 +106,7 @@ bool Owner::Hold(PeerId from, const UpdateMessage& update) {
     // mean until then, unless its updates are being dropped.
     const bool is_dropped = IsTooStale(update) || IsDroppedIn(update, id);
     peer.step = is_dropped ? 0 : update.run_step + 2 * update.local_steps / update.tags.size();
+    // A peer that had missed an exchange is awaited again.
     peer.is_absent = false;
   }
   if (update.IsSettledBy(context_.model.RecordOf(update.segment))) return false;
@@ -104,6 +120,7 @@ bool Owner::Hold(PeerId from, const UpdateMessage& update) {
   return true;
 }
 
+// Whether that update is waiting here, so that its sender need not repeat it.
 bool Owner::Holds(uint32_t segment, const UpdateId& id) const {
   const auto found = exchanges_.find(segment);
   return found != exchanges_.end() && found->second.pending.Has(id);
@@ -137,6 +154,7 @@ void Owner::Reassigned(uint32_t segment, PeerId before) {
   if (!exchange.pending.empty()) candidates_.insert(segment);
 }
 
+// Drops all state of a peer that has left.
 void Owner::Forget(PeerId peer) {
   stopped_in_.erase(peer);
   for (auto& [segment, exchange] : exchanges_) {
@@ -270,10 +288,13 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   // The divisor of the mean: the contributors, and all others whose update can still be expected.
   reduction.replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const auto& [id, peer] = each;
+    // Hold sets `peer.step` to the step by which the next update is expected. trains() is false for
+    // a peer that joins, is silent, or has run ahead of the others.
     const bool has_sent_lately = peer.step + context_.IdleStepsMax() >= reduction.result.run_step;
     return senders.contains(id) || (peer.trains() && has_sent_lately);
   });
   reduction.momentum_steps = context_.trainer.momentum_steps;
+  // The user's own settings of the outer optimizer, if any.
   reduction.given = context_.trainer.given;
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   const Record& record = model.RecordOf(segment);
@@ -281,6 +302,7 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   // The outer optimizer tells pretraining from fine-tuning by how far each tensor has moved (its
   // `peak`). If the run is known to be one or the other, that overrides the measurement.
   for (Record::Piece& piece : reduction.pieces) {
+    // A peak of 1 is the largest that can be measured. kAdaptive means that the regime is unknown.
     if (context_.trainer.is_from_scratch) piece.peak = 1;
     if (model.regime() != Regime::kAdaptive) piece.peak = PeakOf(model.regime());
   }
@@ -330,6 +352,7 @@ void Owner::SendStep(const StepMessage& step) {
     exchange.reset_at = context_.model.RecordOf(step.segment).LastReset();
   for (const PeerId id : membership.Others()) {
     const Peer& peer = *membership.Find(id);
+    // SourceOf is the replica from which the peer normally gets steps: its delegate, or the owner.
     const bool has_update_here = exchange.pending.HasFrom(id);
     if (!has_update_here && membership.SourceOf(peer, step.segment) != membership.self()) continue;
     const bool keeps_up =
@@ -337,6 +360,7 @@ void Owner::SendStep(const StepMessage& step) {
     // A peer that keeps up follows the segment from the start, without having asked.
     exchange.follows.try_emplace(id, keeps_up ? exchange.began_in : 0);
     uint64_t& follows_since = exchange.follows[id];
+    // The peer follows if no StopServing has come since it began to. An entry of 0 never passes.
     const bool follows = follows_since > stopped_in_[id];
     if (follows && context_.outbox.Unsent(id, step.segment) < kUnsentStepsMax) {
       context_.outbox.Post(id, step);
@@ -346,6 +370,8 @@ void Owner::SendStep(const StepMessage& step) {
     // link, it stops following all others, too.
     if (follows && membership.IsLeftOut(peer)) StopServing(id);
     follows_since = 0;
+    // A fast peer gets one notice when it stops following. A peer that waits for the outcome of its
+    // update always gets one.
     if ((follows && !peer.is_slow) || has_update_here) {
       context_.outbox.Post(id, VersionMessage{.segment = step.segment,
                                               .version = context_.model.VersionOf(step.segment)});

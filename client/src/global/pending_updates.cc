@@ -18,6 +18,12 @@
 // Machines behind one slow uplink form a *site*. Its *delegate* runs the same rules for that site
 // alone, and sends the owner the mean as one *sum*. Functions get a `site` only on a delegate. Each
 // update, also within a sum, has a *tag* that names its sender.
+//
+// The owner calls Add for each update, and then tries ChooseConsensus and ChooseTraining. Choosing
+// removes nothing: Prune does that once the outer step exists. `held_` maps a peer and a slot (its
+// own update, its sum, or its sum for a consensus) to the message, the replicas in it (`senders`),
+// and its time of arrival (`since`). An update's `run_step` is the training step at which it was
+// made, and `sets_weights` says that the script has overwritten the weights.
 #include "client/src/global/pending_updates.h"
 
 #include <algorithm>
@@ -72,11 +78,13 @@ void PendingUpdates::Prune() {
   });
 }
 
+// Whether any slot of that peer is filled. kOwn is the first slot in the map's order.
 bool PendingUpdates::HasFrom(PeerId from) const {
   const auto found = held_.lower_bound({from, Slot::kOwn});
   return found != held_.end() && found->first.first == from;
 }
 
+// Whether that update is here by itself, and not only within a sum.
 bool PendingUpdates::Has(const UpdateId& id) const {
   return std::ranges::any_of(held_, [&](const auto& each) {
     const UpdateMessage& update = each.second.update;
@@ -103,6 +111,7 @@ PendingUpdates::Choice PendingUpdates::Usable(uint64_t consensus, bool takes_sum
     if (std::ranges::any_of(tags, [&](const Tag& tag) { return senders.contains(tag.sender); }))
       continue;
     for (const Tag& tag : tags) senders.insert(tag.sender);
+    // One outer step can name at most kTagsMax updates.
     if (senders.size() > kTagsMax) break;
     chosen.push_back(held);
   }
@@ -128,6 +137,7 @@ std::map<PeerId, double> PendingUpdates::Arrivals() const {
 // How long stragglers are awaited after the majority has arrived.
 double PendingUpdates::Grace() const {
   // An overloaded daemon serves its peers one after another, and the last of them are not slow.
+  // Backlog is the delay in seconds that the overload adds to each message.
   const double serving_seconds =
       context_.Backlog() * static_cast<double>(context_.membership.peers().size() - 1);
   return std::max({kGraceSeconds, kGraceSteps * context_.trainer.step_seconds,
@@ -147,6 +157,8 @@ bool PendingUpdates::HasWaitedEnough(std::optional<uint64_t> site) {
     const bool has_arrived = arrival != arrivals.end();
     if (has_arrived) last_arrival = std::max(last_arrival, arrival->second);
     const bool is_in_scope = !site.has_value() || peer.member.site == *site;
+    // A peer is not awaited while it joins, does not reply, has run ahead, is on a much slower link
+    // than most, or is marked as absent. Its next update clears that mark.
     if (!context_.membership.IsAwaited(peer) || !is_in_scope) continue;
     if (has_arrived) {
       arrival_times.push_back(arrival->second);
@@ -162,6 +174,8 @@ bool PendingUpdates::HasWaitedEnough(std::optional<uint64_t> site) {
   double deadline =
       last_arrival + context_.ReplyTimeout() + 2 * trainer.local_steps * trainer.step_seconds;
   const bool has_majority = arrival_times.size() > missing.size();
+  // Once the majority is here, the grace period runs from the arrival that completed it. That does
+  // not apply while many replicas of other sites are missing (see kReplicasPerRemoteStraggler).
   const bool are_few_remote = kReplicasPerRemoteStraggler * missing_remote < awaited;
   if (has_majority && are_few_remote) {
     std::ranges::sort(arrival_times);
@@ -190,6 +204,7 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
     if (first == nullptr || update.run_step < first->update.run_step) first = held;
   }
   if (first == nullptr) return false;
+  // kLoaded marks a script that has loaded weights close to its own, which needs no reset itself.
   const auto supports = [&](const Held* held) {
     return HasPieceWith(kReset | kLoaded, held->update, model.layout());
   };
@@ -207,6 +222,7 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
       opposing += count;
     }
   }
+  // The electorate: all replicas that train, or on a delegate those of its site.
   const size_t replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
     return peer.trains() && peer.member.site == site.value_or(peer.member.site);
@@ -221,6 +237,8 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
   const bool is_overdue =
       context_.now >= first->since + wait ||
       model.StepsSince(first->update.segment, first->update.version.id) >= kSetDelayMax;
+  // A segment has one update per replica under way. So a replica whose reset waits here cannot send
+  // its part of a consensus.
   const bool blocks_consensus = std::ranges::any_of(
       held_, [](const auto& each) { return each.second.update.consensus != 0; });
   if (!has_won && !has_lost && !is_overdue && !blocks_consensus) std::erase_if(*chosen, supports);
@@ -232,6 +250,7 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
 // Otherwise each would look like an outlier, and the first would move replicas that already have
 // the new weights.
 PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> site) {
+  // Only the owner takes sums. A delegate combines plain updates.
   Choice chosen = Usable(0, /*takes_sums=*/!site.has_value());
   if (chosen.empty() || !HasWaitedEnough(site)) return {};
   if (DelayResets(site, &chosen)) return chosen;
@@ -246,6 +265,7 @@ PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> si
     }
     const bool is_overdue =
         context_.model.StepsSince(update.segment, update.version.id) >= kSetDelayMax;
+    // The step 0 makes the test below fail, which releases an update that has waited too long.
     first_set_step = std::min(first_set_step, is_overdue ? 0 : update.run_step);
   }
   // A replica with an earlier update may be about to set its weights, too.
@@ -258,6 +278,8 @@ PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> si
 // delegate does not know which replicas of its site are members. So it waits for the whole site or
 // for a grace period, and sends a larger sum if more arrive later.
 PendingUpdates::Choice PendingUpdates::ChooseConsensus(std::optional<uint64_t> site) const {
+  // Updates of an abandoned consensus may still be here, so each key is tried, the highest first.
+  // Each update states how many members its consensus has.
   std::set<uint64_t, std::greater<>> consensuses;
   size_t held_updates = 0;
   uint64_t members_min = UINT64_MAX;

@@ -18,6 +18,18 @@
 // that, or to ask for a sign of life.
 //
 // The trainer *pins* a segment while it reads it without the lock. Changes to it wait until Unpin.
+// They are kept in `held_messages_` and `held_reductions_` meanwhile.
+//
+// Callers hold one lock, and call SetTime before each batch of other calls:
+// - The network thread calls SetMembership, Receive, and TakeDatagram followed by Sent.
+// - A computing thread calls TakeReduction, computes the outer step unlocked, and calls Finish.
+// - The trainer calls Pin and Unpin around its work. For a consensus it calls PauseUpdates,
+//   BeginConsensus and EndConsensus.
+//
+// `context_` holds what the components share: the model, the peers, the `outbox` of messages to
+// send, and the time `now` in seconds. `join_progress_` has the stage of a join: kQuantized
+// (fetching the 8-bit model), then kExact (waiting for the exact one) or kBrief (training
+// meanwhile), and kDone.
 #include "client/src/global/protocol.h"
 
 #include "proto/invariant.h"
@@ -55,6 +67,7 @@ void Protocol::SetTime(double now) {
   clock_ = now;
   context_.now += std::clamp(elapsed, 0.0, kGapSecondsMax);
   // Half a tick suffices, so that a caller that wakes slightly early does not skip a tick.
+  // TimerSlowdown is 1, and rises up to 6 while the daemon is overloaded.
   if (context_.now >= ticked_at_ + context_.TimerSlowdown() * kTickSeconds / 2) Tick();
 }
 
@@ -74,10 +87,12 @@ void Protocol::Tick() {
 // Marks a peer as silent if its reply is overdue. Before that it is *suspected*, and is asked for a
 // reply after every pause. An idle peer gets a hello from time to time.
 void Protocol::CheckPeers() {
+  // OverloadAllowance is the time that is added to timeouts while the daemon is overloaded.
   const double pause = 1 + context_.OverloadAllowance() / 3;
   bool has_news = false;
   for (auto& [id, peer] : context_.membership.peers()) {
     if (id == context_.membership.self()) continue;
+    // `requested_at` is the time of the oldest unanswered request to the peer, or infinity.
     const double timeout = context_.ReplyTimeout(context_.membership.IsLeftOut(peer));
     const bool is_overdue =
         context_.IsOverdue(peer.requested_at, std::max(timeout, kSilenceSecondsMin));
@@ -88,6 +103,7 @@ void Protocol::CheckPeers() {
     }
     const bool is_suspected = context_.now > peer.requested_at + pause;
     const double hello_at = peer.contacted_at + (is_suspected ? pause : kHelloIntervalSeconds);
+    // No hello is added while other messages to the peer are still queued or under way.
     if (context_.now < hello_at || !context_.outbox.IsEmpty(id)) continue;
     context_.outbox.Post(id, HelloMessage{.needs_reply = is_suspected});
   }
@@ -98,9 +114,11 @@ void Protocol::CheckPeers() {
 void Protocol::CheckOwnSpeed() {
   Peer* const own = context_.membership.Find(context_.membership.self());
   if (own == nullptr) return;
+  // The time for which most segments are outdated counts only for a fast replica that has joined.
   if (own->is_slow || own->member.is_joining != 0 || !repair_.IsBehindInMost())
     kept_up_at_ = context_.now;
   if (context_.now > kept_up_at_ + kBehindSecondsMax) updates_.CountAllAsLate();
+  // lateness() is the recent share of late updates. SetOwnSpeed sets `slow_until_`.
   const double lateness_max = own->is_slow ? kFastLateness : kSlowLateness;
   is_late_ = updates_.lateness() > lateness_max || context_.now < slow_until_;
   if (is_late_ != own->is_slow) SetOwnSpeed(own, is_late_);
@@ -150,6 +168,8 @@ void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
   if (!is_late && (!context_.model.quantized().empty() || repair_.IsBehindInAny())) return;
   own->is_slow = is_late;
   if (is_late) {
+    // The least time as a slow replica doubles at each relapse, so that an unstable link cannot
+    // keep moving segments between owners.
     slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax);
     slow_until_ = context_.now + slow_seconds_;
     repair_.WithdrawRequests();
@@ -193,6 +213,7 @@ void Protocol::Reassign() {
     owner_.Reassigned(segment, old_owners[segment]);
     updates_.Send(segment);
   }
+  // Segments that are behind may now need another peer to ask.
   repair_.Review();
 }
 
@@ -202,6 +223,8 @@ void Protocol::Receive(PeerId from, const Datagram& datagram, const std::functio
   if (peer == nullptr || from == context_.membership.self()) return;
   peer->requested_at = INFINITY;  // any datagram counts as a reply
   const bool was_silent = std::exchange(peer->is_silent, false);
+  // More outer steps would clog the link of a peer that has turned slow. It now has to ask for
+  // them.
   if (datagram.is_slow && !peer->is_slow) owner_.StopServing(from);
   const bool has_news =
       peer->is_slow != datagram.is_slow || peer->is_quantized != datagram.is_quantized;
@@ -211,6 +234,7 @@ void Protocol::Receive(PeerId from, const Datagram& datagram, const std::functio
   for (const Message& message : datagram.messages) {
     Dispatch(from, message);
     if (join_progress_.stage() != JoinProgress::Stage::kDone) FollowJoin();
+    // `pause` lets the caller release the lock between two messages.
     if (pause != nullptr) pause();
   }
   repair_.Advance();
@@ -248,10 +272,14 @@ void Protocol::Dispatch(PeerId from, const Message& message) {
 
 // A large message has arrived. Replies may be queued behind it, so this extends their timeouts.
 void Protocol::NoteBulkMessage() {
+  // A trainer that waits for a consensus watches this counter, and does not time out while it
+  // rises.
   ++context_.counts.awaited_messages;
   context_.bulk_received_at = context_.now;
 }
 
+// A hello may also say that its sender waits in a consensus at `consensus_step`, or has paused its
+// updates. The sender is then marked as absent, and exchanges that waited for it can complete.
 void Protocol::Handle(PeerId from, const HelloMessage& hello) {
   if (hello.consensus_step != 0) context_.consensus_step = hello.consensus_step;
   if (hello.pauses_updates) {
@@ -261,6 +289,7 @@ void Protocol::Handle(PeerId from, const HelloMessage& hello) {
   if (hello.needs_reply) context_.outbox.Post(from, HelloMessage{});
 }
 
+// An update also shows its sender's version. CompareVersion starts a repair if that is newer.
 void Protocol::Handle(PeerId from, const UpdateMessage& update) {
   if (update.consensus != 0) NoteBulkMessage();
   repair_.CompareVersion(from, update.segment, update.version);
@@ -284,6 +313,7 @@ void Protocol::Handle(PeerId from, const VersionMessage& announced) {
   repair_.OnVersion(from, announced);
 }
 
+// A *copy* has all values of a segment. A joiner also measures its link by the copies.
 void Protocol::Handle(PeerId from, const CopyMessage& copy) {
   NoteBulkMessage();
   join_progress_.Note(copy);
@@ -322,11 +352,14 @@ std::optional<std::pair<PeerId, Datagram>> Protocol::TakeDatagram(uint32_t ticke
   return taken;
 }
 
+// The datagram with that ticket has arrived, or is lost. `slow_window_` learns from its delay how
+// many updates a slow link can carry at once.
 void Protocol::Sent(uint32_t ticket) {
   context_.outbox.Sent(ticket);
   slow_window_.Sent(ticket, repair_.HasRoom());
 }
 
+// Whether nothing is queued or under way, except to peers that are silent or still joining.
 bool Protocol::HasSentAll() const {
   return std::ranges::all_of(context_.membership.peers(), [this](const auto& each) {
     const Peer& peer = each.second;
@@ -344,6 +377,7 @@ std::optional<Reduction> Protocol::TakeReduction() {
   return std::nullopt;
 }
 
+// Takes back a computed result, and applies it if it is a valid outer step.
 void Protocol::Finish(Reduction* reduction) {
   if (is_pinned_[reduction->result.segment])
     return held_reductions_.push_back(std::move(*reduction));
@@ -365,6 +399,8 @@ void Protocol::PauseUpdates() {
 // Whether this replica has an exact model, and at least one other replica trains with it.
 bool Protocol::HasCompany() const {
   if (!context_.model.quantized().empty()) return false;
+  // A replica does not train while it joins, is silent, or has run ahead of the others.
+  // may_update() is the same test for this replica.
   const auto trains = [](const auto& each) { return each.second.trains(); };
   return context_.may_update() && std::ranges::count_if(context_.membership.peers(), trains) > 1;
 }

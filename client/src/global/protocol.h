@@ -16,6 +16,12 @@
 // - Only an owner makes a step, and all replicas add the same decoded bits to g.
 // - Each update is in g at most once. One that is missing is counted as dropped.
 // - A replica has at most one update of each segment that still waits for its step.
+//
+// Three kinds of thread drive one exchange:
+// 1. The trainer checks IsReady, and passes its update to updates().Submit.
+// 2. The network thread sends it (TakeDatagram, Sent), and the owner's passes it to Receive.
+// 3. On the owner, a computing thread calls TakeReduction and then Finish, which queues the step.
+// 4. Receive adds the step to g, and queues it for x. The trainer applies it between Pin and Unpin.
 #pragma once
 
 #include <cstdint>
@@ -50,7 +56,8 @@ class Protocol {
   void SetMembership(std::span<const mail::Member> members);
   // Calls `pause` between two messages. The caller may then release its lock for other threads.
   void Receive(PeerId from, const Datagram& datagram, const std::function<void()>& pause = {});
-  // Returns the next datagram to send. Sent(ticket) must follow, as in Outbox::Take.
+  // Returns the next datagram to send, and its receiver. The caller chooses a `ticket` to identify
+  // it, and calls Sent(ticket) when it has arrived or is known to be lost.
   std::optional<std::pair<PeerId, Datagram>> TakeDatagram(uint32_t ticket,
                                                           const Outbox::Limits& limits);
   void Sent(uint32_t ticket);
@@ -66,6 +73,7 @@ class Protocol {
   // These are called by the trainer's thread.
   Context& context() { return context_; }
   OwnUpdates& updates() { return updates_; }
+  // Says how many extra updates a replica on a slow link may have under way.
   const SlowWindow& slow_window() const { return slow_window_; }
   ConsensusExchange& consensus() { return consensus_; }
   // Makes a joiner fetch an 8-bit model first. Call it before the first SetMembership.
@@ -84,11 +92,13 @@ class Protocol {
   void BeginConsensus(uint64_t key, uint32_t members);
   void EndConsensus();
   // Whether the segment can send an update, once its queued changes have been applied to x.
+  // It cannot while its last update awaits a step, or while its copy of g lacks steps or values.
   bool IsReady(uint32_t segment) const {
     return updates_.Find(segment) == nullptr && !repair_.IsBehind(segment);
   }
 
  private:
+  // Calls the Handle for the message's type, or holds the message back if its segment is pinned.
   void Dispatch(PeerId from, const Message& message);
   void Handle(PeerId from, const HelloMessage& hello);
   void Handle(PeerId from, const UpdateMessage& update);
@@ -100,17 +110,25 @@ class Protocol {
   // Counts a large message (a whole segment, or values of a consensus) as progress, so that
   // timeouts do not expire while such messages fill the link.
   void NoteBulkMessage();
+  // Applies a step to g, and forwards it to the peers that get it from this replica.
   void AddStep(const StepMessage& step);
   void OnVersionChanged(uint32_t segment);
+  // Recomputes the owners, and resends the updates whose receiver has changed.
   void Reassign();
+  // Runs the timers, including the five functions below. They find peers that do not reply, decide
+  // whether this replica's link is slow, advance its join, and choose between exact and 8-bit
+  // copies for the segments that it lacks.
   void Tick();
   void CheckPeers();
   void CheckOwnSpeed();
   void SetOwnSpeed(Peer* own, bool is_late);
   void FollowJoin();
   void ChoosePrecision();
+  // Sends an empty message, so that all peers learn this replica's new flags.
   void SendHelloToAll();
 
+  // The components: the shared state (g, peers, outgoing messages, time), the work as an owner,
+  // this replica's own updates, and the fetching of steps that it has missed.
   Context context_;
   Owner owner_{&context_};
   OwnUpdates updates_;

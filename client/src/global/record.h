@@ -49,6 +49,8 @@ struct Tag {
   // - 0 adds nothing, because the update was dropped.
   // - A larger value is the new total. It occurs after a fork, when one update brings back the
   //   training of several that were on the losing branch.
+  // For example, a sender has made 9 updates, and the winning branch has 5 of them. Its update 10
+  // carries the other 4 as well, and so has the count 10.
   uint32_t count = 1;
 
   friend bool operator==(const Tag&, const Tag&) = default;
@@ -88,7 +90,8 @@ struct Record {
     // The peak as defined above, between 0 and 1. A value above 1 says that the run is known to
     // train from scratch, and one below 0 that it is known to fine-tune.
     float peak = 0;
-    // When the scripts last loaded other weights, as in a rollback. Older updates are dropped.
+    // When the training scripts last loaded other weights, as in a rollback. Updates that began
+    // before then are dropped, because they would bring the abandoned training back.
     uint64_t reset_at = 0;
 
     friend bool operator==(const Piece&, const Piece&) = default;
@@ -101,9 +104,12 @@ struct Record {
   // have been forgotten, it counts as settled. Losing it is safer than applying it twice.
   bool HasSettled(const Tag& tag, uint64_t since) const;
   // Enters the updates of the outer step that has led to `version`.
+  // It also forgets old senders beyond the limit (see kSpareSenders), and notes that in
+  // `forgotten_at`.
   void Add(std::span<const Tag> tags);
   // Measures how much training would be lost by switching to the branch `other`: the largest number
   // of updates of any one sender that this record includes and `other` does not.
+  // A replica on the losing branch decides by this whether to send its training again.
   uint32_t MostMissingFrom(const Record& other) const;
   // The latest Piece::reset_at.
   uint64_t LastReset() const;

@@ -18,6 +18,19 @@
 // - A peer is *silent* if it has not replied in time.
 // - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
 //   the segment, and is 0 while the segment has no values.
+// - A replica is *entering* (is_entering) while it fetches the 8-bit model for its first step. It
+//   is a *joiner* (is_joiner) until all its values are exact. Neither applies if it is left out.
+//
+// The life of a gap: CompareVersion or FindSource opens it, Advance sends its request, and the peer
+// answers in OnRequest. OnCopy or OnVersion takes the reply, and OnVersionChanged closes the gap.
+//
+// State:
+// - `gaps_` has, by segment, the source, the newest version known to exist, and the failed `tries`.
+// - `requested_at_` has the time of each open request. `requests_max_` is the window's adaptive
+//   part.
+// - The downlink counts as full until `full_until_`, which is 0 after a fast reply.
+// - `precision_` is explained at SetPrecision. accepts_quantized() means that it is kQuantized.
+// - `owner_` is this replica's work as an owner, and `updates_` has its unanswered updates.
 #include "client/src/global/repair.h"
 
 namespace weightmesh::client::global {
@@ -86,6 +99,8 @@ void Repair::CompareVersion(PeerId from, uint32_t segment, const Version& versio
   }
 }
 
+// Tells a peer this replica's version, so that it can ask for what it lacks. A quantized segment is
+// not announced, because this replica could not serve it.
 void Repair::SendVersion(PeerId to, uint32_t segment) {
   if (context_.model.is_quantized(segment)) return;
   context_.outbox.Post(
@@ -109,6 +124,7 @@ void Repair::OnVersionChanged(uint32_t segment) {
 void Repair::CloseRequest(uint32_t segment, bool is_copy) {
   const auto requested = requested_at_.extract(segment);
   if (requested.empty()) return;
+  // FastReplySeconds is half a second, plus up to 2 s of the other end's own latency.
   const double quick = is_entering() ? kQuickFirstCopySeconds
                        : is_joiner() ? kQuickCopySeconds
                                      : context_.FastReplySeconds();
@@ -152,6 +168,7 @@ void Repair::Probe(uint32_t segment) {
     if (!owner_.Holds(segment, update.id())) updates_.Send(segment);
     return;
   }
+  // There is nobody to ask, or the gap's own request will carry the question.
   if (to == 0 || gaps_.contains(segment)) return;
   if (!context_.is_left_out()) {
     SendRequest(to, segment);
@@ -181,6 +198,8 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
   }
   // If values are already on their way, they may be all that the peer lacks; otherwise it asks
   // again. A slow link gets one reply at a time, until it has shown that it has room.
+  // Unsent counts the queued messages with values of one segment, and HasValues covers all
+  // segments.
   const bool is_slow = context_.membership.IsLeftOut(*context_.membership.Find(from));
   const bool is_busy = is_slow && !request.has_room ? context_.outbox.HasValues(from)
                                                     : context_.outbox.Unsent(from, segment) > 0;
@@ -264,11 +283,14 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   }
   if (copy.version() <= own) return false;
   // A branch that has merely stood still is not merged, because it would pull the model back.
+  // IdleStepsMax is about four sync intervals.
   const bool has_kept_up =
       own.training != 0 && own.step + context_.IdleStepsMax() >= copy.version().step;
   const Record& record = context_.model.RecordOf(segment);
   // Merging quantized values would add their quantization error to the model.
   const bool are_exact = !context_.model.is_quantized(segment) && !copy.is_quantized;
+  // The branches began from different weights (`origin`), or the copy lacks enough of the updates
+  // here.
   const bool has_own_training = record.origin != copy.record->origin ||
                                 record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin;
   const bool merges = has_kept_up && are_exact && has_own_training;
@@ -316,6 +338,7 @@ void Repair::FindSource(uint32_t segment) {
   if (source != nullptr && !source->is_silent) return;
   if (gap.source != 0) ++gap.tries;
   const PeerId chosen = ChooseSource(segment, gap.tries);
+  // Only every second try goes to another peer, hence the factor 2.
   const bool has_tried_all = chosen == 0 || gap.tries > 2 * context_.membership.peers().size();
   if (has_tried_all && MayAdopt(segment)) {
     context_.model.AdoptQuantized(segment);
@@ -361,6 +384,7 @@ void Repair::Tick() {
 // take so long that the daemon would consider them hung. So does a joiner that trains, whose steps
 // queue behind the copies.
 size_t Repair::Window() const {
+  // This is 1 while `requests_max_` is at its minimum.
   const size_t small_window = requests_max_ + 1 - kRequestsMin;
   if (context_.is_left_out()) return small_window;
   const size_t adaptive = precision_ == Precision::kRefining ? small_window : requests_max_;
@@ -382,6 +406,7 @@ void Repair::Advance() {
     last_refined_ = found != quantized.end() ? *found : *quantized.begin();
     FindSource(last_refined_);
   }
+  // Nothing is left to do if every gap has an open request.
   if (requested_at_.size() == gaps_.size()) return;
   auto next = gaps_.upper_bound(last_requested_);
   for (size_t k = 0; k < gaps_.size() && requested_at_.size() < open_max; ++k, ++next) {

@@ -14,6 +14,8 @@
 //
 // Each Fill below writes one type's fields, and FromWire reads them back. The generic fields
 // `amount` and `detail` have another meaning in each type.
+// Several fields name updates by their *tag*, which is a sender and a sequence number. An *open*
+// update is one whose step has not come back yet.
 #include "client/src/global/wire_message.h"
 
 #include <utility>
@@ -23,7 +25,15 @@ namespace {
 
 using Kind = WireMessage::Kind;
 
-// The bits of WireMessage::flags. Different types of message reuse the same bits.
+// The bits of WireMessage::flags. Different types of message reuse the same bits. They mean:
+// - kPausesUpdates: nobody should wait for the sender's updates for now.
+// - kSetsWeights: the script has overwritten the weights, so the change is no training.
+// - kIsMerge: the change is training that was done apart during a network partition.
+// - kQuantized: 8-bit values will do (request), or the values have 8 bits (copy).
+// - kNeedsCopy: the sender has only 8-bit values, so steps would not help it.
+// - kHasRoom: the sender's link can carry several replies at a time.
+// - kUpdateIsLost: the open update that the request asked about must be sent again.
+// - kIsReply: a hello or a vote needs no answer, and a version ends the reply to a request.
 constexpr uint8_t kPausesUpdates = 1;  // hello
 constexpr uint8_t kSetsWeights = 1;    // update
 constexpr uint8_t kIsMerge = 2;        // update
@@ -37,6 +47,7 @@ void SetFlag(uint8_t flag, bool is_set, WireMessage* wire) { wire->flags |= is_s
 bool HasFlag(uint8_t flag, const WireMessage& wire) { return (wire.flags & flag) != 0; }
 
 // The fields that both kinds of reply, version and copy, share.
+// The request may have asked about its sender's open update, and the reply repeats that tag.
 void Fill(const RepairStatus& status, WireMessage* wire) {
   if (status.open_update.has_value()) wire->tags = {*status.open_update};
   SetFlag(kUpdateIsLost, status.is_update_lost, wire);
@@ -46,6 +57,7 @@ void Fill(const RepairStatus& status, WireMessage* wire) {
 void Fill(const HelloMessage& hello, WireMessage* wire) {
   SetFlag(kIsReply, !hello.needs_reply, wire);
   SetFlag(kPausesUpdates, hello.pauses_updates, wire);
+  // The training step at which the sender waits in a consensus, or 0.
   wire->step = hello.consensus_step;
 }
 
@@ -63,11 +75,13 @@ void Fill(const UpdateMessage& update, WireMessage* wire) {
   wire->began_at = update.began_at;
   wire->reach = update.reach;
   wire->code = update.code;
+  // These three matter only if the message is the mean of several replicas' updates.
   wire->weight = update.weight;
   wire->senders = update.senders;
   wire->spreads = update.spreads;
 }
 
+// `parent` is the version to which the step applies, and `tags` names the updates in it.
 void Fill(const StepMessage& step, WireMessage* wire) {
   wire->version = step.parent;
   wire->tags = step.tags;
@@ -95,6 +109,7 @@ void Fill(const VersionMessage& announced, WireMessage* wire) {
   Fill(announced.status, wire);
 }
 
+// `step_ms` is the duration of a training step, and `record` says which updates the values contain.
 void Fill(const CopyMessage& copy, WireMessage* wire) {
   SetFlag(kQuantized, copy.is_quantized, wire);
   wire->version = copy.version();
@@ -104,6 +119,7 @@ void Fill(const CopyMessage& copy, WireMessage* wire) {
   wire->code = copy.code;
 }
 
+// `progress` rises while the sender still receives the consensus's results.
 void Fill(const VoteMessage& vote, WireMessage* wire) {
   SetFlag(kIsReply, !vote.needs_reply, wire);
   wire->consensus = vote.consensus;
@@ -149,6 +165,7 @@ RepairRequest ReadRequest(const WireMessage& wire) {
 
 }  // namespace
 
+// Kind lists the types in the order of the variant Message, so the index is the kind.
 WireMessage ToWire(const Message& message) {
   WireMessage wire = {.kind = static_cast<Kind>(message.index()), .segment = SegmentOf(message)};
   std::visit([&wire](const auto& typed) { Fill(typed, &wire); }, message);
