@@ -12,6 +12,10 @@
 //   guarding     Each round without a finding updates the usual distance.
 //   quarantined  quarantine_rounds_ > 0, after an own jump. No other replica reads this one.
 //   accepting    far_rounds_ >= kRoundsKeptOut. Nothing is far, until a round has been averaged.
+//
+// In each round the caller calls BeginRound, and IsFar for each segment. For a far one it asks
+// Explains whether its own move is the cause, and calls SeeFarSource if it skips the segment. After
+// two own jumps in a row it also calls SeeRepeat. EndRound comes last.
 #pragma once
 
 #include <algorithm>
@@ -21,7 +25,8 @@
 
 namespace weightmesh::client {
 
-// What was wrong with the weights of a round.
+// What was wrong with the weights of a round: NaN or infinity, a jump of this replica, or a jump of
+// a source.
 enum class Anomaly : uint8_t { kNone, kNotFinite, kJumped, kOtherIsFar };
 
 class JumpGuard {
@@ -32,6 +37,9 @@ class JumpGuard {
 
   // A round begins `stride` training steps after the one before. More steps lead further apart.
   void BeginRound(uint64_t stride) {
+    // A round without training before it changes nothing. Otherwise the usual distance fades once
+    // for each round that has measured it, so that rounds without a measurement cannot make it
+    // vanish.
     if (stride == 0) return;
     if (has_measured_) {
       has_measured_ = false;
@@ -83,11 +91,14 @@ class JumpGuard {
   // Notes a far segment that is skipped. Its source has published it in `round`.
   void SeeFarSource(uint64_t round) { newest_far_ = std::max(newest_far_, round); }
 
-  // What a round has shown.
+  // What a round has shown: nothing far, a jump of this replica, or a far source that it has
+  // skipped.
   enum class Finding : uint8_t { kCalm, kOwnJump, kOtherIsFar };
   // Moves between the states at the top of this file, and learns from a calm round. `largest` is
   // the largest difference of the segments that were averaged, or 0 if there were none.
   void EndRound(Finding finding, double largest) {
+    // Counts the rounds in a row with a skipped source. An own jump or any averaging ends the
+    // series.
     if (finding == Finding::kOtherIsFar) {
       // A slow source may deliver the same weights in several rounds, and those count only once.
       if (newest_far_ == 0 || counted_far_ < newest_far_) ++far_rounds_;
@@ -102,6 +113,7 @@ class JumpGuard {
       --quarantine_rounds_;
     }
     if (!is_quarantined()) alike_rounds_ = 0;
+    // Only a calm round that has averaged something teaches the usual distance.
     if (finding != Finding::kCalm || !(largest > 0)) return;
     AcceptAsUsual(largest);
     rounds_seen_ = std::min(rounds_seen_ + 1, kRoundsSeenMin);

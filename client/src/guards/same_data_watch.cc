@@ -13,6 +13,12 @@
 //
 // To limit the cost, the tests run in *sessions* with growing pauses. The *wire* is the number
 // format in which weights are sent. In *lockstep*, replicas average weights of the same step.
+//
+// In each sync round the caller calls See for the tensors of that round, if is_watching(), and then
+// EndRound. `rounds_` counts the rounds, and each weight has a turn once in `terms_.fragments` of
+// them. `terms_.alpha` is the peer's weight in the average. A SampledTurn has the same weights
+// `before` the training and as `published` after it, and their `pulls`. `session_` holds all that a
+// pause discards, including each tensor's sums since its last vote.
 #include "client/src/guards/same_data_watch.h"
 
 #include <algorithm>
@@ -98,6 +104,7 @@ bool SurvivesQuantization(WireFormat wire, float step, float from, float to) {
 void SameDataWatch::See(size_t number, const SampledTurn& turn) {
   if (turn.before.empty()) return;
   session_.samples.resize(std::max(session_.samples.size(), number + 1));
+  // `first` has the weights at the start of the session, and `noise` estimates the shared noise.
   auto& [first, last_moves, sums, noise, last_round] = session_.samples[number];
   if (first.empty()) first.assign(turn.before.begin(), turn.before.end());
   last_moves.resize(first.size());
@@ -113,10 +120,12 @@ void SameDataWatch::See(size_t number, const SampledTurn& turn) {
     sums.move += std::abs(move);
     sums.innovation += std::abs(innovation);
     sums.size += std::abs(now);
+    // A weight counts as moved only if its innovation would be visible on the wire.
     if (move == 0 || !SurvivesQuantization(terms_.wire, step, now - innovation, now)) continue;
     ++sums.moved;
     if (std::abs(now) > std::abs(first[i])) ++sums.growing;
   }
+  // The noise estimate compares consecutive turns, so it starts again after a gap.
   const bool has_missed_turn = (rounds_ - last_round) / terms_.fragments > 1;
   last_round = rounds_;
   if (has_missed_turn) noise.Forget();
@@ -128,6 +137,7 @@ void SameDataWatch::See(size_t number, const SampledTurn& turn) {
 // Casts a tensor's vote. It abstains if weight decay or a loaded checkpoint has moved it, because
 // those move all replicas alike, whatever their data are.
 void SameDataWatch::Vote(const Sums& sums) {
+  // Training takes about half of the weights away from 0, and weight decay alone takes none.
   const bool only_decays = sums.growing < sums.moved / 4;
   const bool has_jumped = sums.move > sums.size / 2;
   const double ratio = sums.distance / (sums.innovation + kInnovationShareMin * sums.move);
@@ -141,6 +151,8 @@ void SameDataWatch::Vote(const Sums& sums) {
 // ones counts only if almost all of its noise is shared, and the share has been low earlier in the
 // run.
 void SameDataWatch::VoteOnNoise(const SharedNoise::Estimate& estimate) {
+  // `goes_on` says that the move continues the previous ones. `has_differed_` stays true once the
+  // moving average `mean_share_` has been low.
   double share = estimate.share;
   if (estimate.has_noise) mean_share_ += kMeanShareRate * (std::max(share, 0.0) - mean_share_);
   // Without lockstep, the uneven first steps of a run lower the share, too.
@@ -171,6 +183,7 @@ bool SameDataWatch::JudgeNoise(const WatchedRound& round) {
   const bool is_one_step = round.step == judged_step_ + 1;
   judged_step_ = round.step;
   std::vector<double>& shares = session_.shares;
+  // The peers had not reached this step, so they cannot have seen this batch yet.
   if (round.is_ahead) shares.clear();
   if (shares.empty()) return false;
   std::ranges::sort(shares);
@@ -186,6 +199,7 @@ void SameDataWatch::PauseIfDue() {
   const uint64_t turns = (rounds_ - session_.first_round) / terms_.fragments;
   const uint64_t looks = is_first_session() ? kFirstLooks : kLaterLooks;
   const bool has_looked = session_.looks >= looks || turns >= kLookTurnsMax * looks;
+  // A *suspicion* is a look with a small ratio, or any evidence of shared noise.
   const bool suspects = session_.near_looks > 0 || session_.evidence > 0;
   if (turns < kSessionTurnsMax && (suspects || !has_looked)) return;
   const uint64_t pause = std::min(rounds_ / terms_.fragments / kAgePerPause, kPauseTurnsMax);

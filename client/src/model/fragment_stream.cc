@@ -19,6 +19,12 @@
 //
 // Before any access to the weights, `flat_->Touch` tells the trainer which range is read or
 // written.
+//
+// Other members: `in_flight_` is the fragment between Publish and Apply, and `move_` its move.
+// `histories_` has, for each fragment, its parts, the step of its last publish, and the steps
+// between the last two (`stride`). `terms_` holds the outer optimizer's settings, and `steps_` the
+// chosen outer step of each tensor. `ended_` is the fragment whose round has just ended, for
+// ShowTurn.
 #include "client/src/model/fragment_stream.h"
 
 #include <algorithm>
@@ -205,6 +211,7 @@ Status FragmentStream::Sample(const Weights& weights, const History& history,
 void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
   OuterOptions options = terms_;
+  // Without `has_begun`, the rule chooses plain averaging.
   options.has_begun &= has_outer_step;
   // The round was in flight for 1 / fragments of the local steps, but for at least one step. Only
   // if that is a small share may its result replace the weights.
@@ -226,6 +233,7 @@ void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                .is_trained = is_trained};
     OuterStep& step = steps_[part.tensor];
     step = rule_.Choose(history.first_part + k, options, sight);
+    // `replaces` lets the round's result overwrite the weights (see kReplacingFragmentsMin).
     if (!is_round_short) step.replaces = 0;
   }
 }
@@ -236,6 +244,7 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
                              const Weights& weights, std::span<SegmentMix> results,
                              ReachCount* reach) {
   ended_ = nullptr;
+  // The round was dropped, because the weights have been overwritten since its publish.
   if (!in_flight_.has_value()) return {};
   History& history = histories_[*in_flight_];
   flat_->Touch(flat_->Part(*in_flight_, model_.fragments), /*writes=*/true);
@@ -267,6 +276,7 @@ void FragmentStream::ShowTurn(const Weights& weights, SameDataWatch* watch) cons
   std::vector<float> pulls = outer_after_;
   for (size_t k = 0; k < ended_->parts.size(); ++k) {
     const StreamPart& part = ended_->parts[k];
+    // Buffers and frozen tensors say nothing about the batches.
     if (model_.is_statistic[part.tensor]) continue;
     if (weights.untrained != nullptr && weights.untrained[part.tensor] != 0) continue;
     const size_t count = SamplesOf(part.parameters);

@@ -11,6 +11,15 @@
 // between the two, and the GlobalWorker's threads move them over the network. One lock guards their
 // shared state. Each call here sleeps until those threads have made progress, or a time limit has
 // passed.
+//
+// Call order: Prepare comes first. A replica that starts the run then calls Found and Open. A
+// joiner calls Open, FetchQuantized, Fetch and TakeGlobal. Step follows each training step. A
+// consensus is PauseUpdates and then RunConsensus.
+//
+// `model_` is g, and `plan_` holds the trainer's options. `worker_` exists only while there is a
+// connection to the daemon. `stepped_at_` is when the last Step ended. `course_seconds_` and
+// `real_seconds_` sum the time of all steps, as the trainer reports it and as the clock measures
+// it.
 #include "client/src/model/global_stream.h"
 
 #include <algorithm>
@@ -73,12 +82,14 @@ Status GlobalStream::Prepare(Processor* processor) {
 // If the user has given an outer rate or momentum, this converts them into the form that owners
 // use.
 Status GlobalStream::Set(weightmesh_streaming settings) {
+  // `chosen` has a bit for each setting that the user has given. Only these two apply here.
   settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
   OuterOptions terms;
   if (Status status = ReadOuterOptions(settings, &terms); !status.ok()) return status;
   given_.reset();
   if (terms.rate.has_value() || terms.momentum.has_value()) {
     const OuterStep step = OuterStepFor(terms, 1);
+    // Owners compute m = momentum·m + a from the mean update a, and take the step a + lead·m.
     given_ = {.momentum = 1 + step.lead - step.rate, .lead = step.lead};
   }
   return {};
@@ -98,6 +109,8 @@ Status GlobalStream::Found(const Weights& weights, uint64_t step) {
     model_.ProposeRegime(global::Regime::kGivenPretraining);
   if (plan_.regime == WEIGHTMESH_FINE_TUNING)
     model_.ProposeRegime(global::Regime::kGivenFineTuning);
+  // Without the user's choice, weights that look randomly initialized at step 0 suggest
+  // pretraining.
   is_fresh_ = plan_.regime == 0 && step == 0 && global::AreWeightsFresh(layout_, model_.values());
   return {};
 }
@@ -105,6 +118,7 @@ Status GlobalStream::Found(const Weights& weights, uint64_t step) {
 // Settles the regime at the first step, because until then the script may load pretrained weights.
 // `resumed` is the regime in the checkpoint, or 0.
 void GlobalStream::ChooseRegime(uint64_t resumed) {
+  // Open sets the flag only on a replica that starts the run. A joiner learns the regime from g.
   if (!std::exchange(chooses_regime_, false)) return;
   const auto lock = worker_->Lock();
   if (is_fresh_ || resumed == WEIGHTMESH_PRETRAINING)
@@ -134,6 +148,7 @@ Status GlobalStream::Open(GlobalWorker::Options options) {
 bool GlobalStream::Await(std::unique_lock<std::mutex>& lock, Clock::time_point end,
                          const EndsWait& ends_wait) {
   if (Clock::now() >= end || !worker_->status().ok()) return false;
+  // TimerSlowdown is 1, and rises up to 6 while the daemon is overloaded.
   const double pause = kPollSeconds * worker_->protocol().context().TimerSlowdown();
   worker_->Await(lock, std::min(end, After(Clock::now(), pause)));
   lock.unlock();
@@ -177,6 +192,7 @@ Status GlobalStream::FetchQuantized(WaitLimit* limit, ProgressCaller* progress, 
   return FetchWhile(waits, limit, progress);
 }
 
+// Waits until the joiner has all segments that it needs to train.
 Status GlobalStream::Fetch(WaitLimit* limit, ProgressCaller* progress) {
   return FetchWhile(
       [](const global::JoinProgress& join_progress) { return join_progress.Awaited() != 0; }, limit,
@@ -207,6 +223,7 @@ Status GlobalStream::FetchWhile(const std::function<bool(const global::JoinProgr
               "daemons (weightmeshctl topology), or raise start_timeout_ms"};
 }
 
+// Sets x = g.
 Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
   auto lock = worker_->Lock();
   return updater_->TakeGlobal(weights, step, Unlocking(lock));
@@ -257,8 +274,11 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
       wait_ends = After(now, context.ReplyTimeout());
     }
     if (now >= wait_ends) timed_out_at_ = answered;
+    // may_update() is false while the replica joins, or has run ahead of replicas that wait.
     if (!context.may_update() || context.is_left_out() || timed_out_at_ == answered) break;
-    // A replica that is behind the others, or that they await in a consensus, need not wait.
+    // IsOverdue is the first case above, and IsLate the second. A replica that is behind the
+    // others, or that they await in a consensus, is never overdue, because waiting would delay it
+    // further.
     if (schedule.IsOverdue(is_behind() || context.is_awaited())) {
       goes_on = Await(lock, Clock::time_point::max(), ends_wait);
     } else if (is_wait_cheap && schedule.IsLate()) {
@@ -279,6 +299,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   return worker_->status();
 }
 
+// The trainer stops for a consensus, so no owner should wait for its ordinary updates.
 void GlobalStream::PauseUpdates() {
   const auto lock = worker_->Lock();
   worker_->protocol().PauseUpdates();
@@ -296,8 +317,10 @@ Status GlobalStream::RunConsensus(const Weights& weights, const ConsensusPlan& p
   worker_->Wake();
   global::Progress progress;
   Status status;
+  // The network thread raises this counter with each message that belongs to the consensus.
   const uint64_t& awaited = protocol.context().counts.awaited_messages;
   uint64_t seen = UINT64_MAX;
+  // An overloaded daemon extends the deadline, but never beyond the hard limit.
   const auto end = [&] {
     return std::min(After(limit->end(), protocol.context().OverloadAllowance()), limit->hard_end());
   };
@@ -332,6 +355,7 @@ bool GlobalStream::IsWorthSaving() {
   return worker_->protocol().HasCompany();
 }
 
+// Whether this joiner trains from an 8-bit copy, and another replica can supply the exact model.
 bool GlobalStream::AwaitsExact() {
   const auto lock = LockIfOpen();
   return worker_ != nullptr && worker_->protocol().join_progress().AwaitsExact();

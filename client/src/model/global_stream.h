@@ -12,6 +12,17 @@
 // Terms:
 // - x is the trainer's own weights, and g is this replica's copy of the global model.
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
+//
+// Call order:
+// 1. Prepare, once.
+// 2. A replica that starts the run calls Found, and then Open. A joiner calls Open, FetchQuantized,
+//    Fetch and TakeGlobal.
+// 3. After each training step: ChooseRegime and Step. For a consensus: PauseUpdates and
+//    RunConsensus.
+// 4. Flush and Close. After a lost connection, it can be opened again.
+//
+// Error codes are written without their prefix WEIGHTMESH_. A WaitLimit is a deadline that progress
+// extends, and a ProgressCaller tells the trainer what it is waiting for.
 #pragma once
 
 #include <cstdint>
@@ -111,10 +122,14 @@ class GlobalStream {
   bool TakeSameBatches();
 
  private:
+  // The worker's lock. While the stream is closed there are no threads, and the result holds none.
   std::unique_lock<std::mutex> LockIfOpen();
+  // Returns a function that runs its argument with `lock` released.
   global::Unlocked Unlocking(std::unique_lock<std::mutex>& lock);
+  // Applies the outer steps that have arrived to x, and submits the updates that are due.
   Status Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
                  global::Progress* progress);
+  // Waits for segments for as long as `waits` is true.
   Status FetchWhile(const std::function<bool(const global::JoinProgress&)>& waits, WaitLimit* limit,
                     ProgressCaller* progress);
   // Returns false if the wait has ended. The trainer's callback runs without the lock.
@@ -130,9 +145,12 @@ class GlobalStream {
   std::unique_ptr<global::Updater> updater_;
   std::vector<float> hidden_;  // x, while g is shown
 
+  // True on a replica that has started the run, from Open until the first ChooseRegime.
   bool chooses_regime_ = false;
   bool is_fresh_ = false;  // the run began with new weights, and the script has not set them since
+  // The user's outer optimizer, if Set has been given a rate or a momentum.
   std::optional<global::GivenStep> given_;
+  // When the last Step ended.
   Clock::time_point stepped_at_;
   // The time of all steps, as the trainer has reported it, and as this clock has measured it.
   double course_seconds_ = 0;

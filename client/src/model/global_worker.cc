@@ -12,6 +12,20 @@
 // The mailbox thread moves datagrams between there and the Protocol, within the user's bandwidth
 // limit. It parses and serializes them outside the lock, so that the trainer rarely waits for it.
 // The *reducer* threads compute outer steps.
+//
+// Start opens the mailbox and starts the threads, which run ServeMailbox and Reduce until `status_`
+// is an error. The trainer calls Wake after it has queued work, which rings the eventfd
+// `doorbell_`.
+//
+// State of the mailbox thread:
+// - `sent_bytes_` has one entry for each slot, so its size is the number of slots. `free_slots_`
+//   lists those without a datagram in flight.
+// - `inbound_` and `outbound_` enforce the bandwidth limit. Spend charges bytes, and is_open() says
+//   whether more may pass. `arrived_` holds the datagrams that wait for `inbound_`.
+// - `datagram_bytes_` has the recommended size for each peer. `last_reader_` is the peer that has
+//   most recently confirmed a datagram.
+// - `served_at_` is the last run of Serve, and `flushed_at_` the last at which datagrams of any
+//   size could leave.
 #include "client/src/model/global_worker.h"
 
 #include <poll.h>
@@ -67,10 +81,12 @@ GlobalWorker::GlobalWorker(global::GlobalModel* model, Options options)
       layout_(model->layout()),
       protocol_(model, options_.replica_low, RandomSeed()) {
   protocol_.context().trainer.step = options_.step;
+  // A joiner first fetches an 8-bit copy of the model, unless the model is small.
   if (options_.joins && layout_.parameters >= global::JoinProgress::kQuantizedParametersMin)
     protocol_.BeginQuantizedJoin();
 }
 
+// Any error in `status_` ends the mailbox thread's loop.
 GlobalWorker::~GlobalWorker() {
   {
     const auto lock = Lock();
@@ -166,6 +182,8 @@ void GlobalWorker::ServeMailbox() {
     Mailbox::News news;
     if (watched[0].revents != 0) status = mailbox_.Receive(&news);
     if (status.ok() && news.membership.has_value()) {
+      // The run may have grown. A new mailbox loses datagrams, so the old one is kept unless it has
+      // too few slots to work, or less than half of the wanted number.
       const size_t replicas = news.membership->size();
       const size_t slots = sent_bytes_.size();
       const bool is_too_small =
@@ -237,6 +255,7 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   const size_t first_sent = notes.size();
   TakeDatagrams(&notes, &datagrams);
   reducers_.Wake();
+  // A datagram has arrived, which may be what the trainer waits for.
   if (first_sent != 0) NoteMove();
   lock.unlock();
 
@@ -269,6 +288,7 @@ void GlobalWorker::TakeDatagrams(std::vector<mail::Note>* notes,
   const global::Outbox::Limits limits = {
       .datagrams = slots_per_peer, .bytes = bytes_for_peer, .wants_full = Lingers()};
   if (!limits.wants_full) flushed_at_ = served_at_;
+  // posted_bytes() counts all bytes ever queued. At `full_at_` there may be another full datagram.
   full_at_ = protocol_.context().outbox.posted_bytes() + limits.bytes(last_reader_);
   for (; !free_slots_.empty() && outbound_.is_open(); free_slots_.pop_back()) {
     auto taken = protocol_.TakeDatagram(free_slots_.back(), limits);
@@ -290,6 +310,7 @@ mail::Report GlobalWorker::Describe() {
                          .repairs = context.counts.repairs,
                          .bits = static_cast<uint16_t>(bits_),
                          .is_left_out = context.is_left_out()};
+  // `bits_` is 0 until the trainer's first step, and these two are not known before.
   if (bits_ != 0) {
     report.local_steps = std::lround(context.trainer.local_steps);
     report.regime = ToPublic(context.model.regime());

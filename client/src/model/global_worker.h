@@ -10,6 +10,13 @@
 // One thread sends and receives datagrams through the *mailbox*, which is shared memory with the
 // daemon, divided into one *slot* per datagram. The *reducer* threads compute the outer steps of
 // the segments that this replica owns. One lock guards the protocol.
+//
+// The trainer constructs it and calls Start. In each step it takes Lock, gives work to protocol(),
+// calls Wake, and may Await the results. The destructor stops the threads.
+//
+// The library and the daemon pass *notes* about the slots: a datagram should be sent, has been
+// sent, has arrived, or has been read. Mailbox::News holds the daemon's notes, and its list of
+// replicas.
 #pragma once
 
 #include <atomic>
@@ -59,7 +66,8 @@ class GlobalWorker {
   GlobalWorker(global::GlobalModel* model, Options options);
   ~GlobalWorker();
 
-  // Call it once. Fails as Mailbox::Open, or with RESOURCES.
+  // Call it once. It fails if the daemon does not give it a mailbox, or with WEIGHTMESH_RESOURCES
+  // if the system gives no thread or descriptor.
   Status Start();
 
   // All methods below require this lock.
@@ -86,12 +94,17 @@ class GlobalWorker {
   }
 
  private:
+  // Runs one of the two loops, ServeMailbox or Reduce, with signals blocked.
   void RunThread(void (GlobalWorker::*loop)());
+  // Opens a mailbox with enough slots for that many replicas, and replaces any earlier one.
   Status OpenMailbox(uint64_t replicas, Mailbox::News* news);
   void ServeMailbox();
+  // One iteration of ServeMailbox: passes arrived datagrams to the protocol, and sends its output.
   Status Serve(const Mailbox::News& news);
+  // Appends as many outgoing datagrams as the free slots and the bandwidth limit allow.
   void TakeDatagrams(std::vector<mail::Note>* notes,
                      std::vector<std::optional<global::Datagram>>* datagrams);
+  // Sends the result of Describe to the daemon.
   Status Report();
   void Reduce();
   // Wakes the trainer if it waits in Await.
@@ -112,11 +125,13 @@ class GlobalWorker {
   std::vector<uint32_t> free_slots_;
   std::map<global::PeerId, size_t> datagram_bytes_;  // by peer: the size that the daemon recommends
   global::PeerId last_reader_ = 0;                   // the receiver of the last confirmed datagram
+  // These two enforce the user's bandwidth limit.
   global::RateCap outbound_;
   global::RateCap inbound_;
   std::deque<mail::Note> arrived_;  // datagrams that wait for the bandwidth limit
   double tick_seconds_ = global::Protocol::kTickSeconds;
   double unmeasured_seconds_ = 0;  // time with datagrams in flight that traffic_ lacks so far
+  // When Serve last ran, and when the next Report is due.
   Clock::time_point served_at_ = begun_;
   Clock::time_point report_due_ = begun_;
 
@@ -127,6 +142,7 @@ class GlobalWorker {
   global::Protocol protocol_;
   Reducers reducers_{&protocol_, &mutex_, options_.on_reduced};
   Clock::time_point flushed_at_ = begun_;  // when datagrams of any size could last leave
+  // A reducer that lingers wakes the mailbox's thread only once this many bytes have been queued.
   uint64_t full_at_ = 0;  // the Outbox::posted_bytes at which a datagram may be full
   Traffic traffic_;
   uint32_t bits_ = 0;

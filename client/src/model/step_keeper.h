@@ -14,6 +14,11 @@
 // A *consensus* is an exact average of all replicas, as before the final save. A *census* is how
 // many replicas share this model, and how many the run has. JudgeModel says whether they are a
 // minority, exactly half, or a majority.
+//
+// Call order: Attach begins each connection, and See follows each report of the daemon. The trainer
+// calls Set with its steps, and Mixed after each sync round. Take follows a join, and Agreed a
+// consensus. A StepRecord holds a step, a generation and the registers. Its Raise merges another
+// record into it by taking maxima.
 #pragma once
 
 #include <algorithm>
@@ -98,6 +103,7 @@ class StepKeeper {
     own_.Raise(received);
     own_.step = step;
     LimitSharedStep();
+    // A round without any peer's record, or with a minority only, is no shared training.
     if (received.round == 0 || is_apart_) return;
     if (static_cast<int64_t>(received.step) > consensus_step_) ++rounds_beyond_;
     generation_ = received.lineage;
@@ -111,6 +117,7 @@ class StepKeeper {
   }
 
   // Of the result, only the step and the registers are valid.
+  // The generation is kept apart, in generation_.
   const StepRecord& own() const { return own_; }
 
   // Fills in the request with which a trainer reconnects that already has trained weights.
@@ -119,6 +126,7 @@ class StepKeeper {
     request->lineage = generation_;
     request->shared_step = shared_step_;
   }
+  // Fills in the statistics for the trainer, which stores them in its checkpoints.
   void Describe(weightmesh_totals* totals) const {
     totals->step = own_.step;
     totals->heard_step = received_step_;
@@ -138,10 +146,14 @@ class StepKeeper {
   // So while it is apart, its shared step is reported as lower than that consensus.
   void LimitSharedStep() {
     MaxRegisters registers;
+    // One of the registers holds the step of the newest consensus that any replica has called.
     registers.Raise(own_.marks);
     if (registers.consensus_step() != consensus_step_) rounds_beyond_ = 0;
     consensus_step_ = registers.consensus_step();
+    // Without a known `stop_`, the loop may make its full number of steps on top of the skipped
+    // ones.
     const bool may_outlast_run = has_skipped_ && stop_ == 0;
+    // The run has hardly trained since that consensus, so it may have been the final one.
     const bool may_have_ended = consensus_step_ > 0 && rounds_beyond_ <= kRoundsUnaware;
     if (!is_apart_) {
       shared_step_max_ = kStepMax;

@@ -8,6 +8,10 @@
 //   [0], [1]  if the tensor is a shard: the rows and columns of the whole tensor
 //   [2]       1 marks an embedding table or an output layer
 //   [3]       must be 0
+//
+// PlanTensors is the entry point, and runs after the trainer's options have been entered in the
+// plan. `plan->request` is what the daemon receives, while `tensor_parameters`, `is_table` and
+// `whole_shapes` stay in the library. Each has one element for each tensor.
 #include "client/src/model/tensor_plan.h"
 
 #include <cstring>
@@ -30,10 +34,12 @@ Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* pla
     return Invalid(what + " has rank " + std::to_string(tensor.rank) +
                    " and a null shape: point shape to its extents");
   }
+  // The format 0 is the default, and means fp32.
   if (tensor.format != 0 && tensor.format != WEIGHTMESH_FP32) {
     return Invalid(what + " has format " + std::to_string(tensor.format) +
                    ": only WEIGHTMESH_FP32 is mixed; give the fp32 master weights");
   }
+  // A *statistic* is a buffer such as a running mean, which is averaged but not trained.
   if (tensor.kind > WEIGHTMESH_STATISTIC) {
     return Invalid(what + " has kind " + std::to_string(tensor.kind) +
                    ": give WEIGHTMESH_WEIGHT or WEIGHTMESH_STATISTIC");
@@ -60,6 +66,7 @@ Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* pla
   const uint64_t rows = tensor.reserved[0];
   const uint64_t columns = tensor.reserved[1];
   plan->whole_shapes.push_back({rows, columns});
+  // The tensor is a shard. Its first dimension counts as its rows, and all others as its columns.
   if (rows != 0 || columns != 0) {
     const uint64_t own_rows = tensor.rank != 0 ? tensor.shape[0] : 1;
     if (rows < own_rows || columns < parameters / own_rows)
@@ -80,6 +87,8 @@ Status PlanTensor(const weightmesh_tensor& tensor, size_t index, AttachPlan* pla
 
 }  // namespace
 
+// Checks that `name` is neither empty nor too long, and has no control characters. `what` names the
+// argument in the error message.
 Status CheckName(const std::string& what, const char* name) {
   if (name == nullptr || *name == '\0') return Invalid(what + " is empty: give it a name");
   const size_t bytes = strnlen(name, kNameBytesMax + 1);

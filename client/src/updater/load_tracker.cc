@@ -11,6 +11,18 @@
 // flight. If the rest is much larger than a typical update, the load is a reset. A smaller load
 // still *supports* other replicas' resets for a while, unless loading is the script's *habit*. A
 // *piece* is the part of one tensor in a segment.
+//
+// Call order: Note when the script loads. At the next sync Judge, then KeepOutSpikes before each
+// outer step is applied, and Sent when an update has carried the load.
+//
+// `pieces_` has a State for each piece, and `unjudged_` the segments with a new load:
+// - `is_new` is true from Note to Judge.
+// - `kind` is set by Judge, and cleared by Sent. In rising order it is kNone, kSmall, kFinal and
+//   kReset. The last two hold off outer steps. `was_reset` says that the last update was a reset.
+// - `recent_for` counts down the updates for which the load is recent. `is_habit` says that it came
+//   while the previous load was recent.
+// - `loaded_at` is the segment's logical time at the load, and `reset_at` the time of the run's
+//   last reset as of then.
 #include "client/src/updater/load_tracker.h"
 
 #include <cmath>
@@ -82,6 +94,7 @@ Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typi
   const std::set<uint32_t> segments = std::exchange(unjudged_, {});
   // After a reset, the next load is not measured here, but judged by the size of its update.
   // Otherwise a script that loads in every step might never receive an outer step again.
+  // IsTrained is false for buffers and frozen tensors.
   const auto is_measured = [&](const Piece& piece) {
     const State& state = pieces_[piece.number];
     return state.is_new && !state.was_reset && IsTrained(piece, weights);
@@ -103,6 +116,7 @@ Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typi
     const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
     for (size_t k = 0; k < pieces.size(); ++k) {
       if (!is_measured(pieces[k])) continue;
+      // `typical` is the root mean square by which training alone would have moved the piece.
       const double limit = std::pow(kResetFactor * typical(segment, pieces[k]), 2) *
                            static_cast<double>(sample->size());
       const float* const global = &protocol.context().model.ValuesOf(segment)[pieces[k].first];
@@ -146,6 +160,7 @@ void LoadTracker::KeepOutSpikes(uint32_t segment, const Change& change, const Re
     State& state = pieces_[pieces[k].number];
     const bool has_run_reset_since = state.reset_at != record.pieces[k].reset_at;
     if (has_run_reset_since || state.is_habit) continue;
+    // `spikes` maps a piece to the logical time at which its spike began.
     const auto spike = change.spikes.find(pieces[k].number);
     if (spike != change.spikes.end() && spike->second <= state.loaded_at) state.kind = Kind::kReset;
   }
@@ -164,15 +179,19 @@ void LoadTracker::Sent(uint32_t segment) {
   }
 }
 
+// Whether the piece's load counts as a vote for another replica's reset. It must be recent and no
+// habit, and the run must not have had a reset since, which would have used up the vote.
 bool LoadTracker::SupportsReset(const Piece& piece, const Record::Piece& recorded) const {
   const State& state = pieces_[piece.number];
   return state.recent_for != 0 && !state.is_habit && state.reset_at == recorded.reset_at;
 }
 
+// The global model has overwritten the segment, so its loads are gone.
 void LoadTracker::Clear(uint32_t segment) {
   for (const Piece& piece : layout_.segments[segment].pieces) pieces_[piece.number] = {};
 }
 
+// Whether any piece holds off outer steps, or has a load that is not classified yet.
 bool LoadTracker::MayHoldReset() const {
   return std::ranges::any_of(
       pieces_, [](const State& state) { return state.is_new || state.kind >= Kind::kFinal; });

@@ -12,6 +12,12 @@
 // - x is the trainer's own weights, and g is this replica's copy of the global model.
 // - A *piece* is the part of one tensor that lies in one segment.
 // - A *code* is a segment's values in the quantized form in which they are sent.
+//
+// The queue is `applies_` (passes that write x) and `encodes_` (passes that read it). `written_`
+// and `read_` hold their ranges in the concatenation of all tensors, and `kept_` keeps alive the
+// codes that they point into. Run empties all five, and leaves the norm and the extremes of each
+// encoded piece in `measures_`. `weights_` has the addresses of the trainer's tensors, and
+// `access_` has the Coder and the `touch` callback.
 #include "client/src/updater/passes.h"
 
 #include <cstring>
@@ -43,8 +49,9 @@ update_code::Tile Passes::TileOf(const Piece& piece, Ranges* touched) const {
           .is_statistic = piece.is_statistic ? 1U : 0U};
 }
 
-// Queues x += outer steps - own update for each piece. A GPU keeps its own copy of g, to which the
-// same pass adds the steps. A held piece gets no pass, so that copy must be marked as stale.
+// Queues x += outer steps - own update for each piece. A piece is *held* while it has weights that
+// the script has just loaded, and then gets no pass. A GPU keeps its own copy of g, to which the
+// same pass adds the steps. So for a held piece, that copy must be marked as stale.
 void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
                    const std::function<bool(const Piece&)>& is_held) {
   const Segment& shape = model_.layout().segments[segment];
@@ -66,6 +73,9 @@ void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& 
       access_.coder->Invalidate(global);
       continue;
     }
+    // If the script clamps these weights, the pass keeps them within the same bounds. `is_exact`
+    // says that g has changed by exactly these steps, so that the GPU's copy can follow by adding
+    // them.
     const auto [low, high] = watch.BoundsOf(piece.number);
     applies_.push_back({.tile = TileOf(piece, &written_),
                         .global = global.data(),
@@ -115,6 +125,7 @@ void Passes::Encode(uint32_t segment, Code* code, bool is_update) {
 void Passes::Touch(Ranges ranges, bool writes) const {
   if (access_.touch == nullptr) return;
   std::ranges::sort(ranges);
+  // Written ranges are joined only if they touch, so that no other weights count as changed.
   const uint64_t gap = writes ? 0 : model_.layout().parameters / kTouchGapShare;
   for (size_t k = 0; k < ranges.size();) {
     auto [first, end] = ranges[k];
@@ -155,6 +166,7 @@ Status Passes::Sample(std::span<const Piece* const> pieces,
     head.rows = 1;
     Code& code = codes[samples->size()];
     samples->emplace_back(head.size());
+    // Makes room for the values in 32 bits. A pass without `global` encodes x itself.
     AddPiece(head, 32, 0, 0, &code);
     encodes_.push_back({TileOf(head, &read_), nullptr, code.data(), 32});
   }

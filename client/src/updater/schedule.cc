@@ -17,6 +17,18 @@
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 // - A replica on a much slower link than most is *left out*: it owns no segments, and nobody waits
 //   for its updates.
+//
+// Call order: Restart whenever the weights equal the global model. For each training step then
+// BeginStep, TakeDue once or more, and NoteCost.
+//
+// State:
+// - `now_` counts the run's steps since Restart, and `inputs_` is the trainer's last report.
+// - `queue_` sorts each owner's segments, and has their timing: `sent_at` is the last update, the
+//   interval counts from `free_at`, and `is_first` marks a segment that has never sent.
+// - `taken_` is the last result of TakeDue, and `sent_` counts the measured intervals.
+// - `encoding_steps_` and `cap_steps_` only tell operators which limit sets the interval.
+// - Membership::generation rises whenever the owners change. `sized_for_` and `ranked_for_`
+//   remember it, to tell when the cached sizes and the queue's order are stale.
 #include "client/src/updater/schedule.h"
 
 #include <cmath>
@@ -199,6 +211,7 @@ double Schedule::Cost() const {
   return std::min(known[known.size() / 2], 2 * known[0]);
 }
 
+// Records the time that encoding has taken. `costs_` is a ring of the last measurements.
 void Schedule::NoteCost(double seconds, uint64_t parameters) {
   if (parameters == 0) return;
   costs_[cost_count_ % costs_.size()] = seconds / static_cast<double>(parameters);
@@ -210,6 +223,7 @@ void Schedule::NoteCost(double seconds, uint64_t parameters) {
 void Schedule::Follow(Protocol& protocol, uint32_t segment) {
   const Context& context = protocol.context();
   const SegmentTiming& timing = queue_.Of(segment);
+  // The protocol knows the truth. `timing.is_open` is what the queue has seen last.
   const bool is_open = protocol.updates().Find(segment) != nullptr;
   // Normally the segment with the oldest outer step goes first, so all replicas send in the same
   // order. A replica that is left out is in step with nobody. It keeps its open segments in the
@@ -240,6 +254,7 @@ void Schedule::Follow(Protocol& protocol) {
   }
   for (const uint32_t segment : context.model.TakeChangedSegments()) Follow(protocol, segment);
   for (const uint32_t segment : std::exchange(taken_, {})) Follow(protocol, segment);
+  // A replica that is left out uses a window of its own, which grows while its link has room.
   const size_t slow_window = layout_.count() / kSlowWindowParts + protocol.slow_window().updates();
   const size_t owners = std::max<size_t>(context.membership.owner_count(), 1);
   queue_.Fit(context.is_left_out() ? 1 + slow_window / owners : window_);
@@ -249,6 +264,7 @@ void Schedule::Follow(Protocol& protocol) {
 std::vector<uint32_t> Schedule::TakeDue(Protocol& protocol) {
   Follow(protocol);
   for (const uint32_t segment : queue_.Due(now_, interval_)) {
+    // A segment is not ready while its copy of the global model lacks outer steps or values.
     if (!protocol.IsReady(segment)) continue;
     const SegmentTiming& timing = queue_.Of(segment);
     WEIGHTMESH_INVARIANT(!timing.is_open);

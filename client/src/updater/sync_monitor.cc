@@ -13,6 +13,12 @@
 //
 //   0  before an outer step is applied      2  after the next training step
 //   1  right after that                     3  after one more training step
+//
+// For each training step the caller calls BeginStep. It then calls BeforeChanges and AfterChanges
+// around each application of outer steps, and fetches a finding from `news_` with TakeProblem.
+// `now_` is the monitor's clock in steps and seconds, and `followed_at_` is when an outer step last
+// answered an update. `counts_` holds the protocol's counters as of the previous step. `drops_`
+// rises with each dropped update, and falls with each included one.
 #include "client/src/updater/sync_monitor.h"
 
 #include <algorithm>
@@ -95,6 +101,7 @@ void SyncMonitor::BeginStep(const Context& context, double interval) {
   // If most others do not reply, this replica owns their segments. Its outer steps then contain
   // only its own training, and so do not count.
   const bool is_cut_off = 2 * std::ranges::count_if(peers, is_silent) > std::ssize(peers);
+  // A replica that may not send updates, as while it joins, expects no outer steps.
   if ((settled > 0 && !is_cut_off) || !context.may_update()) followed_at_ = now_;
   const bool is_late_in_steps =
       now_.steps > followed_at_.steps + kProblemStepsMin + kProblemIntervals * interval;
@@ -116,6 +123,7 @@ void SyncMonitor::ChooseProbes(const Weights& weights) {
   uint64_t parameters = 0;
   for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
     for (const Piece& piece : layout_.segments[segment].pieces) {
+      // IsTrained is false for buffers and frozen tensors.
       if (!IsTrained(piece, weights) || piece.size() < kProbeValuesMin) continue;
       all.push_back({segment, &piece});
       parameters += piece.size();
@@ -137,6 +145,8 @@ Status SyncMonitor::BeforeChanges(GlobalModel& model, const Weights& weights,
   if (model.changes().empty() && !has_probes_) return {};
   if (!has_probes_) ChooseProbes(weights);
   has_probes_ = true;
+  // changes() has the outer steps that are about to be applied. A piece that the script has just
+  // rolled back is held, and gets none.
   const auto gets_step = [&](const Probe& probe) {
     return model.changes().contains(probe.segment) && !loads.Holds(*probe.piece);
   };
@@ -164,6 +174,7 @@ Status SyncMonitor::AfterChanges(Passes* passes) {
   return Sample(due, passes);
 }
 
+// Appends one sample, the first few weights of its piece, to each of these probes.
 Status SyncMonitor::Sample(const std::vector<Probe*>& probes, Passes* passes) const {
   std::vector<const Piece*> pieces(probes.size());
   std::ranges::transform(probes, pieces.begin(), &Probe::piece);
@@ -180,12 +191,14 @@ Status SyncMonitor::Sample(const std::vector<Probe*>& probes, Passes* passes) co
 // Most probes must agree before the problem is reported, because half of a model may be a copy that
 // the script renews in each step.
 void SyncMonitor::Judge(Probe* probe) {
+  // `undone` counts the checks in a row that have found the step undone.
   probe->undone = IsUndone(probe->samples) ? probe->undone + 1 : 0;
   probe->samples.clear();
   if (probe->undone == 0 || probe->undone > kUndoneTimes)
     probe->due_at = now_.steps + kRestSteps + kRestIntervals * interval_;
   const size_t count =
       std::ranges::count_if(probes_, [](const Probe& each) { return each.undone >= kUndoneTimes; });
+  // The problem begins when most probes show it, and ends only when none does.
   if (count == 0 || 2 * count > probes_.size())
     Report(SyncProblem::kUndone, count != 0, &has_reported_undoing_);
 }

@@ -7,6 +7,16 @@
 // such sizes. Each piece has its own, and `widest_` is the maximum over all pieces.
 //
 // The file also detects weights that the script clamps, from extremes that repeat exactly.
+//
+// The Updater calls Judge for each move, Learn for those that it sends as ordinary training, and
+// Sum after each batch.
+// - A move's `span` is the training behind it: its steps, and the sum of their learning rates. Its
+//   `measure` has its sum of squares and largest value, and the weights' `low` and `high` extremes.
+// - An Envelope keeps the maximum size, size per step, and size per learning rate. For(span) is the
+//   largest of the three predictions, so a longer interval or a higher rate raises no alarm.
+//   IsExceeded compares with a multiple of that, and is false before kSeenMin moves were seen.
+// - `pieces_` has each piece's History, with envelopes of its `length` and its `largest` value.
+//   `widest_ever_` is `widest_` without the decay.
 #include "client/src/updater/update_monitor.h"
 
 namespace weightmesh::client::global {
@@ -63,6 +73,7 @@ std::pair<float, float> UpdateMonitor::FindBounds(const Move& move) const {
   const update_code::Measure& now = move.measure;
   const update_code::Measure& last = pieces_[move.piece].last;
   const bool is_small = move.size < kFewValues;
+  // `blocks` counts the quantization blocks that contain the extreme value.
   const auto bound = [&](int32_t extreme, int32_t before, uint32_t blocks, float none) {
     const bool is_shared = blocks > 1 || is_small;  // several weights may be at the extreme
     // Weights that began equal, as biases do, share an extreme until they have moved.
@@ -83,6 +94,8 @@ UpdateMonitor::Magnitude UpdateMonitor::Judge(const Move& move) const {
   // A change that keeps the weights within their earlier range, as clipping does, is no damage.
   const bool is_within_range = now.low >= history.last.low && now.high <= history.last.high;
   const bool is_far_from_recent = widest_.IsExceeded(kFarFactor, length, move.span);
+  // A size that was normal earlier in the run, as before the learning rate fell, is no damage
+  // either.
   const bool is_unprecedented = widest_ever_.IsExceeded(kLargeFactor, length, {move.span.steps});
   if (is_far_from_recent && is_unprecedented && !is_within_range) return Magnitude::kFar;
   if (widest_.IsExceeded(kLargeFactor, length, move.span)) return Magnitude::kLarge;
@@ -98,6 +111,7 @@ void UpdateMonitor::Learn(const Move& move) {
   History& history = pieces_[move.piece];
   const double length = LengthOf(move);
   history.length.Learn(length, move.span);
+  // `lengths_` is a tree that keeps the maximum over all pieces without a scan.
   lengths_.Set(move.piece, history.length);
   history.largest.Learn(Fp32FromBits(move.measure.largest), move.span);
   if (length > 0 && std::isfinite(length)) {

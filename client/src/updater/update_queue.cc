@@ -7,7 +7,15 @@
 // traffic to each owner. A segment in a window without an open update is *idle*, and is *due* once
 // the sync interval has passed. Times are in training steps.
 //
-// Each change removes a segment from the indexes, edits it, and adds it again.
+// After each training step the caller passes its news to SetRank and Set, calls Fit, and then reads
+// Due. The caller chooses the ranks: normally the segment that was synced longest ago comes first.
+//
+// `entries_` has each segment's line, its position there (`rank`), and its timing: `sent_at` is its
+// last update, the interval counts from `free_at`, and `is_first` means that it has never sent. The
+// rest are indexes. Each change removes a segment from them, edits it, and adds it again.
+// - `idle_`: the idle segments by `free_at`, in [0] if they have sent before, and otherwise in [1].
+// - `open_since_`, `free_since_` and each line's `sent_at`: how many segments have each time.
+// - `first_unsent_`: the lowest segment that has never sent.
 #include "client/src/updater/update_queue.h"
 
 #include <algorithm>
@@ -100,6 +108,8 @@ void UpdateQueue::Fit(size_t window) {
       while (queue.window.size() > window) MoveOver(&queue, /*into_window=*/false);
       if (queue.rest.empty()) break;
       const bool is_full = queue.window.size() == window;
+      // If a full window lacks a lower rank, that moves in, and the next iteration evicts the
+      // highest.
       if (is_full && *queue.window.rbegin() < *queue.rest.begin()) break;
       MoveOver(&queue, /*into_window=*/true);
     }
@@ -121,6 +131,7 @@ std::vector<uint32_t> UpdateQueue::Due(double now, double interval) const {
   std::vector<Rank> ranks;
   for (const auto& idle : idle_) {
     for (const auto& [free_at, segment] : idle) {
+      // Both sets are in the order of DueAt, so no later segment is due either.
       if (now < DueAt(segment, interval)) break;
       ranks.push_back(*entries_[segment].rank);
     }
@@ -131,7 +142,8 @@ std::vector<uint32_t> UpdateQueue::Due(double now, double interval) const {
   return due;
 }
 
-// Whether the network holds any segment back.
+// Whether the network holds any segment back: an update of an earlier step is still open, or a
+// segment was due at an earlier step and has not sent.
 bool UpdateQueue::IsAnyLate(double now, double interval) const {
   const bool is_answer_late = !open_since_.empty() && open_since_.begin()->first < now;
   const bool is_update_late = !free_since_.empty() && free_since_.begin()->first + interval < now;

@@ -18,6 +18,21 @@
 //   adds the losing branch's training to the winning branch.
 // - A piece's flags tell the owner how to treat it: kPlain (no momentum), kTrusted (no clipping),
 //   kExact (32 bits), kReset (a rollback), and kLoaded (supports other replicas' rollbacks).
+//
+// Found or TakeGlobal comes first. Each training step then calls BeginStep and Advance. A consensus
+// calls BeginConsensus, Advance until it has ended, and EndConsensus.
+//
+// The helpers and the state:
+// - `schedule_` says which segments are due, and `passes` batches the reads and writes of x.
+// - `monitor_` knows the normal size of updates. It is *calibrated* once it has seen two.
+// - `loads_` tracks loaded weights until an update has carried them. IsLoaded is true for any such
+//   load, IsReset for a rollback, and Holds if the piece must get no outer steps meanwhile.
+// - `model_.changes()` has, by segment, the outer steps that g has and x still lacks.
+// - `taken_` sums the steps and learning rates so far. `decays_` has each piece's accumulated
+//   weight decay at its last update, and `distances_` each segment's last sum of squares.
+// - `locals_` has, by segment: `taken_` and the logical time (`since`) at its last update, whether
+//   that was a reset which is still unanswered (`has_reset`), and whether x holds a losing branch's
+//   training (`has_merge`).
 #include "client/src/updater/updater.h"
 
 #include "proto/invariant.h"
@@ -71,6 +86,7 @@ void Updater::Restart(const Weights& weights, uint64_t step) {
       decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
   }
   model_.BeginFollowing();
+  // A GPU keeps its own copy of g, which is now stale.
   access_.coder->Invalidate(model_.values());
   schedule_.Restart(step);
 }
@@ -93,6 +109,7 @@ Status Updater::TakeGlobal(const Weights& weights, uint64_t step, const Unlocked
   });
 }
 
+// Whether x may hold a rollback or a merge that no update has carried yet. g then lacks it.
 bool Updater::HasUnsentSet() const {
   return loads_.MayHoldReset() || std::ranges::any_of(locals_, &Local::has_merge);
 }
@@ -141,6 +158,7 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
     passes->Replace(segment, values);
     Refresh(segment);
   }
+  // Returning true removes a change that has been queued. Returning false keeps it for later.
   std::erase_if(model_.changes(), [&](const auto& entry) {
     const auto& [segment, change] = entry;
     if (protocol.consensus().HasResult(segment)) return false;
@@ -166,6 +184,7 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
 // consensus, every segment sends once, a window of them at a time.
 std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
   const Context& context = protocol.context();
+  // may_update() is false while the replica joins, or has run ahead of replicas that wait.
   if (!in_consensus_)
     return context.may_update() ? schedule_.TakeDue(protocol) : std::vector<uint32_t>();
   ConsensusExchange& consensus = protocol.consensus();
@@ -174,6 +193,7 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
   size_t open = 0;
   const size_t bytes_max = std::clamp<size_t>(layout_.parameters / kConsensusWindowParts,
                                               kConsensusWindowBytesMin, kConsensusWindowBytesMax);
+  // The window is the first segments that have no result yet.
   for (const uint32_t k : consensus.missing()) {
     if (consensus.state() != ConsensusExchange::State::kOpen) break;
     bytes += layout_.segments[k].CodeBytes(std::max(bits_, 2U));
@@ -181,6 +201,8 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
     const bool are_owners_busy =
         open > kConsensusSegmentsPerOwner * context.membership.peers().size();
     if (are_owners_busy && bytes > bytes_max) break;
+    // A segment is not ready while its last update is unanswered, or while g lacks outer steps
+    // there.
     if (!protocol.IsReady(k)) continue;
     if (locals_[k].has_contributed) {
       // Its update has been answered, but a later version has overwritten the result.
@@ -205,6 +227,7 @@ Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
     const auto [low, high] = monitor_.BoundsOf(piece.number);
     const bool is_clamped = low != -INFINITY || high != INFINITY;
     uint8_t flags = 0;
+    // IsTrained is false for buffers and frozen tensors.
     if (is_set || !IsTrained(piece, weights)) flags |= kPlain | kTrusted;
     if (is_set && !monitor_.is_calibrated()) flags |= kExact;
     // Quantization would take weights that the script clamps beyond their bounds.
@@ -257,6 +280,7 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
   bool is_far = false;
   bool needs_bits = false;
   for (size_t k = 0; k < draft->moves.size(); ++k) {
+    // `largest` is the bit pattern of the largest magnitude, so NaN and infinity exceed the limit.
     if (draft->moves[k].measure.largest > update_code::kLargest) *anomaly = Anomaly::kNotFinite;
     const Piece& piece = layout_.segments[draft->segment].pieces[k];
     if (piece.is_statistic) continue;
@@ -309,6 +333,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     header[offsetof(update_code::Header, flags)] = draft.flags[k];
     header += update_code::PieceBytes(header[0], piece.size());
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
+    // With `sets_weights`, the owner waits for the other replicas, which may make the same change.
     if ((draft.flags[k] & (kExact | kReset)) != 0 && !update.is_merge) update.sets_weights = true;
     local.has_reset |= (draft.flags[k] & kReset) != 0;
     // The monitor does not learn from intended changes. But a script may load weights in every
@@ -344,6 +369,7 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
   if (!status.ok()) return status;
   TakeChanges(protocol, &passes, progress);
   status = Update(protocol, weights, &passes, progress);
+  // Messages for pinned segments were held back. Handling them may give the other threads work.
   progress->has_news |= protocol.Unpin();
   if (status.ok()) status = sync_monitor_.AfterChanges(&passes);
   if (const SyncProblem problem = sync_monitor_.TakeProblem(); problem != SyncProblem::kNone)
@@ -368,6 +394,7 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
   // A bad batch spoils all weights, so g replaces all of x. The drafts are then encoded again.
   if (anomaly != Anomaly::kNone) {
     progress->anomaly = anomaly;
+    // x no longer contains the unanswered updates, so they must not be subtracted from it later.
     protocol.updates().Detach();
     sync_monitor_.Restart();
     status = passes->ReplaceAll(model_.values(), [&](uint32_t segment) {

@@ -15,6 +15,14 @@
 // - A *reset* is an update with weights that the script has loaded, as in a rollback.
 // - After a network partition, a segment's history has two *branches*. A *merge* is an update that
 //   adds the losing branch's training to the winning branch.
+//
+// Call order:
+// 1. Found on a replica that starts the run, or TakeGlobal on one that joins it.
+// 2. For each training step: NoteSet if the script has loaded weights, BeginStep, and Advance.
+// 3. For a consensus: BeginConsensus, Advance until it has ended, and EndConsensus.
+//
+// The caller holds the Protocol's lock. `unlocked` is a function that runs its argument with that
+// lock released, which the Updater uses for the arithmetic. If it is empty, the lock is kept.
 #pragma once
 
 #include <cstdint>
@@ -37,12 +45,14 @@ struct Progress {
   bool has_news = false;    // the protocol's other threads have new work
   // Set if x was unusable, as after a NaN, and was replaced by g.
   Anomaly anomaly = Anomaly::kNone;
+  // Set if the replica seems to have stopped learning from the others, which deserves a warning.
   SyncProblem problem = SyncProblem::kNone;
 };
 
 class Updater {
  public:
-  // `model` and the coder must outlive this.
+  // `access` has the *coder*, which does the arithmetic on the CPU or the GPU. It and `model` must
+  // outlive this.
   Updater(GlobalModel* model, Access access);
 
   // Starts a new global model from the trainer's weights: g = x.
@@ -68,6 +78,7 @@ class Updater {
   Status Advance(Protocol& protocol, const Weights& weights, Progress* progress,
                  const Unlocked& unlocked = {});
 
+  // Decides which segments are due, and whether the trainer should wait for the network.
   Schedule& schedule() { return schedule_; }
   // Returns an object that reads and writes x.
   Passes PassesOn(const Weights& weights, const Unlocked& unlocked = {}) {
@@ -79,6 +90,8 @@ class Updater {
  private:
   // The state of one segment of x.
   struct Local {
+    // A Span is an amount of training: its steps, and the sum of their learning rates.
+    // Version::training is a segment's logical clock, by which owners recognize stale updates.
     UpdateMonitor::Span taken = {};  // taken_ at its last update
     uint64_t since = 0;              // the segment's Version::training when its next update began
     bool has_reset = false;        // its last update was a reset, whose step x has not received yet
@@ -103,18 +116,23 @@ class Updater {
   void TakeChanges(Protocol& protocol, Passes* passes, Progress* progress);
   // Encodes, checks and submits the updates that are due.
   Status Update(Protocol& protocol, const Weights& weights, Passes* passes, Progress* progress);
+  // The segments that must send an update now, by the Schedule or for the consensus.
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   // Begins an update with the flags that are known before its values have been measured.
   Draft Begin(uint32_t segment, const Weights& weights) const;
+  // Runs the queued work, quantizes x - g into each draft, and measures its size.
   Status Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts);
   // Flags unusual pieces. Returns whether the draft must be encoded again with more bits.
   bool Judge(Draft* draft, Anomaly* anomaly);
+  // Hands a judged draft to the protocol, and begins the segment's next update.
   void Submit(const Draft& draft, const Weights& weights, Protocol& protocol);
 
   GlobalModel& model_;
   const Layout& layout_ = model_.layout();
   const Access access_;
   Schedule schedule_{&layout_};
+  // These three know the normal size of updates, tell rollbacks from harmless loads, and notice
+  // that outer steps fail to arrive or are overwritten by the script.
   UpdateMonitor monitor_{layout_.pieces};
   LoadTracker loads_{&layout_};
   SyncMonitor sync_monitor_{&layout_};
