@@ -1,19 +1,22 @@
 // Computes the *outer step* of one segment (slice) of the model that all replicas share, from their
 // *updates*, the changes made by local training. Replicas behind one uplink (a *site*) first
-// combine theirs into one *sum*, which this file computes, too. The entry point is
-// Reduction::Compute.
+// combine theirs into one *sum*, which this file computes, too. Reduction::Compute is the entry
+// point. It reads `updates` and the segment's values (`global`), advances the optimizer's `state`,
+// and fills `result`. outer_step.h has the full formulas.
 //
 // A *piece* is one tile of a tensor, and a *part* is one update's values for it. ChooseParts
-// selects the parts that count. With their mean a, and the momentum m, PieceStep then computes:
-// - the noise r: the mean length of the parts over the length of a, which is 1 if they agree;
+// selects the parts that count. PieceStep clips them, and takes most of their weight decay out,
+// which gives v. With the mean a of all v, and the momentum m, it then computes:
+// - the noise r: the mean length of the v over the length of a, which is 1 if they agree;
 // - the push p = √r·a + 1.5·(r - 1)·m, orthogonalized as in Muon if the run is pretraining;
-// - the step: p quantized, with the error kept in `state.owed` and added to the next step.
+// - the step: p and the decay, quantized. The error stays in `state.owed` for the next step.
 //
 // Flags mark a part that is no ordinary training: kReset (a rollback), kLoaded (a smaller load that
 // supports one), kTrusted (never clipped), kPlain (no momentum), and kExact (needs 32 bits). A
 // *statistic*, such as a running mean of BatchNorm, is only averaged. A *table* is an embedding or
-// output layer. A piece's *peak* is its largest relative change in one exchange, which is small in
-// fine-tuning. A *consensus* is an exact average of all replicas, which gets no momentum at once.
+// output layer. A piece's *peak* is its largest relative change in one sync, which is small in
+// fine-tuning. It is measured only while the kind of run (the *regime*) is unknown, or kAdaptive. A
+// *consensus* is an exact average of all replicas, which a script requests.
 #include "client/src/global/outer_step.h"
 
 #include <algorithm>
@@ -126,7 +129,7 @@ class PieceStep {
     std::ranges::fill(trained_, 0);
   }
 
-  // Appends the piece's outer step. Most replicas' rollback clears the momentum.
+  // Appends the piece's outer step. If most replicas have rolled back, the momentum is cleared.
   void AppendStep(Code* code) {
     const double replicas = is_final_ ? 0 : reduction_.replicas;
     const bool is_reset = AreMost(parts_, replicas, IsReset);
@@ -136,6 +139,7 @@ class PieceStep {
     SumParts(is_reset || is_final_ ? 0 : replicas);
     if (piece_.is_statistic && parts_.empty()) std::ranges::copy(global_, mean_.begin());
     has_moved_ = Length(mean_) > 0;
+    // `full` is the step with momentum. A consensus sends only `mean_`, and owes the difference.
     const std::span<float> full = is_final_ ? scratch_.Take(piece_.size()) : mean_;
     if (is_final_) std::ranges::copy(mean_, full.begin());
     // `given` holds the user's own outer rate and momentum. One update alone is sent as it is.
@@ -175,6 +179,7 @@ class PieceStep {
       return 32;
     return static_cast<uint32_t>(Median(parts_, [](const Part& part) { return part.code.bits(); }));
   }
+  // This piece's range of a vector that covers the segment. An empty vector is first allocated.
   template <typename Value>
   std::span<Value> OwnPart(std::vector<Value>& of_segment) const {
     of_segment.resize(reduction_.segment->size);
@@ -212,6 +217,7 @@ class PieceStep {
       const bool is_cut =
           part.length > limit && (part.code.flags() & kTrusted) == 0 && !piece_.is_statistic;
       const double factor = part.weight * (is_cut ? limit / part.length : 1);
+      // In a consensus, a weight that a replica has pruned counts as 0 in the mean.
       const bool takes_zeros = is_final_ && !piece_.is_statistic;
       const bool is_trained = !part.Is(kPlain) && !piece_.is_statistic && part.steps != 0;
       const float decay = reduction_.given.has_value() ? 0 : kDecayShare * part.code.note();
@@ -245,12 +251,14 @@ class PieceStep {
   }
   uint8_t SpikeFlag() const { return spike_since_ != kNoSpike ? kSpike : 0; }
 
+  // A rollback is relative to its sender's version, so this takes back a step made since then.
   void Undo(const PieceCode& step, double share) {
     std::vector<float> values(piece_.size());
     kernels_.decode(step.data, values.size(), values.data());
     AddScaled(-share, values, mean_);
   }
 
+  // Multiplies the momentum by `kept`, and returns it.
   std::span<float> FadeMomentum(float kept) {
     const std::span<float> momentum = OwnPart(reduction_.state.momentum);
     kernels_.scale(kept, 0x1p-100F, momentum.data(), momentum.size());
@@ -265,6 +273,7 @@ class PieceStep {
     AddScaled(given.lead, momentum, full);
   }
 
+  // The momentum's factor in p, which falls at a high learning rate (see kHalvingDecay).
   double MomentumWeight(double steps) {
     reduction_.state.decays.resize(reduction_.segment->pieces.size());
     double& decay = reduction_.state.decays[number_];
@@ -423,6 +432,7 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
   }
   const double replicas = reduction.result.consensus != 0 ? 0 : reduction.replicas;
   for (size_t k = 0; k < parts.size(); ++k) {
+    // A rollback wins in a step if most replicas support it, and in a sum only if all do.
     const bool is_supported = reduction.result.is_sum()
                                   ? std::ranges::all_of(parts[k], SupportsReset)
                                   : AreMost(parts[k], replicas, SupportsReset);

@@ -222,7 +222,7 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
       opposing += count;
     }
   }
-  // The electorate: all replicas that train, or on a delegate those of its site.
+  // The majority is counted among the replicas that train. A delegate counts only its own site.
   const size_t replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const Peer& peer = each.second;
     return peer.trains() && peer.member.site == site.value_or(peer.member.site);

@@ -20,8 +20,8 @@
 // The trainer *pins* a segment while it reads it without the lock. Changes to it wait until Unpin.
 // They are kept in `held_messages_` and `held_reductions_` meanwhile.
 //
-// Callers hold one lock, and call SetTime before each batch of other calls:
-// - The network thread calls SetMembership, Receive, and TakeDatagram followed by Sent.
+// Three kinds of thread call it, all under one lock:
+// - The network thread calls SetTime, SetMembership, Receive, and TakeDatagram followed by Sent.
 // - A computing thread calls TakeReduction, computes the outer step unlocked, and calls Finish.
 // - The trainer calls Pin and Unpin around its work. For a consensus it calls PauseUpdates,
 //   BeginConsensus and EndConsensus.
@@ -279,7 +279,7 @@ void Protocol::NoteBulkMessage() {
 }
 
 // A hello may also say that its sender waits in a consensus at `consensus_step`, or has paused its
-// updates. The sender is then marked as absent, and exchanges that waited for it can complete.
+// updates. In the second case it is marked as absent, so that outer steps no longer wait for it.
 void Protocol::Handle(PeerId from, const HelloMessage& hello) {
   if (hello.consensus_step != 0) context_.consensus_step = hello.consensus_step;
   if (hello.pauses_updates) {
