@@ -14,6 +14,14 @@
 //   works only if the two are within a distance called the *reach*.
 // - A *pull* is Q(y) - Q(y_peer), where Q is the wire's rounding. A *code* is a weight's wire bits.
 // - A *row* describes one segment of one peer. Its *seal word* names the sender and the round.
+//
+// With w = y - alpha · (the sum of the pulls), which is the average, the outer step (StepWeight) is
+//
+//   e = w - s;   s += rate · e;   x moves to w + lead · e
+//
+// The host has chosen `rate` and `lead` for each tensor. `call` holds the addresses of all tables,
+// and ReadElement and WriteElement copy one entry. The kernels report to the host through
+// `blocks_bad` and `comparisons`.
 #pragma once
 
 #include "cuda/block_checksum.h"
@@ -29,6 +37,7 @@ __device__ __forceinline__ void VerifyStreamBlock(const StreamCall& call) {
   const Block block = ReadElement(call.blocks + blockIdx.x / call.peers);
   Segment* const row = call.rows + blockIdx.x % call.peers * call.segments + block.segment;
   const uint8_t* const peer = ReadElement(&row->peer);
+  // Nothing has arrived from this peer for the segment.
   if (peer == nullptr) return;
   const uint64_t seal_word =
       __ldcs(reinterpret_cast<const unsigned long long*>(peer + ReadElement(&row->seal)));
@@ -66,6 +75,7 @@ class RangeRound {
   // threads must call it.
   __device__ __forceinline__ void Run() {
     __shared__ float pulls[kStreamRangeParameters];
+    // If the own range has NaN or infinity, nothing is fetched, and the weights stay as they are.
     uint32_t intact = 0;  // a bit for each peer
     for (uint32_t nth = 0; nth < call_.peers && own_.is_finite != 0; ++nth) {
       if (Fetch(nth)) intact |= 1u << nth;
@@ -93,6 +103,8 @@ class RangeRound {
   // intact.
   __device__ __forceinline__ bool Fetch(uint32_t nth) const {
     const Segment row = ReadElement(call_.rows + nth * call_.segments + block_.segment);
+    // Another seal word than the expected one means another sender or round, or values that are not
+    // finite.
     if (row.peer == nullptr || row.found_seal_word != row.seal_word) return false;
     if (__ldcs(call_.blocks_bad + range_.block * call_.peers + nth) != 0) return false;
     const uint8_t* const data = row.peer + block_.data;
@@ -166,6 +178,7 @@ class RangeRound {
       totals.largest = LargerOf(totals.largest, MagnitudeBits(own_pulls[k]));
       totals.squared += SquareOf(own_pulls[k]);
     }
+    // Sums over the CUDA block. The verdict kMixed below means that the peer's values are usable.
     totals = TotalsOfThreads(totals);
     const float largest = Fp32FromBits(static_cast<uint32_t>(totals.largest));
     const RangeComparison comparison =
@@ -193,6 +206,7 @@ class RangeRound {
       float x = __ldcs(weights + i);
       float s = 0;
       if (piece.is_statistic != 0) {
+        // Each peer counts with the value nearest to y that its rounded code allows.
         StatisticStep step(y, call_.factors.alpha);
         for (uint32_t nth = 0; nth < call_.peers; ++nth) {
           if ((mixed_ >> nth & 1) == 0) continue;

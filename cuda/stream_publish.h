@@ -14,6 +14,11 @@
 // - The *wire* is the number format on the network, and a *code* is a weight's bits in it. The
 //   *modulo* wires (mod8, mod4) send only the low bits of each weight's integer (its *whole*). A
 //   *check* of the high bits lets the receiver verify that it has restored them correctly.
+//
+// `call` holds the addresses of all tables, and ReadElement and WriteElement copy one entry.
+// RangeTotals collects a thread's sums and extremes, and TotalsOfThreads reduces them over the CUDA
+// block. Extremes are held as integers that sort like the floats (OrderedBits, MagnitudeBits). A
+// *grid* is the quantization step of a modulo wire.
 #pragma once
 
 #include "cuda/block_checksum.h"
@@ -58,6 +63,7 @@ __device__ __forceinline__ void SamplePart(const StreamCall& call) {
 __device__ __forceinline__ void CheckRange(const StreamCall& call) {
   const StreamRange range = ReadElement(call.ranges + blockIdx.x);
   OwnRange* const own = call.own_ranges + blockIdx.x;
+  // A range with NaN or infinity has no valid codes, and so no check.
   if (__ldcs(&own->is_finite) == 0) return;
   const ModuloGrid grid = GridOfScale(__ldcs(&own->header.scale));
   const float* const y = call.y + ReadElement(&call.blocks[range.block].first);
@@ -113,6 +119,7 @@ class BlockEncoder {
   }
 
  private:
+  // Quantizes one weight. `parameter` counts from the start of the block.
   __device__ __forceinline__ uint32_t Code(uint32_t parameter) {
     const float y = __ldcs(y_ + parameter);
     if (bits_ == 32) return Fp32Bits(y);
@@ -171,6 +178,7 @@ __device__ __forceinline__ void EncodeStreamBlock(const StreamCall& call) {
     ranges.own[threadIdx.x] = ReadElement(call.own_ranges + block.first_range + threadIdx.x);
   }
   __syncthreads();
+  // Each thread produces kWords pieces of 16 bytes, in the order in which Checksum wants them.
   BlockEncoder encoder(call, block, &ranges);
   uint4 words[kWords];
 #pragma unroll

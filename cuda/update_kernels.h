@@ -7,6 +7,11 @@
 // one pass, and each of its warps handles one quantization block of 128 values at a time. A
 // *statistic* is a buffer such as a running variance. Its update and its step are the value itself,
 // and not a difference.
+//
+// Updates and steps are *codes*: quantized values behind a header. LaneValues holds a lane's four
+// values of a quantization block, and InBlock(k) is the place of its k-th one. A Tile has the
+// piece's first weight, its `columns`, the `stride` between its rows, and the `count` of its
+// values. Extremes are held as integers that sort like the floats (OrderedBits).
 #pragma once
 
 #include "cuda/device_language.h"
@@ -72,7 +77,8 @@ __device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& t
   }
   if (moves_global) StoreInWarp(g, count, pass.global + first);
   LaneValues own = {};
-  // The first byte is its bits, and 0 means no values.
+  // The first byte of a code is its bits per value, and 0 means no values. A statistic changes only
+  // together with the replica's own update of it.
   if (pass.own != nullptr && __ldcs(pass.own) != 0) {
     DecodeInWarp(pass.own, first, count, own);
   } else if (is_statistic) {
@@ -80,7 +86,9 @@ __device__ __forceinline__ void ApplyInWarp(const ApplyPass& pass, const Tile& t
   }
 #pragma unroll
   for (uint32_t k = 0; k < kOfLane; ++k) {
-    // A weight that the script has set to 0 stays 0, unlike one that was always 0.
+    // A weight that the script has set to 0 stays 0, because its step is replaced by the own
+    // update, which cancels. g has the steps already, so g == sum shows a weight that was 0 all
+    // along.
     const bool is_pruned = IsZero(x[k]) && g[k] != sum[k];
     const float step = is_pruned ? own[k] : sum[k];
     const float gain = is_statistic ? g[k] : step;
@@ -122,6 +130,7 @@ __device__ __forceinline__ Measure EncodeUpdateInWarp(const EncodePass& pass, ui
   const Magnitudes found =
       EncodeInWarp(values, count, pass.bits, pass.code + BlockOffset(first, pass.bits));
   // The minimum over the warp is computed as the maximum of the inverted bits.
+  // The two last fields count the blocks that reach each extreme.
   return {found.largest, found.squared, ~WarpMost(~low), WarpMost(high), 1, 1};
 }
 

@@ -8,6 +8,10 @@
 //
 // Lane j has the values j, j + 32, j + 64 and j + 96. So a warp reads and writes adjacent
 // addresses, and each byte of the block belongs to one lane.
+//
+// The entry points are EncodeInWarp and DecodeInWarp. The choice of the scale is shared with the
+// CPU: WriteScale writes it, and returns the Levels that turn a value v into its code, which is
+// (int(v · factor) + shift) >> 9, and at least `lowest`.
 #pragma once
 
 #include "cuda/device_language.h"
@@ -96,6 +100,7 @@ __device__ __forceinline__ Magnitudes EncodeInWarp(const LaneValues& values, uin
     top = Most(top, static_cast<int32_t>(Fp32Bits(value) & kMagnitude));
   top = WarpMost(top);
   if (bits == 32) StoreInWarp(values, count, reinterpret_cast<float*>(block));
+  // `top` is a float's bit pattern, so NaN and infinity exceed the limit.
   if (top > kLargest) return {top, 0};
   // The sum of the sizes stays below this. So the bits above it can count the zeros, which saves
   // one reduction.
@@ -111,6 +116,7 @@ __device__ __forceinline__ Magnitudes EncodeInWarp(const LaneValues& values, uin
     squares += size * size;
   }
   sum = WarpSum(sum);
+  // The padding of a partial block is 0, too, and does not count.
   const bool has_zeros = static_cast<uint32_t>(sum / kZero) > kBlock - count;
   const Sizes sizes = {top, sum % kZero, WarpSum(squares), has_zeros};
   if (bits == 2) PackInWarp<2>(values, sizes, count, block);
@@ -127,6 +133,7 @@ __device__ __forceinline__ void UnpackInWarp(const uint8_t* block, LaneValues& v
   int32_t bytes[kBytes];
 #pragma unroll
   for (uint32_t k = 0; k < kBytes; ++k) bytes[k] = __ldcs(block + 2 + InBlock(k));
+  // The code that stands for 0. In a dense block it lies between two codes.
   const float middle = static_cast<float>(1 << (kBits - 1)) - (IsSparse(scale) ? 0 : 0.5F);
 #pragma unroll
   for (uint32_t k = 0; k < kOfLane; ++k) {

@@ -6,6 +6,10 @@
 // *encode* pass quantizes x - g into a *code*, where g is the *global model* that all replicas
 // share. An *apply* pass adds codes to x as *steps*, or replaces x with one. The sample covers each
 // kind of tile, pass and bit width.
+//
+// MakeTriedCoder is the entry point. Its `memory` says whether the GPU keeps a copy of g, and the
+// trial uses the same choice. Each encode also yields a Measure, the norm and the extremes of its
+// tile, and those must be equal, too.
 #include "client/src/gpu/coder_trial.h"
 
 #include <algorithm>
@@ -40,6 +44,7 @@ struct TrialSample {
 Status ExchangeTile(Coder* coder, const Weights& weights, const update_code::Tile& tile,
                     float* global, TrialSample* sample) {
   std::vector<update_code::EncodePass> encodes;
+  // `moves_global` makes the pass add the steps to the GPU's copy of g, if there is one.
   update_code::ApplyPass apply = {.tile = tile,
                                   .global = global,
                                   .moves_global = 1,
@@ -55,10 +60,12 @@ Status ExchangeTile(Coder* coder, const Weights& weights, const update_code::Til
     encodes.push_back({tile, tile.is_statistic != 0 ? nullptr : global, code, bits});
     apply.steps[apply.step_count++] = code;
   }
+  // An apply pass subtracts the replica's own update. Any code serves as that.
   apply.own = apply.steps[0];
   sample->measures.resize(sample->codes.size());
   const auto measures = std::span(sample->measures).last(encodes.size());
   if (Status status = coder->Run(weights, {}, encodes, measures); !status.ok()) return status;
+  // The host's g gets the steps before the apply pass runs, as it does in training.
   for (const update_code::EncodePass& pass : encodes)
     BestCodeKernels().add_step(pass.code, tile.count, tile.is_statistic != 0, global);
   // A final exact encode shows whether the GPU's copy of g has received the steps, too.

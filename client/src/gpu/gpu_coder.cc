@@ -8,6 +8,13 @@
 // - in place, in page-locked host memory, which is the default;
 // - in a copy on the GPU, which the apply passes keep current by adding the same steps;
 // - otherwise the values travel with the batch.
+//
+// Prepare is called once, and Run after each training step. The host has always added the steps to
+// its g before Run. If g changes in any other way, the caller must call Invalidate for that range.
+//
+// In an apply pass, `own` is the replica's own update, which is subtracted, and `moves_global` says
+// that g has changed by exactly these steps. A pass without `global` overwrites x with its step, or
+// encodes x itself. An encode pass also yields a Measure, the piece's norm and extremes.
 #include "client/src/gpu/gpu_coder.h"
 
 #include <algorithm>
@@ -39,6 +46,7 @@ constexpr size_t kPassExtraBytes = 512;
 size_t BatchBytes(size_t parameters) {
   const size_t piece = update_code::PieceBytes(
       32, std::clamp<size_t>(parameters, update_code::kBlock, update_code::kPieceMax));
+  // The largest pass has the most steps, the own update, and its values of g, all in 32 bits.
   const size_t pass = (update_code::kStepsAtOnce + 2) * piece + kPassExtraBytes;
   return AlignUp(std::clamp(parameters * 3 / 8, pass + (1 << 16), kBatchBytesMax), kBatchAlignment);
 }
@@ -149,9 +157,11 @@ Value* GpuCoder::Send(const Value* values, size_t count) {
 // Returns the address at which kernels find these values of g, and arranges for them to be there.
 float* GpuCoder::GlobalForKernels(const float* values, size_t count) {
   if (values == nullptr) return nullptr;
+  // Reach returns null unless the values lie in locked pages.
   if (float* const in_place = host_global_.Reach(values, count)) return in_place;
   if (device_global_.get() == nullptr) return Send(values, count);
   float* const copy = device_global_.get() + (values - global_.data());
+  // A piece that is not valid on the GPU yet is sent with this batch, and is valid from then on.
   if (valid_.insert(values).second) cache_fills_.push_back({Send(values, count), count, copy});
   return copy;
 }

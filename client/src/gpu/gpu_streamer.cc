@@ -17,6 +17,12 @@
 //   *blocks*, each with a checksum. A *range* is up to 2,048 values of a block that share one
 //   quantization header, and a *piece* is the part of one tensor in a range.
 // - A *row* describes one segment of one peer.
+// - A *part* is the part of one tensor in the whole fragment.
+//
+// Prepare is called once, and Restart sets s = x. Each round then calls Publish, and later Apply.
+// Sample may be called in between and afterwards. Restore sets x = s, when the weights have become
+// unusable. A QueuedWork enqueues copies and kernels, and its Wait returns the first error.
+// `mapper_` gives kernels their address for the memory that is shared with the daemon.
 #include "client/src/gpu/gpu_streamer.h"
 
 #include <algorithm>
@@ -119,6 +125,7 @@ Status GpuStreamer::Allocate(size_t ranges, size_t pieces) {
   if (status.ok())
     status = mapper_->ReserveStaging(model_->arena.peers * model_->arena.snapshot_bytes);
   if (!status.ok()) return status;
+  // The driver has refused to page-lock s. So s is staged, and the mapper is told, for a warning.
   if (s_.refusal() != CUDA_SUCCESS) {
     mapper_->NoteRefusal(model_->parameters * sizeof(float), s_.refusal());
     return staged_s_.Allocate(FragmentParameters(model_->parameters, model_->fragments));
@@ -160,6 +167,7 @@ Status GpuStreamer::CopyAll(const Weights& weights, bool to_outer) {
   return work.Wait("copying the outer buffer");
 }
 
+// Collects the GPU addresses of all tables for the fragment that was published last.
 gpu::StreamCall GpuStreamer::MakeCall() const {
   const uint32_t fragment = ledger_.fragment();
   gpu::StreamCall call = {};
@@ -194,6 +202,7 @@ void GpuStreamer::StageOuter(bool to_gpu, QueuedWork* work) {
 
 const std::byte* GpuStreamer::DeliveryForKernels(size_t row, const std::byte* snapshot,
                                                  QueuedWork* work) {
+  // The staging buffer has room for one whole fragment of each peer.
   if (!mapper_->is_staged()) return mapper_->ForGpu(snapshot);
   std::byte* const copy = mapper_->staging() + row / segments() * model_->arena.snapshot_bytes;
   const SegmentPlace& place = model_->arena.segments[row % segments()];
@@ -254,6 +263,7 @@ Status GpuStreamer::Sample(const Weights& weights, float* samples) {
 
 // Ends the round: one kernel verifies the peers' blocks, and one averages them and takes the outer
 // step.
+// `alpha` is the weight of each peer in the average, and `outer` has each tensor's outer step.
 Status GpuStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
                           std::span<const OuterStep> outer, const Weights& weights,
                           std::span<SegmentMix> results, ReachCount* reach) {

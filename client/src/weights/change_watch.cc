@@ -9,6 +9,17 @@
 // - a *jump*, which is a move several times as large as usual;
 // - a new *clamp*, where different weights have become exactly the same extreme;
 // - a tensor that used to be trained, and now stands still.
+//
+// `sight.measure` covers all published values, and not only the samples: their extremes `low` and
+// `high`, and the largest single `move`. Between syncs the watch keeps:
+// - `local_move_` and `largest_move_`: the usual root mean square of a move, and the usual largest
+//   single move. Each is a Usual, a decaying maximum that BeginTurn scales up for a longer
+//   interval.
+// - `low_` and `high_`: the known clamps. `last_` is the previous measure.
+// - `is_dense_`: training usually moves many of the samples, so that none moving means something.
+//
+// In the result, `is_training` false turns the momentum off, and `has_jumped` warns the user. `far`
+// is the distance beyond which a single weight that moves in flight was set by the script.
 #include "client/src/weights/change_watch.h"
 
 #include <algorithm>
@@ -89,6 +100,7 @@ bool HaveCollapsedTo(std::span<const float> from, std::span<const float> to, flo
   return false;
 }
 
+// Whether any sample has newly become `value`.
 bool HasMovedTo(std::span<const float> from, std::span<const float> to, float value) {
   for (size_t i = 0; i < to.size(); ++i) {
     if (to[i] == value && from[i] != value) return true;
@@ -102,6 +114,7 @@ bool HasMovedTo(std::span<const float> from, std::span<const float> to, float va
 // clamp.
 double CutSquared(std::span<const float> from, std::span<const float> to,
                   const TensorMeasure& measure) {
+  // An extreme that is no clamp is replaced by 0, which is tested anyway.
   const float low = HaveCollapsedTo(from, to, measure.low) ? measure.low : 0;
   const float high = HaveCollapsedTo(from, to, measure.high) ? measure.high : 0;
   double sum = 0;
@@ -112,6 +125,7 @@ double CutSquared(std::span<const float> from, std::span<const float> to,
   return sum / static_cast<double>(to.size());
 }
 
+// `factor` times the usual size. It is infinite while that is unknown, so nothing counts as a jump.
 double ChangeWatch::Usual::Limit(double factor) const {
   return seen_ >= kMovesSeenMin ? factor * size_ : std::numeric_limits<double>::infinity();
 }
@@ -143,6 +157,8 @@ bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFin
     high_ = measure.high;
   }
   last_ = measure;
+  // A clamp counts as reached only while other weights move. A constant tensor sits at its extremes
+  // without any clamp.
   const bool is_alive = has_moved && measure.low < measure.high;
   findings->low = {low_, is_alive && low_ == measure.low};
   findings->high = {high_, is_alive && high_ == measure.high};
@@ -150,6 +166,8 @@ bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFin
 }
 
 // Judges one sync of the tensor, and then learns its moves.
+// A hard batch can look like a jump, but is small compared with the weights. With
+// `heeds_small_jumps`, such a jump still counts as an edit.
 ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jumps) {
   const auto steps = static_cast<double>(std::max<uint64_t>(sight.steps, 1));
   const double decay = std::pow(kUsualDecay, std::min(steps / kDecaySteps, 1.0));

@@ -11,6 +11,11 @@
 // of 128 values with one scale each. proto/update_code.h has the arithmetic for one block. Below, g
 // is the global model, and u an update. The value -0 (kPruned) in a code means that the weight
 // itself is exactly 0.
+//
+// The trainer calls EncodeUpdates and ApplySteps on its weights. Every replica calls AddStep on g.
+// The owner calls AddSummand for each update, Scale and Combine for the momentum, and then
+// EncodeResult. All reach them through the table that With builds. A block's `largest` is the bit
+// pattern of its largest magnitude, so NaN and infinity exceed the limit kLargest.
 #pragma once
 
 #include "client/src/weights/code_kernels.h"
@@ -132,6 +137,8 @@ static double SumOfSquares(const float* values, size_t count) {
 // Adds one replica's update u to the owner's sums: to `mean`, and without its weight decay to
 // `trained`, from which the momentum is computed. A weight stays `pruned` only if all updates say
 // so. Returns the sum of squares of u without the decay, or 0 if there is no decay.
+// `share` and `factor` are the update's weights in those two sums, and `decay` is the fraction of g
+// that weight decay has removed.
 [[gnu::flatten]] static double AddSummand(const Summand& given) {
   const Summand part = given;  // a local copy, so the compiler knows that no store changes it
   double lanes[kSquareLanes] = {};
@@ -143,6 +150,7 @@ static double SumOfSquares(const float* values, size_t count) {
     float* const mean = part.mean + first;
     uint8_t* const pruned = part.pruned + first;
     for (uint32_t i = 0; i < count; ++i) pruned[i] &= is_zero(i) ? 1 : 0;
+    // With a `zero_share`, a pruned weight enters the mean as the update -g, which takes it to 0.
     for (uint32_t i = 0; part.zero_share != 0 && i < count; ++i)
       mean[i] -= (is_zero(i) ? part.zero_share : 0) * g[i];
     for (uint32_t i = 0; i < count; ++i) mean[i] += part.share * u[i];
@@ -160,6 +168,7 @@ static double SumOfSquares(const float* values, size_t count) {
 // Quantizes an outer step with error feedback: the code gets `sent` plus the error that earlier
 // steps have left (`owed`, in bf16), and `owed` keeps what this code fails to carry of `full`.
 // Returns false if a value is not finite.
+// `full` is what should arrive in the end, and usually equals `sent`. A pruned weight owes nothing.
 [[gnu::flatten]] static bool EncodeResult(const Outgoing& given) {
   const Outgoing result = given;
   const uint32_t bits = result.code[0];
@@ -194,6 +203,7 @@ static double SumOfSquares(const float* values, size_t count) {
   return is_finite;
 }
 
+// Multiplies by `factor`. Values up to `negligible` become 0, so a fading momentum ends there.
 static void Scale(float factor, float negligible, float* values, size_t count) {
   for (size_t i = 0; i < count; ++i)
     values[i] = factor * (fabsf(values[i]) > negligible ? values[i] : 0);

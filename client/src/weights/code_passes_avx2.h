@@ -11,6 +11,12 @@
 //
 // Only the *usual* block is written here: it is whole, has 2 or 4 bits, and its weights are finite
 // and not 0. Every other block goes to the reference.
+//
+// The entry points are EncodeUpdates and ApplySteps. Each takes a band of *passes*, one for each
+// tile. A pass has the `tile` (its first weight, its `columns`, the `stride` between its rows, and
+// the `count` of its values), its part of g (`global`), and its codes. A Measure has a tile's
+// largest and summed squared update, and the `low` and `high` extremes of x. Extremes are held as
+// integers that sort like the floats (OrderedBits).
 #pragma once
 
 #include <immintrin.h>
@@ -66,6 +72,8 @@ class Cursor {
   float* weights() const {
     return first_.weights + row_ + size_t{tile_} * first_.columns + column_;
   }
+  // Moves on by one block. At the end of a tile's row it goes to the same row of the next tile, and
+  // so back by a row's blocks. After the last tile it goes to the next row of the first.
   void Advance() {
     ++block_;
     for (column_ += kBlock; column_ >= first_.columns; column_ -= first_.columns) {
@@ -165,6 +173,7 @@ static void Subtract(const float* x, const float* g, const Measure& so_far, Draf
       kBits == 2 && _mm256_movemask_epi8(_mm256_cmpeq_epi32(least, _mm256_setzero_si256())) != 0;
   draft->size_factor = update_code::SizeFactor(draft->sizes.largest);
   draft->is_usual = _mm256_movemask_ps(zeros) == 0;
+  // Most blocks lie strictly within the tile's extremes so far, and need no reduction of their own.
   const __m256 is_inside =
       _mm256_and_ps(_mm256_cmp_ps(low, _mm256_set1_ps(FromOrderedBits(so_far.low)), _CMP_GT_OQ),
                     _mm256_cmp_ps(high, _mm256_set1_ps(FromOrderedBits(so_far.high)), _CMP_LT_OQ));
@@ -183,6 +192,7 @@ static __m256i Truncated(const __m256* values, float factor) {
 // Stage 2: sums the magnitudes and their squares as integers, and writes the block's scale.
 template <uint32_t kBits>
 static void ChooseScale(Draft* draft) {
+  // `largest` is a float's bit pattern, so NaN and infinity exceed the limit.
   draft->is_usual &= draft->sizes.largest <= update_code::kLargest;
   if (!draft->is_usual) return;
   __m256i sums = _mm256_setzero_si256();
@@ -223,6 +233,7 @@ static void Pack(const Draft& draft, Measure* measure) {
   const update_code::Magnitudes found = MagnitudesOf(draft.sizes);
   measure->largest = update_code::Most(measure->largest, found.largest);
   measure->squared += found.squared;
+  // Joined merges two Measures. This one has only the extremes, each reached by one block.
   if (draft.may_be_extreme) *measure = Joined(*measure, {0, 0, draft.low, draft.high, 1, 1});
 }
 
@@ -401,6 +412,8 @@ template <uint32_t kBits>
 
 // The pass's bits per value, or 0 if it needs the reference. The usual pass has one step, an own
 // update with the same bits (the first byte of a code), and no bounds for the weights.
+// `moves_global` would ask to add the step to g, too. A *statistic*, such as a running mean, is
+// sent as its value, and not as a difference.
 static uint32_t UsualBits(const ApplyPass& pass) {
   const bool is_usual = pass.global != nullptr && pass.moves_global == 0 &&
                         pass.tile.is_statistic == 0 && pass.step_count == 1 &&

@@ -11,6 +11,12 @@
 //
 // Ideally each piece is a range of its own, because tensors differ in scale. But a block has
 // limited room for headers, so with many tiny tensors, neighbors share a range.
+//
+// PlanFragments is the entry point. CutIntoBlocks gives it a fragment's blocks, and AddRanges fills
+// in the pieces and ranges of each. `first` in a piece or a range counts from the start of its
+// block, and `offset` from the start of its tensor. `model.BeginOf(k)` is the index of fragment k's
+// first value in the concatenation of all tensors, and `model.wire` is the number format on the
+// network.
 #include "client/src/weights/fragment_plan.h"
 
 #include <algorithm>
@@ -32,6 +38,7 @@ std::vector<uint32_t> AddPieces(const FragmentedModel& model, TensorCursor* at,
   const Block& block = plan->blocks.back();
   std::vector<uint32_t> cells;
   for (uint32_t first = 0; first < block.parameters;) {
+    // Skips the tensors that are used up or have no parameters of their own.
     while (at->offset == model.tensor_parameters[at->tensor]) {
       ++at->tensor;
       at->offset = 0;
@@ -40,6 +47,8 @@ std::vector<uint32_t> AddPieces(const FragmentedModel& model, TensorCursor* at,
     const auto taken = static_cast<uint32_t>(
         std::min<uint64_t>(model.tensor_parameters[at->tensor] - at->offset,
                            std::min(block.parameters - first, kStreamRangeParameters - in_cell)));
+    // A stretch begins with each tensor and with each segment. `block.index` counts within the
+    // segment.
     const bool begins_segment = block.index == 0 && first == 0;
     if (at->offset == 0 || begins_segment) ++at->stretches;
     const bool is_statistic = !model.is_statistic.empty() && model.is_statistic[at->tensor];
@@ -78,6 +87,7 @@ void AddRanges(const FragmentedModel& model, TensorCursor* at, FragmentPlan* pla
   // Only formats of up to 8 bits have headers, which follow the values in the block.
   if (WireBits(model.wire) <= 8) {
     const uint32_t code_bytes = (block.parameters * WireBits(model.wire) + 7) / 8;
+    // These give the byte at which the headers begin, and how many fit before the block's end.
     block.headers = Int8RangesOffset(code_bytes);
     ranges_per_cell = RangesPerCell(cells, Int8RangesRoom(code_bytes, block.bytes));
   }
@@ -118,10 +128,13 @@ std::vector<StreamPart> PartsOf(const FragmentedModel& model, uint32_t fragment)
   return parts;
 }
 
+// The samples of all parts follow each other in one array, whose size this returns.
 size_t CountSamples(std::span<const StreamPart> parts) {
   return parts.empty() ? 0 : size_t{parts.back().first_sample} + SamplesOf(parts.back().parameters);
 }
 
+// Copies one part's samples. Their number and places depend only on its size, so each sync samples
+// the same weights.
 void CopySamples(const float* values, uint64_t parameters, float* samples) {
   for (uint32_t k = 0; k < SamplesOf(parameters); ++k) {
     samples[k] = values[SamplePlace(parameters, k)];

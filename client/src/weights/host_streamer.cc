@@ -19,6 +19,12 @@
 //   low bits of each quantized weight, and the receiver takes the high bits from its own. That
 //   works only if the two are within a distance called the *reach*.
 // - A *pull* is the sum over the peers of Q(y) - Q(y_peer), where Q is the wire's rounding.
+// - A Delivery points to one peer's data for one segment, and its `snapshot` is null if none came.
+//   A SegmentMix receives the outcome.
+//
+// Restart comes first, and sets s = x. Each round then calls Publish, and later Apply. Sample may
+// be called in between and afterwards. Restore sets x = s, when the weights have become unusable.
+// `ledger_.plan()` has the tables of the fragment that was published last.
 #include "client/src/weights/host_streamer.h"
 
 #include <sys/mman.h>
@@ -117,6 +123,7 @@ class HostStreamer : public Streamer {
   // y and s of the first parameter of a block.
   float* YOf(const Block& block) const { return y_.get() + block.first; }
   float* SOf(const Block& block) const { return s_.get() + ledger_.plan().begin + block.first; }
+  // Describes one range of y for the modulo loops, with the quantization step from its header.
   ModuloRun RunOf(const Block& block, const StreamRange& range, const OwnRange& own) const {
     return {YOf(block) + range.first,     bits_, range.first, range.parameters, block.parameters,
             GridOfScale(own.header.scale)};
@@ -259,6 +266,7 @@ const float* HostStreamer::PullModulo(uint32_t number, const float* x, std::span
       if (peers[nth].data == nullptr) continue;
       const RangeComparison comparison = CompareModulo(run.own, peers[nth].header, found[k++]);
       ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = comparison;
+      // Any other verdict means that the peer is out of reach, or differs only by the rounding.
       if (comparison.verdict == RangeVerdict::kMixed) continue;
       peers[nth].data = nullptr;
       is_sum_good = false;
@@ -360,6 +368,7 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
       peer_ranges[nth].header =
           ReadAt<RangeHeader>(verified[nth] + block.headers + k * sizeof(RangeHeader));
     }
+    // An own range with NaN or infinity is left as it is.
     if (ledger_.own_ranges()[index].is_finite == 0) continue;
     const auto x_of = [&](const StreamPiece& piece) {
       return end.weights[piece.tensor] + piece.offset;
@@ -385,6 +394,7 @@ void HostStreamer::ApplyBlock(size_t number, const RoundEnd& end) {
 }
 
 // Ends the round: checks the seal word of each segment that has arrived, and applies all blocks.
+// `alpha` is the weight of each peer in the average, and `outer` has each tensor's outer step.
 Status HostStreamer::Apply(std::span<const Delivery> deliveries, float alpha,
                            std::span<const OuterStep> outer, const Weights& weights,
                            std::span<SegmentMix> results, ReachCount* reach) {

@@ -10,6 +10,10 @@
 // All these steps are sums of the same form, so they share one register-blocked kernel,
 // SubtractProducts. The matrix fits into the L2 cache, so it is packed only once. A BLAS library
 // would pack it for each step, and would be one more dependency.
+//
+// FilterSpectrum is the only entry point. Its argument, a Spectrum, has M (`matrix`, row-major),
+// `damping`, `gain`, and the scratch memory `room`, which allows for kPadding extra rows and
+// columns.
 #pragma once
 
 #if defined(__FMA__)
@@ -169,6 +173,8 @@ inline void SolveForward(const Panels& upper, float* inverses, size_t known, siz
     for (size_t r = 0; r < kRows; ++r) {
 #pragma GCC unroll 8
       for (size_t k = 0; k < r; ++k) block[r].Subtract(corner[k * kColumns + r], block[k]);
+      // This is a diagonal block of the factorization. `corner` then lies in `panel` itself, so
+      // storing the row yields the pivot.
       if (i >= known) {
         block[r].Store(panel + (i + r) * kColumns);
         inverses[i + r] = 1 / sqrtf(corner[r * kColumns + r]);
@@ -186,6 +192,7 @@ inline void SolveBackward(const Panels& upper, const float* inverses, float* pan
     Row block[kRows];
 #pragma GCC unroll 8
     for (size_t r = 0; r < kRows; ++r) block[r] = Row::At(panel + (i + r) * kColumns);
+    // Subtracts the rows below, which are solved. U's columns are visited one panel at a time.
     for (size_t k = end, count = 0; k < upper.rows; k += count) {
       count = update_code::Least(kColumns - k % kColumns, upper.rows - k);
       SubtractProducts<true>(upper.At(i, k), panel + k * kColumns, count, block);
@@ -208,6 +215,8 @@ inline void SolveBackward(const Panels& upper, const float* inverses, float* pan
   const size_t longer = is_tall ? spectrum.rows : spectrum.columns;
   const size_t shorter = ((is_tall ? spectrum.columns : spectrum.rows) + kRows - 1) / kRows * kRows;
   const size_t padded = (shorter + kColumns - 1) / kColumns * kColumns;
+  // The scratch memory holds, in this order: the reciprocals of U's diagonal, one panel of M, the
+  // square matrix, and the packed copy of M.
   float* const inverses = spectrum.room;
   float* const panel = inverses + padded;
   const Panels square = {panel + shorter * kColumns, shorter};

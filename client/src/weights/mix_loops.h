@@ -11,6 +11,11 @@
 // sums have a fixed number of lanes, and the build uses -ffp-contract=off, because a fused
 // multiply-add rounds differently. Every function is static or always inlined (WEIGHTMESH_LOOP), so
 // that the linker cannot mix the versions.
+//
+// The entry points are Encode, MeasureInt8, EncodeInt8 and Mix, which callers reach through the
+// table of MakeKernels. An int8 byte stands for `base` + byte · `step` of its Int8Range. A MixRun
+// is a contiguous series of `weights`, with the `own` and the `peer` wire values. DifferenceLanes
+// holds the sums of squares: `short_sums` in fp32, and `long_sums` in double.
 #pragma once
 
 #define XXH_INLINE_ALL
@@ -68,6 +73,7 @@ WEIGHTMESH_LOOP bool EncodeLargeBf16(const float* __restrict weights, size_t cou
     const uint32_t bits = Fp32Bits(weights[i]);
     const uint32_t magnitude = bits & kFp32Magnitude;
     uint32_t half = (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
+    // This is NaN. The quiet bit keeps it from becoming infinity when its low bits are cut off.
     if (magnitude > kFp32Exponent) {
       half = bits >> 16 | kBf16Quiet;
     } else if (magnitude >= kBf16Overflow && magnitude < kFp32Exponent) {
@@ -262,6 +268,7 @@ WEIGHTMESH_LOOP void MixValues(const MixRun& run, float alpha, DifferenceLanes* 
   const WireValue* const own = kOwnIsWeights ? peer : static_cast<const WireValue*>(run.own);
   for (size_t i = 0; i < run.count;) {
     const size_t place = (run.segment_index + i) % kShortSumParameters;
+    // The fp32 sums are emptied after every kShortSumParameters weights of the segment.
     if (place == 0) AddShortSums(lanes);
     const size_t lane = place % kDifferenceLanes;
     const size_t left = Smaller(run.count - i, kShortSumParameters - place);
@@ -296,6 +303,7 @@ WEIGHTMESH_LOOP void MixWire(WireFormat wire, const MixRun& run, float alpha,
   }
 }
 
+// Without own wire values, the difference is taken from the current weights (see MixHalf).
 static void Mix(WireFormat wire, const MixRun& run, float alpha, DifferenceLanes* lanes) {
   if (run.own == nullptr) return MixWire<true>(wire, run, alpha, lanes);
   MixWire<false>(wire, run, alpha, lanes);

@@ -10,6 +10,12 @@
 // are scaled by the tensor's *strength*, which falls from 1 to 0 while the step overshoots. A
 // change that the script has made by hand is only averaged. This file also words the warnings about
 // all that.
+//
+// Add registers each tensor once. Each sync then calls Choose for its tensors, NoteShare, and
+// TakeWarning. A tensor has two watches, which see the same few hundred samples of its values
+// (`sight`): `change` recognizes a script's edits and clamps, and `overshoot` measures the
+// strength. In OuterOptions, `has_begun` is false during the warm-up phase, which only averages.
+// `rate` and `momentum` are set only if the user has given them.
 #include "client/src/weights/outer_rule.h"
 
 #include <algorithm>
@@ -106,6 +112,7 @@ OuterStep OuterStepFor(const OuterOptions& options, double strength) {
   return MakeStep(rate, rate - rate / gain, gain >= kReplacingGainMin);
 }
 
+// The least h at which a replica is distant, so that local_steps · 2^h exceeds kNearStepsMax.
 uint32_t DistantHalvings(const OuterOptions& options) {
   const uint64_t steps = options.local_steps != 0 ? options.local_steps : kUsualSteps;
   return std::max<uint32_t>(kDistantHalvingsMin, std::bit_width(kNearStepsMax / steps));
@@ -126,11 +133,15 @@ OuterStep OuterRule::Choose(size_t number, const OuterOptions& options, const Te
       tensor.overshoot.Look(sight.left, sight.published, options.local_steps);
   const OvershootWatch& watch = tensor.overshoot;
   OuterStep step = OuterStepFor(options, watch.strength());
+  // A jump deserves a warning only if there is an outer step that could have amplified it.
   if (findings.has_jumped && step.rate != 1) WarnOfJump(tensor);
   if (!findings.is_training) step = {};
+  // The strength is measured over a *window* of several syncs, and one has just ended.
   if (has_new_strength && IsGiven(options)) {
     CountOvershoot(step.lead > 0 && watch.strength() < kOvershootingStrength, &tensor);
   }
+  // A weight that moves further than this during the sync was set by the script, and is not
+  // replaced.
   step.far = findings.far;
   // If all values have one sign, the momentum must not change it, because they may be variances or
   // scales.
@@ -168,6 +179,7 @@ void OuterRule::WarnOfJump(const Tensor& tensor) {
 }
 
 // Warns once if this replica or a peer is distant, and so adds little to the run.
+// Without a `lead` there is no momentum from which it would be excluded, and so no warning.
 void OuterRule::NoteShare(uint32_t halvings, const OuterOptions& options) {
   if (halvings < DistantHalvings(options) || OuterStepFor(options, 1).lead <= 0) return;
   if (std::exchange(has_warned_of_share_, true)) return;

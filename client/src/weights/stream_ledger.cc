@@ -14,6 +14,16 @@
 //   stretch.
 // - A replica on a slow link takes part in only 1 of 2^h rounds, and h is its number of *halvings*.
 //   One with many halvings is *distant*.
+//
+// A round is: Begin, a pass that fills `measures_`, SumMeasures, ChooseHeaders for each block, and
+// a pass that encodes. Later a pass fills `blocks_bad_` and `comparisons_`, and End follows.
+// - `measures_` has, by piece, the largest magnitude, the extremes, and the distance from the outer
+//   optimizer's buffer. `own_ranges_` has, by range, this replica's header.
+// - `comparisons_` and `blocks_bad_` have an entry for each peer and each range or block. A
+//   comparison's verdict is kMixed if the peer's values were used, and kOutOfReach if they could
+//   not be decoded.
+// - `stretches_` estimates the reach of every stretch of the model, and lasts across rounds.
+// - `reader_halvings_` has, by segment, the most halvings among its receivers in the next round.
 #include "client/src/weights/stream_ledger.h"
 
 #include <algorithm>
@@ -51,6 +61,7 @@ StreamLedger::StreamLedger(const FragmentedModel* model)
   comparisons_.resize(ranges * model->arena.peers);
 }
 
+// The weights have been replaced, so the distances that earlier rounds have seen no longer hold.
 void StreamLedger::Forget() { std::fill(stretches_.begin(), stretches_.end(), StretchReach()); }
 
 // Combines the pieces' measures into how far the fragment, each tensor and each stretch have moved
@@ -100,6 +111,8 @@ OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
   if (model_->wire == WireFormat::kInt8) {
     own.header = std::bit_cast<RangeHeader>(MakeInt8Range(extent));
   } else if (IsModulo(model_->wire) && own.is_finite != 0) {
+    // The header packs the unit with the high bits of the range's first weight. From those, a peer
+    // that is out of reach still learns how far away it is.
     own.header.scale = ModuloScale(ModuloUnit(wanted_unit, FiniteMagnitude(largest)),
                                    measures_[range.first_piece].first);
   }

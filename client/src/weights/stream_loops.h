@@ -16,6 +16,12 @@
 // that was right. A *whole* is that integer, as the bits of a float to which kWholeRounder has been
 // added. A *run* is up to 2,048 weights with one unit. Codes are stored in *rows* of 16 words,
 // where weight i of a row is in word i mod 16, in the bit *field* i / 16.
+//
+// A round calls Measure and EncodeModulo when it sends, and Compare and Step when the peers' values
+// have arrived. A ModuloRun has its weights `y`, their number (`parameters`), the index of the
+// first in its *block* (the unit of transfer), and the `own` grid. A *grid* is 1 / unit and unit /
+// 2. Adding kWholeRounder, which is 1.5 · 2^23, rounds a float to an integer that lies in the sum's
+// low bits.
 #pragma once
 
 #if defined(__AVX2__)
@@ -162,6 +168,7 @@ struct WholeRows {
   uint32_t begin;
   uint32_t end;
 };
+// Rows are aligned to the start of the block, so a run may begin and end in the middle of one.
 template <uint32_t kBits>
 WEIGHTMESH_LOOP WholeRows RowsOf(const ModuloRun& run) {
   constexpr uint32_t kRow = ModuloRowParameters(kBits);
@@ -352,6 +359,7 @@ WEIGHTMESH_LOOP size_t StepOrdinary(const StepFactors factors, const OuterStep o
   for (; i + kWidth <= count; i += kWidth) {
     const auto published = Load<Floats>(y + i);
     const auto old = Load<Floats>(x + i);
+    // `per_pull` is the weight of one peer in the average, doubled where the pulls are halves.
     const Floats w = published - factors.per_pull * Load<Floats>(pull + i);
     const Floats trail = Load<Floats>(s + i);
     const Floats behind = trail - w;
@@ -377,6 +385,7 @@ WEIGHTMESH_LOOP void StepAll(const StepFactors factors, const OuterStep outer,
                              float* __restrict s, float* __restrict x) {
   for (size_t i = 0; i < count;) {
     size_t end = count;
+    // With bounds for the weights, all of them take StepWeight.
     if (!HasLimits(outer)) {
       i += StepOrdinary<kAverages, kReplaces>(factors, outer, y + i, pull + i, count - i, s + i,
                                               x + i);

@@ -12,6 +12,11 @@
 //
 // Peers at other sites and peers on slow links are met less often and are further away, so each of
 // those groups has its own `seen`. proto/modulo_wire.h gives the reasons for the factors.
+//
+// A stretch is sent in *ranges* that each have one header. Decoding a peer's range ends with one of
+// these verdicts: kAbsent (it has not arrived), kMixed (it was averaged in), kOnlyRounding (it
+// differs by no more than the rounding), or kOutOfReach (a miss). A *site* is a group of machines
+// behind one uplink. A replica with h *halvings* takes part in only 1 of 2^h rounds.
 #pragma once
 
 #include <algorithm>
@@ -27,6 +32,7 @@ namespace weightmesh::client {
 class StretchReach {
  public:
   void BeginRound() { round_ = {}; }
+  // `move` is the largest move of a single weight in one part of the stretch.
   void AddMove(float move) { round_.move = std::max<double>(round_.move, move); }
 
   // The unit for codes of `bits` bits. The reach covers the drift, the distance that was last seen,
@@ -59,6 +65,8 @@ class StretchReach {
     if (site == SourceSite::kOther) round_.far.Add(comparison, bits, own_first, far_.misses);
   }
 
+  // Carries this round's findings over. Any comparison ends the drift, because it has measured the
+  // real distance. The distance of other sites is forgotten once the run has no sites.
   void EndRound() {
     if (round_.slow.has_compared) slow_.Learn(round_.slow, 0);
     if (!round_.any.has_compared) {
