@@ -3,6 +3,9 @@
 // RenderProgress shows each training run: a headline with the step and the speed, what limits the
 // run and how to cure that, other problems, and a table of its machines. The daemon has already put
 // those *findings* into words. RenderTraffic shows the matrix of rates between the daemons.
+//
+// A *run* is one training job, and a *replica* is one trainer in it. `local_steps` is the number of
+// optimizer steps between two syncs. The v1 types are the protobuf messages of the daemon's reply.
 #include <algorithm>
 #include <string>
 
@@ -28,6 +31,7 @@ std::string AsLine(const std::string& text) { return CleanText(text, text.size()
 std::string Headline(const v1::RunProgress& run) {
   std::string text = absl::StrCat("run ", run.run_id(), ": ",
                                   EnumWord(v1::RunPhase_Name(run.phase()), "RUN_PHASE_"));
+  // The run still waits for its replicas, so it has no step yet.
   if (run.phase() == v1::RUN_PHASE_WAITING) return text;
   absl::StrAppend(&text, ", step ", run.step());
   if (run.run_steps() != 0) absl::StrAppend(&text, " of ", run.run_steps());
@@ -48,6 +52,8 @@ std::string OtherFindings(const v1::RunProgress& run) {
   const v1::Bottleneck& shown = run.bottleneck();
   for (const v1::Incident& incident : run.incidents()) {
     const v1::Bottleneck& found = incident.bottleneck();
+    // The main bottleneck is among the incidents, too, and must not be printed twice. `is_stall`
+    // says that the machine makes no steps at all, and `is_awaited` that the others wait for it.
     const bool is_shown = found.kind() == shown.kind() && found.node_id() == shown.node_id() &&
                           found.is_stall() == shown.is_stall() &&
                           found.is_awaited() == shown.is_awaited();
@@ -84,6 +90,7 @@ std::string MachineTable(const v1::RunProgress& run) {
 
 }  // namespace
 
+// For each run: the headline, the bottleneck and its cure, the other findings, and the table.
 std::string RenderProgress(const v1::Progress& progress) {
   std::string text;
   for (const v1::RunProgress& run : progress.runs()) {
@@ -99,6 +106,7 @@ std::string RenderProgress(const v1::Progress& progress) {
 // One row for each receiving daemon, with its total, and then a column for each sender.
 std::string RenderTraffic(const v1::Topology& topology) {
   if (topology.traffic().empty() || topology.nodes_size() < 2) return "";
+  // With too many daemons, only the totals are shown.
   const int sources = topology.nodes_size() <= kTrafficColumnsMax ? topology.nodes_size() : 0;
   std::vector<Column> columns = {{"MBIT/S TO"}, {"FROM ALL", Align::kRight}};
   for (int k = 0; k < sources; ++k)
@@ -107,6 +115,7 @@ std::string RenderTraffic(const v1::Topology& topology) {
   for (const v1::Traffic& row : topology.traffic()) {
     std::vector<std::string> cells = {ShortId(row.node_id()), ""};  // the total is filled in below
     double sum = 0;
+    // A row has one rate for each sender, in the order of topology.nodes().
     for (int k = 0; k < std::min(topology.nodes_size(), row.bytes_per_second_size()); ++k) {
       const bool is_own = topology.nodes(k).info().node_id() == row.node_id();
       sum += is_own ? 0 : row.bytes_per_second(k);

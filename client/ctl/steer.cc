@@ -7,6 +7,10 @@
 //   evict       a machine leaves the job, and is kept out
 //   admit       an evicted machine may join again
 //   undrain     a daemon that was emptied of trainers (drained) accepts them again
+//
+// Steer is the entry point. A *run* is one training job, and a *replica* is one trainer in it. A
+// SteerOutcome has the text to print, and `is_complete`, which says that the command has worked
+// wherever it could. `wait_ms` is how long the daemon waits for the replicas or machines to comply.
 #include "client/ctl/steer.h"
 
 #include <algorithm>
@@ -63,6 +67,7 @@ std::string DescribeResume(const v1::SaveReply& reply, uint64_t step) {
   for (const v1::ReplicaSave& save : reply.replicas()) {
     if (save.is_weights_only()) script_step = std::max(script_step.value_or(0), save.resume_step());
   }
+  // All files are full checkpoints. Otherwise `script_step` is where the script resumes, or 0.
   if (!script_step.has_value()) return "; start the trainers again to resume";
   std::string text = ". That file has only the weights: the script ";
   text += *script_step == 0
@@ -139,6 +144,7 @@ absl::StatusOr<SteerOutcome> Steer(const CommandLine& line, MeshClient* client) 
                        DescribeSaves);
     case Command::kStop: {
       auto request = RequestForRun<v1::StopRequest>(line);
+      // With this flag, the stop waits until the script next writes a checkpoint of its own.
       request.set_at_next_save(line.at_next_save);
       return OutcomeOf(line, client->Stop(request), DescribeSaves);
     }
@@ -148,6 +154,7 @@ absl::StatusOr<SteerOutcome> Steer(const CommandLine& line, MeshClient* client) 
     case Command::kAdmit:
       return OutcomeOf(line, client->Admit(RequestForMachine<v1::AdmitRequest>(line)),
                        DescribeMachines);
+    // Only `undrain` is left, because the caller has checked IsSteering.
     default:
       return OutcomeOf(line, client->Undrain(RequestForMachine<v1::UndrainRequest>(line)),
                        DescribeMachines);

@@ -14,7 +14,15 @@
  *   the replicas send quantized updates to one shared *global model*. A *course* is such a schedule
  *   that the library keeps.
  * - A *consensus* is an exact average of all replicas. A *transfer* is an exact copy of other
- *   state, and a *blob* is a little data that a trainer leaves for replicas that join. */
+ *   state, and a *blob* is a little data that a trainer leaves for replicas that join.
+ * - The *flattened model* is all tensors concatenated. With *fragments*, each round carries one
+ *   part of it while the training continues. A *statistic* is a tensor such as a running mean.
+ * - In *lockstep* mode, a round waits for the peers' snapshots of the same round. The *inbox* is
+ *   the memory that receives them.
+ *
+ * A trainer passes a weightmesh_options and its list of weightmesh_tensor once, when it attaches.
+ * It passes a weightmesh_weights then, and with every sync. A weightmesh_streaming is for runs with
+ * fragments, and may change between rounds. Most trainers leave nearly all fields 0. */
 #ifndef WEIGHTMESH_ARGUMENTS_H_
 #define WEIGHTMESH_ARGUMENTS_H_
 
@@ -207,8 +215,10 @@ typedef struct weightmesh_options {
    * for a checkpoint of another run. They do not count against a run that trains. Among founders, a
    * checkpoint of the run itself goes before one of another run. [0] */
   uint64_t outside_steps;
-  uint64_t shared_replicas; /* see `lineage` */
-  /* With these two a join also copies the trainer's state: see transfer.h. [it does not] */
+  uint64_t shared_replicas; /* goes with `lineage`: the run's size at `shared_step` */
+  /* With these two a join also copies the trainer's state, such as the optimizer's, as this many
+   * byte strings. `open_state` fills `transfer` with the callbacks that read them (`sends` = 1) or
+   * write them, and returns 0: see transfer.h. [it does not] */
   uint64_t state_parts;
   int (*open_state)(int sends, struct weightmesh_transfer* transfer, void* progress_context);
 
@@ -275,10 +285,12 @@ typedef struct weightmesh_streaming {
   uint64_t momentum_steps;
   uint64_t orthogonalizes;
 
-  /* A course with "auto" gives these. */
+  /* A course with "auto" gives these: the length of the run or 0, and the duration of one step. */
   uint64_t run_steps;
   double step_seconds;
-  uint64_t is_from_scratch; /* these two as in weightmesh_totals, before a resume */
+  /* From the checkpoint that the run has resumed: 1 if its weights moved too fast for fine-tuning,
+   * and its weightmesh_regime or 0. */
+  uint64_t is_from_scratch;
   uint64_t regime;
 } weightmesh_streaming;
 

@@ -20,6 +20,11 @@
  * - *Marks* are a few numbers that travel with each round. Every replica keeps the largest.
  * - A *blob* is a little data that a replica stores for others that join the run later.
  * - A replica is *alone* while it has no daemon, and trains on by itself.
+ * - An *exchange* is one sync of a weight, and *local steps* are the optimizer steps between two.
+ * - With "auto" (WEIGHTMESH_LOCAL_STEPS_AUTO), the replicas send quantized updates to one shared
+ *   *global model*. The *regime* says whether such a run is pretraining or fine-tuning.
+ * - The *handle* is a replica's connection to its daemon, and the *entry* is what opens it.
+ * - In the comments on options, brackets give the default.
  */
 #ifndef WEIGHTMESH_COURSE_H_
 #define WEIGHTMESH_COURSE_H_
@@ -161,7 +166,12 @@ WEIGHTMESH_API weightmesh_status weightmesh_show_global(weightmesh_handle* handl
  *
  * It has no clock and does no I/O. The caller makes the calls of weightmesh.h, and submits what
  * they did. Processes that submit equal events get equal plans; only those of LOSS, MARKS and
- * BEFORE_ROUND may differ. After a failure weightmesh_message(NULL) gives the reason. */
+ * BEFORE_ROUND may differ. After a failure weightmesh_message(NULL) gives the reason.
+ *
+ * Call weightmesh_course_init, enter the run, and submit AFTER_ENTRY. Then submit STEP after each
+ * training step. While plan.is_round_due, submit BEFORE_ROUND, run the round, and submit
+ * AFTER_ROUND and MEASURED. weightmesh_course_drive makes that whole sequence from the first event,
+ * and calls back where the caller has work. */
 
 /* Needs no cleanup, and may be copied within the process. */
 typedef struct weightmesh_course {
@@ -208,15 +218,15 @@ typedef struct weightmesh_event {
   uint64_t heard_step;    /* the highest among the peers' weights of that round; 0: none came */
   uint64_t marks[WEIGHTMESH_MARKS];
 
-  uint64_t replicas; /* these two as in weightmesh_totals */
+  uint64_t replicas; /* the run's size and its last round, both from weightmesh_totals */
   uint64_t last_round;
   uint64_t is_warming_up;  /* 1: the last change of the learning rate was a rise */
   uint64_t has_arrived;    /* 1: the round has mixed something */
-  double transfer_seconds; /* as in weightmesh_round */
+  double transfer_seconds; /* for how long the round's data was on its way */
   double train_seconds;    /* from the end of the last call to the beginning of this round */
   double pass_seconds;     /* not read */
 
-  uint64_t has_loss;            /* see weightmesh_course_drive */
+  uint64_t has_loss;            /* 1: weightmesh_course_drive also submits `loss` */
   double orthogonalize_seconds; /* not read */
   uint64_t run_steps; /* for STEP: the length of the run, if `stop` is only a stop on the way */
   /* For AFTER_CONSENSUS: weightmesh_agreement.step, and whether the call has succeeded. */

@@ -12,6 +12,13 @@
 //   *outer step* adds momentum to the average. With WEIGHTMESH_LOCAL_STEPS_AUTO ("auto"), the
 //   replicas send quantized updates to one shared *global model*.
 // - A *consensus* is an exact average of all replicas.
+// - In *lockstep* mode, a round waits for the peers' weights of the same round. In the other modes
+//   it runs in the background, and in *async* mode it also accepts older snapshots.
+// - A *blob* is a little data that a replica stores for others that join the run later.
+// - A daemon *drains* when it sends its trainers away, as before an upgrade.
+//
+// A trainer fills in Options and a list of Tensor, and makes a Replica from them (weightmesh.hpp).
+// Each of its syncs then returns a RoundResult, and a consensus returns an Agreement.
 #ifndef WEIGHTMESH_TYPES_HPP_
 #define WEIGHTMESH_TYPES_HPP_
 
@@ -28,8 +35,9 @@
 
 namespace weightmesh {
 
-// INVALID, REFUSED, START_TIMEOUT, RESOURCES or INTERRUPTED; what() gives the problem and its
-// remedy.
+// Is thrown for a wrong argument (INVALID), a replica that the run rejects (REFUSED), a start that
+// takes too long (START_TIMEOUT), a lack of memory or threads (RESOURCES), and a wait that
+// Options::progress has ended (INTERRUPTED). what() gives the problem and its remedy.
 class Error : public std::runtime_error {
  public:
   Error(weightmesh_status status, const std::string& message)
@@ -124,13 +132,14 @@ struct Options {
 
 // weightmesh_course_options, for Replica::Enter. All but `record` must be the same on all replicas.
 struct CourseOptions {
-  // Steps from one exchange of a weight to its next; needs Options::fragments. 0: every step
-  // exchanges the whole model. WEIGHTMESH_LOCAL_STEPS_AUTO: the fewest that the links and the
-  // machines allow, with one global model. Leave Options::fragments 0 for that: otherwise the
-  // default of Options::wire counts as given.
+  // Steps from one sync of a weight to its next; needs Options::fragments. 0: every step syncs the
+  // whole model. WEIGHTMESH_LOCAL_STEPS_AUTO: the fewest that the links and the machines allow,
+  // with one global model. Leave Options::fragments 0 for that. Otherwise the default of
+  // Options::wire counts as a choice, and the updates are sent in fp32.
   uint64_t local_steps = 0;
   // The end of the warm-up phase, in which syncs are frequent and have no outer step. [240]
   std::optional<uint64_t> local_steps_from;
+  // The learning rate and the momentum of the outer step. [chosen to suit the local steps]
   std::optional<double> outer_rate;
   std::optional<double> outer_momentum;
   // The course's saved state, from the checkpoint of start_step.
@@ -155,7 +164,8 @@ struct RoundResult {
   double transfer_seconds = 0;  // with fragments: for how long data was on its way
 };
 
-// What an operator or another replica asks of the trainer; see weightmesh_requests.
+// What is asked of the trainer, by another replica or by an operator who runs `weightmesh
+// checkpoint` or `weightmesh stop`.
 struct Requests {
   uint64_t checkpoint = 0;  // not 0: save now, and give this number to Replica::ReportCheckpoint
   bool stop = false;        // take part in a consensus, save that model, and end

@@ -19,6 +19,12 @@
 //   fetch.
 // - The *marks* (MaxRegisters) are a few numbers that travel with each round. Each replica keeps
 //   the largest values that it has seen, so a request in one reaches all replicas.
+//
+// Enter comes first, then Step after each training step, and Consensus before a save or at the end.
+// `plan_` is the planner's newest plan. `weights_`, `sum_` and `round_status_` pass the current
+// call's weights, result and error between Drive and OnStage. `record_` is the record that came
+// with other replicas' weights, and `fetched_` one that the planner has asked for. Warnings collect
+// in `pending_` until the next Step returns them. `share_at_` is when the blob is renewed next.
 #include "client/src/api/course_calls.h"
 
 #include <algorithm>
@@ -112,6 +118,7 @@ std::optional<weightmesh_record> TakeRecord(const void** blob, size_t* bytes) {
   // A record of another release may be shorter or longer. Missing fields stay 0.
   weightmesh_record record = {};
   std::memcpy(&record, first + *bytes, std::min<size_t>(trailer.record_bytes, sizeof record));
+  // No run has a step that high, so the record is damaged.
   if (record.step >= MaxRegisters::kStepEnd) return std::nullopt;
   return record;
 }
@@ -124,6 +131,7 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
                           const weightmesh_tensor* tensors, const weightmesh_weights* weights,
                           weightmesh_joined* joined) {
   if (options == nullptr) return Invalid("options is null: pass a weightmesh_options");
+  // ReadStruct copies a caller's struct by its `struct_size`, which may be that of another release.
   weightmesh_options completed;
   std::string settings;
   Status status = ReadStruct("options", options, &completed);
@@ -174,11 +182,13 @@ Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
                          weightmesh_round* result) {
   const SyncPlanner before = planner_;
   // Tells the daemon where the loop stands, for operators and for replicas that wait.
+  // A stop beyond all valid steps means that the loop has no end.
   const uint64_t run_steps = stop < MaxRegisters::kStepEnd ? stop : 0;  // 0: unknown
   (void)attachment_->SetPlan(stop, plan_.step + 1, run_steps, plan_.local_steps);
   Status status = Drive(EventOf(WEIGHTMESH_EVENT_STEP, stop), weights, result);
   // A joiner may be waiting for this replica's weights and optimizer state. A round would have sent
   // them. If no round has just run, Serve does it.
+  // `steps_taken` counts the trainer's steps since its last round.
   const bool is_between_rounds = plan_.steps_taken != 0;
   if (status.ok() && is_between_rounds) status = attachment_->Serve(weights);
   if (status.code == WEIGHTMESH_INVALID) {
@@ -251,6 +261,7 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
 // Runs one round, and describes its outcome in `event`. The round either blocks until the peers'
 // weights have arrived, or goes on in the background.
 Status CourseCalls::Exchange(weightmesh_event* event) {
+  // The error INVALID ends the call at once. Any other is kept in `round_status_` until FINISH.
   if (Status status = Prepare(); !status.ok()) return status;
   weightmesh_round round = {};
   round_status_ = planner_.settings().waits_for_round() ? attachment_->Exchange(weights_, &round)

@@ -11,6 +11,22 @@
 //
 // The caller's structs may be of another release, so ReadStruct and ResultStruct copy them by their
 // `struct_size`. No exception escapes.
+//
+// A caller runs _init once, before it enters the run, and then _drive after each training step. For
+// each sync *round* that is due, _drive calls back at these stages, in this order:
+// 1. PREPARE: the caller makes its weights ready.
+// 2. EXCHANGE: this file has just run the round, and the caller describes the outcome in the event.
+// 3. FOLLOW: the caller lets its learning-rate schedulers follow the plan's step.
+// 4. FINISH: the plan is complete.
+// Two more may come with any event. At RECORD the caller fetches another replica's record, and at
+// NOTICE it shows a message to the user.
+//
+// Terms:
+// - The *stop* is the step at which the trainer's loop ends.
+// - The *marks* are a few numbers that travel with each round. Every replica keeps the largest
+//   values that it has seen, so all come to agree without a leader.
+// - With *fragments*, each round carries one part of the model while the training continues.
+// - The *handle* is the replica's connection to its daemon.
 #include <algorithm>
 #include <array>
 #include <cstring>
@@ -37,6 +53,7 @@ struct StoredCourse {
 
   uint64_t magic = kBegun;
   SyncPlanner course;
+  // The options as text, which the daemons compare between replicas.
   std::array<char, kSettingsBytesMax + 1> settings = {};
 };
 static_assert(std::is_trivially_copyable_v<StoredCourse>);
@@ -60,6 +77,7 @@ template <typename Result, typename Call>
 weightmesh_status OnStoredCourse(const weightmesh_course* course, const char* name,
                                  Result* callers_result, const Call& call) {
   return WithoutHandle([&] {
+    // The first word of the opaque struct is StoredCourse::magic.
     if (course == nullptr || course->opaque[0] != StoredCourse::kBegun) {
       return Invalid("the course has not begun: call weightmesh_course_init first");
     }
@@ -131,16 +149,21 @@ class StageCallbacks final : public CourseDriver::Trainer {
     Status status = ReadEvent(drive_.event, &event, &record_);
     if (status.ok() && event.kind == WEIGHTMESH_EVENT_STEP && drive_.handle != nullptr) {
       const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
+      // `run_steps` is the run's length if the stop is only one on the way. A step from kStepEnd on
+      // is out of range, and is reported as 0, which means "unknown".
       const uint64_t end = std::max(stop, event.run_steps);
       // Tells the daemon where the loop stands and ends, for operators and for replicas that wait.
       SetPlanOf(drive_.handle, stop, plan_.step + 1, end < MaxRegisters::kStepEnd ? end : 0,
                 plan_.local_steps);
     }
+    // The driver submits the event, runs the rounds that are due, and calls OnStage for each stage.
     if (status.ok()) status = CourseDriver(&planner_, &plan_, this).Drive(event);
     if (drive_.handle != nullptr) weightmesh_stats(drive_.handle, drive_.totals);
     return status;
   }
 
+  // Passes one stage on to the caller. A fetched record has its own copy, because the interrupted
+  // event is repeated afterwards, and may still point to `record_`.
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override {
     if (stage == WEIGHTMESH_STAGE_EXCHANGE && drive_.handle != nullptr) Exchange();
     // Each of these temporaries writes to the caller's struct when it is destroyed.
@@ -155,10 +178,13 @@ class StageCallbacks final : public CourseDriver::Trainer {
   // Runs one sync through the public C functions. The callback reads the results from `drive_`.
   void Exchange() {
     weightmesh_set_step(drive_.handle, plan_.step, plan_.marks);
+    // Only with fragments does the library run the outer optimizer, and so need its settings.
     if (planner_.settings().fragments != 0) {
       const weightmesh_streaming streaming = planner_.Streaming();
       weightmesh_set_streaming(drive_.handle, &streaming);
     }
+    // weightmesh_exchange blocks until the peers' weights have arrived. weightmesh_step lets the
+    // round go on in the background.
     const auto call = planner_.settings().waits_for_round() ? weightmesh_exchange : weightmesh_step;
     drive_.status = call(drive_.handle, drive_.weights, drive_.round);
     weightmesh_stats(drive_.handle, drive_.totals);

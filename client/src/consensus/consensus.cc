@@ -1,19 +1,23 @@
 // Implements weightmesh_consensus, after which the replicas have their exact average, as from an
 // all-reduce. In a sync *round*, a replica *publishes* a snapshot of its weights in shared memory,
 // its daemon *pulls* each *segment* (slice) of the model from some peer, and the replica *mixes*
-// (averages) those into its weights. A consensus has these phases:
+// (averages) those into its weights. Run goes through these phases:
 //
 // 1. EndTraining finishes the round that is still in flight.
 // 2. Agree runs rounds without training. Before each one, the trainer asks the daemon how things
 //    stand (a *meeting*). Once all have called, the daemons arrange the rounds as a *tree* that
 //    gives the exact mean.
-// 3. If rounds carry quantized values or only a fragment, they cannot be exact, and phase 2 is only
-//    a *barrier*. AverageExactly then starts a short separate run in fp32, the *mean run*, and
-//    averages one *window* of the model after another in it. With local_steps="auto",
-//    AverageGlobally does that instead.
+// 3. If rounds carry quantized values or only a fragment (agrees_after_barrier), phase 2 is only a
+//    *barrier*. AverageExactly then starts a short separate run in fp32, the *mean run*, and
+//    averages one *window* of the model after another in it. With local_steps="auto"
+//    (`model_.global`), AverageGlobally does that instead.
 // 4. Judge checks that at least half of the run has the result.
 //
-// The daemon's answers are in the *control page* (`page()`), which is shared memory.
+// The daemon's answers are in the *control page* (`page()`), which is shared memory. `state_` is
+// its last one. EndsWithoutMean(state_) says that nobody else has come, that the others have had
+// this consensus already, or that the previous result still holds. kAllEqual says that all repeat
+// their last call. A WaitLimit is a deadline. NoteProgress restarts it, unless the user has given
+// it (it is *hard*). rounds() runs the rounds, and `caller_` describes this call to the daemon.
 #include "client/src/consensus/consensus.h"
 
 #include <algorithm>
@@ -190,6 +194,7 @@ Status Consensus::DescribeCaller(const Weights& weights) {
   }
   caller_.stop = model_.steps.stop();
   const auto& last = replica_.agreed_;
+  // A step or a round since the last consensus is a change. Otherwise only the hash can tell.
   if (!last.has_value() || last->result.step != caller_.step ||
       last->result.last_round != rounds()->newest_published()) {
     return {};
@@ -247,6 +252,7 @@ Status Consensus::Judge(const Weights& weights, weightmesh_agreement* result) {
   result->is_partial = conclusion.is_partial;
   result->is_half = conclusion.is_half;
   result->is_early = conclusion.is_early;
+  // The step is 0 if the replicas have no common one, and then there is nothing to remember.
   if (!conclusion.status.ok() || conclusion.step == 0) return conclusion.status;
   model_.steps.Agreed(conclusion.step);
   replica_.agreed_.emplace(Attachment::Agreed{*result, 0});
@@ -302,6 +308,7 @@ void Consensus::Call(WaitLimit* limit) {
   if (plan_.counts_steps()) caller_.step = model_.steps.own().step;
   Caller caller = caller_;
   if (caller.timeout_ms != 0) caller.timeout_ms = limit->Left().count() + 1;
+  // A mean run (`is_transfer`) gives no terms for the wait.
   session_.page().meeting_terms.store(
       plan_.request.is_transfer != 0 ? 0 : ConsensusWaitWord(TermsOf(caller)));
   session_.FollowProgressUntil(limit->hard_end());
@@ -327,6 +334,7 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
     const bool gives_up = now >= EndOf(limit) || rounds()->CannotHeal();
     if (gives_up) wanted_distance = std::numeric_limits<double>::infinity();
     rounds()->Agree(wanted_distance);
+    // One whole round. A replica that the daemon has cut off rejoins, and then must call again.
     status = replica_.ExchangeOnce(weights, &round);
     const bool has_rejoined = participation_.RejoinsAtOnce(status, weights, &round);
     result->joined |= round.rejoined;
@@ -342,6 +350,7 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
     const bool is_progress = wanted_distance == epsilon && (in_tree || convergence.Add(round));
     if (is_progress) limit->NoteProgress();
     WeightsDigest digest;
+    // At the end of the tree, the daemon wants a hash of the weights.
     if (status.ok() && rounds()->wants_digest()) {
       status = model_.processor->Digest(weights, plan_.tensor_parameters, &digest);
     }
@@ -363,6 +372,7 @@ Status Consensus::Agree(const Weights& weights, double epsilon, WaitLimit* limit
   const bool has_healed = rounds() != nullptr && rounds()->has_healed();
   if (has_healed || result->joined != 0 || result->healed != 0) result->rejoined |= 1;
   if (rounds() == nullptr) return status;  // the replica is alone
+  // A replica that has given up has raised `wanted_distance`, and so has not agreed.
   const bool agreed = status.ok() && !EndsWithoutMean(state_) && rounds()->HasAgreed() &&
                       wanted_distance == epsilon;
   rounds()->EndAgreement();

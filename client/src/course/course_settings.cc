@@ -4,6 +4,11 @@
 //
 // It also renders those options as a text. The daemons compare that text between replicas, and
 // refuse a replica whose settings differ.
+//
+// MakeCourseSettings is the entry point. In CourseSettings, a `local_steps` of 0 means that every
+// step syncs. is_auto() means local_steps="auto", where the library chooses them. `warm_up_end` is
+// the user's local_steps_from, before which syncs are frequent and have no outer optimizer. In
+// *lockstep* mode, replicas wait for each other and average weights of the same round.
 #include "client/src/course/course_settings.h"
 
 #include <array>
@@ -43,6 +48,7 @@ std::string SettingText(std::optional<double> value, bool is_short) {
 
 // The text that the daemons compare. Its format cannot change without locking out other releases.
 std::string DescribeCourse(const CourseSettings& settings) {
+  // kGlobalSettings is a fixed text that stands for "auto".
   const std::string steps = settings.is_auto()
                                 ? std::string(kGlobalSettings)
                                 : "local_steps=" + std::to_string(settings.local_steps);
@@ -120,6 +126,7 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
     return Invalid("course.given is " + std::to_string(given.given) +
                    ": set the bit WEIGHTMESH_GIVEN_… of each value that you give, and no other");
   }
+  // Steps must stay below kStepEnd, which is 2^47, so half of that is left for the run itself.
   if (options->start_step >= MaxRegisters::kStepEnd / 2) {
     return Invalid("start_step is " + std::to_string(options->start_step) + ": less than 2^46");
   }
@@ -132,10 +139,13 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
     if (options->fragments == 0) options->fragments = kAutoFragments;
     if (options->peers == 0) options->peers = kAutoPeers;
   }
+  // A course needs each replica to report its step along with its weights.
   options->counts_steps = 1;
   settings->fragments = options->fragments;
   if (options->peers != 0) settings->peers = options->peers;
   settings->is_lockstep = options->mode == 0 || options->mode == WEIGHTMESH_LOCKSTEP;
+  // The *founders* start the run. With the value 2 or WEIGHTMESH_COPY_FIRST, their weights are made
+  // equal at the start, so only 1 leaves them different.
   settings->founders_are_equal = options->allow_different_init != 1;
 
   *text = options->settings != nullptr ? options->settings : "";
@@ -146,6 +156,7 @@ Status MakeCourseSettings(const weightmesh_course_options& given, weightmesh_opt
   // A text without room for the note is longer than any of theirs, and so differs anyway.
   constexpr std::string_view kNote = " (all trainers need one release)";
   if (!settings->is_auto() && text->size() + kNote.size() <= kSettingsBytesMax) {
+    // The first comma follows "local_steps=N".
     text->insert(text->find(','), kNote);
   }
   return {};

@@ -15,6 +15,17 @@
 // The StepTracker holds the replica's step and the registers, and `tracker.last()` describes its
 // last sync. There, `in_mesh` says that it was connected, and `round_step` is the step of the run's
 // last round. A *record* is a planner's saved state, from a checkpoint or from another replica.
+//
+// Plan is the entry point, and runs after each round, join or exact average. State:
+// - `stride_` is the chosen stride, and empty if local_steps set it. IsChosenAt(step) says whether
+//   one of the two cases above applies at that step.
+// - `last_rise_` is the last step at which the learning rate rose. `may_have_missed_rise_` is set
+//   by a join, and cleared after another replica was asked. `lacks_record_` is set by a checkpoint
+//   without that step, and cleared by the first round or a join.
+// - `needs_` is a ring of the last needs, for one peer each. `step_need_` is the stride that this
+//   replica needs to finish one training step, if it is slow.
+// - IntervalChoice::until() is the step of the next choice, and tracker.IsNew() is true until a
+//   joiner's second round has ended.
 #include "client/src/course/fragment_planner.h"
 
 #include <algorithm>
@@ -54,6 +65,7 @@ uint64_t FragmentPlanner::LocalSteps() const {
   return settings_.is_auto() ? settings_.fragments : settings_.local_steps;
 }
 
+// Restores the last rise of the learning rate from a record.
 void FragmentPlanner::Load(uint64_t last_rise, bool lacks_record) {
   last_rise_ = last_rise;
   lacks_record_ = lacks_record;
@@ -101,6 +113,7 @@ StrideCounter FragmentPlanner::Plan(const weightmesh_event& event, double speed,
 // Records the need of the round that has just ended, for one peer.
 void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
                                    uint64_t steps_taken) {
+  // A round in which nothing has arrived, or without training before it, measures nothing.
   if (event.has_arrived != 0 && steps_taken != 0) {
     const double step_seconds = event.train_seconds / static_cast<double>(steps_taken);
     const double run_step_seconds = std::max(step_seconds * speed, 1e-6);
@@ -114,6 +127,7 @@ void FragmentPlanner::MeasureRound(const weightmesh_event& event, double speed,
     needs_[need_count_ % needs_.size()] = need / static_cast<double>(peers_in_flight_);
     ++need_count_;
   }
+  // The next round's time will be that of this many peers' fragments.
   peers_in_flight_ = Peers();
 }
 
@@ -125,6 +139,8 @@ void FragmentPlanner::LearnWarmUp(const weightmesh_event& event, const StepTrack
   const bool has_just_joined =
       may_have_missed_rise_ && tracker.rounds_since_join() < kRoundsAfterJoin;
   const bool is_in_phase = tracker.step() < WarmUpEnd();
+  // `is_warming_up` says that the rate's last change was a rise. After the phase, a rise is
+  // ignored, unless the checkpoint has left it open when the phase ends.
   if (event.is_warming_up != 0 && (is_in_phase || lacks_record_) && !has_just_joined) {
     last_rise_ = tracker.step();
     if (!is_in_phase && tracker.step() < WarmUpEnd()) {
@@ -195,6 +211,8 @@ uint64_t FragmentPlanner::StepAfter(uint64_t step, std::optional<uint64_t> strid
 // arrived are one round older, and `event.heard_step` is their step.
 uint64_t FragmentPlanner::StepOfPublishedRound(const weightmesh_event& event,
                                                const StepTracker& tracker) const {
+  // `stride_` is stale on a replica that has just joined, so that one derives it from the
+  // registers.
   const bool knows_interval = !tracker.has_joined() && event.rejoined == 0;
   return StepAfter(event.heard_step,
                    knows_interval ? stride_ : StrideAt(event.heard_step, tracker));
@@ -209,6 +227,7 @@ uint64_t FragmentPlanner::StepOfNextRound(const StepTracker& tracker) const {
   const bool knows_none = tracker.registers()[MaxRegisters::kLocalSteps] == 0;
   const uint64_t known_until = knows_none ? 0 : SharedChoice(tracker.step(), tracker).until();
   uint64_t step = tracker.last().round_step;
+  // `rounds_before` is how many rounds the others have before the joiner's first.
   for (uint64_t k = 0; k <= tracker.last().rounds_before; ++k) {
     if (IsChosenAt(step) && step >= known_until) break;
     step = StepAfter(step, StrideAt(step, tracker));

@@ -15,6 +15,17 @@
 // The *script* is the user's own training code, which may write checkpoints of its own
 // (`script_saves`). An *operator* runs `weightmesh stop` or `weightmesh checkpoint`. Machines that
 // were lost and are back can rejoin such a script only through a restart (`may_restart`).
+//
+// Each flag in Facts is 0 or 1. The less obvious fields are:
+// - `boundary`: where the trainer stands, such as after a step or at the end of an epoch.
+// - `age_ms`, `write_ms`, `has_failed`: the time since the last write began, its duration and its
+//   outcome. `is_writing`: it is still under way.
+// - `is_periodic`: the trainer keeps a checkpoint up to date, every `interval_ms`. `has_interval`:
+//   the user has chosen that interval. `is_outdated`: the file lacks more than recent steps.
+// - `script_has_saved`: the script has written its own checkpoint in the last step.
+//
+// A LAST_WRITE is the final one. An OWN_WRITE is made by this replica, and a PERIODIC_WRITE by one
+// of the replicas that share a file.
 #include "client/src/course/save_policy.h"
 
 #include <algorithm>
@@ -51,15 +62,18 @@ SavePlan SaveAverage(weightmesh_sequel sequel) { return {true, WEIGHTMESH_LAST_W
 
 // The plan after a step, by the list at the top of this file.
 SavePlan PlanStep(const Facts& facts) {
+  // If the script has its own handler for the signal, that runs in place of the exit.
   if (facts.signal != 0) {
     return SaveAtOnce(facts.has_handler != 0 ? WEIGHTMESH_CALL_HANDLER : WEIGHTMESH_EXIT);
   }
   const bool stop_waits = facts.at_next_save != 0 && facts.script_saves != 0;
   if (facts.stop != 0 && !stop_waits) return SaveAverage(WEIGHTMESH_STOP);
+  // Outside the loop's body (BETWEEN_STEPS), Ctrl-C waits for the next step.
   if (facts.is_interrupted != 0 && facts.boundary == WEIGHTMESH_AFTER_STEP) {
     return SaveAtOnce(WEIGHTMESH_INTERRUPT);
   }
   if (facts.is_time_up != 0) return SaveAverage(WEIGHTMESH_RETURN);
+  // The script's own checkpoint is current, so the stop or the restart needs no further write.
   if (facts.script_has_saved != 0 && (facts.stop != 0 || facts.may_restart != 0)) {
     return {.sequel = facts.stop != 0 ? WEIGHTMESH_STOP : WEIGHTMESH_RESTART};
   }
@@ -70,6 +84,8 @@ SavePlan PlanStep(const Facts& facts) {
   }
   // The remaining writes are not urgent, so they never start while an earlier one is under way.
   if (facts.is_writing != 0) return {};
+  // A stop that waits for the script's save also sets `checkpoint`, and must not cause a write
+  // here.
   if ((facts.checkpoint != 0 && facts.stop == 0) || facts.is_outdated != 0) {
     return {.write = WEIGHTMESH_OWN_WRITE};
   }

@@ -12,6 +12,15 @@
 //
 // The ratio is the *slowness*. Each own step takes as long as that many steps of the run, which are
 // *owed* until they have been counted.
+//
+// For each training step the caller calls CountStep and AddStep. For each round it calls Offer
+// before it, EndRound after it, and then SitsOut.
+//
+// `times_` estimates this replica's step time. Usual() ignores outliers, Cautious() is slow to
+// believe a speedup, and RecentLeast() is the shortest of the last few steps. `offered_seconds_` is
+// the time in its last word, and `own_best_seconds_` the best of those in the current search.
+// `fastest_seconds_` is the fastest replica's time. It is infinite while no other replica is heard,
+// which makes the slowness 1.
 #include "client/src/course/step_pace.h"
 
 #include <algorithm>
@@ -54,6 +63,8 @@ uint64_t RoundsPerSearch(uint64_t replicas) {
 
 }  // namespace
 
+// Records a step's duration. The word for this step has already been sent, with the estimate from
+// before it, so that estimate is saved first.
 void StepPace::AddStep(double seconds) {
   offered_seconds_ = times_.Cautious();
   times_.Add(std::max(seconds, kShortestStepSeconds));
@@ -110,6 +121,7 @@ void StepPace::Judge() {
     own = std::min(own, compared_seconds_);  // the others may have slowed down, too
   }
   const double ratio = own / fastest_seconds_;
+  // is_full() says that there are many measurements. The slowness is limited to the longest stride.
   const bool is_slow = ratio >= (times_.is_full() ? kSlownessMin : kEarlySlownessMin);
   slowness_ = is_slow ? std::min<double>(kSlownessMargin * ratio, IntervalChoice::kStrideMax) : 1;
   if (!is_slow) owed_steps_ = 0;

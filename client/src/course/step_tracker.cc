@@ -21,6 +21,15 @@
 // - The *founders* start a run together. A *joiner* copies their weights later, and its step may be
 //   too low until its first round (has_joined_).
 // - "auto" is the mode local_steps="auto", in which rounds carry no weights.
+//
+// The planner calls Count for each training step, AdviseOnConsensus before a consensus, and
+// ReceiveRegisters and then Follow after each sync. Answers go into its `decision`. State:
+// - One register has the step of the run's newest consensus, and whether that is over.
+//   `own_consensus_` is the step of the last one in which this replica took part.
+// - `equal_step_` is the last step at which all replicas had equal weights.
+// - `counts_itself_` says that the loop gives no stop. `last_` describes the last sync.
+// - `round_step` is the step of the run's newest round, and `steps_taken` counts the trainer's
+//   steps since its own last round.
 #include "client/src/course/step_tracker.h"
 
 #include <algorithm>
@@ -38,6 +47,7 @@ constexpr uint64_t kToldSurplusMin = 16;
 // back, the user is told once.
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
   counts_itself_ = !has_stop;
+  // A *turn* is one iteration of the loop. A loop with a stop reads the step, and so never lags.
   late_calls_.CountTurn(step_);
   if (has_stop) {
     surplus_ = {};
@@ -68,6 +78,7 @@ void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* dec
     decision->advice = equal_step_ == step_ ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
     return;
   }
+  // Call returns the step of the past consensus that a lagging loop is asking for, if there is one.
   const std::optional<uint64_t> meant =
       event.has_stop == 0 ? late_calls_.Call(step_) : std::nullopt;
   decision->advice = meant.has_value() ? WEIGHTMESH_LOOP_LAGS : WEIGHTMESH_AGREE;
@@ -88,6 +99,7 @@ void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
   }
   // Two values are known only here, and must survive: a consensus that was learned from another
   // replica's record, and the sync interval that a founder has read from its checkpoint.
+  // `has_asked` marks an event that is repeated after such a record was fetched.
   if (event.has_asked != 0)
     registers_.Raise(MaxRegisters::kConsensus, before[MaxRegisters::kConsensus]);
   if (event.has_founded != 0)
@@ -157,6 +169,7 @@ void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uin
 // that tells them that their weights are outdated.
 void StepTracker::FollowSurplus(const weightmesh_event& event, uint64_t step_before,
                                 uint64_t round_step, uint64_t steps_taken, Decision* decision) {
+  // An entry or a consensus shows that the others have not stopped for good.
   if (event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) return surplus_.Meet(step_);
   if (event.rejoined != 0 || (surplus_.steps() != 0 && step_ > step_before))
     return surplus_.Jump(step_before, step_);
@@ -202,11 +215,14 @@ void StepTracker::TakeOver(const weightmesh_event& event) {
   if (event.record != nullptr && event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) {
     step_ = std::max(step_, event.record->step);
   }
+  // The new registers may name an earlier consensus than this replica's last one.
   own_consensus_ = std::min(own_consensus_, registers_.consensus_step());
+  // The step is certain only if a round has brought a peer's step.
   has_joined_ = event.heard_step == 0;
   rounds_since_join_ = 0;
 }
 
+// Treats the replica as a joiner, whose step may be too low until its next round.
 void StepTracker::BecomeJoined() {
   has_joined_ = true;
   rounds_since_join_ = 0;

@@ -21,6 +21,16 @@
 //   the replicas at the same step.
 // - An event's `in_mesh` says that the replica is connected to its run, `has_founded` that it has
 //   started the run, and `rejoined` that the others' weights have replaced its own.
+//
+// The components:
+// - `tracker_` has the step, the registers, and in last() the outcome of the last sync.
+// - `fragments_` or `whole_model_` chooses the stride, and `stride_` counts it down. Both begin
+//   with a *warm-up phase* of frequent syncs without the outer optimizer.
+// - `pace_` (fixed local steps) or `step_pace_` ("auto") compares this replica's speed with the
+//   fastest one's, through the register kPace.
+// - `calls_` serves "auto". `is_due` is true from a STEP until the MEASURED that follows it, and
+//   `keeps_round` says that this step does not end the stride. `seconds` sums the training time
+//   since the last round. The *regime* says whether the run is pretraining or fine-tuning.
 #include "client/src/course/sync_planner.h"
 
 #include <algorithm>
@@ -33,6 +43,7 @@ namespace {
 // If each weight is synced fewer times than this, a run gains little from its replicas.
 constexpr uint64_t kFewExchanges = 4;
 
+// Rejects an event with a value out of range, before it can change any state.
 Status CheckEvent(const weightmesh_event& event) {
   if (event.kind < WEIGHTMESH_EVENT_RESUME || event.kind > WEIGHTMESH_EVENT_MEASURED) {
     return Invalid("event.kind is " + std::to_string(event.kind) +
@@ -85,6 +96,7 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
     case WEIGHTMESH_EVENT_MARKS:
       RaiseRegisters(event.marks);
       break;
+    // Another replica's record tells of a consensus and of the learning rate's last rise.
     case WEIGHTMESH_EVENT_RECORD:
       tracker_.registers().Raise(MaxRegisters::kConsensus,
                                  event.record->marks[MaxRegisters::kConsensus]);
@@ -146,6 +158,7 @@ bool SyncPlanner::FollowCalls(weightmesh_event* event) {
   }
   if (event->local_steps != 0) calls_.local_steps = event->local_steps;
   calls_.is_from_scratch |= event->is_from_scratch != 0;
+  // Values above ADAPTIVE mean pretraining or fine-tuning. ADAPTIVE itself means "not known".
   if (event->regime > WEIGHTMESH_ADAPTIVE) calls_.regime = event->regime;
   calls_.seconds = calls_.keeps_round ? event->train_seconds : 0;
   calls_.is_due = false;
@@ -204,6 +217,7 @@ weightmesh_record SyncPlanner::Record() const {
   return record;
 }
 
+// The lasting registers, merged with the values that are offered for the next sync only.
 MaxRegisters SyncPlanner::RegistersToSend() const {
   MaxRegisters sent = tracker_.registers();
   sent.Raise(offered_.values());
@@ -221,6 +235,7 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
       known.local_steps == settings_.local_steps && known.fragments == settings_.fragments;
   tracker_.registers()[MaxRegisters::kLocalSteps] =
       has_same_settings && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
+  // With "auto", `warm_up_steps` holds the kind of training (see Record).
   calls_.is_from_scratch = calls_.was_from_scratch = has_same_settings && known.warm_up_steps == 1;
   calls_.regime = calls_.resumed_regime =
       has_same_settings && known.warm_up_steps > WEIGHTMESH_ADAPTIVE ? known.warm_up_steps : 0;
@@ -265,6 +280,7 @@ void SyncPlanner::NoteSlowness(uint64_t share, uint64_t steps, Decision* decisio
 // consensus is judged, because a later one has more syncs behind it.
 void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
   const uint64_t steps = tracker_.step();
+  // A consensus before the run's known length (`run_steps_`, or 0) is not its end.
   if (steps == 0 || steps < run_steps_ || has_judged_length_) return;
   has_judged_length_ = true;
   const uint64_t local_steps = Plan().local_steps;
@@ -312,6 +328,8 @@ void SyncPlanner::Follow(const weightmesh_event& event, Decision* decision) {
     fragments_.BecomeJoined();
   }
   tracker_.Follow(event, round_step, stride_.taken(), decision);
+  // Without local steps, the next round is always one step away. An event that wants a record is
+  // repeated, and so must change nothing yet.
   if (settings_.local_steps == 0 && !decision->wants_record) stride_ = {};
 }
 
@@ -324,6 +342,7 @@ void SyncPlanner::PlanStride(const weightmesh_event& event, Decision* decision) 
   replicas_ = event.replicas;
   if (settings_.is_auto()) return PlanEmptyRound(event, decision);
   if (tracker_.last().is_round()) AddToPace(event.train_seconds, &pace_);
+  // `share` is how many of the local steps this replica has time for.
   const uint64_t share = pace_.Share(tracker_.registers()[MaxRegisters::kPace]);
   const double speed = static_cast<double>(share) / static_cast<double>(pace_.local_steps());
   stride_ = has_fragments() ? fragments_.Plan(event, speed, stride_.taken(), tracker_, decision)
@@ -349,6 +368,7 @@ void SyncPlanner::PlanEmptyRound(const weightmesh_event& event, Decision* decisi
   decision->skipped = steps;
 }
 
+// The step, the stride and the number of replicas, as `step_pace_` needs them.
 StepPace::Round SyncPlanner::PaceRound() const {
   return {tracker_.step(), fragments_.LocalSteps() / settings_.fragments, replicas_};
 }

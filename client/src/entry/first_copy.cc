@@ -8,6 +8,11 @@
 // A run that *streams* (with fragments or local_steps="auto") has an arena too small for the model.
 // Its tasks then only tell the trainer whether it has won, and a Transfer moves the weights
 // afterwards.
+//
+// CopyFirstWeights is the entry point. It runs DoCopyTasks, and for a run that streams then
+// TransferFirstWeights. The weights move in *segments* (slices). A Delivery points to one segment's
+// data, and a SegmentMix receives the outcome of its verification. `limit` is a deadline that
+// NoteProgress restarts, unless the user has fixed it.
 #include "client/src/entry/first_copy.h"
 
 #include <algorithm>
@@ -40,6 +45,7 @@ Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* co
   std::vector<Delivery> deliveries(model.segments());
   std::vector<SegmentMix> mixes(model.segments());
   if (model.plan.streams()) {
+    // Nothing has come through the arena, so all segments are simply reported as arrived.
     std::fill_n(session.arena().mixed(), mixes.size(),
                 control_page::MixedSegment{static_cast<uint32_t>(Outcome::kArrived), 0, 0});
     return {};
@@ -76,6 +82,7 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
     const uint64_t word = page.copy_task.load(std::memory_order_acquire);
     const CopyTask task = control_page::CopyTaskOf(word);
     if (task == CopyTask::kEnd) return {};
+    // Each new task has another word. The trainer confirms it by sending that word back.
     if (word != done) {
       done = word;
       bool is_good = true;
@@ -113,8 +120,11 @@ Status DoCopyTasks(const LocalModel& model, Session& session, const Weights& wei
 Status TransferFirstWeights(const LocalModel& model, Session& session, const Weights& weights,
                             Clock::time_point end, bool lacks) {
   const auto founders = static_cast<uint32_t>(session.page().view_replicas.load());
+  // Nobody can lack the weights if this founder is alone, or if all had to start with equal ones.
   if (!lacks && (founders < 2 || model.plan.request.allow_different_init == 0)) return {};
   bool has_come = false;
+  // A founder that lacks the weights receives them into a spare buffer, the *stage*. Any other
+  // offers its own, and the higher rank in the request below makes it a sender.
   Parts parts =
       lacks ? PartInto(model.stage(), &has_come) : Parts{{model.flat->size() * sizeof(float)}};
   parts.read = [&](uint64_t, uint64_t offset, std::span<std::byte> to) {
@@ -150,10 +160,13 @@ Status CopyFirstWeights(const LocalModel& model, Session* session, const Weights
   session->progress().SetText(kForFirstWeights);
   bool has_lost = false;
   Status status = DoCopyTasks(model, *session, weights, limit, &has_lost);
+  // The daemon is alive, but has ended the session (*cut it off*), because the run went on without
+  // this replica. A forked child also finds the session gone, and must not join.
   *must_join = session->is_gone() && !session->channel().in_child() && session->is_cut_off();
   if (!status.ok() || !model.plan.streams()) return status;
   status = TransferFirstWeights(model, *session, weights, limit.hard_end(), has_lost);
   *must_join = status.code == WEIGHTMESH_ALONE;
+  // The outer optimizer starts from the new weights.
   return status.ok() ? model.ResetOuter(weights) : status;
 }
 

@@ -8,6 +8,12 @@
 // The low byte of the transfer's id tells the donor what to send: which part of the weights, or
 // whether a shortened (*brief*) state will do. The `page` is memory shared with the daemon, and the
 // *lineage* identifies the run's weights.
+//
+// A joiner calls FetchState, and then FetchWeights if it needs exact weights. Both go through
+// Fetch. `state_lineage_` and `state_at_` say for which run and when the state was fetched, and are
+// kept until the join has used it. `patience_` is how long a try waits for its donor. It only
+// grows, because it reflects how long the donors' steps take. `limit` is the deadline of the whole
+// join, which NoteProgress restarts unless the user has fixed it (hard_end).
 #include "client/src/entry/join_fetcher.h"
 
 #include <algorithm>
@@ -35,6 +41,7 @@ Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
   const auto run = [&](Transfer* transfer) {
     Parts parts;
     Status status = OpenState(model_.plan, /*sends=*/false, is_brief, &parts);
+    // Without sizes, the trainer has declined to take any state.
     if (!status.ok() || parts.sizes.empty()) return status;
     status = transfer->Run(parts);
     if (status.ok()) state_lineage_ = lineage;
@@ -53,6 +60,7 @@ Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
   for (uint32_t k = 0; status.ok() && k < ranges; ++k) {
     const ParameterRange range = model_.flat->Part(k, ranges);
     const auto run = [&](Transfer* transfer) {
+      // PartInto accepts the donor's part only if it has the expected size, and then sets this.
       bool has_come = false;
       Status ended = transfer->Run(PartInto(stage.subspan(range.first, range.count), &has_come));
       return ended.ok() && !has_come ? Alone("the donor has other weights") : ended;
@@ -73,6 +81,7 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
   const bool is_state = request.is_for_weights == 0;
   // Exact weights are optional if the rounds carry the whole model, because the quantized ones will
   // do.
+  // streams() is true if the rounds do not carry the whole model.
   const bool is_optional = !is_state && !model_.plan.streams();
   const weightmesh_setback reason = is_optional ? WEIGHTMESH_NO_EXACT_WEIGHTS : WEIGHTMESH_NO_DONOR;
   // Polled during the transfer. `done` is empty until data arrives. A transfer of state that has
@@ -80,6 +89,7 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
   const auto ends_wait = [&](const std::string& done) {
     session_.progress().SetText(waits_for + done);
     if (!done.empty()) limit->NoteProgress();
+    // WasCut says that another thread has ended all waits on purpose.
     const bool outlasts_session = is_state && !done.empty() && !session_.channel().WasCut();
     return session_.progress().EndsWait() || Clock::now() >= limit->hard_end() ||
            (!outlasts_session && session_.link().IsGone());
@@ -87,6 +97,7 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
   session_.progress().SetText(waits_for);
   std::random_device random;
   for (FailedTries tries;;) {
+    // The run's newest round. If it has changed after the try, the others are training.
     const uint64_t newest_round = page.mesh_newest_round.load();
     patience_ = std::max(patience_, DecideNextTry(reason, tries).patience);
     // A wait for optional weights leaves most of the time for joining without them.
@@ -96,6 +107,7 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
     const uint64_t random_bits = uint64_t{random()} << 31 | uint64_t{random()} << 8;
     request.transfer_id = kOfJoiner | random_bits | static_cast<uint8_t>(request.transfer_id);
     request.invitee = page.donor.load();
+    // The daemon knows no donor at present, so there is nobody to wait for.
     if (request.invitee == 0) request.patience_ms = 0;
     Transfer transfer(model_.plan, request, ends_wait);
     Status status = run(&transfer);
@@ -107,6 +119,7 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
     if (status.ok() || do_others_train) limit->NoteProgress();
     if (status.ok() || status.code == WEIGHTMESH_REFUSED || status.code == WEIGHTMESH_INVALID)
       return status;
+    // A try without a donor is not counted against a fetch that the join cannot do without.
     if (request.invitee != 0 || is_optional) ++tries.count;
     const NextTry next = DecideNextTry(reason, tries);
     if (limit->IsOver() || !next.again) {

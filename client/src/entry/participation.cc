@@ -13,6 +13,17 @@
 //   later.
 // - `outside_steps` are steps of the replica's weights that do not count against the run's.
 // - The *global model* is the shared copy of the weights under local_steps="auto".
+//
+// Enter is called once, and takes `state_` from kNew to kAttached, kAlone or kRefused. A lost
+// daemon (HandleFailure, LoseDaemon) and Leave lead to kAlone, and Rejoin back to kAttached. `why_`
+// is the reason that later calls report. `awaits_daemon_` says that Rejoin may try, from
+// `next_rejoin_` on. `session_` is one connection to the daemon, and `rounds_` runs its sync
+// rounds.
+//
+// An Entry says how to get in: kFound, kJoin, kEither (as the run needs it), kYielding (the same,
+// but a joiner always takes the run's weights), or kFoundOnly (fail if the run begins without it).
+// A Try records how an attempt has ended. Its `was_interrupted_by_run` says that the run has
+// changed meanwhile, so that another attempt may work.
 #include "client/src/entry/participation.h"
 
 #include <algorithm>
@@ -63,6 +74,8 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
     End(State::kRefused, status.message);
   } else {
     End(State::kAlone, status.message);
+    // `rounds_` shows that it has had a session. Without one, only counted steps can later tell
+    // whose weights should win.
     if (plan_.counts_steps() || rounds_ != nullptr) AwaitDaemon(/*at_once=*/false);
   }
   return status;
@@ -77,6 +90,8 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
 Status Participation::EnterPatiently(Entry entry, const Weights& weights,
                                      weightmesh_joined* joined) {
   const Clock::time_point deadline = StartLimit().end();
+  // This applies neither to an auxiliary run (`is_transfer`), nor to a trainer that has been in the
+  // run before (`lineage`).
   const auto awaits_daemon = [this](const Status& status) {
     return status.code == WEIGHTMESH_ALONE && plan_.request.is_transfer == 0 &&
            plan_.request.lineage == 0 && MustJoin();
@@ -94,6 +109,7 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
       // A replica that *yields* claims none of its steps, so the run's weights always win.
       if (entry == Entry::kYielding) plan.request.outside_steps = plan.request.step;
       status = Join(std::move(plan), weights, StartLimit(), &last, joined);
+      // From now on it only joins. In the other cases, the next attempt may still found the run.
       if (entry == Entry::kFound || !plan_.counts_steps()) entry = Entry::kJoin;
     }
     const Clock::time_point now = Clock::now();
@@ -117,6 +133,7 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
   }
 }
 
+// Closes the failed connection, and sleeps. Returns false if the trainer has ended the wait.
 bool Participation::PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline) {
   session_.channel().Close();
   if (session_.progress().EndsWait()) return false;
@@ -143,11 +160,14 @@ Status Participation::Found(const Weights& weights, Try* last, weightmesh_joined
   Status status = Attach(plan_, last, &reply);
   if (!status.ok()) return status;
   joined->founder = reply.founder;
+  // With the value 2, the trainers equalize their weights themselves, and need `founder` for that.
+  // An older daemon leaves it 0.
   if (reply.founder == 0 && plan_.request.allow_different_init == 2) {
     return Refused("weightmeshd at " + plan_.socket_path +
                    " is too old for allow_different_init = 2: update it, or start all replicas "
                    "with equal weights and leave the option 0");
   }
+  // Each founder keeps its weights, and the outer optimizer starts from them.
   if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
     return model_.ResetOuter(weights);
   }
@@ -185,6 +205,8 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
   attach::AttachReply reply;
   Status status = Attach(plan, last, &reply);
   if (!status.ok()) return status;
+  // CatchUp pulls the others' newest weights. keeps_weights() says that this replica's own have
+  // won.
   CatchUp catch_up(&model_, &session_);
   std::vector<float> exact;
   uint64_t first_round = 0;
@@ -194,6 +216,7 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
   session_.progress().SetText("waits for the newest weights of the other replicas, to join them");
   if (status.ok()) status = catch_up.Run(weights, exact, limit, &first_round);
   if (status.ok()) rounds_->BeginAt(first_round);
+  // The daemon has cut this replica off again. A forked child also finds its session gone.
   last->was_interrupted_by_run |=
       session_.is_gone() && !session_.channel().in_child() && session_.is_cut_off();
   last->has_taken_weights = catch_up.filled_in();
@@ -215,6 +238,7 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
 // state, and the exact weights if rounds are quantized or hold a fragment. If the whole model
 // travels quantized, the join goes on with that when no donor answers.
 Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact) {
+  // The trainer's callback sees another replica's blob first, and may ask to begin the join again.
   if (plan_.prepare_join != nullptr) {
     Status status = AskForBlob(&session_.channel(), &joined_blob_);
     if (!status.ok()) return status.code == WEIGHTMESH_INTERRUPTED ? status : session_.Gone();
@@ -230,6 +254,7 @@ Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<fl
   if (!status.ok()) return status;
   const bool are_rounds_inexact = rounds_->agrees_after_barrier();
   if (!are_rounds_inexact) return status;
+  // A run with fragments lends the outer optimizer's buffer as room for the weights.
   if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
   exact->resize(model_.flat->size());
   status = fetcher_.FetchWeights(*exact, limit);
@@ -250,11 +275,13 @@ Status Participation::FetchGlobalModel(WaitLimit* limit) {
   return session_.link().IsGone() ? session_.Gone() : status;
 }
 
+// The deadline of Enter. Progress restarts it, unless the user has given the timeout.
 WaitLimit Participation::StartLimit() const {
   return {begun_, std::chrono::milliseconds(plan_.request.start_timeout_ms),
           plan_.start_timeout_is_hard};
 }
 
+// Closes the connection. A forked child has none of the global model's threads to stop.
 void Participation::End(State state, std::string why) {
   state_ = state;
   why_ = std::move(why);
@@ -262,6 +289,7 @@ void Participation::End(State state, std::string why) {
   session_.channel().Close();
 }
 
+// The session has ended. After a cut-off the daemon is still there, so the next try needs no pause.
 void Participation::LoseDaemon(std::string why) {
   const bool was_cut_off = session_.is_cut_off();
   End(State::kAlone, std::move(why));
@@ -280,6 +308,7 @@ void Participation::AwaitDaemon(bool at_once) {
 bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
   const Clock::time_point begun = Clock::now();
   if (state_ != State::kAlone || !awaits_daemon_ || begun < next_rejoin_) return false;
+  // Tells the trainer that its weights may be overwritten.
   model_.flat->TouchUnfragmented(/*writes=*/true);
   AttachPlan plan = plan_;
   plan.request.start_timeout_ms = plan.rejoin_timeout_ms;
@@ -304,6 +333,7 @@ bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
   if (status.ok() || result->rejoined != 0) plan_.request.outside_steps = 0;
   result->blob = joined.blob;
   result->blob_bytes = joined.blob_bytes;
+  // The new session does not have this replica's blob yet.
   if (status.ok() && !blob_.empty()) status = GiveBlob(&session_.channel(), blob_);
   if (status.ok()) {
     awaits_daemon_ = false;
@@ -315,6 +345,7 @@ bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
   return false;
 }
 
+// Rejoins within the same call if the sync has failed only because of a cut-off.
 bool Participation::RejoinsAtOnce(const Status& status, const Weights& weights,
                                   weightmesh_round* result) {
   return status.code == WEIGHTMESH_ALONE && session_.is_cut_off() && Rejoin(weights, result);

@@ -10,6 +10,15 @@
 // and has a name. A file's `shared_step` is the last step at which its replica was in sync with the
 // others. A founder's `entered_step` is the step that it has told its daemon. A file is *quantized*
 // if its replica trained from an 8-bit copy of the model, as after a join over a slow link.
+//
+// A Holder `holds` one of: NOTHING, a CHECKPOINT that the job keeps by itself, a NAMED_FILE that
+// the script has asked for, WEIGHTS that the script has loaded from an unknown job, or an UNUSABLE
+// file. Its other fields are 0 for "no" or "unknown":
+// - `is_first`: the user has started the job on this machine.
+// - `is_of_run`: a run with the present name has written the file.
+// - `job_is_guessed`: the file is too old to store a job, so that was derived from its run's name.
+// - `starts_over`: the number of the user's present --start-over. `started_over`: that of the
+//   request which has begun the file's job.
 #include "client/src/entry/start_choice.h"
 
 #include <algorithm>
@@ -84,6 +93,8 @@ Holders Undisputed(const Holders& files, const Holders& unusable) {
   const Holder& newest = **std::ranges::max_element(files, {}, &Holder::saved_at_ms);
   Holders chosen = OfJob(files, newest.job);
   const size_t votes = chosen.size() + OfJob(unusable, newest.job).size();
+  // Whether the job of `one` disputes the choice. A rival with more votes always does. One with as
+  // many, or with the first machine, does unless it may be the chosen job's own past.
   const auto objects = [&](const Holder* one) {
     if (one->job == newest.job || one->job == 0) return false;
     const Holders rival = OfJob(files, one->job);
@@ -121,6 +132,7 @@ class Chooser {
     const Holders loaded = ChosenByDaemons(Holding(all_, WEIGHTMESH_HOLDS_WEIGHTS));
     const Holders checkpoints = Holding(all_, WEIGHTMESH_HOLDS_CHECKPOINT);
     const auto is_later = [this](const Holder* one) { return one->step > run_step_; };
+    // Loaded weights win if the daemons have chosen them, and no checkpoint has a higher step.
     if (!loaded.empty() && std::ranges::none_of(checkpoints, is_later)) {
       const Holders discounted = Filter(loaded, HasEnteredDiscounted);
       return discounted.empty() ? FollowDaemons(loaded.front()) : Resume(discounted);
@@ -131,6 +143,7 @@ class Chooser {
       return files.empty() ? Refuse(WEIGHTMESH_WHICH_JOB, checkpoints)
                            : Resume(OfJob(checkpoints, files.front()->job));
     }
+    // These damaged files suggest that the job has trained before, so a new start would lose that.
     if (HasFirst(unusable) || 2 * unusable.size() >= all_.size()) {
       return Refuse(WEIGHTMESH_NONE_USABLE, unusable);
     }
@@ -187,6 +200,8 @@ class Chooser {
       return is_outdone || std::ranges::find(files, one) == files.end();
     };
     StartChoice choice = Make(WEIGHTMESH_RESUME, best, yields);
+    // The daemons' choice stands only if it had the best file's true step, and no founder that
+    // yields could have been chosen in its place.
     choice.enters_again = run_step_ != best->step || best->entered_step != best->step ||
                           std::ranges::any_of(ChosenByDaemons(all_), yields);
     return choice;
@@ -197,10 +212,12 @@ class Chooser {
     StartChoice choice = Make(verdict, givers.empty() ? all_[0] : givers[0], [&](const auto* one) {
       return std::ranges::find(givers, one) == givers.end();
     });
+    // A step above 0 shows that the daemons have handed out trained weights.
     choice.enters_again = run_step_ != 0;
     return choice;
   }
 
+  // Nothing may start. `best` then names a founder that has caused the refusal.
   StartChoice Refuse(weightmesh_start_verdict verdict, const Holders& causes) const {
     return Make(verdict, causes.front(), [](const Holder*) { return true; });
   }

@@ -3,6 +3,10 @@
 // container that has mounted the wrong thing. So this file examines the socket file, the
 // permissions of its folders, the kernel's list of listening sockets, and the note that a failed
 // daemon leaves beside its socket.
+//
+// After a failed connect, the library calls WhyNobodyAnswers for ENOENT, ENOTDIR and ECONNREFUSED,
+// and WhyAccessIsDenied for EACCES and EPERM. Both return the text for the user. `attach_socket`
+// and `attach_group` in those texts are settings of the daemon, weightmeshd.
 #include "client/src/link/socket_trouble.h"
 
 #include <fcntl.h>
@@ -125,6 +129,7 @@ std::string WhyNobodyAnswers(const std::string& socket_path) {
   }
   const std::string folder = FolderOf(socket_path);
   const bool has_folder = stat(folder.c_str(), &file) == 0 && S_ISDIR(file.st_mode);
+  // `file` now describes the folder. A link count of 0 means that it has been deleted.
   if (has_folder && file.st_nlink == 0) {
     return "the socket's folder has been deleted or replaced, and this process still has the old "
            "one, as a mount or as its working directory: restart the trainer or its container, and "
@@ -150,6 +155,7 @@ std::string WhyAccessIsDenied(const std::string& socket_path) {
   struct stat file {};
   if (stat(socket_path.c_str(), &file) == 0) {
     if (std::string wrong = WhatIsWrongWith(socket_path, file); !wrong.empty()) return wrong;
+    // Connecting to a Unix socket needs write permission on it.
     if (faccessat(AT_FDCWD, socket_path.c_str(), W_OK, AT_EACCESS) == 0) {
       return "the socket's mode allows it, so a security policy forbids it: look at the log of "
              "SELinux or AppArmor";
@@ -164,6 +170,8 @@ std::string WhyAccessIsDenied(const std::string& socket_path) {
     if (folder == FolderOf(folder)) return user + " may not enter the working directory: change it";
     folder = FolderOf(folder);
   }
+  // This folder may be entered, so the next part of the path must be a symbolic link into one that
+  // may not.
   if (faccessat(AT_FDCWD, folder.c_str(), X_OK, AT_EACCESS) == 0) {
     return "a link in " + folder + " leads through a folder that " + user +
            " may not enter: allow that (chmod +x), or give attach_socket of weightmeshd another "

@@ -4,6 +4,11 @@
 // its *ticket*. The trainer polls for it, saves, and answers with that ticket. The answer is part
 // of the *report*, which also has the last checkpoint, the progress, and the timings (the
 // *effort*). The report is sent whenever it changes, and anew after the replica has reconnected.
+//
+// In its loop the trainer calls ReportStep or ReportRound, and Poll. After a write it calls
+// ReportCheckpoint. All of them edit `report_`, and set `has_changed_` so that Send transmits it.
+// `report_.answered` is the highest ticket that has been answered, and `report_.error` is empty
+// unless the last write has failed. `meter_` collects the timings, which are due at `effort_due_`.
 #include "client/src/replica/operator_link.h"
 
 #include <algorithm>
@@ -34,6 +39,7 @@ bool OperatorLink::IsHeard() const {
 
 // Returns the pending requests. The first call also tells the daemon that this trainer follows
 // them.
+// Here and below, a replica without a daemon is no error. Only a misused handle is (INVALID).
 Status OperatorLink::Poll(weightmesh_requests* requests) {
   if (Status status = participation_.CheckAttached(); status.code == WEIGHTMESH_INVALID) {
     return status;
@@ -137,10 +143,12 @@ void OperatorLink::CountStep(uint64_t run_step) {
   meter_.CountStep(run_step);
   if (Clock::now() < effort_due_) return;
   ReportEffort();
+  // The pause equals the time measured so far, so it doubles until it reaches the limit.
   const std::chrono::duration<double> pause(std::min(report_.effort.seconds, kEffortSecondsMax));
   effort_due_ = Clock::now() + std::chrono::duration_cast<Clock::duration>(pause);
 }
 
+// Sends the timings now. With local_steps="auto", `model_.global` adds those of the sync itself.
 void OperatorLink::ReportEffort() {
   if (!IsHeard()) return;
   report_.effort = meter_.Take();
@@ -154,6 +162,7 @@ void OperatorLink::ReportEffort() {
 void OperatorLink::Send() {
   if (!IsHeard()) return;
   steering::RequestWords words(&session_.page());
+  // NoteReport sets that flag in the shared memory, which is new for each connection.
   if (words.has_report() && !has_changed_) return;
   if (!words.has_report()) {
     report_.answered = 0;

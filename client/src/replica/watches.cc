@@ -8,6 +8,15 @@
 // - weights *out of reach*: too far from a peer's for the formats mod4 and mod8 to decode.
 //
 // A call can return only one warning, so further ones are queued for the following calls.
+//
+// A round calls BeforePublish, AfterPublish, BeforeMix and AfterMix. With local_steps="auto",
+// AfterGlobalStep also follows each training step. Warn puts a text into the call's result, and
+// WarnLater into `queued_`. The helpers:
+// - `rounding_watch_` exists only with int8. It compares the weights before and after training.
+// - `same_data_watch_` detects identical batches. It gets samples of each *turn*, which is the
+//   training between two syncs of a weight. They come from `turn_sampler_` if rounds carry the
+//   whole model, and otherwise from `model_.stream`. samples_turns() says that the first of those
+//   is needed now.
 #include "client/src/replica/watches.h"
 
 #include <algorithm>
@@ -94,6 +103,7 @@ Watches::Watches(const LocalModel* model, Session* session)
   if (plan_.request.fragments == 0) turn_sampler_.emplace(plan_, model_.flat.get());
 }
 
+// Something other than training has changed the weights, so the samples start afresh.
 void Watches::Reset(const Weights& weights) {
   if (samples_turns()) turn_sampler_->Reset(weights);
 }
@@ -117,6 +127,7 @@ void Watches::AfterPublish(const Weights& weights, const RoundDriver& rounds,
 // Runs most checks. An anomaly or a shortfall is reported first, then a waiter, and then the queue.
 void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
                        weightmesh_round* result) {
+  // The round is 0 if this call has ended none. `segments` counts its pulls from peers.
   if (result->round != 0) ++rounds_mixed_;
   Warn(rounds.anomaly() == Anomaly::kNone ? NewShortfall() : NewAnomaly(rounds.anomaly()), result);
   if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
@@ -144,6 +155,7 @@ void Watches::AfterGlobalStep(const global::Progress& found, weightmesh_round* r
   if (model_.global->TakeSameBatches()) WarnLater(kSameBatches);
 }
 
+// `warning_` keeps the text alive until the next warning.
 void Watches::Warn(std::string warning, weightmesh_round* result) {
   if (warning.empty()) return;
   warning_ = std::move(warning);
@@ -167,6 +179,7 @@ std::string Watches::NewAnomaly(Anomaly anomaly) {
 }
 
 std::string Watches::NewShortfall() {
+  // The daemon writes its diagnosis into shared memory. Only a change of the cause is reported.
   const Shortfall shortfall = ShortfallOfWord(session_.page().shortfall.load());
   if (shortfall.cause == last_shortfall_) return "";
   last_shortfall_ = shortfall.cause;
@@ -215,6 +228,7 @@ void Watches::WatchData(const Weights& weights, const weightmesh_round& round, A
   const bool has_watched = same_data_watch_.is_watching();
   const double mixed = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
   const double mixed_min = (same_data_watch_.is_first_session() ? 0.75 : 0.95) * round.segments;
+  // `uneven` marks segments that a slow link syncs less often, whose distances would mislead.
   if (has_watched && mixed > mixed_min && round.uneven == nullptr && anomaly == Anomaly::kNone) {
     if (turn_sampler_.has_value()) {
       turn_sampler_->ShowTurn(weights, &same_data_watch_);
@@ -224,6 +238,8 @@ void Watches::WatchData(const Weights& weights, const weightmesh_round& round, A
   }
   weightmesh_totals totals = {};
   model_.steps.Describe(&totals);
+  // In async mode, the peers may already have averaged in the share `echo` of this replica's move.
+  // `is_ahead` says that they had not reached its step, and so not its batch.
   const bool is_async = plan_.request.mode == attach::Mode::kAsync;
   const bool has_found =
       same_data_watch_.EndRound({.step = totals.step,

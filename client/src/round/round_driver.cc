@@ -14,6 +14,17 @@
 // arrange the rounds as a *tree*. If snapshots are quantized or partial, the rounds are only a
 // *barrier*. With local_steps="auto" (`model_.global`), all rounds are empty. A run that sends one
 // *fragment* of the model per round has `model_.stream`.
+//
+// Publish and Mix alternate. An agreement is Meet, then Agree, Publish, Mix and Meet for each
+// round, and EndAgreement. State:
+// - `pending_` is the round between Publish and Mix. Its number is 0 if there is none.
+// - `deliveries_` and `mixes_` have, by segment, the current peer's data and the outcome of its
+//   mix.
+// - `agreement_` exists during an agreement, and `tree_` has the daemon's orders for a tree round.
+// - `guard_` keeps NaN and sudden jumps from spreading, if `guards_` is true. `anomaly_` is its
+//   finding.
+// - `was_outdated_` says that the daemon finds these weights far behind the others'.
+// - `salt_` enters all checksums, so that only replicas with the same value can mix.
 #include "client/src/round/round_driver.h"
 
 #include <bit>
@@ -103,6 +114,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
                 " drains or was evicted, and this replica has left the run: it joins again when "
                 "that daemon is back, or after `undrain` or `admit`"};
   }
+  // The queue of commands is full, so the daemon has stopped reading it. The round is skipped.
   if (!session_.commands().HasRoomForRound()) {
     pending_ = next;
     session_.link().Ring();
@@ -120,6 +132,7 @@ Status RoundDriver::Publish(const Weights& weights, RingDaemon ring, weightmesh_
     return {};
   }
 
+  // Tells the trainer that the weights are about to be read, so that it renews its fp32 copies.
   model_.flat->TouchUnfragmented(/*writes=*/false);
   // The key seeds the snapshot's checksums, so that a peer can tell whose round it has received.
   const SealKey key = {session_.id().high ^ salt_, session_.id().low, next.round, 0};
@@ -172,6 +185,7 @@ void RoundDriver::Agree(double distance) {
 // none has come. `digest` is a hash of the weights, if the daemon has asked for one.
 bool RoundDriver::Meet(const std::function<Clock::time_point()>& deadline, uint64_t digest) {
   const control_page::ControlPage& page = session_.page();
+  // An older daemon knows no meetings, so there is nothing to wait for.
   if (page.answers_meetings != 1 || !session_.commands().HasRoomForRound()) return true;
   ConsensusWay way = agrees_after_barrier() ? ConsensusWay::kBarrier : ConsensusWay::kTree;
   if (only_receives_) way = ConsensusWay::kReceive;
@@ -224,10 +238,13 @@ Status RoundDriver::Mix(const Weights& weights, OpenPulls open_pulls, weightmesh
   }
   const uint64_t round = pending_.round;
   const control_page::ControlPage& page = session_.page();
+  // `deferrals` counts the collects that the daemon has put off, so a rise is its answer to this
+  // one.
   const bool may_defer = open_pulls == OpenPulls::kLetRun;
   deferrals_ = may_defer ? page.deferrals.load(std::memory_order_acquire) : UINT64_MAX;
   session_.Send(CommandKind::kCollect, round, may_defer ? 1 : 0);
   const bool begins_agreement = is_agreeing() && agreement_->first_round == round;
+  // The agreement's rounds will overwrite the snapshots that show whether the last training jumped.
   if (guards_ && !model_.plan.streams() && begins_agreement) {
     if (Status status = guard_.MeasureLastTraining(weights); !status.ok()) return status;
   }
@@ -293,6 +310,7 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
                               segment};
   SegmentMix& mix = mixes_[segment];
   mix = {};
+  // The entry then gives the reason. An unknown or contradictory one counts as damage.
   if (delivered == 0) {
     const bool known =
         outcome < kOutcomeCount && outcome != static_cast<uint32_t>(Outcome::kArrived);
@@ -316,6 +334,7 @@ void RoundDriver::ReadCollected(uint32_t nth, size_t segment) {
 float RoundDriver::Alpha() const {
   const control_page::ControlPage& page = session_.page();
   if (is_barrier() && session_.all_have_met()) return 0;
+  // The daemon may prescribe the weight for this round. Otherwise the trainer's option applies.
   const auto told = std::bit_cast<double>(page.alpha_bits.load(std::memory_order_acquire));
   return told > 0 && told <= 1 ? static_cast<float>(told)
                                : static_cast<float>(model_.plan.request.alpha);
@@ -338,6 +357,7 @@ Status RoundDriver::MixCollected(uint32_t nth, const Weights& weights, weightmes
   const std::byte* const own_slot = from_weights ? nullptr : session_.arena().Slot(pending_.slot);
   Status status = model_.processor->Mix(deliveries_, Alpha(), own_slot, weights, mixes_);
   if (status.ok() && guards_ && !was_outdated_) status = guard_.Guard(weights);
+  // The healer replaces this replica's NaN and infinities with the peer's values.
   if (status.ok() && must_converge)
     status = agreement_->healer.Heal(model_.processor.get(), deliveries_, mixes_, weights);
   if (status.ok() && tree_.copies) status = CopyArrived(weights);
@@ -389,11 +409,14 @@ void RoundDriver::CountMixed(uint32_t nth, weightmesh_round* result) {
       if (is_barrier()) mix = {};  // it is enough that the source has answered
       WriteMixed(nth, segment);
     }
+    // With *halvings*, one of the two replicas is on a slow link, and takes part in only some
+    // rounds.
     if (const PullHalvings halvings = deliveries_[segment].halvings;
         halvings.own + halvings.source != 0) {
       is_uneven_[segment] = 1;
       result->uneven = is_uneven_.data();
     }
+    // kNone: no pull was needed. kRefused: the guard has undone the mix, as the peer has jumped.
     if (mix.outcome == Outcome::kNone) continue;
     ++result->segments;
     ++result->pulls[static_cast<uint32_t>(mix.outcome)];

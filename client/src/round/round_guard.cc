@@ -9,6 +9,14 @@
 // - If its own move explains the distance, or it has NaN, it takes the peers' values (it *heals*).
 // - Otherwise it undoes the mix of those segments, from its own snapshot.
 // A replica that has jumped is *quarantined* for a few rounds, in which nobody reads its snapshots.
+//
+// Each round calls Published, then Guard after the mix with each peer, and then EndRound.
+// - `deliveries_` and `mixes_` belong to the caller. By segment, they have the peer's data (a null
+//   `snapshot` means none), and the outcome and distance of its mix.
+// - `newest_` and `previous_` are this replica's last two rounds, each with its snapshot's slot.
+// - `guard_` learns the usual distance, and answers IsFar.
+// - `finding_` and `anomaly_` collect what this round has shown, for `guard_` and for the user.
+// - `training_moves_` exists only in a *consensus*, a series of rounds without training.
 #include "client/src/round/round_guard.h"
 
 #include <algorithm>
@@ -28,6 +36,8 @@ void RoundGuard::Published(const OwnRound& round) {
   anomaly_ = Anomaly::kNone;
 }
 
+// `largest` is the largest squared distance that was mixed, from which `guard_` learns. Returns
+// what was wrong in this round. This replica's own fault takes precedence over a peer's.
 Anomaly RoundGuard::EndRound(double largest) {
   guard_.EndRound(finding_, largest);
   const bool is_other = anomaly_ == Anomaly::kNone && finding_ == JumpGuard::Finding::kOtherIsFar;
@@ -86,11 +96,13 @@ Status RoundGuard::Guard(const Weights& weights) {
     if (healers[segment].snapshot == nullptr) continue;
     // A consensus, which runs rounds until all replicas are close, must not end with this one.
     mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
+    // The segment no longer contains that training, so its move must not be blamed again.
     if (training_moves_.has_value() && !training_moves_->empty()) (*training_moves_)[segment] = 0;
   }
   return status.ok() ? model_.processor->Replace(healers, weights) : status;
 }
 
+// Describes a segment of this replica's own snapshot as if it had come from a peer.
 Delivery RoundGuard::OwnSnapshot(const OwnRound& round, size_t segment) const {
   return {session_.arena().Slot(round.slot),
           {session_.id().high, session_.id().low, round.round, segment}};
@@ -101,6 +113,7 @@ Delivery RoundGuard::OwnSnapshot(const OwnRound& round, size_t segment) const {
 // gone.
 Status RoundGuard::Measure(const std::vector<Delivery>& segments, const OwnRound& round,
                            const Weights& weights, std::vector<double>* differences) {
+  // The slot's word names the round that it holds now, which shows whether it has been reused.
   const uint64_t word = session_.page().slot_words[previous_.slot].load(std::memory_order_acquire);
   if (!previous_.published || control_page::SlotWordRound(word) != previous_.round) return {};
   std::vector<SegmentMix> mixes(segments.size());
@@ -155,6 +168,7 @@ Status RoundGuard::ExplainsDistance(const std::vector<Delivery>& far, double dis
     }
     return sum;
   };
+  // True if the own move is most of the distance, and at least twice the sources' move.
   *explains = JumpGuard::Explains(sum_of_far(moves), sum_of_far(sources_moves), distance);
   return status;
 }

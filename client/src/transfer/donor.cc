@@ -6,6 +6,11 @@
 // The data is described as Parts: numbered byte strings with callbacks to read them. The thread
 // frees the copy itself, because the trainer's next call of the library may be a long time away.
 // Most failures are ignored here, because the joiner then asks another replica.
+//
+// At a step with an invitation, the trainer calls SendWeights or SendState. Both do nothing unless
+// IsInvited, which means that the id differs from the last one (`served_`), and that no transfer is
+// under way. The thread owns the transfer, so the weak pointer `job_` expires when that ends. If no
+// copy is made, the promise in Send is dropped, which ends the thread with an exception.
 #include "client/src/transfer/donor.h"
 
 #include <pthread.h>
@@ -59,6 +64,7 @@ Status OpenState(const AttachPlan& plan, bool sends, bool is_brief, Parts* parts
   return status;
 }
 
+// Cut ends the thread's waits at once. It needs the lock that guards the sockets against a fork.
 Donor::~Donor() {
   if (const std::shared_ptr<Transfer> transfer = job_.lock()) {
     const ForkLock lock;
@@ -88,6 +94,8 @@ Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const W
   });
 }
 
+// Sends the trainer's state, such as the optimizer's. The low byte asks for a shortened state only
+// in an id with the bit kOfJoiner, which the library sets for a join.
 Status Donor::SendState(uint64_t transfer_id, const AttachPlan& plan) {
   if (!IsInvited(transfer_id)) return {};
   const bool is_from_joiner = (transfer_id & kOfJoiner) != 0;

@@ -9,6 +9,12 @@
 //    the trainer a *task* for each chunk: to Fill it, or to verify and Take it.
 //
 // Each chunk has a checksum against damage on one hop, and each part has one from end to end.
+//
+// A member constructs a Transfer, calls KeepAlive while it prepares its parts, and then Run.
+// - `own_` is its own manifest, and `manifest_` the winner's, once that has arrived.
+// - `piece_` holds the last bytes read from the trainer, of which `piece_used_` have been sent.
+// - `window_` is empty until Open has connected `channel_`, the socket to the daemon.
+// - `changed_` is an error if an own part has changed while it was sent.
 #include "client/src/transfer/transfer.h"
 
 #include <algorithm>
@@ -140,6 +146,7 @@ Transfer::Transfer(const AttachPlan& plan, transfer::Request request, EndsWait e
 }
 
 Transfer::~Transfer() {
+  // A forked child does not inherit the mapping, and so has nothing to unmap.
   if (!window_.empty() && !channel_.in_child()) UnmapHostMemory(window_.data(), window_.size());
 }
 
@@ -154,6 +161,7 @@ Status Transfer::Open() {
   if (Status status = channel_.Receive(deadline, &type, &payload); !status.ok()) return status;
   const std::vector<UniqueFd> descriptors = channel_.TakeDescriptors();
   attach::ArenaOffer offer;
+  // The daemon answers with the window's descriptor and size. Anything else is a refusal.
   if (descriptors.size() != 1 || !attach::Decode(payload, &offer)) {
     return StatusOfEnd(type == attach::MessageType::kAttachReply ? payload : "");
   }
@@ -189,12 +197,14 @@ Status Transfer::KeepAlive() {
   return Clock::now() < heartbeat_at_ ? Status{} : Send({Report::Kind::kHeartbeat});
 }
 
+// Any report shows the daemon that the trainer is alive, so it postpones the next heartbeat.
 Status Transfer::Send(const Report& report) {
   heartbeat_at_ = Clock::now() + kProgressInterval;
   return channel_.Send(attach::MessageType::kTransferReport, transfer::Encode(report),
                        heartbeat_at_ + kDaemonAnswerTime);
 }
 
+// Runs the whole transfer, and tells the trainer's `end` callback the outcome.
 Status Transfer::Run(const Parts& parts) {
   parts_ = &parts;
   Status status = DoTasks();
@@ -243,11 +253,13 @@ Status Transfer::DoTasks() {
       damaged = 0;
       status = Take(task, chunk, &taken);
     } else {
+      // The chunk is damaged, or out of order. Only the first counts towards the limit.
       if (is_next) ++damaged;
       status = Send({Report::Kind::kRejected});
       continue;
     }
     if (status.ok()) status = Send({Report::Kind::kDone});
+    // Once the manifest has been sent or received, this member can say which parts it wants.
     if (status.ok() && is_manifest) status = Compare();
   }
   if (!status.ok()) return status;
