@@ -11,6 +11,17 @@
 // 4. The arbiter adopts a result that another member already has. Otherwise it decides on the
 //    values that it holds, once all contributors have named it.
 // 5. It sends that *decision* to the others, with the values that they lack.
+//
+// The owner calls Contribute when its script begins a gather, Take for each message, Advance after
+// every event, and Result until that has a value. The state is:
+//
+// - own_: this member's status. sender_->Announce sends it to all, and Post sends a note to one.
+// - membership_: ranked() has the other members that are present, by node rank. expected() has the
+//   ranks that are known to be taken, but whose machines have not been heard from yet.
+// - gathers_: a Gather for each key. `own` says whether this member still owes its value, has given
+//   it or has skipped. `whole` has the node ranks whose values are complete here, and `result`
+//   those that count. `skippers` and `decisions` record the others' notes, by member id.
+// - by_age_: the same keys, numbered in the order of their creation up to last_age_.
 #include "daemon/core/collective/all_gathers.h"
 
 #include <algorithm>
@@ -92,10 +103,13 @@ void AllGathers::Store(const Piece& piece) {
 
 void AllGathers::Contribute(const Key& key, std::string_view value) {
   Gather& gather = Open(key);
+  // The agent repeats a request after an interruption, so the gather may be decided or awaited
+  // already.
   if (gather.result.has_value() || FindWait(own_, key) != nullptr) return;
+  // The others compare passed_barrier with the step at which they joined, to see if they must skip.
   own_.waits.push_back({key, own_.position.passed_barrier});
   sender_->Announce(/*is_urgent=*/true);
-  if (gather.own != Part::kOwed) return;
+  if (gather.own != Part::kOwed) return;  // after a skip it only waits for the others' values
   gather.own = Part::kGiven;
   const auto bytes = static_cast<uint32_t>(value.size());
   for (uint32_t k = 0; k < PiecesOf(bytes); ++k) {
@@ -115,6 +129,8 @@ void AllGathers::Take(const RemoteMember& from, const Note& note) {
 }
 
 // First works on the gathers that this member waits for, and then serves those of the others.
+// `skips` tells whether this member will never contribute to a gather. `must_wait_for_all` forbids
+// going on without an absent machine, as at the job's start.
 void AllGathers::Advance(absl::FunctionRef<bool(const Wait&)> skips,
                          absl::FunctionRef<bool(const Key&)> must_wait_for_all) {
   for (Wait& wait : own_.waits) {
@@ -139,6 +155,8 @@ void AllGathers::Advance(absl::FunctionRef<bool(const Wait&)> skips,
 void AllGathers::Decide(Wait& wait, Gather& gather, bool must_wait_for_all) {
   WEIGHTMESH_INVARIANT(!gather.result.has_value());
   if (AdoptDecision(wait, gather)) return;
+  // Having all values settles it only if no arbiter is involved. Otherwise the others may already
+  // have agreed on fewer values.
   const bool has_all = wait.arbiter == kNone && gather.decisions.empty() &&
                        gather.whole.size() == own_.position.machines;
   if (!has_all) {
@@ -150,6 +168,7 @@ void AllGathers::Decide(Wait& wait, Gather& gather, bool must_wait_for_all) {
     for (const auto& [node_rank, other] : membership_.ranked()) {
       const Wait* const theirs = FindWait(other->status, wait.key);
       const bool has_named_this = theirs != nullptr && theirs->arbiter == wait.arbiter;
+      // Votes: `other` has contributed a value, and has not skipped.
       if (gather.Votes(*other) && !has_named_this) return;
     }
   }
@@ -165,7 +184,7 @@ bool AllGathers::ChooseArbiter(Wait& wait, const Gather& gather) {
     if (Lacks(wait.key, *other)) return false;
     if (gather.Votes(*other)) arbiter = std::min<uint64_t>(arbiter, node_rank);
   }
-  if (arbiter == kNone) arbiter = own_.position.node_rank;
+  if (arbiter == kNone) arbiter = own_.position.node_rank;  // nobody present has contributed
   if (wait.arbiter == arbiter) return true;
   wait.arbiter = arbiter;
   wait.lacks.clear();
@@ -191,8 +210,8 @@ bool AllGathers::AdoptDecision(const Wait& wait, Gather& gather) const {
   return false;
 }
 
-// Sends this member's value or skip to `other`, once. A new epoch means that `other` may have
-// missed messages, so everything is sent again.
+// Sends this member's value or skip to `other`, once. Returns the record of what `other` was sent.
+// Its `epoch` changes whenever it may have missed messages, and everything is then sent again.
 AllGathers::SentState& AllGathers::SendOwnPart(const Key& key, Gather& gather,
                                                const RemoteMember& other) {
   SentState& sent = gather.sent[other.position().id];
@@ -240,17 +259,20 @@ void AllGathers::SendValue(const Key& key, const Gather& gather, uint32_t node_r
   }
 }
 
+// Whether this member has neither contributed nor skipped.
 bool AllGathers::Owes(const Key& key) const {
   const auto found = gathers_.find(key);
   return found == gathers_.end() || found->second.own == Part::kOwed;
 }
 
+// Whether neither a complete value nor a skip has come from `other`.
 bool AllGathers::Lacks(const Key& key, const RemoteMember& other) const {
   const auto found = gathers_.find(key);
   return found == gathers_.end() || !(found->second.whole.contains(other.position().node_rank) ||
                                       found->second.skippers.contains(other.position().id));
 }
 
+// The values that count, by node rank, or nothing while the gather is undecided.
 std::optional<std::map<uint32_t, std::string>> AllGathers::Result(const Key& key) const {
   const auto found = gathers_.find(key);
   if (found == gathers_.end() || !found->second.result.has_value()) return std::nullopt;

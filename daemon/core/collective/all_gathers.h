@@ -10,6 +10,11 @@
 // arbiter adopts any result that already exists. Otherwise it decides, once all contributors have
 // named it.
 //
+// The owner calls Contribute when its script begins a gather, Take for each note, and Advance after
+// every event. It polls Result until that has a value. A Key identifies a gather on all machines.
+// Each member's status has a Wait for each gather whose result it lacks, and the others send it
+// what it needs without being asked.
+//
 // Invariants:
 // - A result never changes, and this member has all values that it names.
 // - Machines that can reach each other get the same result (`sim_collective_test`). Those that
@@ -32,8 +37,9 @@ namespace weightmesh::collective {
 
 class AllGathers {
  public:
-  // The pointers must outlive this. It keeps own->waits, the list of undecided gathers that the
-  // other members see, up to date.
+  // `own` is this member's status, `membership` knows which others are present, and `sender`
+  // delivers notes to them. All must outlive this. This class keeps own->waits, the list of
+  // undecided gathers that the other members see, up to date.
   AllGathers(MemberStatus* own, const RemoteMembers* membership, ReliableSender* sender)
       : own_(*own), membership_(*membership), sender_(sender) {}
 
@@ -72,7 +78,7 @@ class AllGathers {
     bool decision = false;
     bool relayed = false;  // the values of third members that it lacks
   };
-  // This member's contribution to a gather.
+  // This member's contribution to a gather: still to come, made, or declined for good.
   enum class Part : uint8_t { kOwed, kGiven, kSkipped };
   struct Gather {
     uint64_t age = 0;    // its key in by_age_

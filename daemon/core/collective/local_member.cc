@@ -1,17 +1,22 @@
 // Answers the requests of one machine's *agent*, which takes the place of torchrun under
-// `weightmesh run --ddp`. The machines of a job are its *members*, and send each other their
-// status. Each request, message and timer tick updates the state and calls Advance, which answers
-// the open request if it can. The requests are:
+// `weightmesh run --ddp`. The machines of a job are its *members*, and send each other their status
+// (status_, which sender_.Announce schedules). Each request, message and tick ends with Advance,
+// which answers the *open* request (is_open_, options_) if it can. The requests, in order:
 //
-// - kEnter waits for a node rank, and kBegin says that the training loop begins.
+// - kEnter waits for a node rank (from assignment_), and kBegin says that the training loop begins.
+// - kJoin gets a late machine the others' position in the training loop, the *join state*.
 // - kBarrier precedes each step. It waits while another machine is more than Lead() steps behind.
 // - kGather is an all-gather: a collective of the script, or a call to *average* the weights.
 // - kPeek returns at once. It only asks whether another machine needs this one in a gather.
-// - kJoin gets a late machine the others' position in the training loop, the *join state*.
 // - kFinish waits for the machines that end at the same step.
 //
-// A request may be answered with kGatherFirst: the agent must take part in another machine's
-// gather, and then repeat the request.
+// The answer kGatherFirst tells the agent to join another machine's gather, and then to ask again.
+//
+// membership_.ranked() has the other present members, and expected() the ranks not yet heard from.
+// In a position, `count` counts the script's collectives, and barrier n + 1 follows n steps.
+// first_barrier is where a machine begins: 0, or for a late one kNone until it is ready to train. A
+// status lists its undecided gathers in `waits`. This member *owes* one until it contributes or
+// skips.
 #include "daemon/core/collective/local_member.h"
 
 #include <algorithm>
@@ -67,7 +72,7 @@ LocalMember::LocalMember(AttachId attach, const Request& entry, NodeContext* con
               .saved_step = entry.options.saved_step},
       sender_(attach, context, local),
       options_(entry.options) {
-  if (position().has_rank()) membership_.Expect(entry.present);
+  if (position().has_rank()) membership_.Expect(entry.present);  // it has reconnected
 }
 
 std::string LocalMember::ValidateRequest(const Request& request) const {
@@ -125,13 +130,14 @@ void LocalMember::Take(const Request& request) {
 
 void LocalMember::Take(const MemberMessage& message) {
   const MemberPosition& sender = message.status.position;
+  // Ignore the messages of other jobs (`world`), and the own ones.
   if (sender.world != position().world || sender.id == position().id) return;
-  if (message.to != 0 && message.to != position().id) return;
+  if (message.to != 0 && message.to != position().id) return;  // 0: to all members
   const RemoteMember* const from = membership_.Receive(message);
   for (const Note& note : message.notes) {
     if (from == nullptr || status_.has_left || !sender.has_rank()) break;
     if (const auto* grant = std::get_if<Grant>(&note)) assignment_.Take(*from, *grant);
-    // After a restart, the gathers of the earlier generation must not mix with the new ones.
+    // Each restart of all machines begins a new generation. Their gathers must not mix.
     if (sender.generation == position().generation) gathers_.Take(*from, note);
   }
   Advance();
@@ -175,9 +181,9 @@ void LocalMember::Advance() {
     ReportBarrier();
   }
   if (std::optional<Answer> answer = is_open_ ? TryAnswer() : std::nullopt) {
-    const bool is_refused = answer->type >= AnswerType::kRefused;
+    const bool is_refused = answer->type >= AnswerType::kRefused;  // or kExcluded
     is_open_ = false;
-    status_.awaited_barrier = 0;
+    status_.awaited_barrier = 0;  // it no longer waits for the others to reach a barrier
     answered_at_ = context_->now();
     waited_ += answered_at_ - requested_at_;
     if (options_.type == RequestType::kBarrier && answer->type == AnswerType::kGo)
@@ -198,6 +204,7 @@ void LocalMember::SendAnswer(Answer answer) {
   for (const auto& [id, other] : membership_.all()) {
     const MemberPosition& theirs = other.position();
     if (!theirs.has_rank() || theirs.generation != position().generation) continue;
+    // A finished machine counts up to its last step. Epoch 0 means that a machine is absent.
     const bool is_there = other.status.has_finished ? theirs.step >= position().step
                                                     : other.epoch != 0 && !other.status.hangs;
     const bool has_begun =
@@ -213,6 +220,7 @@ void LocalMember::SendAnswer(Answer answer) {
   context_->Emit(AnswerAgent{attach_, std::make_shared<const Answer>(std::move(answer))});
 }
 
+// Whether `name` is that of this machine's replica, which begins with "RANK-NAME/".
 bool LocalMember::HasReplica(const std::string& name) const {
   const int digits = static_cast<int>(absl::StrCat(position().machines - 1).size());
   return position().has_rank() && !status_.has_left &&
@@ -244,7 +252,7 @@ bool LocalMember::Skips(const Wait& wait) const {
   if (wait.key.purpose == Purpose::kScript) {
     return wait.key.count < position().count || wait.passed_barrier < position().first_barrier;
   }
-  const uint64_t barrier = wait.key.step + 1;
+  const uint64_t barrier = wait.key.step + 1;  // the one at which a late machine joins
   return wait.key.purpose == Purpose::kJoinState &&
          (barrier <= position().passed_barrier || barrier < position().first_barrier);
 }
@@ -376,7 +384,7 @@ std::optional<Answer> LocalMember::TryAnswer() {
   }
   // Only kBarrier is left.
   if (waits) {
-    const uint64_t barrier = position().reached_barrier - Lead();
+    const uint64_t barrier = position().reached_barrier - Lead();  // what the others must reach
     if (std::exchange(status_.awaited_barrier, barrier) != barrier)
       sender_.Announce(/*is_urgent=*/true);
     return std::nullopt;
@@ -434,7 +442,7 @@ std::optional<Answer> LocalMember::TryAnswerJoin() {
   if (!values.has_value()) return std::nullopt;
   std::erase_if(*values, [](const auto& each) { return each.second.empty(); });
   if (!values->empty()) return Answer{.key = options_.key, .values = *std::move(values)};
-  if (assignment_.IsClosed()) return ClosedWorld();
+  if (assignment_.IsClosed()) return ClosedWorld();  // nobody can join the others' loop
   if (std::ranges::none_of(membership_.ranked(), [](const auto& each) {
         return Trains(each.second->status) && each.second->status.loop == Loop::kJoinable;
       })) {

@@ -13,6 +13,12 @@
 // part in each earlier average, and skips the gathers that it has passed. At a step barrier it
 // waits only for members that can still make progress.
 //
+// An agent's requests come in this order: kEnter, which waits for a node rank; kBegin, when the
+// training loop begins; kJoin, if the machine is late and needs the others' position in that loop
+// (the *join state*); kBarrier before each step; and kFinish. Gathers and peeks may come in
+// between. The request that waits for its answer is the *open* one. After Leave the owner keeps
+// this object for a while, so that the others learn of the departure.
+//
 // Invariants:
 // - At most one request is open, and each gets exactly one final answer.
 // - A member that has left has no open request, and waits for no gather.
@@ -44,18 +50,19 @@ class LocalMember {
   LocalMember(const LocalMember&) = delete;
   LocalMember& operator=(const LocalMember&) = delete;
 
-  // Handles the agent's next request. The answer is emitted as an action, now or later.
+  // Handles the agent's next request. The answer goes out through `context`, now or later.
   void Take(const Request& request);
   // Handles a message from another member. Those of other jobs are ignored.
   void Take(const MemberMessage& message);
-  // Reports the outcome of a message that this member has sent. A lost one is sent again.
+  // Reports whether the remote call that carried one of this member's messages has succeeded. A
+  // lost message is sent again.
   void Ended(uint64_t call, bool has_arrived);
   // Call it several times a second, for the timeouts.
   void Tick();
   // The agent is gone. From now on the member only tells the others so.
   void Leave();
 
-  absl::Time left_at() const { return left_at_; }
+  absl::Time left_at() const { return left_at_; }  // InfiniteFuture until Leave
   // Whether the other members have received everything, including a departure.
   bool HasDeliveredAll() const { return sender_.IsDone(); }
 
@@ -101,9 +108,10 @@ class LocalMember {
 
   const AttachId attach_;
   NodeContext* const context_;
-  MemberStatus status_;  // what the other members are told
-  ReliableSender sender_;
-  RemoteMembers membership_{&status_, context_, &sender_};
+  MemberStatus status_;    // what the other members are told
+  ReliableSender sender_;  // delivers the status and other data to them
+  RemoteMembers membership_{&status_, context_, &sender_};  // their statuses, and who is present
+  // Gives this machine its node rank, and grants ranks to late ones.
   RankAssignment assignment_{&status_, &membership_, &sender_, context_->now()};
   AllGathers gathers_{&status_, &membership_, &sender_};
 
@@ -117,6 +125,8 @@ class LocalMember {
   absl::Duration waited_;                // in all requests so far
   absl::Duration waited_until_barrier_;  // waited_, as of the last barrier passed
   bool has_reported_awaited_ = false;
+  // The last time at which no other machine waited for this script. If that is longer ago than the
+  // script's timeout, the script counts as hanging.
   absl::Time unawaited_at_ = context_->now();  // when no other machine last waited for this script
   absl::Time left_at_ = absl::InfiniteFuture();
   bool has_averaged_ = false;         // since the last barrier

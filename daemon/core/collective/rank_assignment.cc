@@ -9,6 +9,16 @@
 // it a rank, and a *plain* one refuses it. With a *restartable* loop it waits until all machines
 // restart from a checkpoint. The second half of this file plans such restarts: whether the present
 // machines could form a new world, and which of them would be rank 0.
+//
+// The owner calls Take for each grant that arrives, and Advance after every event. While this
+// machine is a candidate, it also asks Refusal and TakeNotice for what to tell the user.
+//
+// own_ is this machine's status, which sender_->Announce sends to all. membership_.all() has the
+// others' statuses, ranked() the present holders by rank, and expected() the ranks whose holders
+// have not been heard from yet. In a position, `machines` is --nnodes and `ranks` is
+// --nproc-per-node. A candidate's node_rank is the one that it asks for, or kNone. `count` counts
+// the script's collectives, of which init_process_group is the first. `saved_step` in a status is
+// the step of that machine's newest checkpoint, or 0.
 #include "daemon/core/collective/rank_assignment.h"
 
 #include <algorithm>
@@ -83,11 +93,13 @@ std::vector<const RemoteMember*> RankAssignment::Holders() const {
   return found;
 }
 
+// The present machines with or without a rank, including this one.
 size_t RankAssignment::Count() const {
   return 1 + std::ranges::count_if(membership_.all(),
                                    [](const auto& each) { return IsPresent(each.second); });
 }
 
+// Whether another machine is training in a loop of that kind.
 bool RankAssignment::HasLoop(Loop loop) const {
   return std::ranges::any_of(Holders(), [loop](const RemoteMember* other) {
     return other->status.loop == loop && !other->status.has_finished;
@@ -98,6 +110,7 @@ bool RankAssignment::IsClosed() const { return HasLoop(Loop::kPlain); }
 
 bool RankAssignment::IsRestartable() const { return HasLoop(Loop::kRestartable) && !IsClosed(); }
 
+// Whether another machine has passed init_process_group, and has not begun its training loop.
 bool RankAssignment::IsLoading() const {
   return std::ranges::any_of(Holders(), [](const RemoteMember* other) {
     const MemberStatus& status = other->status;
@@ -113,9 +126,10 @@ void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
   position.ranks = host.ranks;
   position.node_rank = grant.node_rank;
   position.tenure = grant.tenure;
+  // A late machine learns later at which step it begins. The others begin at the first one.
   position.first_barrier = grant.is_late ? kNone : 0;
   own_.volunteers = false;
-  join_info = grant.join_info;
+  join_info = grant.join_info;  // opaque bytes from the host's script, for a late machine
   membership_.Expect(grant.present);
   sender_->Announce(/*is_urgent=*/true);
 }
@@ -148,6 +162,7 @@ void RankAssignment::Advance(absl::Time now) {
         !Holders().empty() || std::ranges::any_of(candidates, goes_first)) {
       return;
     }
+    // The founder's own id names the new world, and an empty Grant gives it rank 0.
     TakeRank({.ranks = position.ranks, .generation = position.id}, {});
   }
   // A holder can grant ranks before its first collective, or later if its loop is joinable. Only
@@ -159,6 +174,7 @@ void RankAssignment::Advance(absl::Time now) {
   const auto is_lower_host = [&](const auto& each) {
     return each.first < position.node_rank && can_host(each.second->status);
   };
+  // In a restartable job nobody grants ranks, because candidates wait for the next world.
   if (!candidates.empty() && can_host(own_) && own_.loop != Loop::kRestartable &&
       !IsRestartable() && std::ranges::none_of(membership_.ranked(), is_lower_host)) {
     AssignRanks(candidates);
@@ -179,7 +195,8 @@ void RankAssignment::AssignRanks(std::vector<const RemoteMember*> candidates) {
   taken.insert(position.node_rank);
   for (const auto& [node_rank, other] : membership_.ranked()) taken.insert(node_rank);
   grant.present.assign(taken.begin(), taken.end());
-  // A granted rank stays reserved while its machine is still a candidate.
+  // offers_ has the ranks that were granted and not yet taken, by the candidate's id. Such a rank
+  // stays reserved while its machine is still a candidate.
   std::erase_if(offers_, [&](const auto& offer) {
     return std::ranges::none_of(
         candidates, [&](const RemoteMember* each) { return each->position().id == offer.first; });
@@ -224,6 +241,8 @@ std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
   for (const auto& [id, other] : membership_.all()) {
     const MemberPosition& theirs = other.position();
     if (!IsPresent(other) || other.status.has_finished) continue;
+    // Rank 0's candidate will start the world, so its sizes count, too. In a restart the sizes of
+    // the present holders stay.
     const bool sets_the_sizes = theirs.has_rank() || (theirs.node_rank == 0 && !is_restartable);
     if (sets_the_sizes && !Fits(position, theirs)) {
       return Answer{.type = AnswerType::kRefused,
@@ -232,10 +251,13 @@ std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
                                          ": give all machines the same")};
     }
   }
+  // The wait lets machines that have failed together come back as one new world.
   if (now >= entered_at_ + kFailTogether && IsClosed()) return ClosedWorld();
   return now < rank_free_at_ + kFreeRankTimeout ? std::nullopt : WhyNoRankIsFree();
 }
 
+// Returns the refusal if all ranks are held, or the one that this machine asks for. Otherwise
+// nothing.
 std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
   const MemberPosition& position = own_.position;
   std::set<uint64_t> taken;
@@ -256,8 +278,9 @@ std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
 
 // --- restarts ---
 
-// Works out what a restart would make of the present machines. `first` is the candidate that would
-// become rank 0, and null if the present holder keeps it.
+// Works out what a restart would make of the present machines that fit the sizes of `host`. `first`
+// is the candidate that would become rank 0, and null if the present holder keeps it. `missing`
+// counts the ranks without a machine, and `saved_step` is the holders' newest checkpoint.
 RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& host) const {
   NextWorld next;
   std::set<uint64_t> requested_ranks;
@@ -282,6 +305,7 @@ RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& ho
   for (const auto& [id, other] : membership_.all()) {
     if (IsPresent(other)) add(other.status);
   }
+  // A present holder of rank 0 yields only to a machine whose user has asked for that rank.
   if (next.is_rank_0_held && next.first != nullptr && RequestedRankOf(*next.first) != 0)
     next.first = nullptr;
   next.missing = host.machines - std::min(host.machines, requested_ranks.size() + without_request);
@@ -318,13 +342,15 @@ void RankAssignment::Volunteer(absl::Time now) {
     own_.volunteers = next.first == &own_ && (own_.volunteers || (is_due && next.missing == 0));
     position.node_rank = own_.volunteers ? 0 : kNone;
   }
+  // The founder of a world sets --nproc-per-node, so it must know the job's value.
   if (position.node_rank == 0) position.ranks = host->ranks;
   if (std::tuple(position.node_rank, position.ranks) != before)
     sender_->Announce(/*is_urgent=*/true);
 }
 
-// A restart must give a full world. If rank 0 moves to another machine, that one needs a
-// checkpoint, or the progress would be lost.
+// Whether all machines may leave this world now, to enter a new one. All holders must be known and
+// able to leave, and the restart must give a full world. If rank 0 moves to another machine, that
+// one must already ask for it, and needs a checkpoint, or the progress would be lost.
 bool RankAssignment::MayRestart() const {
   const auto can_leave = [this](const MemberStatus& status) {
     return !status.hangs && !status.has_finished &&

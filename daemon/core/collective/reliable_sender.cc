@@ -5,6 +5,14 @@
 // Each receiver has a *channel* with a queue of notes. The channels are served in round-robin
 // order. Large notes share one send window, so that they cannot starve the daemons' other calls on
 // a slow link. A failed call's notes go back to the front of their queue.
+//
+// Post queues a note, and Announce marks the status as due. Nothing leaves until the owner calls
+// Flush, which it does after every event. Ended later reports the outcome of each call.
+//
+// channels_ is keyed by Address: the receiver's daemon, and the member's id there. A channel's
+// `status` says when the status must go out: kNo, kSoon (once no call is in flight) or kNow. calls_
+// has the calls in flight, by number. window_ limits the bytes of their large notes. It shrinks
+// when calls take long, and grows when they are quick.
 #include "daemon/core/collective/reliable_sender.h"
 
 #include <algorithm>
@@ -41,6 +49,7 @@ bool IsGreeting(const Address& address) { return address.second == 0; }
 
 }  // namespace
 
+// A note for a member without a channel is dropped, because that member is absent.
 void ReliableSender::Post(const Address& address, Note note) {
   const auto channel = channels_.find(address);
   if (channel != channels_.end()) channel->second.notes.push_back(std::move(note));
@@ -66,6 +75,7 @@ uint64_t ReliableSender::BytesUnderWay() const {
 // Goes round the channels, one message at a time, until a whole pass has sent nothing.
 void ReliableSender::Flush(const MemberStatus& status) {
   bytes_under_way_ = BytesUnderWay();
+  // last_served_ is the last channel that got room in the window, so the next one goes first.
   auto channel = channels_.upper_bound(last_served_);
   for (size_t idle = 0; idle < channels_.size(); ++channel) {
     if (channel == channels_.end()) channel = channels_.begin();
@@ -85,7 +95,7 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
   const auto& [node, to] = address;
   const bool is_local = node == context_->self().node_id;
   const Peer* const peer = context_->mesh().Find(node);
-  if (peer == nullptr && !is_local) return false;
+  if (peer == nullptr && !is_local) return false;  // its daemon is unknown
 
   // One message takes about a quarter of the window at most, so that several can be in flight.
   const bool is_full = bytes_under_way_ >= window_.bytes();
@@ -94,6 +104,7 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
   std::vector<Note> notes;
   uint64_t bytes = 0;
   for (; !channel.notes.empty(); channel.notes.pop_front()) {
+    // A message to a member on this daemon uses no link, and so no room in the window.
     const uint64_t more = is_local ? 0 : BulkBytes(channel.notes.front());
     if (more != 0 && bytes >= room) break;
     bytes += more;
@@ -108,6 +119,7 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
   channel.status = Due::kNo;
   bytes_under_way_ += bytes;
   if (bytes != 0) last_served_ = address;
+  // The owner delivers the messages in local_ itself.
   if (is_local) {
     local_->push_back({attach_, last_number_, message});
   } else {
@@ -136,7 +148,7 @@ void ReliableSender::Ended(uint64_t call, bool has_arrived) {
   --channel.calls;
   if (has_arrived) {
     channel.confirmed_bytes += bytes + kEnvelopeBytes;
-    // A moving average, in which the new call has a weight of 1/8.
+    // delay_ is the moving average of a remote call's duration. The new call has a weight of 1/8.
     if (node != context_->self().node_id)
       delay_ += (std::min(delay, kCountedDelayMax) - delay_) / 8;
     return;
@@ -146,6 +158,7 @@ void ReliableSender::Ended(uint64_t call, bool has_arrived) {
   channel.paused_until = context_->now() + kRetryPause;
 }
 
+// For the progress report: how much each daemon has confirmed, and whether more is in flight.
 std::map<NodeId, Sends> ReliableSender::SendsByNode() const {
   std::map<NodeId, Sends> all;
   for (const auto& [address, channel] : channels_) {
@@ -156,6 +169,7 @@ std::map<NodeId, Sends> ReliableSender::SendsByNode() const {
   return all;
 }
 
+// Whether all known members have received everything.
 bool ReliableSender::IsDone() const {
   return std::ranges::all_of(channels_, [](const auto& entry) {
     const auto& [address, channel] = entry;

@@ -5,6 +5,12 @@
 // answer with theirs. After that a member is present while its daemon answers the failure detector,
 // and for a few seconds longer. A present member has an *epoch* other than 0. Each time it becomes
 // present it gets a new one, which tells the senders to repeat everything.
+//
+// The owner calls Receive for each message, Tick several times a second, and Expect once this
+// machine has its rank. own_ is this machine's status. others_ has all members that were heard
+// from, by id. ranked_ has those that are present and hold a rank in the same *generation*, which
+// changes when all machines restart. expected_ has the ranks that are known to be taken, but whose
+// machines have not been heard from. A *session* identifies one process of a daemon.
 #include "daemon/core/collective/remote_members.h"
 
 #include <algorithm>
@@ -20,7 +26,9 @@ constexpr absl::Duration kExpectedFor = absl::Seconds(30);
 // How long an absent member is remembered, so that its late messages are recognized as old.
 constexpr absl::Duration kAbsentKept = absl::Minutes(5);
 
-// Orders the statuses of one member, which may arrive out of order.
+// Orders the statuses of one member, which may arrive out of order. The version starts anew
+// whenever the member's *agent* (its launcher process) reconnects to its daemon, which
+// `connections` counts.
 auto FreshnessOf(const MemberStatus& status) {
   return std::tuple(status.position.connections, status.version);
 }
@@ -30,6 +38,8 @@ auto ClaimOf(const MemberPosition& position) { return std::tuple(position.tenure
 
 }  // namespace
 
+// Stores the sender's status unless a newer one is known, and returns the sender. Returns null if
+// the table is full.
 const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
   const MemberPosition& position = message.status.position;
   if (others_.size() >= kOthersMax && !others_.contains(position.id)) return nullptr;
@@ -47,7 +57,7 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
     other.node = message.self.node_id;
     other.session = message.self.session;
     other.answered_at = context_->now();
-    // The same holds for a greeting, whose sender may have forgotten this member.
+    // The same holds for a greeting (to the id 0), whose sender may have forgotten this member.
     if (message.to == 0) SetPresent(other, false);
     SetPresent(other, !other.status.has_left);
   }
@@ -69,7 +79,7 @@ void RemoteMembers::SetPresent(RemoteMember& other, bool is_present) {
 void RemoteMembers::Tick() {
   const absl::Time now = context_->now();
   for (auto& [id, other] : others_) {
-    if (other.status.has_left) continue;
+    if (other.status.has_left) continue;  // its agent has ended, so it stays absent
     if (context_->mesh().Answers(other.node, other.session)) other.answered_at = now;
     SetPresent(other, now < other.answered_at + kAbsentAfter);
   }
@@ -83,6 +93,8 @@ void RemoteMembers::Tick() {
 // Greets each daemon once, including this one, by opening a channel to the member id 0 there. A
 // daemon that has restarted or was cut off is greeted again.
 void RemoteMembers::Greet() {
+  // greeted_ has the session in which each daemon was greeted. A silent peer is one that does not
+  // answer.
   for (auto each = greeted_.begin(); each != greeted_.end();) {
     const Peer* const peer = context_->mesh().Find(each->first);
     const bool is_lost = peer == nullptr || peer->info.session != each->second ||
@@ -125,6 +137,7 @@ void RemoteMembers::ListRanked() {
   }
 }
 
+// Whether that rank's machine was cut off within the last `time`, and may still be alive.
 bool RemoteMembers::MayReturn(uint64_t node_rank, absl::Duration time) const {
   if (node_rank == kNone) return false;
   return std::ranges::any_of(others_, [&](const auto& entry) {

@@ -11,6 +11,21 @@
 // There are two ways out. Retry goes through kBroken back to kReady, as when a member dies.
 // Withdraw goes to kNone, and leaves the consensus to gossip, which is slower. Daemons learn of
 // each other's phases from their replicas' ReplicaInfo, and TellHosts sends that to them at once.
+//
+// The owner calls Begin for the first meeting of a consensus, Meet for each later one, Publish and
+// Mixed for each round, and Decide on news and on a timer. A replica announces these fields:
+//
+// - ready_from: the round from which it waits for a tree. kNoRound (0) once it has withdrawn.
+// - tree_ended_at and tree_hash: its vote, which is the tree's last round and the hash. AwaitsTree
+//   is true while ready_from is beyond tree_ended_at.
+// - attendance.call, here call(): `attempt` rises with each new plan, and `tree_key` is the plan's
+//   hash, or 0 before there is one.
+//
+// next_ is the round that the trainer must publish next, or kNoRound if none is named. members_ has
+// the replicas in the tree, and absent_ the live ones outside it. meeting_ is the decision on who
+// averages. agreed_at_ is the last round of the last tree that succeeded. needs_all_ is set if the
+// consensus cannot leave anybody out, as when some replica runs older software. IsPresent means
+// that a replica is in the run, and its daemon is not known to be dead.
 #include "daemon/core/consensus/exact_agreement.h"
 
 #include <algorithm>
@@ -35,6 +50,9 @@ constexpr uint32_t kTreesMax = 4;
 
 }  // namespace
 
+// The trainer begins a consensus, and would publish `round` next. It waits for the others for at
+// most `patience`. `way` says whether it wants the tree, only a barrier, or gossip. It asks for
+// gossip if it does not trust its weights, or is too old for the tree.
 void ExactAgreement::Begin(ConsensusWay way, Round round, ConsensusCall call,
                            absl::Duration patience) {
   way_ = way;
@@ -58,9 +76,10 @@ void ExactAgreement::Begin(ConsensusWay way, Round round, ConsensusCall call,
 // The trainer has ended a round. If that was the tree's last one, the replica votes: it announces a
 // hash of its weights, the plan and the members.
 void ExactAgreement::Meet(const MeetingRequested& meeting) {
-  if (meeting.way != way_) return Withdraw("its weights are suspect");
+  if (meeting.way != way_) return Withdraw("its weights are suspect");  // it now asks for gossip
+  // An idle round is over, so AwaitOthers looks at the others again.
   if (phase_ == Phase::kReady) next_ = kNoRound;
-  if (phase_ != Phase::kAveraging || next_ <= last_) return;
+  if (phase_ != Phase::kAveraging || next_ <= last_) return;  // the tree has more rounds
   uint64_t hash = meeting.digest ^ call().tree_key;
   for (uint32_t number : members_)
     hash = Hash64({hash, run_->MemberAt(number).info.replica_id.low});
@@ -97,13 +116,13 @@ void ExactAgreement::BeginAgain() {
 // Ends this replica's use of the tree. The others see that in ready_from, and withdraw, too.
 void ExactAgreement::Withdraw(absl::string_view reason) {
   const bool is_open = phase_ != Phase::kNone && phase_ != Phase::kAgreed;
-  if (call().is_running()) {
+  if (call().is_running()) {  // the call has not ended
     call().state = ConsensusCall::State::kOver;
     call().tree_key = 0;
   }
   meeting_.reset();
   ReplicaInfo& info = own().info;
-  if (phase_ == Phase::kVoted) info.tree_ended_at = agreed_at_;
+  if (phase_ == Phase::kVoted) info.tree_ended_at = agreed_at_;  // takes back a vote
   phase_ = Phase::kNone;
   next_ = kNoRound;
   if (!is_open) return;
@@ -113,7 +132,9 @@ void ExactAgreement::Withdraw(absl::string_view reason) {
 }
 
 // Decides what the round of `plan` is for this replica: a round of the tree, an idle round in which
-// it only waits, or none of this class's business. Returns false in the last case.
+// it only waits, or none of this class's business. Returns false in the last case. `gives_up`: the
+// trainer abandons the consensus. A replica's weights are *outdated* if the others have trained far
+// beyond them while it waited.
 bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   const bool is_consensus_round = plan->kind == RoundKind::kAgreement;
   const bool is_due = phase_ == Phase::kReady || (phase_ == Phase::kAveraging && next_ <= last_);
@@ -128,7 +149,7 @@ bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   plan->is_idle = withdraws ? gives_up_outdated : waits;
   if (withdraws) {
     Withdraw(stays ? "its trainer has missed a round" : "");
-    if (stays) own().info.gossips_in = plan->round;
+    if (stays) own().info.gossips_in = plan->round;  // makes the others withdraw, too
     // Replicas that wait for the tree must hear at once that this one will not come.
     const auto is_ready = [](const auto& entry) {
       return IsPresent(entry.second) && AwaitsTree(entry.second.info);
@@ -139,7 +160,9 @@ bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   }
   plan->kind = RoundKind::kExact;
   plan->partners.clear();
-  if (plan->is_idle || rounds_.empty()) return true;
+  if (plan->is_idle || rounds_.empty()) return true;  // a barrier has no rounds_
+  // Each segment of the weights is pulled from its source, and mixed as own += alpha * (pulled -
+  // own). After the last round the trainer hashes its weights for the vote.
   const TreeRound& round = rounds_[Value(plan->round) - Value(first_)];
   for (uint32_t source : round.sources) plan->partners.push_back({members_[source], own().number});
   plan->alpha = round.alpha;
@@ -147,6 +170,8 @@ bool ExactAgreement::Publish(RoundPlan* plan, bool gives_up) {
   return true;
 }
 
+// The trainer has mixed `round`. Fail withdraws if all replicas are in the tree, because gossip can
+// then go round a broken path. Otherwise it retries.
 void ExactAgreement::Mixed(Round round, const MixSummary& mix) {
   if (phase_ != Phase::kAveraging || round != next_) return;
   if (!mix.all_finite) return Withdraw("the weights of a replica are not finite, or have jumped");
@@ -155,7 +180,8 @@ void ExactAgreement::Mixed(Round round, const MixSummary& mix) {
 }
 
 // Advances the phase from what the others have reported. A failed tree is planned again at once if
-// the trainer is between two rounds.
+// the trainer is between two rounds (`is_meeting`). `moved_at` is when this replica's data last
+// moved.
 void ExactAgreement::Decide(absl::Time moved_at, bool is_meeting) {
   do {
     if (is_meeting && phase_ == Phase::kBroken) BeginAgain();
@@ -165,11 +191,16 @@ void ExactAgreement::Decide(absl::Time moved_at, bool is_meeting) {
   } while (is_meeting && phase_ == Phase::kBroken);  // at most kTreesMax times
 }
 
+// When Decide must be called even without news: to check the tree's progress, or the timeouts of
+// the wait for other callers.
 absl::Time ExactAgreement::next_deadline(bool is_meeting) const {
   if (is_averaging()) return beat_at_;
   return is_meeting && waits() && !needs_all_ ? looks_at_ : absl::InfiniteFuture();
 }
 
+// What the trainer is told about its call. ended_as_ is set if that has ended without a mean.
+// kAllEqual means that all members still hold the last result, so no weights move. kOfSome means
+// that some replicas are left out, or may be.
 ConsensusState ExactAgreement::state() const {
   if (ended_as_.has_value()) return *ended_as_;
   if (meeting_.has_value() && meeting_->are_equal) return ConsensusState::kAllEqual;
@@ -184,6 +215,7 @@ std::vector<uint32_t> ExactAgreement::MembersIn(Round round) const {
   std::vector<uint32_t> numbers;
   for (uint32_t rank = 0; rank < view->size(); ++rank) {
     const Member& member = run_->MemberAt(view->NumberOf(rank));
+    // left_at is the round from which it has announced to be gone.
     const bool stays = member.info.left_at == kNoRound || round < member.info.left_at;
     if (IsLive(member.info.state) && !member.host_gone && stays) {
       numbers.push_back(member.number);
@@ -202,7 +234,8 @@ void ExactAgreement::BeginTree(Round first, absl::Span<const uint32_t> receivers
     std::vector<uint64_t> sites;
     sites.reserve(members_.size());
     for (uint32_t number : members_) sites.push_back(Hash64(run_->MemberAt(number).info.site));
-    // Replicas that sit out some gossip exchanges have slow links, and the tree spares them.
+    // A replica with halvings above 0 sits out some gossip exchanges for its slow link. The tree
+    // spares it.
     const std::vector<uint8_t> halvings = SharesToFollow(*run_, members_, kRoundMax);
     std::vector<uint32_t> slow;
     for (uint32_t k = 0; k < halvings.size(); ++k) {
@@ -230,6 +263,7 @@ bool ExactAgreement::HasLeftTree(const ReplicaInfo& other) const {
 // consensus. The vote of one that is gone is not needed: all others have equal weights without it.
 void ExactAgreement::WatchOthers() {
   const std::vector<uint32_t> present = needs_all_ ? MembersIn(last_) : members_;
+  // A tree of all replicas is void if they change. After the vote only a newcomer matters.
   if (present != members_ && (phase_ == Phase::kAveraging || present.size() > members_.size())) {
     return Withdraw("a replica has come or gone");
   }
@@ -237,12 +271,13 @@ void ExactAgreement::WatchOthers() {
   for (uint32_t number : members_) {
     const Member& member = run_->MemberAt(number);
     const ReplicaInfo& other = member.info;
-    if (other.tree_ended_at == last_) {
+    if (other.tree_ended_at == last_) {  // it has voted
       if (phase_ != Phase::kVoted || other.tree_hash == own().info.tree_hash) continue;
       return Retry(absl::StrCat(other.name, " has ended the tree with other weights"));
     }
     // A replica that has restarted counts as gone. Some members may hear of its end, and others
     // already of its return, and all must judge alike.
+    // active_from is its first round.
     const bool is_gone = !IsPresent(member) || other.active_from > first_;
     if (is_gone && phase_ == Phase::kVoted) continue;
     if (is_gone || HasLeftTree(other)) return Retry(absl::StrCat(other.name, " has left the tree"));
@@ -254,6 +289,7 @@ void ExactAgreement::WatchOthers() {
   agreed_at_ = last_;
   agreed_key_ = call().tree_key;
   if (call().is_running()) call().state = ConsensusCall::State::kOver;
+  // Replicas outside the tree must hear that the consensus is over.
   if (members_.size() < MembersIn(kRoundMax).size()) context_->TellHosts();
 }
 

@@ -23,6 +23,12 @@
 // follow it. Agreement (core/run/agreement.h) then ends the consensus by gossip, which is slower.
 // If the run has a daemon or a trainer of an earlier release, the tree needs all replicas, and its
 // first failure leads to gossip.
+//
+// The owner calls Begin for the trainer's first meeting of a consensus, and Meet for each later
+// one. Each round brings Publish and then Mixed. Decide runs on news and on a timer. A meeting
+// lasts while waits() is true. The trainer is then told next_round(), or end() once the members
+// have agreed. Replicas announce their state in their entries in `run`, which the daemons send each
+// other.
 #pragma once
 
 #include <cstdint>
@@ -51,7 +57,8 @@ class ExactAgreement {
       : replica_(replica), run_(run), context_(context), segment_bytes_(segment_bytes) {}
 
   // The trainer begins a consensus, and would publish `round` next. It waits for the others for at
-  // most `patience`.
+  // most `patience`. `way` says whether it wants the tree, only a barrier, or gossip. `call` has
+  // what the others need to know of its call, such as its step.
   void Begin(ConsensusWay way, Round round, ConsensusCall call, absl::Duration patience);
   // The trainer has ended a round of the consensus, and waits. After the last one this votes.
   void Meet(const MeetingRequested& meeting);
@@ -94,19 +101,25 @@ class ExactAgreement {
   // kBroken: the tree has failed, and the trainer ends its round before it is ready again.
   enum class Phase : uint8_t { kNone, kReady, kAveraging, kVoted, kBroken, kAgreed };
 
-  Member& own() const { return *run_->Find(replica_); }
+  Member& own() const { return *run_->Find(replica_); }  // this replica's entry
+  // What this replica announces about its newest call: its state, step, attempt and key.
   ConsensusCall& call() const { return own().info.attendance.call; }
   // The live replicas that take part in `round`, as numbers in the run's list of members.
   std::vector<uint32_t> MembersIn(Round round) const;
+  // Plans the rounds from `first` on. `receivers` get the mean without adding to it.
   void BeginTree(Round first, absl::Span<const uint32_t> receivers, bool is_barrier);
+  // Whether `other` has withdrawn, begun anew, or follows another plan.
   bool HasLeftTree(const ReplicaInfo& other) const;
+  // Compares the members' votes, and retries if one has left the tree or voted differently.
   void WatchOthers();
+  // Fails the tree if no member makes progress.
   void WatchProgress(absl::Time moved_at);
   // Ends the tree, and goes back to step 1.
   void Retry(absl::string_view reason);
   // Ends the tree after a failed transfer. Gossip can go round a broken path, but needs all
   // replicas. So it takes over if all have called.
   void Fail(absl::string_view reason) { absent_.empty() ? Withdraw(reason) : Retry(reason); }
+  // From kBroken to kReady, as a new attempt.
   void BeginAgain();
   // Leaves the tree for gossip. An empty reason is not logged.
   void Withdraw(absl::string_view reason);
@@ -114,12 +127,14 @@ class ExactAgreement {
   void Inform(absl::string_view text);
 
   // Step 1, in exact_agreement_meeting.cc. `numbers` are those of the live replicas.
-  bool IsReady(const ReplicaInfo& info) const;
-  Round Unpublished() const;
-  void AnnounceRound();
-  void AwaitOthers();
+  bool IsReady(const ReplicaInfo& info) const;  // whether that replica has called, too
+  Round Unpublished() const;  // the first round that this replica can still publish
+  void AnnounceRound();       // tells the others that round
+  void AwaitOthers();         // plans the tree if the wait is over
   Round FirstRoundOf(absl::Span<const uint32_t> members);
+  // For a consensus that needs all replicas.
   void PlanTreeOfAll(const std::vector<uint32_t>& numbers);
+  // For one that may leave some out: acts on DecideConsensus.
   void FollowMeeting(absl::Span<const Attendee> attendees, absl::Span<const uint32_t> numbers);
   void EndWithoutMean(ConsensusState state);
   void PlanTree(ConsensusDecision meeting, absl::Span<const uint32_t> numbers);
@@ -130,7 +145,7 @@ class ExactAgreement {
   const absl::Span<const uint64_t> segment_bytes_;
   Phase phase_ = Phase::kNone;
   ConsensusWay way_ = ConsensusWay::kGossip;
-  Round next_{};
+  Round next_{};             // see next_round()
   Round agreed_at_{};        // the end of the last tree that succeeded
   uint64_t agreed_key_ = 0;  // and its key
 
@@ -147,7 +162,7 @@ class ExactAgreement {
   // From step 2 on.
   std::optional<ConsensusDecision> meeting_;
   std::vector<uint32_t> absent_;
-  std::vector<uint32_t> members_;
+  std::vector<uint32_t> members_;  // who averages, as numbers in the run's list
   std::vector<TreeRound> rounds_;  // sources are indexes into members_; empty in a barrier
   Round first_{};                  // the tree's first and last rounds
   Round last_{};

@@ -9,6 +9,20 @@
 // plan (the *key*). If keys differ, all plan again in a new *attempt*.
 //
 // Withdraw leaves the consensus to gossip, and TellHosts sends this replica's state to the others.
+//
+// The owner's Decide calls AwaitOthers again and again while the trainer waits. Replicas are named
+// by their *numbers* in the run's list. Each announces these fields:
+//
+// - tree_ended_at: the last round of the last tree that it has completed. AwaitsTree is true while
+//   ready_from is beyond that.
+// - attendance.call, here call(). It is kOpen while the replica waits for more callers, kClosed
+//   once it has given up on them, and *running* in both states. It is kNone if the trainer needs
+//   all replicas, as older ones do. is_repeat says that its weights are still the last result.
+// - record.round: the last round that it has published.
+//
+// agreed_at_ and agreed_key_ are the last round and the key of this replica's last successful tree.
+// called_from_ is the round at which its trainer has called. needs_all_ says that nobody may be
+// left out. Setting next_ lets the trainer publish that round.
 #include <algorithm>
 #include <utility>
 
@@ -35,10 +49,13 @@ bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
   // Without a key, only its round numbers tell which consensus it means.
   if (theirs.state == ConsensusCall::State::kNone || theirs.tree_key == 0) {
     if (theirs.is_running() && AwaitsTree(info)) return true;
+    // It has announced a round after the last consensus, and either waits, or has already ended
+    // this one.
     return info.ready_from > agreed_at_ &&
            (AwaitsTree(info) || info.tree_ended_at >= own().info.ready_from);
   }
-  // With a key, it must be another one than that of the last successful tree.
+  // With a key, it must be another one than that of the last successful tree. If it has ended its
+  // tree, it must not have published anything since.
   return theirs.is_running() && theirs.tree_key != agreed_key_ &&
          (AwaitsTree(info) || info.record.round <= Value(info.tree_ended_at));
 }
@@ -62,15 +79,19 @@ void ExactAgreement::AwaitOthers() {
   for (const auto& [replica, member] : run_->members()) {
     if (IsPresent(member) && IsReady(member.info)) first = std::max(first, member.info.ready_from);
   }
-  const std::vector<uint32_t> numbers = MembersIn(first);
+  const std::vector<uint32_t> numbers = MembersIn(first);  // the live replicas of that round
   std::vector<Attendee> attendees;
   // The earliest round that another replica has trained in, and this one has not published.
   Round idle_round = Next(run_->newest_round());
   needs_all_ = !call().is_running();
   for (uint32_t number : numbers) {
     const ReplicaInfo& other = run_->MemberAt(number).info;
+    // knows_tree and knows_meetings are false for a daemon whose software is too old to have the
+    // tree, or to leave replicas out.
     if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
     const bool is_ready = IsReady(other);
+    // gossips_in is the last round in which it has gossiped for a consensus. It will not come to a
+    // tree.
     if (!is_ready && other.gossips_in >= called_from_) {
       return Withdraw(
           absl::StrCat("replica ", other.name,
@@ -84,13 +105,14 @@ void ExactAgreement::AwaitOthers() {
     if (last_training_round >= Unpublished())
       idle_round = std::min(idle_round, last_training_round);
   }
-  needs_all_ |= std::ranges::count(numbers, own().number) == 0;
+  needs_all_ |= std::ranges::count(numbers, own().number) == 0;  // this one joins or leaves
   if (!needs_all_) {
     FollowMeeting(attendees, numbers);
   } else if (std::ranges::all_of(attendees, &Attendee::calls)) {
     PlanTreeOfAll(numbers);
   }
   const bool has_closed = call().state == ConsensusCall::State::kClosed;
+  // No idle round is taken once the tree has begun, or once this replica's first round is final.
   if (is_ready() && !has_closed && idle_round <= run_->newest_round()) next_ = idle_round;
 }
 
@@ -107,12 +129,13 @@ Round ExactAgreement::FirstRoundOf(absl::Span<const uint32_t> members) {
 // For runs with an older daemon or library, in which a consensus needs every replica.
 void ExactAgreement::PlanTreeOfAll(const std::vector<uint32_t>& numbers) {
   const Round first = FirstRoundOf(numbers);
-  if (numbers.size() < 2) return Withdraw("");
+  if (numbers.size() < 2) return Withdraw("");  // alone, there is nothing to average
   if (std::ranges::count(numbers, own().number) == 0 ||
       Value(first) > Value(run_->newest_round()) + kFirstRoundAheadMax) {
     return Withdraw("a replica joins or leaves");
   }
   members_ = numbers;
+  // Replicas whose weights lag far behind the run's only receive the mean.
   std::vector<uint32_t> receivers;
   for (uint32_t k = 0; k < numbers.size(); ++k) {
     if (run_->MemberAt(numbers[k]).info.is_outdated) receivers.push_back(k);
@@ -132,6 +155,8 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
   const absl::Time now = context_->now();
   const auto place =
       static_cast<uint32_t>(std::ranges::find(numbers, own().number) - numbers.begin());
+  // patience_ is the trainer's timeout. half_since_ is since when half of the run has been calling,
+  // and InfiniteFuture while fewer do.
   const ConsensusTimes times = {patience_, now - ready_since_, now - std::min(now, half_since_)};
   ConsensusDecision decision = DecideConsensus(attendees, place, times);
   half_since_ = decision.has_half ? std::min(now, half_since_) : absl::InfiniteFuture();
@@ -148,9 +173,9 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
       if (!call().is_repeat || !HasRunGoneOn(attendees, own().info)) return;
       call().is_repeat = false;
       return context_->TellHosts();
-    case ConsensusDecision::Next::kMissed:
+    case ConsensusDecision::Next::kMissed:  // the run has had it without this replica
       return EndWithoutMean(ConsensusState::kMissed);
-    case ConsensusDecision::Next::kUnchanged:
+    case ConsensusDecision::Next::kUnchanged:  // the last result still holds
       return EndWithoutMean(ConsensusState::kUnchanged);
     case ConsensusDecision::Next::kAverage:
       return PlanTree(std::move(decision), numbers);
@@ -163,7 +188,7 @@ void ExactAgreement::EndWithoutMean(ConsensusState state) {
 }
 
 // Turns the decision into a tree, unless this replica is alone or another member has planned
-// differently.
+// differently. decision.members indexes into `numbers`. absent_ gets the other live replicas.
 void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint32_t> numbers) {
   if (numbers.size() == 1) return Withdraw("");
   if (decision.members.size() == 1) {
@@ -180,6 +205,7 @@ void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint3
   // run takes one round, and skips the rest of a cycle, so that no fragment loses its turn.
   const uint64_t skipped = run_->config().counts_steps ? run_->config().cycle_rounds() - 1 : 0;
   const Round first{Value(FirstRoundOf(members_)) + skipped};
+  // A corrupt report could name a round that the run cannot have reached in its lifetime.
   if (!run_->IsPlausible(context_->now(), first)) return Withdraw("a caller's round is impossible");
   uint64_t key = Hash64({Value(first), call().attempt, decision.step, decision.are_equal});
   for (uint32_t number : members_) key = Hash64({key, run_->MemberAt(number).info.replica_id.low});
@@ -194,7 +220,11 @@ void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint3
     return context_->TellHosts();
   }
   call().tree_key = key;
+  // In the usual case all are members of a first tree (tries_ counts failed ones), and the key can
+  // wait for the next routine message.
   if (!absent_.empty() || tries_ > 0) context_->TellHosts();
+  // No weights need to move if the trainer averages by other means, or all still hold the same
+  // result.
   BeginTree(first, decision.receivers, way_ == ConsensusWay::kBarrier || decision.are_equal);
   meeting_ = std::move(decision);
 }

@@ -7,6 +7,16 @@
 // ahead if it leaves the older ones behind meanwhile. A replica stops being ahead when it takes
 // part in the consensus, when the run reaches its step or is gone, or after kHeadStartMax.
 // TellHosts sends a changed flag to the other daemons.
+//
+// The owner calls Join once for a replica that joins, Trained after each published training step,
+// Averages when a consensus begins to average, and Update on news of the others.
+//
+// own() is this replica's entry in the run. In an entry, `record` has the last published round and
+// step, and the *lineage*, an id of weights that descend from one model. StepOf also counts the
+// step of a consensus call. IsPresent means that a replica is in the run, and its daemon is not
+// known to be dead. While this replica is ahead, run_step_ is the step at which the run has waited,
+// and run_waited_at_ when it was last seen waiting. If the run trains beyond that step,
+// has_run_gone_on_ makes the owner have the trainer join anew.
 #include "daemon/core/consensus/head_start.h"
 
 #include <algorithm>
@@ -22,8 +32,9 @@ namespace {
 // are always fewer rounds apart.
 constexpr uint64_t kRoundsOfHeadStart = 4;
 
-// Whether the replica waits in a consensus. Its step may be newer than the news of its call, and
-// then shows that it has trained on.
+// Whether the replica waits in a consensus: its call has not ended, and it has not finished
+// averaging. Its step may be newer than the news of its call, and then shows that it has trained
+// on.
 bool WaitsInCall(const ReplicaInfo& info) {
   const ConsensusCall& call = info.attendance.call;
   return call.is_running() && AwaitsTree(info) && info.record.step <= call.step;
@@ -31,13 +42,14 @@ bool WaitsInCall(const ReplicaInfo& info) {
 
 }  // namespace
 
+// `returns`: the replica has been in the run before.
 void HeadStart::Join(bool returns) {
   returns_ = returns;
   own().attendance.is_new = true;
 }
 
-// Also estimates the time until this replica's loop ends. From that the others decide whether it is
-// worth waiting for in a consensus.
+// Also estimates the time until this replica's loop ends, at the step `stop` (0 if unknown). From
+// that the others decide whether it is worth waiting for in a consensus.
 void HeadStart::Trained(uint64_t stop) {
   ReplicaInfo& info = own();
   const StepRecord& record = info.record;
@@ -53,6 +65,7 @@ void HeadStart::Trained(uint64_t stop) {
   Update();
 }
 
+// The replica takes part in a mean that counts as `step`.
 void HeadStart::Averages(uint64_t step) {
   // A trainer whose loop has ended at a later step keeps that step, so it stays ahead.
   Attendance& attendance = own().attendance;
@@ -67,7 +80,8 @@ void HeadStart::SetAhead(bool is_ahead, uint64_t run_step) {
 }
 
 void HeadStart::Update() {
-  // The flags mean nothing if the run counts no steps, or this replica lacks its weights.
+  // The flags mean nothing if the run counts no steps or this replica lacks its weights (lineage
+  // 0), or if the run only copies data.
   if (own().record.lineage == 0 || run_->config().is_transfer) return;
   if (own().attendance.is_new || is_ahead()) CompareWithRun();
   if (const std::optional<uint64_t> step = FindWaitingRun(); step.has_value()) {
@@ -85,10 +99,12 @@ std::optional<uint64_t> HeadStart::FindWaitingRun() const {
   std::vector<Attendee> attendees;
   for (const auto& [replica, member] : run_->members()) {
     if (!IsPresent(member)) continue;
-    // A daemon of an earlier release would not understand the flags.
+    // That replica's daemon runs older software, which would not understand the flags.
     if (!member.info.knows_meetings) return std::nullopt;
     attendees.push_back({&member.info, WaitsInCall(member.info)});
   }
+  // It has a value if the callers are at least half of the run, and outnumber those that have
+  // passed them.
   return StepOfWaitingRun(attendees);
 }
 
@@ -104,8 +120,10 @@ void HeadStart::CompareWithRun() {
     const ReplicaInfo& other = member.info;
     if (!IsPresent(member) || other.attendance.is_new || !other.knows_meetings) continue;
     ahead_count += other.attendance.is_ahead ? 1 : 0;
+    // HasRunsWeights: it is neither ahead, nor so far behind that its weights are outdated.
     if (!HasRunsWeights(other) || other.record.lineage != info.record.lineage) continue;
     steps.push_back(other.record.step);
+    // tree_ended_at is the last round of its last consensus.
     others_are_resting &= other.record.round <= Value(other.tree_ended_at);
     newest_round = std::max(newest_round, other.record.round);
   }
@@ -128,6 +146,7 @@ void HeadStart::CompareWithRun() {
   }
   // A replica that rejoins may just be much faster than the others, and would have to join again
   // and again. So it counts as ahead only if they have not trained since their last consensus.
+  // Only in lockstep, where each replica takes part in every round, do round numbers show a lead.
   const bool may_be_ahead = info.attendance.is_new && (!returns_ || others_are_resting) &&
                             run_->config().mode == Mode::kLockstep;
   const bool has_left_them_behind =
@@ -135,7 +154,8 @@ void HeadStart::CompareWithRun() {
   if (may_be_ahead && has_left_them_behind) SetAhead(true, steps.back());
 }
 
-// When the replicas that were ahead stop training, the run continues from their round number.
+// When the replicas that were ahead stop training, the run continues from their round number, so
+// that they need not wait for it to catch up. The owner passes resumes_at_ to the trainer.
 void HeadStart::FollowRoundsOfOthers() {
   const bool train_now = std::ranges::any_of(run_->members(), [](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;

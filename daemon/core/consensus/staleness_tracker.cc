@@ -15,6 +15,15 @@
 // Steps are compared within one *lineage*, the replicas that descend from the same model. A
 // *census* counts how many of the run's replicas share a model. TellHosts sends a change to the
 // other daemons.
+//
+// The owner calls Trained after each training step, and Update on news of the others. A consensus
+// brings BeginConsensus, then Averages, and then Agreed, or StayedAlone if nobody has come.
+//
+// own() is this replica's entry in the run. In an entry, tree_ended_at is the last round of its
+// last tree. agreed_round and agreed_step describe its last consensus with at least half of the
+// run. is_new marks a replica that has just joined. IsPresent means that a replica is in the run,
+// and its daemon is not known to be dead. standstill_->MissedSteps(s) tests whether these weights
+// are far behind step s. context_->LeadOf(run).step is the step of the run's leading replica.
 #include "daemon/core/consensus/staleness_tracker.h"
 
 #include <algorithm>
@@ -28,7 +37,7 @@ namespace {
 // Whether the replica `gone` ended with a consensus in which none of the remaining replicas took
 // part. They then lack the run's final model.
 bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
-  // Releases in which a consensus may leave replicas out announce a key for their tree.
+  // Only software in which a consensus may leave replicas out announces a key for its tree.
   const bool knew_members = gone.attendance.call.tree_key != 0;
   if (knew_members && gone.attendance.call.state == ConsensusCall::State::kOver &&
       gone.attendance.agreed_round < gone.tree_ended_at) {
@@ -36,9 +45,11 @@ bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
   }
   // Its last act must have been a consensus, either by the tree or by gossip.
   const bool by_tree = gone.tree_ended_at != kNoRound && gone.tree_ended_at == gone.published_round;
+  // stops_after is the last round of a consensus by gossip.
   if (!by_tree && gone.stops_after == kNoRound) return false;
   const auto took_part = [&](const auto& entry) {
     const ReplicaInfo& info = entry.second.info;
+    // active_from is a joiner's first round, and kNoRound for a replica that has started the run.
     if (!IsPresent(entry.second) || info.active_from > gone.published_round) return false;
     if (!by_tree) return true;  // gossip reaches all that were in the run
     const bool has_ended_tree = info.tree_ended_at >= gone.tree_ended_at;
@@ -52,6 +63,8 @@ bool HasAgreedWithoutTheRest(const Run& run, const ReplicaInfo& gone) {
 
 }  // namespace
 
+// Returns the run's highest step if weights of `step` are far behind it, or predate its last
+// consensus. Otherwise returns 0.
 uint64_t FindMissedStep(const Run& run, uint64_t step) {
   uint64_t missed = 0;
   for (const auto& [replica, member] : run.members()) {
@@ -74,6 +87,8 @@ void StalenessTracker::Trained(uint64_t stop) {
   overrun_.Update();
 }
 
+// `step` is 0 if the trainer's library is too old to report it. Its weights then never become
+// outdated by their step.
 void StalenessTracker::BeginConsensus(uint64_t step, bool is_outdated) {
   knows_step_ = step != 0;
   standstill_->StepReached(step);
@@ -89,12 +104,14 @@ uint64_t StalenessTracker::OutdatedAt(bool is_within_loop) const {
   return step + standstill_->StepsOfStandstill() / (is_within_loop ? 4 : 1);
 }
 
+// The mean will count as `step`. call.outdated_at is what OutdatedAt gave when the trainer called.
 void StalenessTracker::Averages(uint64_t step) {
   own().is_outdated = own().attendance.call.outdated_at <= step;
   head_start_.Averages(step);
 }
 
-// The weights are now those of the mean. A minority's mean is not recorded as the run's consensus.
+// The weights are now those of the mean, whose last round was `last`. A minority's mean is not
+// recorded as the run's consensus. Without a `decision` all replicas took part.
 void StalenessTracker::Agreed(Round last, const std::optional<ConsensusDecision>& decision) {
   ReplicaInfo& info = own();
   const bool was_outdated = std::exchange(info.is_outdated, false);
@@ -123,7 +140,7 @@ bool StalenessTracker::HaveMostStayed() const {
   int gone_on = 0;
   for (const auto& [replica, member] : run_->members()) {
     if (!IsPresent(member)) continue;
-    if (!member.info.knows_meetings) return false;
+    if (!member.info.knows_meetings) return false;  // its daemon runs older software
     const uint64_t step = StepOf(member.info);
     if (member.info.attendance.is_new || member.info.is_outdated) continue;
     if (step + near <= standstill_->step()) continue;
@@ -136,9 +153,11 @@ bool StalenessTracker::HaveMostStayed() const {
   return stayed > gone_on;
 }
 
+// Updates all verdicts. `waits`: this replica waits in a consensus for others that have not called.
 void StalenessTracker::Update(bool waits) {
   ReplicaInfo& info = own();
-  // Nothing can be judged if the run counts no steps, or this replica lacks its weights.
+  // Nothing can be judged if the run counts no steps or this replica lacks its weights (lineage 0),
+  // or if the run only copies data.
   if (info.record.lineage == 0 || run_->config().is_transfer) return;
   head_start_.Update();
   overrun_.Update();
@@ -188,6 +207,8 @@ void StalenessTracker::Update(bool waits) {
                                   highest_present_step, ": it will get their weights")});
 }
 
+// Zero holders say that the weights lack the run's training. Otherwise survivors() counts the
+// replicas that this daemon reaches, against all that may still train.
 Census StalenessTracker::census() const {
   if (run_->config().is_transfer) return {};
   const bool lacks_model = is_outdated() || missed_step_ != 0 || overrun_.overruns();
@@ -198,6 +219,7 @@ bool StalenessTracker::is_apart() const {
   return head_start_.is_ahead() || JudgeModel(census()) == ModelOf::kMinority;
 }
 
+// Another replica that waits in a consensus with outdated weights, or null.
 const ReplicaInfo* StalenessTracker::FindWaiter() const {
   for (const auto& [replica, member] : run_->members()) {
     const ReplicaInfo& info = member.info;

@@ -9,6 +9,19 @@
 // - The job ends when a trainer finishes. If the others train on, it is open again.
 // - A failure holds until its machine starts again.
 // - An operator's stop applies to the whole job, unless another run of it trains on.
+//
+// The daemon calls LaunchChanged, Admit and Steer as news comes from its launcher, other daemons
+// and operators, and Tick on a timer. Before it exits, it polls MustStay until that is false.
+// Without a launcher (machine 0, so !is_launched()) these do nothing. The state is:
+//
+// - launch_: the own launcher's last report. is_fixed means that no machine can be replaced or
+//   restarted, as under Slurm.
+// - record_: what other daemons are told. `runs` has the runs that have started, and the job *has
+//   begun* once there is one. ends_at is one more than the step at which a trainer has finished, or
+//   0. `finished` has the machines whose launches have ended there. has_trained says that this
+//   machine has been in a started run. first_node is the first machine.
+// - others_: each other daemon's launch. knows_all says that it has heard how this launch ended.
+// - state_: what the own launcher is told. orders_: what operators have asked for.
 #include "daemon/core/job/job.h"
 
 #include <algorithm>
@@ -83,7 +96,7 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
   record_.failure_age = {};
   // The first machine draws the job's id, unless its previous daemon has left one.
   if (!launch.opens || record_.id != 0) return;
-  record_.id = context->self().session;
+  record_.id = context->self().session;  // unique to this process
   record_.first_node = launch.machine;
   record_.replicas = launch.replicas;
 }
@@ -107,6 +120,7 @@ void Job::LaunchChanged(Launch launch) {
     AddUpTo(kFinishedMachinesMax, {launch_.machine}, &record_.finished);
   }
   record_.first_node_has_finished |= launch.has_finished && launch_.opens && has_begun();
+  // Only the first failure is kept.
   if (launch.failure != launch_.failure && record_.failure.empty()) {
     record_.failure = launch.failure;
     record_.failed_machine = launch_.machine;
@@ -136,6 +150,7 @@ void Job::Tick() {
   NotifyLauncherOfChange();
 }
 
+// Takes in which runs operators have stopped, and whether this machine is evicted, which is final.
 void Job::Steer(JobOrders orders) {
   if (!is_launched()) return;
   orders.is_evicted |= orders_.is_evicted;
@@ -158,6 +173,8 @@ void Job::NotifyLauncherOfChange() {
       seems_over && (record_.has_trained || context_->now() >= end_received_at_ + kNewsDelayMax);
   const bool has_peer_record =
       std::ranges::any_of(present, [](const auto& entry) { return entry.second != nullptr; });
+  // has_met tells the launcher that this daemon knows whether the job is over. awaits_next_job,
+  // which Admit sets, says that it has found only a job that this machine has already finished.
   state_.has_met = state_.is_over || (has_peer_record && !seems_over);
   state_.awaits_next_job &= !has_peer_record && !launch_.opens;
   const bool first_node_answers = std::ranges::any_of(
@@ -215,7 +232,7 @@ JobRecord Job::Record() const {
 bool Job::Admit(const SyncMessage& message) {
   if (!is_launched() || message.self.node_id == context_->self().node_id) return true;
   const JobRecord& theirs = message.job;
-  if (theirs.machine == 0) {
+  if (theirs.machine == 0) {  // the sender has no launcher
     others_[message.self.node_id] = {};
     return true;
   }
@@ -230,7 +247,7 @@ bool Job::Admit(const SyncMessage& message) {
   // A first machine that restarts would begin a second job unless it is called within seconds. So
   // its address is called regularly, until it has finished.
   if (theirs.opens) context_->mesh().KeepCalling(message.self.node_id);
-  if (record_.first_node_has_finished) context_->mesh().KeepCalling({});
+  if (record_.first_node_has_finished) context_->mesh().KeepCalling({});  // zero: nobody
   // Their record shows whether they have received how this launch ended.
   const bool knows_end =
       theirs.ends_at >= record_.ends_at &&
@@ -267,6 +284,7 @@ void Job::MergeEnd(const JobRecord& theirs) {
   AddUpTo(kFinishedMachinesMax, theirs.finished, &record_.finished);
 }
 
+// Records the job's end, unless a later one is known.
 void Job::MarkEnd(uint64_t ends_at) {
   if (ends_at <= record_.ends_at) return;
   record_.ends_at = ends_at;
@@ -288,6 +306,7 @@ void Job::MergeFailure(const JobRecord& theirs, absl::Duration uptime) {
   if (theirs.machine == record_.failed_machine && now - uptime > failed_at_) ForgetFailure();
 }
 
+// The time is remembered, so that other daemons' records cannot bring this failure back.
 void Job::ForgetFailure() {
   if (record_.failure.empty()) return;
   record_.failure.clear();
@@ -295,6 +314,8 @@ void Job::ForgetFailure() {
   forgotten_failure_at_ = failed_at_;
 }
 
+// Whether another daemon that answers at the address of `node` may be the same machine, started
+// again. A machine that has finished is not expected back.
 bool Job::Recalls(NodeId node) const {
   const auto found = others_.find(node);
   return is_launched() && (found == others_.end() || !found->second.has_finished);
@@ -321,6 +342,8 @@ void Job::NoteRuns() {
     record_.has_trained =
         record_.has_trained || std::ranges::any_of(run->members(), [this](const auto& entry) {
           const Member& member = entry.second;
+          // Any of these shows that the replica has got past waiting: it has a first round, trains,
+          // has the run's weights, or has left in order.
           const bool has_joined = member.info.active_from != kNoRound;
           return member.node == context_->self().node_id &&
                  (has_joined || TakesPart(member.info.state) || member.info.record.lineage != 0 ||
@@ -348,6 +371,7 @@ bool Job::Trains() const {
 bool Job::HasStopped() const {
   const bool is_sure =
       record_.has_trained || state_.is_over || context_->now() >= stop_received_at_ + kNewsDelayMax;
+  // is_told_to_stop: some run was stopped, and outlasts_stop_ is not set.
   return is_told_to_stop() && is_sure && !Trains();
 }
 
@@ -358,6 +382,7 @@ void Job::NoteTrainingBeyondStop() {
   bool other_trains = false;
   for (const auto& [run_id, run] : runs_) {
     if (!Trains(*run)) continue;
+    // Each shard of a sharded model has a run of its own, whose name has a suffix.
     if (orders_.stopped_runs.contains(std::string(WithoutShard(run_id)))) return;
     other_trains = true;
   }
@@ -372,6 +397,7 @@ void Job::ReopenIfTrainingGoesOn() {
   for (const auto& [run_id, run] : runs_) {
     if (IsTraining(*run)) progress = std::max(progress, Progress(*run));
   }
+  // reached_ is how far the others came with their last steps. Only progress beyond that counts.
   if (context_->now() < end_received_at_ + kLastStepsTime) reached_ = progress;
   if (progress <= reached_ || progress < record_.ends_at || !Trains()) return;
   outdated_end_ = std::exchange(record_.ends_at, 0);

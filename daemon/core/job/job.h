@@ -13,6 +13,10 @@
 // An operator's stop applies to the whole job, unless a part of the job trains on. Each daemon
 // knows of it, so trainers that were loading, joining or cut off meanwhile do not undo it.
 //
+// The daemon calls LaunchChanged, Admit and Steer as news comes from its launcher, other daemons
+// and operators, and Tick on a timer. Before it exits, it polls MustStay until that is false. A
+// *run* is a named group of replicas that train one model, and a job may have several.
+//
 // job.cc keeps the record, and job_founding.cc has the rules for starting runs.
 #pragma once
 
@@ -95,41 +99,50 @@ class Job {
     bool knows_all = false;  // it has received how this launch ended
   };
 
-  bool is_launched() const { return launch_.machine != 0; }
-  bool has_begun() const { return !record_.runs.empty(); }
+  bool is_launched() const { return launch_.machine != 0; }  // by a launcher
+  bool has_begun() const { return !record_.runs.empty(); }   // some run has started
+  // Whether the first machine's trainers still decide the model and settings. `is_fixed` means a
+  // fixed set of machines, as under Slurm.
   bool has_open_settings() const { return is_launched() && !launch_.is_fixed && !has_begun(); }
   // The launches whose daemons answer. Null: its record has not come yet.
   std::map<NodeId, const Other*> Present() const;
 
   // job.cc
+  // These three take over what another daemon knows of the job's id, its end and a failure.
   void MergeIdentity(const JobRecord& theirs);
   void MergeEnd(const JobRecord& theirs);
   void MergeFailure(const JobRecord& theirs, absl::Duration uptime);
+  // `ends_at` is one more than the step at which a trainer has finished.
   void MarkEnd(uint64_t ends_at);
   void ForgetFailure();
+  // Records which runs have started, and whether this machine has trained in one.
   void NoteRuns();
+  // Takes back the job's end if the others train on.
   void ReopenIfTrainingGoesOn();
   void NotifyLauncherOfChange();
+  // Notices when an operator has stopped only some of the job's runs.
   void NoteTrainingBeyondStop();
+  // Whether a reachable replica trains in that run, or in any.
   bool Trains(const Run& run) const;
   bool Trains() const;
-  bool HasStopped() const;
-  bool AwaitsLostMachine() const;
+  bool HasStopped() const;         // an operator's stop has taken effect
+  bool AwaitsLostMachine() const;  // a machine fell silent a moment ago, and may be restarted
 
   // job_founding.cc
+  // Whether the run has trained in this job before, and now starts again from a checkpoint.
   bool Resumes(const Run& run, const std::vector<ReplicaId>& waiting) const;
   size_t TrainersPresent() const;
-  std::string DescribeLoss() const;
-  std::string WhyHopeless() const;
+  std::string DescribeLoss() const;  // a trainer that will never come; empty if there is none
+  std::string WhyHopeless() const;   // that loss, if it keeps a waiting run from starting
   void WarnOfOtherRuns();
 
   NodeContext* const context_;
   const RunTable& runs_;
   const absl::Time started_at_;
-  Launch launch_;
-  JobRecord record_;  // without failure_age
-  JobState state_;
-  JobState sent_state_;
+  Launch launch_;        // as the own launcher has last reported it
+  JobRecord record_;     // what other daemons are told, without failure_age
+  JobState state_;       // what the own launcher is told
+  JobState sent_state_;  // what it was told last
   std::map<NodeId, Other> others_;
   absl::Time end_received_at_;  // when this daemon learnt of record_.ends_at
   uint64_t reached_ = 0;        // how far the others came within a few seconds after that

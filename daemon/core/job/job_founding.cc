@@ -10,6 +10,19 @@
 // - The first run needs a trainer of the first machine, or trained weights from a checkpoint.
 // - A run that resumes needs only the machines that are left.
 // - Waiting is *hopeless* if a trainer that the run needs has failed for good.
+//
+// Refusal is asked when a trainer attaches, Obstacle and FoundersNeeded while it waits for the
+// start, and WhyHopeless and WarnOfOtherRuns on a timer. They read this state:
+//
+// - launch_: this machine's launch. `trainers` counts those that run or will be started. may_return
+//   says that the job may be running already. is_fixed means a fixed set of machines, as under
+//   Slurm.
+// - record_: `runs` has the job's runs that have started, and the job *has begun* once there is
+//   one. ends_at is not 0 once a trainer has finished. has_trained says that this machine has been
+//   in a started run.
+// - others_: the other daemons' launches. Present() has those that answer, with null for one whose
+//   record has not come yet.
+// - waits_since_: since when a replica here waits for a start. WarnOfOtherRuns keeps it.
 #include <algorithm>
 
 #include "absl/strings/str_cat.h"
@@ -38,7 +51,8 @@ bool IsOn(const Run& run, const std::vector<ReplicaId>& replicas, NodeId node) {
       replicas, [&](ReplicaId replica) { return run.members().at(replica).node == node; });
 }
 
-// Whether a waiting replica comes with a checkpoint of this very run.
+// Whether a waiting replica comes with a checkpoint of this very run. A *foreign* one is from
+// another run.
 bool HasTrainedWeights(const Run& run, const std::vector<ReplicaId>& waiting) {
   return std::ranges::any_of(waiting, [&](ReplicaId replica) {
     const ReplicaInfo& info = run.members().at(replica).info;
@@ -55,10 +69,10 @@ bool AwaitsStart(const Run& run) { return !run.started() && !run.config().is_tra
 // first machine's script may still begin another one.
 std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
   if (config.is_transfer) return "";
-  const bool has_stopped = HasStopped();
+  const bool has_stopped = HasStopped();  // by an operator, and no replica trains any more
   const bool is_next_run =
       launch_.opens && record_.has_trained && !record_.runs.contains(MakeRunKey(run_id));
-  if (is_next_run || !(has_stopped || state_.is_over)) return "";
+  if (is_next_run || !(has_stopped || state_.is_over)) return "";  // is_over: it has finished
   state_.has_refused = true;
   NotifyLauncherOfChange();
   if (has_stopped) return "an operator has stopped the job. The same commands resume it";
@@ -76,6 +90,7 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
     return "listens whether the job is running already";
   }
   const bool has_started_before = record_.runs.contains(run.key());
+  // The job is ending or being stopped. Only a machine that has trained may still start a new run.
   if ((record_.ends_at != 0 || is_told_to_stop()) && (has_started_before || !record_.has_trained))
     return "waits for the end of the job";
 
@@ -123,12 +138,13 @@ size_t Job::FoundersNeeded(const Run& run, const std::vector<ReplicaId>& waiting
 // Until the job has begun, the first machine's trainers decide the model and the settings. So a
 // mistake on another machine ends only that machine's launch.
 bool Job::DecidesSettings(NodeId node) const {
-  if (!has_open_settings()) return false;
+  if (!has_open_settings()) return false;  // no launcher, a fixed set of machines, or it has begun
   if (node == context_->self().node_id) return launch_.opens;
   const auto other = others_.find(node);
   return !launch_.opens && other != others_.end() && other->second.opens;
 }
 
+// Whether a trainer that decides the settings is in `run`.
 bool Job::HasSettings(const Run& run) const {
   return std::ranges::any_of(run.members(), [this](const auto& entry) {
     return DecidesSettings(entry.second.node) && context_->IsReachable(entry.second);
@@ -163,7 +179,8 @@ std::string Job::DescribeLoss() const {
 // Returns the loss that keeps a waiting run from ever starting, or an empty string.
 std::string Job::WhyHopeless() const {
   std::string loss = DescribeLoss();
-  if (loss.empty() || record_.ends_at != 0) return "";
+  if (loss.empty() || record_.ends_at != 0) return "";  // a finished job awaits nobody
+  // A daemon whose launch is unknown, or that has no launcher, may be the first machine.
   const bool has_first_node =
       (launch_.opens && launch_.trainers > 0) ||
       std::ranges::any_of(Present(), [](const auto& entry) {
@@ -196,7 +213,7 @@ void Job::WarnOfOtherRuns() {
   const Run& own = *waits->second;
   // The ranks of a sharded replica have a run each, so a machine may rightly be in several runs. A
   // machine that is also in the waiting run is therefore ignored, unless the job has only this one.
-  const bool is_alone = launch_.opens && launch_.replicas == 0;
+  const bool is_alone = launch_.opens && launch_.replicas == 0;  // a job of one machine
   for (const auto& [run_id, run] : runs_) {
     const bool has_left_it = run->started() && run->HasMemberOn(self);
     if (run.get() == &own || run->config().is_transfer || has_left_it) continue;

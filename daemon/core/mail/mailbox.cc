@@ -8,6 +8,20 @@
 // So the mailbox keeps pull requests open at each peer. It *holds* the peers' requests, and answers
 // one with each queued datagram, as far as congestion control (lanes_) allows. A peer is named by
 // the low half of its replica id.
+//
+// One datagram goes through these calls:
+//
+// 1. The reader's Advance opens a pull into a free slot, and the source holds it (PullRequested).
+// 2. The source's trainer hands over a send slot (Note), and the next Advance answers a held
+//    request.
+// 3. The reader gets PullAnswered and PullEnded, and passes the slot to its trainer, which returns
+//    it with another Note. The source gets SendEnded, and returns its slot.
+//
+// Each On for a transport event returns whether the event was for this mailbox. Follow runs on a
+// timer, also after Close, which sets replica_ to null. request_ has the number of slots in each
+// half and their size. queued_ has the datagrams that wait, and pulls_ and sends_ the transfers
+// that the transport has not ended. A *session* identifies one process of a daemon. A *site* is a
+// group of machines that share an uplink.
 #include "daemon/core/mail/mailbox.h"
 
 #include <algorithm>
@@ -88,7 +102,7 @@ void Mailbox::FollowMembers() {
   const std::string& site = replica_->run().Find(replica_->replica())->info.site;
   for (const auto& [id, member] : replica_->run().members()) {
     const ReplicaInfo& info = member.info;
-    const bool is_there = IsLive(info.state) && !member.host_gone;
+    const bool is_there = IsLive(info.state) && !member.host_gone;  // host_gone: its daemon is dead
     const MailPeer* known = Find(id.low);
     if (known != nullptr &&
         (!is_there || known->node != member.node || known->session != member.session)) {
@@ -105,6 +119,8 @@ void Mailbox::FollowMembers() {
     // A machine that names no site is a site of its own.
     const uint64_t site_id = info.site.empty() ? member.node.low : Hash64(info.site);
     const bool is_joining = info.state == ReplicaState::kJoining;
+    // is_ahead tells the trainer to ignore that replica's step: it has trained on while the run
+    // waited.
     membership.push_back(
         {id.low, site_id, /*round_trip_ms=*/0, is_joining, info.attendance.is_ahead});
     if (id == replica_->replica()) {
@@ -120,7 +136,7 @@ void Mailbox::FollowMembers() {
         RoundTripToReport(peer.lane_state.round_trip, peer.reported_round_trip_ms);
     membership.back().round_trip_ms = peer.reported_round_trip_ms;
   }
-  lanes_.SetReplicas(replicas);
+  lanes_.SetReplicas(replicas);  // replicas behind one link share its bandwidth
   if (std::exchange(membership_, membership) != membership)
     context_->Emit(ShowMembership{attach_, membership_});
 }
@@ -130,6 +146,7 @@ void Mailbox::FollowMembers() {
 void Mailbox::Drop(uint64_t peer) {
   const auto dropped = peers_.extract(peer);
   for (const PullRequest& request : dropped.mapped().held) {
+    // If no data can reach that daemon, an answer is pointless.
     if (!context_->mesh().HasPath(request.peer, dropped.mapped().session)) break;
     context_->Emit(AnswerPull{AnswerTo(request, wire::Verdict::kDead)});
   }
@@ -148,15 +165,16 @@ void Mailbox::EndHungTransfers() {
   const absl::Time now = context_->now();
   std::set<NodeId> hung;
   const auto check = [&](OpenTransfer& transfer) {
+    // LinkPatience is how long a working link may bring nothing, as while other transfers fill it.
     const absl::Duration expected_time = absl::Seconds(transfer.datagram.bytes / kDatagramRateMin) +
                                          context_->LinkPatience(transfer.node);
     if (now < transfer.since + kDatagramHangTime + expected_time) return;
-    transfer.since = now;
+    transfer.since = now;  // so that the link is not cut again at once
     if (transfer.node != context_->self().node_id) hung.insert(transfer.node);
   };
   for (auto& [id, send] : sends_) check(send);
   for (auto& [id, pull] : pulls_) {
-    if (pull.datagram.bytes != 0) {
+    if (pull.datagram.bytes != 0) {  // its data has begun to arrive
       check(pull);
     } else if (now >= pull.since + kMailPullTime) {
       pull.since = now;
@@ -203,6 +221,7 @@ void Mailbox::OpenPulls(uint64_t peer, MailPeer* source) {
   if (source->pulls >= pulls_wanted || context_->now() < source->paused_until) return;
   Mesh& mesh = context_->mesh();
   if (!mesh.Answers(source->node, source->session)) return;
+  // A pull needs a data connection, unless the source is on this daemon.
   if (source->node != context_->self().node_id && !mesh.IsLinked(source->node)) return;
   // The first pull from a peer opens a connection. On a busy machine these are spaced out, or other
   // calls would wait behind all the handshakes.
@@ -225,7 +244,7 @@ void Mailbox::OpenPulls(uint64_t peer, MailPeer* source) {
     request.round = Round{request_.slot_bytes};
     request.oldest_round = Round{wire::kDatagram};
     request.remaining_ms = absl::ToInt64Milliseconds(kMailPullTime);
-    request.takes_push = true;
+    request.takes_push = true;  // the source may send the data with its answer
     request.round_trip_us = absl::ToInt64Microseconds(context_->LeastRoundTrip(source->node));
     const mail::Note datagram = {peer, mail::Note::Kind::kArrived, free_slots_.back()};
     free_slots_.pop_back();
@@ -234,7 +253,9 @@ void Mailbox::OpenPulls(uint64_t peer, MailPeer* source) {
   }
 }
 
-// Sends each queued datagram for which its reader has a request waiting, and its lane has room.
+// Sends each queued datagram for which its reader has a request waiting, and its *lane* has room. A
+// lane is the send window of one bottleneck, such as this machine's link. lanes_ first recounts the
+// datagrams in flight, and then admits new ones.
 void Mailbox::SendQueued() {
   if (queued_.empty()) return;
   const absl::Time now = context_->now();
@@ -245,7 +266,7 @@ void Mailbox::SendQueued() {
   }
   for (const mail::Note& datagram : std::exchange(queued_, {})) {
     MailPeer* const reader = Find(datagram.peer);
-    if (reader == nullptr) {
+    if (reader == nullptr) {  // it has gone, so the datagram is dropped
       Return(datagram);
       continue;
     }
@@ -258,6 +279,7 @@ void Mailbox::SendQueued() {
     reader->held.pop_front();
     const SendId id = context_->NewSendId();
     sends_.emplace(id, OpenTransfer{datagram, answer.peer, now});
+    // context_->link holds the statistics of the link to one daemon.
     context_->link(answer.peer).outbound.Begin(now, datagram.bytes);
     context_->link(answer.peer).PullOpened(now);  // only the sender can time a datagram
     context_->Emit(StartSend{answer, attach_, SlotId{datagram.slot}, id, datagram.bytes});
@@ -281,10 +303,12 @@ bool Mailbox::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   if (replica_ == nullptr || request.source != replica_->replica()) return false;
   MailPeer* const reader = Find(request.reader.low);
+  // In a request for a datagram, `round` is the size of the reader's slot.
   if (reader == nullptr || reader->node != request.peer ||
       Value(request.round) < request_.slot_bytes) {
     return false;
   }
+  // The oldest request gives way, which bounds the queue.
   if (reader->held.size() >= kMailPullsMax) {
     context_->Emit(AnswerPull{AnswerTo(reader->held.front(), wire::Verdict::kBusy)});
     reader->held.pop_front();
@@ -295,6 +319,7 @@ bool Mailbox::On(const PullRequested& event) {
   return true;
 }
 
+// A peer takes back a request that is held here.
 bool Mailbox::On(const PullCancelled& event) {
   const auto is_cancelled = [&](const PullRequest& held) {
     return held.request_id == event.request_id;
@@ -311,6 +336,7 @@ bool Mailbox::On(const PullAnswered& event) {
   if (found == pulls_.end()) return false;
   OpenTransfer& pull = found->second;
   if (event.answer.verdict != wire::Verdict::kData || pull.datagram.bytes != 0) return true;
+  // In the answer, `round` carries the size.
   pull.datagram.bytes = static_cast<uint32_t>(Value(event.answer.round));
   pull.since = context_->now();
   context_->link(pull.node).inbound.Begin(pull.since, pull.datagram.bytes);
@@ -363,6 +389,7 @@ bool Mailbox::On(const SendEnded& event) {
   link.pull_time_us.Add(absl::ToInt64Microseconds(context_->now() - since));
   ++link.sends_ended;
   replica_->CountDatagram(reader->number, datagram.bytes, /*is_sent=*/true);
+  // The time that it took adapts the send window.
   lanes_.Confirmed(&reader->lane_state, datagram.bytes, since, context_->now());
   Return(datagram);
   return true;

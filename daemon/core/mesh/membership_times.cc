@@ -6,6 +6,18 @@
 // - The timeout of a call to a peer follows its round trip, the backlog, and the delay of the model
 //   updates (*datagrams*) that share the link.
 // - The spacing of routine *syncs*, the status calls between daemons, grows with the mesh.
+//
+// The members that are read here:
+//
+// - usual_round_trip_ measures the syncs with all peers, and Peer::round_trip those with one.
+// - lateness_.OfACall() is how much longer a call takes because threads wait for a processor.
+// - datagram_delay_ is how long the slowest datagrams take, and zero if none are sent.
+// - answering_ counts the peers that answer. peers_not_lost() also counts silent ones that are
+//   still expected back.
+// - stirred_at_ is the time of the last news, new peer or silence. An operator watches the mesh
+//   until watched_until_.
+// - Of a Peer, synced_at is when the last sync with it began, and heard_at its last sign of life. A
+//   new one is forgiven its silence until excused_until.
 #include <algorithm>
 
 #include "daemon/core/mesh/membership.h"
@@ -45,10 +57,14 @@ absl::Duration Spread(absl::Duration interval, size_t peers, size_t each) {
 
 }  // namespace
 
+// The time between two syncs with the same peer, so that a daemon makes kSyncsPerInterval in each
+// interval at most.
 absl::Duration SyncSpacing(absl::Duration sync_interval, size_t peers) {
   return Spread(sync_interval, peers, kSyncsPerInterval);
 }
 
+// In a large mesh, the peers ask a daemon that has news at random times within this span, so that
+// it gets only kFollowersPerInterval calls in an interval.
 absl::Duration FollowSpread(absl::Duration sync_interval, size_t peers) {
   return Spread(sync_interval, peers, kFollowersPerInterval);
 }
@@ -80,6 +96,7 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
   // The first call opens a connection, and gets a long timeout. So do the next ones to a new peer,
   // which may still be busy with the others' handshakes.
   const bool is_new = !peer->round_trip.is_measured() || peer->synced_at < peer->excused_until;
+  // After a failed sync the long timeout is over, or a dead peer would always get it.
   const bool is_first = is_new && !peer->sync_has_failed && peers_not_lost() <= kPatientPeersMax;
   // The peer's measured round trip may be from a time when all was quick, so the present load sets
   // a lower limit.
@@ -100,17 +117,20 @@ absl::Duration Membership::Backlog() const {
   return std::max(lateness_.OfACall(), usual_round_trip_.mean() - kFarthestTrip);
 }
 
-// How much longer the replicas of a large mesh wait for each other under overload.
+// How much longer the replicas wait for each other under overload. It is zero in a mesh of fewer
+// than kCrowdPeersMin peers.
 absl::Duration Membership::Slack() const {
   if (peers_not_lost() < kCrowdPeersMin) return absl::ZeroDuration();
   return std::min(kBacklogsOfACall * Backlog(), RoundTrip::kTimeoutMax);
 }
 
 // Whether the peer's silence, which began at `since`, must not count as a sign of its death.
+// IsSwamped means that Slack() is above zero.
 bool Membership::IsExcused(absl::Time now, const Peer& peer, absl::Time since) const {
   return now < peer.excused_until || (IsSwamped() && now < since + kSwampedSilenceExcused);
 }
 
+// Whether calls are so late that a missing answer says nothing about their route.
 bool Membership::CallsAreSlow() const {
   return IsStarved() || usual_round_trip_.mean() > kFarthestTrip;
 }
@@ -118,6 +138,7 @@ bool Membership::CallsAreSlow() const {
 // Whether this daemon waits so long for a processor that each call is noticeably delayed.
 bool Membership::IsStarved() const { return lateness_.OfACall() > kFarthestTrip / 3; }
 
+// The round trip to the node with empty queues. Zero if it is not known.
 absl::Duration Membership::LeastRoundTrip(NodeId node) const {
   const Peer* peer = Find(node);
   return peer == nullptr ? absl::ZeroDuration() : RoundTripTo(*peer).least();

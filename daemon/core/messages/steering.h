@@ -5,6 +5,12 @@
 // an Eviction. Those spread in the SteeringRecord of every *sync*, the status message that daemons
 // send each other, and so do the trainers' answers. The called daemon collects the answers into a
 // SteerResult. core/steering has the logic.
+//
+// A *node* is one daemon, and the *mesh* is all daemons that know each other. A *replica* is one
+// trainer's copy of the model in a run. To *drain* a daemon is to make its replicas leave and to
+// refuse new trainers, as before maintenance. An undrain lifts that. A checkpoint order makes
+// trainers save weightmesh's checkpoint. A script may also write checkpoints of its *own*, with its
+// optimizer and data position.
 #pragma once
 
 #include <cstddef>
@@ -32,7 +38,7 @@ constexpr uint64_t kEvictionVersionMax = uint64_t{1} << 62;
 
 // Whether a daemon accepts trainers.
 enum class Readiness : uint8_t {
-  kUnknown,
+  kUnknown,   // the daemon runs older software, which does not tell
   kOpen,      // it accepts them
   kDraining,  // it refuses them, and its replicas are leaving
   kDrained,   // it refuses them, and has no replica left
@@ -98,7 +104,7 @@ struct Eviction {
   // Counts the changes, and the highest version wins. Odd: evicted. Even: admitted again.
   uint64_t version = 0;
 
-  bool holds() const { return version % 2 == 1; }
+  bool holds() const { return version % 2 == 1; }  // whether the machine is banned now
   friend bool operator==(const Eviction&, const Eviction&) = default;
 };
 
@@ -106,8 +112,8 @@ struct Eviction {
 struct SteeringRecord {
   // About the sender.
   std::string host_name = {};
-  Readiness readiness = Readiness::kUnknown;  // kUnknown: the sender is of an earlier release
-  bool is_evicted = false;
+  Readiness readiness = Readiness::kUnknown;  // kUnknown: the sender runs older software
+  bool is_evicted = false;                    // the sender knows that it is banned
   std::vector<TrainerRow> trainers = {};
   // About the whole mesh.
   std::vector<Order> orders = {};

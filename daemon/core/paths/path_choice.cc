@@ -7,6 +7,16 @@
 // - Paths get their first trials one by one, from the best down, and only while the link is in use.
 // - A path that stops answering gets a new trial. One that breaks or fails it is given up.
 // - A path that was given up is tried again after a pause that doubles.
+//
+// The caller reports each pull by Asked, each answer by Answered, and a broken link by Broke. It
+// calls Next until that returns nothing, and again at next_deadline(). A trial goes from Next's
+// kBeginTrial through TrialPulls, once its check has passed, to TrialEnded. If its pull is late,
+// Next returns kGiveUpTrial first.
+//
+// DataPath values compare with the best one lowest, and last_ is the worst allowed one. In a path's
+// State, `works` means that it has passed a trial and not failed since. unanswered_since is the
+// time of its oldest pull without an answer, and give_up_at the deadline of its trial's pull. Both
+// are InfiniteFuture if there is none. is_wanted_ says that the link is in use.
 #include "daemon/core/paths/path_choice.h"
 
 #include <algorithm>
@@ -52,7 +62,7 @@ void PathChoice::Broke(absl::Time now, DataPath path) {
   State& state = states_[path];
   if (!state.works) return;
   Fail(now, &state);
-  if (state.pause > kTrialPauseMin) return;
+  if (state.pause > kTrialPauseMin) return;  // it has failed before
   state.next_trial = now;
   state.was_tried = false;
 }
@@ -68,6 +78,7 @@ void PathChoice::Fail(absl::Time now, State* state) {
   state->next_trial = now + state->pause;
 }
 
+// The trial's pull begins. It may take `timeout`, counted from the last answer over that path.
 void PathChoice::TrialPulls(absl::Time now, DataPath path, absl::Duration timeout) {
   states_[path].timeout = timeout;
   states_[path].give_up_at = now + timeout;
@@ -79,18 +90,18 @@ void PathChoice::TrialEnded(absl::Time now, DataPath path, Outcome outcome) {
   state.was_tried = true;
   state.give_up_at = state.unanswered_since = absl::InfiniteFuture();
   switch (outcome) {
-    case Outcome::kCarried:
+    case Outcome::kCarried:  // the pull's data has arrived
       if (!state.works) state.works_since = now;
       state.works = true;
       break;
     case Outcome::kFailed:
       Fail(now, &state);
       break;
-    case Outcome::kPeerSilent:
+    case Outcome::kPeerSilent:  // no call was answered, which says nothing about the path
       state.next_trial = now + kTrialPauseMin;
       break;
   }
-  if (is_settled()) is_wanted_ = false;
+  if (is_settled()) is_wanted_ = false;  // further trials wait for the next pull
 }
 
 // When the path's next trial should begin; InfiniteFuture if none is needed.
@@ -98,6 +109,7 @@ absl::Time PathChoice::TrialDueAt(DataPath path) const {
   const State& state = states_[path];
   if (!state.is_allowed || path == last_ || state.is_in_trial) return absl::InfiniteFuture();
   if (state.works) return state.unanswered_since + kPathSilenceMax;
+  // No trial is needed while a better path works, or has yet to be tried.
   const bool better_comes_first = std::ranges::any_of(kDataPaths, [&](DataPath better) {
     const State& other = states_[better];
     return better < path && other.is_allowed && (other.works || !other.was_tried);

@@ -11,6 +11,18 @@
 // takes the first that answers. The failed call is *held* meanwhile, and then repeated. While a
 // detour is in use, later searches try the better routes again. Daemons ask each other to wait, and
 // offer to relay, by *hints* in their status messages. All I/O is left to the caller, as actions.
+//
+// A call begins with Use, and ends with Answered or Failed. The caller reports each TryRoute by
+// TrialEnded, and calls Tick at next_deadline(). It repeats held calls after RouteChanged, and
+// fails them after SearchEnded.
+//
+// entries_ has an Entry for each callee. Calls take its `route`, which `works` if its last call or
+// trial was answered. `trials` has the routes that are being tried. A callee that was never reached
+// gets until grace_until to connect as a guest, and it counts as waiting here until guest_until.
+// Route::dials() is true for the first three routes, which need no tunnel, and a lower kind is
+// better. searches_ orders the scheduled searches by time. tunnel_trials_ has one element for each
+// trial through a tunnel. guests_ has the callees whose route is kGuest, and hosts_ those at which
+// this daemon waits. The caller sets calls_are_slow_ while the mesh is overloaded.
 #include "daemon/core/paths/routes.h"
 
 #include <algorithm>
@@ -68,7 +80,8 @@ Routes::Entry* Routes::FindOrAdd(absl::Time now, const Callee& callee) {
 
 Route Routes::Use(absl::Time now, const Callee& callee) {
   Entry* entry = FindOrAdd(now, callee);
-  if (entry == nullptr) return {};
+  if (entry == nullptr) return {};  // the direct route
+  // If this call is not answered soon, other routes are tried beside it.
   if (!entry->works) SearchAt(now + kSearchDelay, callee, entry);
   return entry->route;
 }
@@ -78,6 +91,7 @@ void Routes::Answered(const Callee& callee, const Route& route, RouteActions* ac
   if (entry != nullptr && entry->route == route) Works(callee, entry, route, actions);
 }
 
+// No connection came about. Unlike a late answer, that starts a search even under overload.
 void Routes::Refused(const Callee& callee) {
   if (Entry* entry = Find(callee)) entry->was_refused = true;
 }
@@ -86,9 +100,9 @@ void Routes::Refused(const Callee& callee) {
 bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
                     RouteActions* actions) {
   Entry* entry = Find(callee);
-  if (entry == nullptr || entry->route != route) return false;
+  if (entry == nullptr || entry->route != route) return false;  // the route has changed since
   entry->works = false;
-  entry->pause = {};
+  entry->pause = {};  // the pause between searches for a better route starts anew
   if (!std::exchange(entry->has_failed, true)) Search(now, callee, entry, actions);
   // A call to a seed is never held, so that a silent proxy does not delay the next one.
   if (callee.node.IsZero()) return false;
@@ -104,6 +118,7 @@ void Routes::TrialEnded(absl::Time now, const Callee& callee, const Route& route
   Entry* entry = Find(callee);
   if (entry == nullptr || entry->trials.erase(route) == 0) return;
   if (!route.dials()) tunnel_trials_.erase(tunnel_trials_.find(callee));
+  // The first answer wins. A later one replaces it only with a better route.
   if (answered && (!entry->works || route.kind < entry->route.kind)) {
     Works(callee, entry, route, actions);
   }
@@ -122,10 +137,11 @@ void Routes::Works(const Callee& callee, Entry* entry, const Route& route, Route
   }
   entry->works = true;
   entry->has_failed = false;
+  // A callee that was once reached without the proxy is never tried through it.
   if (route.kind < Route::kProxy) entry->needs_no_proxy = true;
   if (route.kind == Route::kDirect) entry->was_refused = false;
   entry->grace_until = absl::InfinitePast();
-  if (route.dials()) entry->guest_until = absl::InfinitePast();
+  if (route.dials()) entry->guest_until = absl::InfinitePast();  // it need not wait here any more
   if (route.kind == Route::kGuest) {
     guests_.insert(callee);
   } else {
@@ -134,6 +150,8 @@ void Routes::Works(const Callee& callee, Entry* entry, const Route& route, Route
   WaitIfAsked(callee, entry, actions);
 }
 
+// `callee` has answered at a seed address. If that is not its own, as behind a port mapping, it
+// becomes a candidate route.
 void Routes::AnsweredAtSeed(absl::Time now, const Callee& callee, const std::string& address) {
   Entry* entry = address == callee.address ? nullptr : FindOrAdd(now, callee);
   if (entry != nullptr) entry->seed_address = address;
@@ -157,6 +175,7 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
   std::vector<Route> relays;
   for (const Callee& relay : relays_known_) {
     const Route* to_relay = Working(relay);
+    // A relay must be reachable without another relay.
     if (relay.node == callee.node || to_relay == nullptr || to_relay->kind == Route::kRelay)
       continue;
     relays.push_back({Route::kRelay, relay});
@@ -196,6 +215,7 @@ void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteAct
     const bool is_tunnel = !route.dials();
     if ((is_tunnel && !HasRoomForTunnel(callee)) || !entry->trials.insert(route).second) continue;
     if (is_tunnel) tunnel_trials_.insert(callee);
+    // Under overload a trial through a tunnel gets the full timeout of a call.
     actions->push_back(TryRoute{callee, route, is_tunnel && calls_are_slow_});
   }
 }
@@ -221,7 +241,7 @@ void Routes::SearchIsOver(absl::Time now, const Callee& callee, Entry* entry,
 RouteHints Routes::HintsFor(const Callee& callee) const {
   const Route* route = Working(callee);
   return {.asks_to_wait = route == nullptr || !route->dials(),
-          .relays = relays_ && !guests_.empty()};
+          .relays = relays_ && !guests_.empty()};  // relays_: this daemon is allowed to
 }
 
 void Routes::Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteActions* actions) {
@@ -245,6 +265,8 @@ void Routes::WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions
   actions->push_back(WaitAt{host});
 }
 
+// This daemon's waiting call at `host` has ended. `again`: the host has answered, and still wants
+// it.
 void Routes::WaitEnded(const Callee& host, bool again, RouteActions* actions) {
   Entry* entry = Find(host);
   if (entry != nullptr && again) return actions->push_back(WaitAt{host});
@@ -252,17 +274,22 @@ void Routes::WaitEnded(const Callee& host, bool again, RouteActions* actions) {
   if (entry != nullptr) entry->asks_to_wait = false;
 }
 
+// `guest` has opened its waiting call here. Returns false if that is needless because it can be
+// dialed, or if the table is full.
 bool Routes::GuestWaits(absl::Time now, const Callee& guest) {
   Entry* entry = FindOrAdd(now, guest);
   if (entry == nullptr || (entry->works && entry->route.dials())) return false;
   const bool is_new = now >= entry->guest_until;
   entry->guest_until = absl::InfiniteFuture();
   if (is_new || !entry->works) {
+    // If calls to it have failed, the new route is tried at once. Otherwise the direct one gets its
+    // head start.
     SearchAt(entry->has_failed ? now : now + kSearchDelay, guest, entry);
   }
   return true;
 }
 
+// The guest's call has ended. It counts as waiting a little longer, until it makes the next one.
 void Routes::GuestStopped(absl::Time now, const Callee& guest) {
   Entry* entry = Find(guest);
   if (entry != nullptr) entry->guest_until = std::min(entry->guest_until, now + kGuestGrace);
@@ -285,6 +312,7 @@ bool Routes::IsGuest(absl::Time now, const Callee& callee) const {
   return found != entries_.end() && now < found->second.guest_until;
 }
 
+// The known daemons with this address that answer.
 std::vector<Callee> Routes::At(const std::string& address) const {
   std::vector<Callee> there;
   for (const auto& [callee, entry] : entries_) {
@@ -295,6 +323,8 @@ std::vector<Callee> Routes::At(const std::string& address) const {
 
 // --- forgetting, and timers ---
 
+// The node is dead or has left. Where its route is a tunnel, calls take the direct route until a
+// search finds another. Returns those callees.
 std::vector<Callee> Routes::DropTunnels(NodeId node) {
   std::vector<Callee> dropped;
   for (auto at = entries_.lower_bound({node, ""}); at != entries_.end(); ++at) {
@@ -303,7 +333,7 @@ std::vector<Callee> Routes::DropTunnels(NodeId node) {
     if (entry.route.dials()) continue;
     entry.route = {};
     entry.works = false;
-    entry.was_refused = true;
+    entry.was_refused = true;  // so that a search may follow even under overload
     guests_.erase(callee);
     dropped.push_back(callee);
   }

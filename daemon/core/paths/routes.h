@@ -12,6 +12,11 @@
 //
 // A *search* sends test calls (*probes*, or *trials*) over the possible routes. That is done for
 // each pair of daemons, so nobody has to know what stands between them.
+//
+// A call begins with Use, and ends with Answered or Failed. If Failed starts a search, TryRoute
+// actions come out, and the caller reports each by TrialEnded. The failed call is *held* meanwhile.
+// It is repeated after RouteChanged, or fails after SearchEnded. Methods append their actions to
+// `actions`.
 #pragma once
 
 #include <compare>
@@ -125,13 +130,15 @@ class Routes {
   // Daemons tell each other in their status messages whether they want the other to wait as a
   // guest, and whether they can relay.
 
-  RouteHints HintsFor(const Callee& callee) const;
+  RouteHints HintsFor(const Callee& callee) const;  // to be sent to `callee`
+  // `from` has sent these hints.
   void Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteActions* actions);
 
   // --- guests and hosts ---
 
   // `guest` waits here. Returns false if that is needless, or there is no room.
   bool GuestWaits(absl::Time now, const Callee& guest);
+  // Its waiting call has ended.
   void GuestStopped(absl::Time now, const Callee& guest);
   // This daemon's wait has ended. `again`: the host has answered, and still wants it.
   void WaitEnded(const Callee& host, bool again, RouteActions* actions);
@@ -157,16 +164,16 @@ class Routes {
  private:
   // What is known about the way to one callee.
   struct Entry {
-    Route route;
-    bool works = false;
-    absl::Time used_at;
+    Route route;                  // the one that calls take
+    bool works = false;           // its last call or probe was answered
+    absl::Time used_at;           // when it was last asked for; see kUnusedRouteKept
     absl::Time grace_until;       // see kFirstRouteGrace; InfinitePast once it was reached
     std::set<Route> trials;       // the routes whose probes are under way
     bool has_failed = false;      // since it last worked
     bool was_refused = false;     // since the direct route last worked
     bool needs_no_proxy = false;  // a better route has worked once
     bool holds_calls = false;     // failed calls wait for the end of the search
-    absl::Time search_at = absl::InfiniteFuture();
+    absl::Time search_at = absl::InfiniteFuture();  // of the next search
     absl::Duration pause;                           // between searches for a better route
     absl::Time guest_until = absl::InfinitePast();  // until when it counts as waiting here
     bool asks_to_wait = false;                      // it wants this daemon as its guest
@@ -174,12 +181,17 @@ class Routes {
   };
 
   Entry* Find(const Callee& callee);
+  // Null if the table is full, or if that callee can have no detour.
   Entry* FindOrAdd(absl::Time now, const Callee& callee);
+  // Schedules a search, unless an earlier one is scheduled.
   void SearchAt(absl::Time time, const Callee& callee, Entry* entry);
+  // The routes that a search should try.
   std::vector<Route> Candidates(absl::Time now, const Callee& callee, const Entry& entry);
   bool HasRoomForTunnel(const Callee& callee) const;
   void Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
+  // All probes have ended. Schedules the next search, or lets the held calls fail.
   void SearchIsOver(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
+  // Makes `route` the callee's route, and releases the held calls.
   void Works(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions);
   void WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions);
 
@@ -193,8 +205,8 @@ class Routes {
   std::set<Callee> hosts_;                            // at which this daemon waits
   std::multiset<Callee> tunnel_trials_;               // one element for each probe through a tunnel
   bool calls_are_slow_ = false;
-  uint64_t searches_begun_ = 0;
-  absl::Time next_sweep_ = absl::InfiniteFuture();
+  uint64_t searches_begun_ = 0;                     // varies the choice of relays
+  absl::Time next_sweep_ = absl::InfiniteFuture();  // when unused routes are next forgotten
 };
 
 }  // namespace weightmesh

@@ -9,6 +9,19 @@
 // replica there is the *owner* of a slice of the model, and computes its outer steps. A *global
 // average* is an exact mean of all replicas. A daemon is *starved* if it waits long for a
 // processor.
+//
+// The fields of a Pace that the rules read:
+//
+// - wait_share (for other replicas' weights), collective_share (in the script's collectives, saves
+//   and global averages), encoding_share (compressing) and owner_share (outer steps).
+// - local_steps: the steps between two syncs, or 0 with gossip.
+// - run_step: the run's step that it has reached. idle_seconds: how long it has made no step, or 0
+//   if that is not unusual. activity: what it does now, and for activity_seconds so far.
+// - ranks: its processes under `weightmesh run --ddp`. Without --ddp their count is 0.
+// - best_link_rate: its rate to the fastest receiver. slow_node: the low half of its slowest
+//   receiver's id, or 0 if none stands out. link_load has the same two for the time in which the
+//   trainer waits, and the busiest link's share of that time (awaited_share). Its busy_share is the
+//   share of all time in which any link is busy.
 #include "daemon/core/progress/bottleneck.h"
 
 #include <algorithm>
@@ -155,6 +168,8 @@ const PacedReplica* WithAwaitedLink(const PacedReplicas& machines) {
   const PacedReplica* slowest = nullptr;
   for (const PacedReplica& each : machines) {
     const LinkLoad load = LinkLoadOf(each.pace);
+    // A link explains a wait only if it is busy for enough of it, and several times slower than the
+    // median.
     if (load.awaited_share < kAwaitedLinkShareMin || load.best_rate >= rate_max) continue;
     slowest = &each;
     rate_max = load.best_rate;
@@ -182,6 +197,7 @@ Finding AwaitedLink(PacedReplicas replicas, const std::string& evidence) {
   const PacedReplica* who = WithAwaitedLink(replicas);
   if (who == nullptr) return std::nullopt;
   // If only this daemon is starved, its processor is the cause, though it looks like a slow link.
+  // The median of the flags is 0 if at least half of the daemons are not starved.
   if (who->pace.is_starved && MedianOf(replicas, &Pace::is_starved) == 0) {
     return MarkAwaited(Blame(Bottleneck::kOwner, who, "the processor of ", "", evidence,
                              "Leave a core free for the daemon"));
@@ -250,6 +266,7 @@ Finding CostlyCollectives(const PacedReplicas& replicas) {
   const double share = AwaitedTrainer(replicas).has_value()
                            ? WithMost(replicas, OwnStepSeconds).pace.collective_share
                            : MedianOf(replicas, &Pace::collective_share);
+  // If the waits for weights are larger, a later rule explains those.
   if (!IsWorthACure(replicas, share) || share < MedianOf(replicas, &Pace::wait_share))
     return std::nullopt;
   const std::string time = InPercent(share) + " of the time";
@@ -303,6 +320,7 @@ Finding RareSyncs(const PacedReplicas& replicas) {
   }
   // An owner also waits for the update of a slow trainer. WeakTrainer reports that case.
   const PacedReplica* slowest = SlowestTrainer(replicas);
+  // The test is whether two of its steps, counted in usual steps, explain the interval.
   if (slowest != nullptr && !waits &&
       explains(2 * OwnStepSeconds(slowest->pace) * MedianOf(replicas, &Pace::steps_per_second)))
     return std::nullopt;
@@ -338,7 +356,7 @@ Finding CostlyGossip(const PacedReplicas& replicas) {
 // speeds may be from before a pause of all, so the steps are compared: the leader must have gained
 // a quarter of what its speed would give.
 bool HasRunGoneOn(const PacedReplicas& replicas, const Pace& idle) {
-  if (idle.run_step == 0) return true;
+  if (idle.run_step == 0) return true;  // it has reported no step to compare
   const Pace& lead = WithMost(replicas, &Pace::run_step).pace;
   const auto steps_gained = static_cast<double>(lead.run_step - idle.run_step);
   const double steps_expected = double{lead.steps_per_second} * idle.idle_seconds;
@@ -367,6 +385,7 @@ PacedReplicas StuckIn(const PacedReplicas& replicas, TrainerActivity activity) {
   PacedReplicas stuck;
   for (const PacedReplica& each : replicas) {
     const Pace& pace = each.pace;
+    // A working trainer is measured against its own usual step. A wait has no usual length.
     const double usual = activity == TrainerActivity::kWorking ? pace.ranks.step_seconds : 0;
     if (pace.activity == activity &&
         pace.activity_seconds >= std::max(kStallSecondsMin, kStallStepsMin * usual))
@@ -425,7 +444,7 @@ Finding IdleTrainer(const PacedReplicas& replicas) {
   if (MedianOf(replicas, &Pace::idle_seconds) != 0 || !HasRunGoneOn(replicas, idle.pace))
     return Bottleneck{.finding = "most trainers have made no step" + pause,
                       .cure = "If they do not evaluate or save, read their logs"};
-  if (idle.pace.activity > TrainerActivity::kWorking)
+  if (idle.pace.activity > TrainerActivity::kWorking)  // it waits or averages
     return Bottleneck{.finding = "some trainers have waited for the others" + pause};
   return BlameStall(idle, "it has made no step" + pause);
 }
@@ -437,6 +456,7 @@ std::vector<Bottleneck> FindBottlenecks(std::vector<PacedReplica> replicas) {
   std::erase_if(replicas, [](const PacedReplica& each) { return each.pace.ranks.have_timed_out; });
   std::vector<Bottleneck> all = ExplainLongWait(replicas);
   if (!all.empty()) return all;
+  // These have not been measured yet.
   std::erase_if(replicas, [](const PacedReplica& each) {
     return each.pace.steps_per_second == 0 && each.pace.idle_seconds == 0;
   });

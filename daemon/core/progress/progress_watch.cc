@@ -3,6 +3,12 @@
 // that into the replica's status, which all daemons receive. Once a second it also adds each run's
 // loss, bottlenecks and lost machines to that run's history. progress_watch_views.cc presents the
 // results.
+//
+// On runs for each report of a trainer, and Tick several times a second. meters_ has two meters for
+// each local trainer, by the id of its attachment: `pace` turns its counters into rates, and
+// `links` finds the links that are busy while it waits. histories_ is keyed by the run's name.
+// ddp_members_.FindScript returns what a script under `weightmesh run --ddp` is doing, and nothing
+// for any other. A replica Trains if it takes part in the run's rounds, and its daemon answers.
 #include "daemon/core/progress/progress_watch.h"
 
 #include <algorithm>
@@ -25,6 +31,7 @@ void ProgressWatch::On(const TrainerReported& event) {
   const steering::Effort& effort = event.report.effort;
   const Member* own = replica != nullptr ? MemberOf(*replica) : nullptr;
   if (own == nullptr) return;
+  // Measuring begins with the trainer's first step or failure.
   if (effort.steps == 0 && effort.has_failed == 0 && !meters_.contains(event.attach)) return;
   Meters& meters = meters_[event.attach];
   if (const auto script = ddp_members_.FindScript(own->info.name)) meters.pace.Follow(*script);
@@ -39,6 +46,7 @@ void ProgressWatch::Tick() {
   std::erase_if(meters_,
                 [this](const auto& each) { return replicas_.FindStarted(each.first) == nullptr; });
   for (const auto& [attach, meter] : meters_) Measure(*replicas_.FindStarted(attach), meter);
+  // A history ends with its run. A new run of the same name has another start time.
   std::erase_if(histories_, [this](const auto& each) {
     const Run* run = runs_.Find(each.first);
     return run == nullptr || run->started_at != each.second.started_at;
@@ -58,7 +66,7 @@ Member* ProgressWatch::MemberOf(const LocalReplica& replica) const {
 // to find out which links are busy while the trainer waits.
 void ProgressWatch::SampleWaits(AttachId attach, const LocalReplica& replica) {
   const Member* own = replica.started() && !replica.gone() ? MemberOf(replica) : nullptr;
-  if (own == nullptr || replica.run().config().is_transfer) return;
+  if (own == nullptr || replica.run().config().is_transfer) return;  // such a run only copies data
   // A script under --ddp is measured before its first report, because it may hang in its first
   // step.
   std::optional<collective::ScriptState> script = ddp_members_.FindScript(own->info.name);
@@ -67,6 +75,8 @@ void ProgressWatch::SampleWaits(AttachId attach, const LocalReplica& replica) {
   if (script.has_value()) meters.pace.Follow(*script);
   std::map<NodeId, collective::Sends> sends;
   for (const auto& [id, member] : replica.run().members()) {
+    // Only replicas that train on other daemons, which are not known to be dead, have a link to
+    // sample.
     if (member.node == own->node || !TakesPart(member.info.state) || member.host_gone) continue;
     collective::Sends sum =
         script.has_value() ? script->messages[member.node] : collective::Sends{};
@@ -85,10 +95,11 @@ void ProgressWatch::Measure(const LocalReplica& replica, const Meters& meters) {
   Member* const own = MemberOf(replica);
   if (own == nullptr) return;
   Pace& pace = own->info.pace;
+  // The second argument lists the replicas of the run's next round.
   pace = meters.pace.Read(context_.now(), *run.ViewOf(Next(run.newest_round())));
   pace.link_load = meters.links.Read();
   pace.bytes_sent = replica.statistics().bytes_sent;
-  pace.is_starved = context_.mesh().IsStarved();
+  pace.is_starved = context_.mesh().IsStarved();  // this daemon waits long for a processor
   CompareLinks(run, &pace);
 }
 
@@ -112,6 +123,7 @@ void ProgressWatch::CompareLinks(const Run& run, Pace* pace) {
 void ProgressWatch::Remember(const Run& run) {
   const auto reports = [this](const auto& each) {
     const ReplicaInfo& info = each.second.info;
+    // `scalars` are the metrics that the script reports by name.
     return (info.pace.steps != 0 || !info.scalars.empty()) && Trains(each.second);
   };
   if (!std::ranges::any_of(run.members(), reports)) return;

@@ -2,6 +2,12 @@
 // metrics. Every replica reports its Pace (its speed, and where its time goes) to all daemons. From
 // those reports and the run's history, this file assembles a RunProgress: the run's phase, step and
 // loss, a row for each machine, and what limits it. progress_watch.cc does the measuring.
+//
+// A run's *members* are all replicas that it has ever had, and `node` is a member's daemon, or zero
+// if none has claimed it. host_gone says that this daemon is dead. A member is *reachable* if it
+// lives and its daemon answers, and it Trains if it also takes part in the rounds. steering_.RowOf
+// gives its trainer's own status, with the step at which training ends (run_steps, 0 if unknown)
+// and the steps between two syncs (local_steps).
 #include <algorithm>
 #include <set>
 
@@ -64,13 +70,14 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
         static_cast<double>(progress.run_steps - progress.step) / progress.steps_per_second;
   progress.seconds = absl::ToDoubleSeconds(run.Age(run.ended_at.value_or(context_.now())));
   if (const std::optional<LossPoint> loss = LossOf(run)) progress.loss = loss->loss;
-  progress.bottleneck = BottlenecksOf(run).front();
+  progress.bottleneck = BottlenecksOf(run).front();  // the main finding
 
   const auto found = histories_.find(run.run_id());
+  // started_at tells runs of one name apart.
   if (found == histories_.end() || found->second.started_at != run.started_at) return progress;
   progress.curve = found->second.losses.points();
   progress.usual_bottleneck = found->second.incidents.Usual();
-  progress.incidents = found->second.incidents.List();
+  progress.incidents = found->second.incidents.List();  // the bottlenecks so far
   for (Incident& incident : progress.incidents) incident.is_current &= is_training;
   // The history is updated once a second, and may lack a machine that was lost at the very end.
   LostMachineLog lost_machines = found->second.lost_machines;
@@ -79,6 +86,7 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
   // A run that has ended has no present bottleneck, so its usual one is shown. The same holds at
   // the last step, while replicas still save.
   const bool is_at_end = progress.run_steps != 0 && progress.step >= progress.run_steps;
+  // The exception is a bottleneck for which the others are seen to wait (is_awaited).
   if (!is_training || (is_at_end && !progress.bottleneck.is_awaited))
     progress.bottleneck = progress.usual_bottleneck;
   return progress;
@@ -96,6 +104,7 @@ RunPhase ProgressWatch::PhaseOf(const Run& run) const {
   bool has_lost_replicas = false;
   const auto step_of = [&run](const Member& member) { return StepReachedBy(run, member.info); };
   for (const auto& [replica, member] : run.members()) {
+    // A trainer has_stopped once it has saved for an operator's stop.
     if (steering_.RowOf(member).value_or(TrainerRow{}).has_stopped) return RunPhase::kStopped;
     const bool is_lost = member.info.state != ReplicaState::kLeft || member.info.pace.has_failed;
     has_lost_replicas |= is_lost;
@@ -151,6 +160,7 @@ std::vector<MachineProgress> ProgressWatch::MachinesOf(const Run& run) const {
   for (const auto& [replica, member] : run.members()) {
     const Pace& pace = member.info.pace;
     MachineProgress& machine = sums[member.node];
+    // The `earlier` counts are those of former trainers with the same name.
     machine.steps += member.earlier_steps + pace.steps;
     machine.bytes_sent += member.earlier_bytes_sent + pace.bytes_sent;
     all_steps += static_cast<double>(member.earlier_steps + pace.steps);
@@ -160,6 +170,7 @@ std::vector<MachineProgress> ProgressWatch::MachinesOf(const Run& run) const {
     machine.wait_share += std::min(pace.wait_share + pace.collective_share, 1.0F);
     machine.send_rate += pace.send_rate;
     machine.receive_rate += pace.receive_rate;
+    // With a global model, as in DiLoCo, each replica owns a slice of the parameters.
     if (const mail::Report& part = member.info.global_part; part.parameters != 0)
       machine.owned_share +=
           static_cast<double>(part.owned_parameters) / static_cast<double>(part.parameters);
@@ -185,6 +196,8 @@ std::vector<Bottleneck> ProgressWatch::BottlenecksOf(const Run& run) const {
   std::vector<PacedReplica> replicas;
   for (const auto& [replica, member] : run.members()) {
     const ReplicaInfo& info = member.info;
+    // A replica on a slow link is left out of the global model's syncs, or of some gossip
+    // exchanges.
     const bool is_left_out = info.global_part.is_left_out != 0 || info.share.halvings != 0;
     if (Trains(member))
       replicas.push_back({member.node, names[member.node], info.pace, is_left_out});
@@ -201,6 +214,7 @@ std::vector<ReplicaFate> ProgressWatch::FatesOf(const Run& run) const {
     if (member.node.IsZero() || info.state == ReplicaState::kJoining) continue;
     ReplicaFate::State state = member.host_gone ? ReplicaFate::kUnreachable : ReplicaFate::kPresent;
     if (info.state == ReplicaState::kLeft) state = ReplicaFate::kLeft;
+    // A replica that is dead while its daemon lives has lost its trainer.
     if (info.pace.has_failed || (info.state == ReplicaState::kDead && !member.host_gone))
       state = ReplicaFate::kFailed;
     fates.push_back(

@@ -11,6 +11,16 @@
 //   them. That makes it a holder.
 //
 // Pull requests normally name a gossip round. Here that field carries the tag.
+//
+// The object is made when the trainer attaches, so requests may come before Start, which follows
+// when the run begins. From then on Continue runs on news and on a timer. After Assign it rests
+// (awaits_trainer_) until TaskDone. Finish or Close ends the copy for good.
+//
+// tag_ names the weights in the arena (0 while it changes), and in_arena_ says which of their
+// segments are there. own() is this replica's entry in the run, which TellHosts sends to the other
+// daemons. waiting_ holds the requests for segments that are not here yet, and transfers_ the
+// sends, which it queues for each peer. IsIdle means that no pull or send is open. progress_at_ is
+// when a segment last came or went, or the trainer last ended a task.
 #include "daemon/core/replica/first_copy.h"
 
 #include <algorithm>
@@ -67,13 +77,14 @@ void FirstCopy::Continue() {
   switch (weights.action) {
     case FirstWeights::Action::kCopy:
       return Copy(weights);
-    case FirstWeights::Action::kEqual:
+    case FirstWeights::Action::kEqual:  // it has the run's weights, and may train
       return Finish();
-    case FirstWeights::Action::kJoin:
+    case FirstWeights::Action::kJoin:  // the others train from other weights, so it joins them
       must_join_ = true;
       return Close();
     case FirstWeights::Action::kWait:
-      // The takers cannot be reached, so the timeout in Copy stands still.
+      // Most founders cannot be reached, and may be choosing other weights. The timeout in Copy
+      // stands still meanwhile.
       began_at_ += context_->now() - progress_at_;
       progress_at_ = context_->now();
       return;
@@ -93,16 +104,16 @@ void FirstCopy::Copy(const FirstWeights& weights) {
   }
   const absl::Time now = context_->now();
   const bool is_whole = std::find(in_arena_.begin(), in_arena_.end(), false) == in_arena_.end();
-  // A holder gives up on the takers after a time without progress, which grows with the time that
-  // the copy has taken so far.
   if (own().weights_tag != tag_) {  // this replica is a taker
     // A segment has only one place, so no pass begins while a transfer of the last one may write.
     if (!sink_->IsIdle()) return;
     if (is_whole) return Assign(CopyTask::kTake);
     if (now >= next_pass_at_) BeginPass(weights);
-  } else if (!is_whole) {
+  } else if (!is_whole) {  // a holder, whose weights are not in the arena yet
     Assign(CopyTask::kOffer);
   } else if (IsIdle() && now - progress_at_ >= kTimeoutMin + 2 * (progress_at_ - began_at_)) {
+    // A holder gives up on the takers after a time without progress, which grows with the time that
+    // the copy has taken so far.
     context_->Emit(
         Log{LogLevel::kWarning,
             absl::StrCat(
@@ -115,6 +126,7 @@ void FirstCopy::Copy(const FirstWeights& weights) {
 // Pulls all missing segments. No link has been measured yet, so a pass simply leaves out the
 // holders that have failed to deliver in the last one.
 void FirstCopy::BeginPass(FirstWeights weights) {
+  // sources_ has the replica from which the last pass pulled each segment.
   for (size_t segment = 0; passes_ > 0 && segment < sources_.size(); ++segment) {
     if (!in_arena_[segment] && weights.holders.size() > 1)
       std::erase(weights.holders, sources_[segment]);
@@ -132,14 +144,16 @@ void FirstCopy::BeginPass(FirstWeights weights) {
   // Use the default timeouts. The run's own are for its rounds, and may be shorter than a holder's
   // trainer needs to write its weights.
   sink_->Begin(plan, DeriveTimes(RunConfig{}, absl::ZeroDuration()));
-  sink_->Collect(plan.round, /*may_defer=*/false);
+  sink_->Collect(plan.round, /*may_defer=*/false);  // wait for all segments of the pass
 }
 
 void FirstCopy::Assign(CopyTask task) {
+  // The trainer polls this word, which has the task and changes with each assignment.
   task_ = control_page::NextCopyTaskWord(task_, task);
   awaits_trainer_ = true;
 }
 
+// The trainer has done its task. After kTake, `results` says which segments were intact.
 void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
   if (closed_ || results.size() < in_arena_.size() || !awaits_trainer_) return;
   awaits_trainer_ = false;
@@ -153,6 +167,7 @@ void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
   if (has_offered) return ServeWaiting();
   // Corrupt segments are pulled again. Otherwise this replica is now a holder.
   if (!is_whole) return;
+  // It takes over the step of those weights, and whether they are from another run's checkpoint.
   own().first_step = FirstStepOf(*run_, tag_);
   own().is_foreign = AreForeign(*run_, tag_);
   own().weights_tag = tag_;
@@ -162,7 +177,7 @@ void FirstCopy::TaskDone(absl::Span<const MixedSegmentResult> results) {
 // Lets the replica train. In a run that counts steps, all founders derive the same *lineage*, the
 // id of weights that may be averaged together, and begin at the same step.
 void FirstCopy::Finish() {
-  own().copies = false;
+  own().copies = false;  // tells the others that it has left the copy
   if (run_->config().counts_steps) {
     const uint64_t step = FirstStepOf(*run_, own().weights_tag);
     own().first_step = step;
@@ -172,6 +187,7 @@ void FirstCopy::Finish() {
   Close();
 }
 
+// Cancels all pulls, and refuses the requests that wait or are queued.
 void FirstCopy::Close() {
   closed_ = true;
   if (sink_ != nullptr) sink_->Cancel();
@@ -181,6 +197,7 @@ void FirstCopy::Close() {
   }
 }
 
+// The transport reports on this replica's own pulls here and in PullEnded.
 void FirstCopy::Answered(SegmentId segment, uint32_t buffer, const PullAnswer& answer) {
   sink_->Answered(segment, buffer, answer);
 }
@@ -204,7 +221,9 @@ void FirstCopy::Requested(const PullRequest& request) {
   Answer(request, waits ? wire::Verdict::kWaiting : wire::Verdict::kBusy);
 }
 
-// Starts the transfer, or answers why there is none. Returns false if the request must wait.
+// Starts the transfer, or answers why there is none: kDead for a final refusal, kBusy if the queue
+// for that peer is full, and kQueued if the data follows later. Returns false if the request must
+// wait.
 bool FirstCopy::Serve(const PullRequest& request) {
   const uint32_t segment = Value(request.segment);
   const bool is_there = tag_ != 0 && Value(request.round) == tag_ && in_arena_[segment];
@@ -235,7 +254,7 @@ void FirstCopy::SendEnded(SendId send_id, bool sent) {
   if (!ended.has_value() || !sent) return;
   CountSentBySite(run_->MemberAt(ended->reader).info, ended->bytes, &own());
   progress_at_ = context_->now();
-  sink_->SegmentWasSent();
+  sink_->SegmentWasSent();  // progress, which extends the deadline of this replica's own pulls
 }
 
 void FirstCopy::Answer(const PullRequest& request, wire::Verdict verdict) {

@@ -7,6 +7,16 @@
 // Three members do the work. exact_ computes an exact mean along a reduction tree. agreement_ is
 // the fallback, which gossips until the replicas are close enough. staleness_ records whether the
 // replica's weights still count as the run's.
+//
+// Each meeting begins with Meet. EndMeetingIfDecided runs on news and on a timer, and answers it
+// once exact_ no longer waits for other replicas. meetings_ counts the meetings that the trainer
+// has begun, and page_.meetings those that were answered, so is_meeting() is true while they
+// differ. agrees_from_ is the first round of the newest consensus, and page_.agreed_at its last one
+// once that is known.
+//
+// TakesPart means that the replica is in the run's rounds. gone_ says that its trainer has
+// detached. Accepts(round) means that the replica takes part, is not leaving, and may still publish
+// that round. UpdateTrainer and UpdateStaleness refresh page_.
 #include <algorithm>
 #include <utility>
 
@@ -18,7 +28,7 @@ namespace weightmesh {
 // gossip. `first`: it is the first such round of its call.
 void LocalReplica::WantAgreement(Round round, double distance, bool first) {
   if (!Accepts(round)) return;
-  if (first) sink_->ForgetDistances();
+  if (first) sink_->ForgetDistances();  // distances from before this call do not count
   agreement_.Want(round, distance, first);
   UpdateTrainer();
 }
@@ -26,14 +36,18 @@ void LocalReplica::WantAgreement(Round round, double distance, bool first) {
 // The trainer begins a meeting. The first one of a call starts the consensus.
 void LocalReplica::Meet(const MeetingRequested& meeting) {
   ++meetings_;
-  standstill_.WaitBegins(context_->now());
+  standstill_.WaitBegins(context_->now());  // this wait must not count as a pause of the trainer
   if (!meeting.first && TakesPart(state_)) exact_.Meet(meeting);
   if (!meeting.first || !Accepts(page_.next_round)) return;
-  agreement_.Close();
+  agreement_.Close();  // ends the gossip of an earlier call
   agrees_from_ = page_.next_round;
+  // With kReceive the trainer itself says that its weights are too old to count.
   staleness_.BeginConsensus(meeting.step, meeting.way == ConsensusWay::kReceive);
   const ConsensusWait& terms = meeting.terms;
-  // A trainer of an earlier release gives no patience, and its call needs all replicas.
+  // `patience` is how long the trainer waits for the others. A trainer with an older library gives
+  // none, and its call needs all replicas. Otherwise the others are told its step, the step from
+  // which its weights are too old for a mean, whether its loop has reached its last step (`stop`),
+  // and whether its weights are still the result of its last call.
   ConsensusCall call;
   if (terms.patience_ms != 0) {
     call = {.state = ConsensusCall::State::kOpen,
@@ -72,7 +86,8 @@ void LocalReplica::PullAgain(const PullAgainRequested& request) {
 void LocalReplica::EndMeetingIfDecided() {
   const bool is_active = TakesPart(state_) && started() && !gone_;
   if (is_active) exact_.Decide(moved_at(), is_meeting());
-  // If the tree has ended or failed, its open pulls are given up.
+  // If the tree has ended or failed, its open pulls are given up. DeliverIfReady then hands the
+  // trainer what has arrived.
   if (is_active && !exact_.is_averaging() && sink_->pulled_round() != kNoRound) {
     sink_->EndTreeRound();
     DeliverIfReady();
@@ -93,10 +108,14 @@ void LocalReplica::EndMeetingIfDecided() {
 }
 
 // Records what a meeting that has just ended means for the replica's weights, and tells the trainer
-// the step of the mean, and how much of the run shares it.
+// the step of the mean, and how much of the run shares it (the *census*).
 void LocalReplica::FollowMeeting() {
+  // Who averages, and at which step. There is none before that is decided, or if the consensus
+  // needs all replicas.
   const std::optional<ConsensusDecision>& decision = exact_.meeting();
   if (decision.has_value() && exact_.is_averaging()) staleness_.Averages(decision->step);
+  // The end belongs to this consensus, the trainer has mixed that last round, and gossip has not
+  // given up.
   const bool has_agreed =
       page_.agreed_at >= agrees_from_ && mixed_round() >= page_.agreed_at && !agreement_.gives_up();
   if (has_agreed) {
@@ -106,7 +125,8 @@ void LocalReplica::FollowMeeting() {
       sink_->NoteLateSource(number);
       source_.IgnoreSink(number);
     }
-    // The trainer must not be told of a later step than that of the mean.
+    // page_.heard is how far the run has trained. The trainer must not be told of a later step than
+    // that of the mean, or it would skip to it.
     page_.heard.step = std::min(page_.heard.step, decision.has_value() ? decision->step : kStepMax);
   } else if (exact_.state() == ConsensusState::kNobodyCame) {
     staleness_.StayedAlone();

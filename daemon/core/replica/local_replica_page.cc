@@ -6,6 +6,15 @@
 // - where a *consensus* (an average of all replicas) ends, and whether its weights are outdated;
 // - which replica (the *donor*) sends it the state when it joins, and when it should send its own;
 // - operators' requests, heartbeats, and warnings about weights that fail to arrive.
+//
+// UpdateTrainer runs after each event that can change the rounds, UpdateStaleness on news of the
+// other replicas, ReportShortfall at each publish, and Pulse on a timer.
+//
+// sink_ pulls the peers' weights, and source_ serves this replica's. copy_ exists only while the
+// initial weights are copied. exact_ computes a consensus exactly, and agreement_ by gossip.
+// staleness_ judges whether the weights still count as the run's. own_ is the replica's number in
+// the run's list, and gone_ says that its trainer has detached. TakesPart means that a replica is
+// in the run's rounds, and IsLive that it has neither left nor died.
 #include <algorithm>
 #include <tuple>
 
@@ -27,20 +36,22 @@ constexpr absl::Duration kPulseInterval = absl::Milliseconds(400);
 // Updates the fields about rounds, joining, leaving and the end of a consensus.
 void LocalReplica::UpdateTrainer() {
   const bool joining = state_ == ReplicaState::kJoining;
-  const Round active_from = run_->MemberAt(own_).info.active_from;
-  // The last round that this replica has behind it.
+  const Round active_from = run_->MemberAt(own_).info.active_from;  // of a joiner: its first round
+  // The last round that this replica has behind it, whether published or skipped.
   Round last_own_round = std::max(source_.passed_round(), run_->founding().start_round);
   if (active_from > Next(last_own_round)) last_own_round = Round{Value(active_from) - 1};
   const bool lockstep = run_->config().mode == Mode::kLockstep;
   // In lockstep a replica takes every round, unless it was left behind. In the other modes it jumps
   // to the run's newest round, because nobody keeps the weights of older ones.
   const bool jumps_to_newest = !lockstep || sink_->left_behind() || joining;
+  // Otherwise the trainer overlaps the exchange with its steps, and waits only briefly for weights.
   const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
   UpdatePage page = page_;
   page.next_round =
       jumps_to_newest ? std::max(Next(last_own_round), run_->newest_round()) : Next(last_own_round);
+  // After some replicas have trained ahead of a waiting run, the rest jumps to their round number.
   page.next_round = std::max(page.next_round, staleness_.head_start().resumes_at());
-  if (exact_.next_round() != kNoRound) {
+  if (exact_.next_round() != kNoRound) {  // an exact consensus dictates its rounds
     page.next_round = std::max(Next(last_own_round), exact_.next_round());
   }
   page.newest_round = run_->newest_round();
@@ -54,7 +65,7 @@ void LocalReplica::UpdateTrainer() {
   if (IsLive(state_)) SetAgreement(&page);
   page.donor = ChooseDonor();
   page.all_have_met = exact_.is_averaging();
-  if (counts_steps()) page.heard = ReceivedRecord();
+  if (counts_steps()) page.heard = ReceivedRecord();  // how far the run has trained
   const auto compared_fields = [](const UpdatePage& p) {
     return std::tuple(p.next_round, p.newest_round, p.view_replicas, p.publish_wait, p.collect_wait,
                       p.active_from, p.leaves_at, p.agreed_at, p.agreed_distance, p.agreed_replicas,
@@ -87,9 +98,11 @@ void LocalReplica::Ask(steering::Request request) {
   context_->Emit(page_);
 }
 
-// Tells the trainer whether its weights are outdated, whether its model is *apart* from the run's,
-// and the name of a replica that waits in a consensus with outdated weights.
+// Tells the trainer whether its weights are *outdated* (others have trained far beyond them while
+// it waited), whether its model is *apart* (it does not count as the run's), and the name of
+// another replica that waits in a consensus with outdated weights.
 void LocalReplica::UpdateStaleness() {
+  // The verdicts stay fixed while the mean is computed. is_ready: it waits for others to call.
   if (!exact_.is_averaging()) staleness_.Update(exact_.is_ready());
   const ReplicaInfo* const waiter = staleness_.FindWaiter();
   const std::tuple verdicts(staleness_.is_outdated(), staleness_.is_apart(),
@@ -100,6 +113,7 @@ void LocalReplica::UpdateStaleness() {
   context_->Emit(page_);
 }
 
+// Names the replica from which a joiner fetches its state. 0 if there is none.
 uint64_t LocalReplica::ChooseDonor() const {
   return state_ == ReplicaState::kJoining ? catch_up().ChooseDonor(attach_, waits_since_) : 0;
 }
@@ -126,6 +140,7 @@ void LocalReplica::SetAgreement(UpdatePage* page) const {
 // Sends a heartbeat with the transfer's progress to a trainer that has been waiting for a while, so
 // that it does not give up on a daemon that is still at work.
 void LocalReplica::Pulse() {
+  // The trainer may be waiting for the initial weights, a round's pulls, a consensus, or its leave.
   const bool is_working = copy_ != nullptr || sink_->pulled_round() != kNoRound ||
                           WorksForMeeting() || (leaving_ && TakesPart(state_));
   const absl::Time now = context_->now();

@@ -10,6 +10,18 @@
 // - It has waited in vain in a *consensus*, an average of all replicas (CutOffIfOutdated).
 // - It has trained on while the run waited in one (CutOffIfAhead).
 // - Its first step has taken too long (CutOffIfBehind).
+//
+// Before a joiner starts, it gets TakeWeightsOf or KeepWeights. FollowLead runs on news of the
+// other replicas. At each publish of the trainer's weights the CutOffIf functions run, and then
+// NoteStep. Each of them returns whether it has cut the trainer off.
+//
+// lineage_ is the lineage that this replica has or copies, and 0 before it has one. page_ is what
+// the trainer is told, and page_.heard how far the run has trained. standstill_ detects pauses of
+// the trainer, and whether it is far behind a given step. staleness_ says whether the weights are
+// *outdated* (others have trained far beyond them during a consensus), or *ahead* (it has trained
+// past a waiting run). agreement_.Covers(round) is true for a round of a consensus, in which nobody
+// trains. TakesPart means that a replica is in the run's rounds, and gone_ that its trainer has
+// detached.
 #include <algorithm>
 #include <utility>
 
@@ -40,6 +52,7 @@ uint32_t LocalReplica::CountReplicas() const {
   if (!has_changed && !page_.keeps_weights) return run_->live_replicas();
   return std::ranges::count_if(run_->members(), [this](const auto& entry) {
     const Member& member = entry.second;
+    // It is in the run, some daemon hosts it, and its first round has come.
     return IsPresent(member) && !member.node.IsZero() &&
            member.info.active_from <= Next(run_->newest_round());
   });
@@ -54,6 +67,8 @@ void LocalReplica::FollowLead() {
   if (page_.keeps_weights && state_ == ReplicaState::kJoining) return;
   const Lead lead = context_->LeadOf(*run_);
   const ReplicaInfo& own = run_->MemberAt(own_).info;
+  // Either no replica holds any weights, or the best ones that are left are worse than those with
+  // which this joiner has come.
   if (lead.lineage == 0 || (!has_published() && Outranks(newcomer_, lead))) {
     CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(),
                         " has lost the replicas whose weights it takes: it enters the run anew"));
@@ -61,7 +76,7 @@ void LocalReplica::FollowLead() {
     CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " is at step ",
                         own.record.step, ", and others have come with weights of step ", lead.step,
                         ": it joins them"));
-  } else if (!CutOffIfStoodStill() && !has_published()) {
+  } else if (!CutOffIfStoodStill() && !has_published()) {  // that is CutOffIfMissedSteps here
     UpdateTrainer();
   }
 }
@@ -72,6 +87,7 @@ void LocalReplica::FollowLead() {
 // now.
 bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   if (!standstill_.HasPaused(context_->now())) return false;
+  // A call is running until the consensus has ended for this replica.
   const bool is_in_consensus = run_->MemberAt(own_).info.attendance.call.is_running();
   if (is_in_consensus && staleness_.head_start().is_ahead()) return false;
   // If all others wait in a consensus, they would not serve a join. That consensus will give this
@@ -79,7 +95,7 @@ bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   const auto waits_or_is_gone = [this](const auto& entry) {
     const Member& member = entry.second;
     return !TakesPart(member.info.state) || !context_->IsReachable(member) ||
-           AwaitsTree(member.info);
+           AwaitsTree(member.info);  // it waits in a consensus
   };
   if (staleness_.is_outdated() &&
       std::all_of(run_->members().begin(), run_->members().end(), waits_or_is_gone)) {
@@ -123,6 +139,7 @@ bool LocalReplica::CutOffIfAhead(Round round) {
 bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
   if (!counts_steps() || has_published()) return false;
   const uint64_t newest = context_->LeadOf(*run_).step;
+  // The steps that it has taken since it could begin, which ReceivedRecord has noted.
   const uint64_t stride = record.step - std::min(record.step, first_step_);
   if (!standstill_.BeginsTooLate(context_->now() - trains_since_, stride, record.step, newest)) {
     return false;
@@ -137,6 +154,7 @@ bool LocalReplica::CutOffIfBehind(const StepRecord& record) {
 void LocalReplica::NoteStep(const Published& event) {
   ReplicaInfo& own = run_->MemberAt(own_).info;
   const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
+  // `marks` are counters that only trainers interpret. The daemon passes them on.
   own.record = {lineage_, Value(event.round), event.record.step, previous, event.record.marks};
   // During an exact average, the weights count as those of the mean's step.
   if (const std::optional<ConsensusDecision>& meeting = exact_.meeting();
@@ -145,13 +163,16 @@ void LocalReplica::NoteStep(const Published& event) {
   }
   plan_.record = own.record;
   const bool trains = !agreement_.Covers(event.round);
+  // A round within a consensus is no training, so it does not count as progress, unless it is the
+  // first.
   if (trains || !has_published() || !own.attendance.call.is_running()) {
     standstill_.StepPublished(own.record.step, std::max(page_.heard.step, sink_->heard().step));
   }
   if (trains) {
     staleness_.Trained(event.stop);
-    // A loop without a known last step may run past the run's end. If it is fast, it would finish
-    // before the next news of the others, so it is told at once.
+    // A loop without a known last step (`stop` is 0) may run past the run's end, and its model is
+    // then *apart*, no longer the run's. If it is fast, it would finish before the next news of the
+    // others, so it is told at once.
     if (event.stop == 0 && !page_.is_apart && staleness_.is_apart()) UpdateStaleness();
   }
   // The trainer withholds weights that have jumped far from the others'. Warn when that begins.
@@ -173,6 +194,8 @@ StepRecord LocalReplica::ReceivedRecord() {
     StepRecord received = sink_->heard();
     for (const auto& [replica, member] : run_->members()) {
       const StepRecord& record = member.info.record;
+      // tree_ended_at is the last round of its last exact average, so this selects those that took
+      // part. Raise takes the maximum of each field.
       if (replica != replica_ && member.info.tree_ended_at == exact_.end()->round)
         received.Raise(record);
     }

@@ -14,6 +14,18 @@
 //
 // A *newcomer* has just joined the run. A replica is *ahead* if it has trained past the step at
 // which the run waits. A trainer's *stop* is the step at which its loop ends.
+//
+// An attendee `calls` while its trainer waits in a consensus. It reports these fields:
+//
+// - call.step: the step at which it has called. call.is_at_stop: its loop has ended there.
+// - call.outdated_at: in a mean of this step or a later one, its weights are too old to count.
+// - call.is_repeat: its weights are still the result of its last call.
+// - call.attempt: rises whenever the callers must plan their average again.
+// - agreed_round and agreed_step: of its last consensus with at least half of the run.
+// - time_to_stop: the estimated time until its loop ends. record.step: its last published step.
+//
+// A Census counts the `holders` of a model against the run's size. JudgeModel gives kMinority if
+// they are fewer than half.
 #include "daemon/core/run/consensus_decision.h"
 
 #include <algorithm>
@@ -83,7 +95,9 @@ bool StillHolds(Attendees attendees, const Attendee& own, absl::Duration waited)
     return each.calls && !CallOf(each).is_repeat && !AttendanceOf(each).is_ahead;
   };
   if (std::ranges::any_of(attendees, has_changed)) return false;
+  // All repeat their call. Several then go on to an average in which no weights move.
   if (std::ranges::all_of(attendees, &Attendee::calls)) return attendees.size() == 1;
+  // Others may still call with changed weights, so the caller waits a little.
   return waited >= (was_early ? kPassedWait : kRepeatWait);
 }
 
@@ -92,7 +106,7 @@ bool StillHolds(Attendees attendees, const Attendee& own, absl::Duration waited)
 // loop has ended before the new step.
 bool HasMissed(Attendees attendees, const Attendee& own) {
   const ConsensusCall& call = CallOf(own);
-  if (call.step == 0) return false;
+  if (call.step == 0) return false;  // the run counts no steps, or none was taken
   return std::ranges::any_of(attendees, [&](const Attendee& other) {
     const Attendance& theirs = AttendanceOf(other);
     const bool has_had_it =
@@ -110,6 +124,7 @@ bool IsExcused(const Attendee& other, uint64_t step, const ConsensusTimes& times
   if (times.waited_as_half < kPassedWait) return false;
   if (IsNewcomer(other)) return true;
   return StepOf(*other.info) > step &&
+         // waited_as_half is the time since half of the run has been calling.
          times.waited_as_half + AttendanceOf(other).time_to_stop > times.timeout;
 }
 
@@ -120,7 +135,7 @@ ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, Consensus
   const std::vector<Attendee> members = SelectAttendees(attendees, is_member);
   decision.next = ConsensusDecision::Next::kAverage;
   decision.step = CommonStep(members);
-  decision.are_equal = true;
+  decision.are_equal = true;  // stays true if all still hold the result of one consensus
   uint64_t outdated_at = 0;
   for (uint32_t k = 0; k < attendees.size(); ++k) {
     if (!is_member(attendees[k])) continue;
@@ -147,11 +162,14 @@ ConsensusDecision PlanMean(Attendees attendees, const Test& is_member, Consensus
 
 }  // namespace
 
+// How far the replica has trained. A call may come between two gossip rounds, so its step can be
+// beyond the last published one.
 uint64_t StepOf(const ReplicaInfo& info) {
   const ConsensusCall& call = info.attendance.call;
   return std::max(info.record.step, call.is_running() || call.is_at_stop ? call.step : 0);
 }
 
+// Whether a replica has trained since the last consensus of `own`.
 bool HasRunGoneOn(Attendees attendees, const ReplicaInfo& own) {
   return std::ranges::any_of(attendees, [&own](const Attendee& each) {
     // Such a replica has only finished its loop at a higher step. It has not trained on since.
@@ -163,6 +181,9 @@ bool HasRunGoneOn(Attendees attendees, const ReplicaInfo& own) {
   });
 }
 
+// The step at which the run as a whole waits in a consensus. It does so if the callers are at least
+// half of it, and outnumber those that have trained past them. Callers that repeat a call, have
+// just joined, or are outdated or ahead do not count.
 std::optional<uint64_t> StepOfWaitingRun(Attendees attendees) {
   const std::vector<Attendee> callers = SelectAttendees(attendees, [](const Attendee& each) {
     return each.calls && !CallOf(each).is_repeat && HasRunsWeights(*each.info) && !IsNewcomer(each);
@@ -177,6 +198,7 @@ std::optional<uint64_t> StepOfWaitingRun(Attendees attendees) {
   return step;
 }
 
+// Returns what the caller attendees[own] does now. An unchanged `decision` means that it waits on.
 ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const ConsensusTimes& times) {
   const Attendee& self = attendees[own];
   if (StillHolds(attendees, self, times.waited)) {
@@ -202,6 +224,7 @@ ConsensusDecision DecideConsensus(Attendees attendees, uint32_t own, const Conse
   bool all_close = callers.size() == attendees.size();
   for (const Attendee& each : SelectAttendees(callers, HasClosed)) {
     closed_steps.push_back(CallOf(each).step);
+    // A caller with outdated weights lags behind the run, so it cannot end the wait for all.
     all_close |= decision.has_half && !each.info->is_outdated;
   }
   std::ranges::sort(closed_steps);

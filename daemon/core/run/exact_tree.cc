@@ -7,6 +7,11 @@
 // holder pulls from the holder of its other half, and mixes that in. On the way down the result is
 // copied back along the same edges. The holders are chosen so that all fast replicas send about the
 // same number of bytes.
+//
+// In a round each replica mixes own += alpha * (pulled - own) for each segment, and a replica that
+// is its own source pulls nothing. `sites` has one value for each replica, equal within a site. The
+// sorted lists `slow` and `receivers` have indexes into it. *Slow* replicas have slow links, and
+// hold nothing for others if that can be avoided. *Receivers* get the mean without adding to it.
 #include "daemon/core/run/exact_tree.h"
 
 #include <algorithm>
@@ -76,6 +81,7 @@ class Halving {
     // The site of the middle replica occupies the places [before, after).
     const auto before = static_cast<uint32_t>(first - sites_.begin());
     const auto after = static_cast<uint32_t>(last - sites_.begin());
+    // Take that site's end, or its beginning if that is nearer or the only border within the group.
     uint32_t cut = middle;
     if (after < group.end) cut = after;
     if (before > group.begin && (after == group.end || middle - before <= after - middle)) {
@@ -144,6 +150,7 @@ std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
                                      absl::Span<const uint32_t> receivers,
                                      absl::Span<const uint32_t> slow) {
   const std::vector<uint32_t> row = RowOfReplicas(sites, slow);
+  // Placing the large segments first balances the bytes better.
   const std::vector<uint32_t> largest_first =
       SortedIndexes(segment_bytes.size(),
                     [&](uint32_t a, uint32_t b) { return segment_bytes[a] > segment_bytes[b]; });
@@ -179,6 +186,8 @@ std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
     if (!own_half.Contains(place)) std::swap(own_half, other_half);
     TreeRound& up = rounds[height - 1 - group.depth];
     TreeRound& down = rounds[height + group.depth];
+    // Weighing each half by its contributors makes the result the exact mean. With alpha 1 the
+    // pulled value simply replaces the own one.
     up.alpha = contributors(other_half) / std::max(contributors(group), 1.0);
     up.copies = up.alpha == 1;
     for (uint32_t segment : largest_first) {
@@ -190,6 +199,7 @@ std::vector<TreeRound> PlanExactTree(absl::Span<const uint64_t> sites,
                                                   segment_bytes[segment]);
       if (holder == place && up.alpha != 0) up.sources[segment] = row[other];
       if (other == place) down.sources[segment] = row[holder];
+      // own_half becomes the next `group`, so keep its holder.
       if (!holder_is_in_own_half) holders[segment] = other;
     }
     group = own_half;

@@ -7,6 +7,10 @@
 // model segment by segment, in one or more attempts called *passes*. Takers relay segments to each
 // other, so that no link carries more than one model, and a segment enters each *site* (machines
 // that share an uplink) once.
+//
+// A founder reports its weights_tag, their training step (first_step, 0 if untrained), and
+// `copies`, which is true until it begins to train. Replicas are named by their numbers in the
+// run's list.
 #include "daemon/core/run/first_weights.h"
 
 #include <algorithm>
@@ -55,6 +59,7 @@ bool Precedes(const ReplicaInfo& a, const ReplicaInfo& b, bool knows_foreign) {
 
 }  // namespace
 
+// The highest training step that any founder reports for the weights `tag`.
 uint64_t FirstStepOf(const Run& run, uint64_t tag) {
   uint64_t step = 0;
   for (const auto& [replica, member] : run.members()) {
@@ -63,12 +68,19 @@ uint64_t FirstStepOf(const Run& run, uint64_t tag) {
   return step;
 }
 
+// Whether a founder has brought the weights `tag` from another run's checkpoint.
 bool AreForeign(const Run& run, uint64_t tag) {
   return std::any_of(run.members().begin(), run.members().end(), [tag](const auto& entry) {
     return entry.second.info.weights_tag == tag && entry.second.info.is_foreign;
   });
 }
 
+// Returns what the founder `own` does next:
+//
+// - kEqual: train, because it has the run's weights.
+// - kCopy: serve or pull the winner's weights.
+// - kJoin: join as a late replica, because others already train from other weights.
+// - kWait: nothing, because the founders that cannot be reached may be choosing other weights.
 FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   using Action = FirstWeights::Action;
   // The reachable founders that have not begun to train, and so still take part in the copy.
@@ -78,6 +90,7 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   const Member* first_of_all = &own;  // the winner if the lost founders counted, too
   bool all_equal = true;
   bool others_train = false;
+  // The software that has the exact mean (knows_tree) also has the rule about foreign checkpoints.
   const bool knows_foreign =
       std::all_of(run.members().begin(), run.members().end(),
                   [](const auto& entry) { return entry.second.info.knows_tree; });
@@ -87,7 +100,7 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
     const bool is_equal = info.weights_tag == own.info.weights_tag;
     all_equal &= is_equal;
     if (Precedes(info, first_of_all->info, knows_foreign)) first_of_all = &member;
-    if (member.host_gone || member.node.IsZero()) {
+    if (member.host_gone || member.node.IsZero()) {  // its daemon is dead, or was never heard from
       ++lost;
     } else if (info.copies) {
       present.push_back(&member);
@@ -106,6 +119,7 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   // That is the larger side, or of equal sides the one with the overall winner.
   const bool may_choose =
       present.size() > lost || (present.size() == lost && winner == first_of_all);
+  // If all founders have the same weights, both sides of a partition would choose alike.
   if (others_train || !(may_choose || all_equal)) return weights;
   for (const Member* member : present) {
     const bool holds = member->info.weights_tag == weights.tag;
@@ -115,10 +129,14 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   return weights;
 }
 
+// Returns, for each segment, the replica from which the taker `own` pulls it in this pass. `view`
+// lists the run's replicas with their sites.
 std::vector<uint32_t> FirstWeightsSources(const FirstWeights& weights, const RoundView& view,
                                           uint32_t own, uint32_t segments, uint32_t pass) {
   // Where sites are ignored, all replicas count as one site, 0.
   const auto site_of = [&view, pass](uint32_t number) -> uint64_t {
+    // SiteOf a replica relative to itself is kOwn only if the view has sites, and contains that
+    // replica.
     const bool by_site = pass < kPassesBySite && view.SiteOf(number, number) == SourceSite::kOwn;
     return by_site ? view.view().site_hashes()[view.RankOf(number)] : 0;
   };

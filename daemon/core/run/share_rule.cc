@@ -15,6 +15,12 @@
 //
 // A round's *mean* rate covers all its transfers, so a slow peer lowers it. Its *peak* rate leaves
 // out the transfers that ended last, and so shows whether this machine's own link is the slow one.
+//
+// share_ is what the other daemons are told. Its `halvings` holds from the round `from` on, and
+// halvings_before until then. loaded_since_ is the first round of the present series of windows
+// with a high load, or kNoRound. best_rate_ is the best rate of the last window. The share rises
+// when probes_passed_, the good probes in a row, reaches probes_needed_. Rates are in bytes a
+// second, and a window's round_bytes is what a round moves at the full share.
 #include "daemon/core/run/share_rule.h"
 
 #include <utility>
@@ -91,7 +97,8 @@ double UsualRate(const ShareWindow& window, uint64_t LinkShare::*field, Round si
   return static_cast<double>(rates[rates.size() / 2 - 1]);
 }
 
-// How long a link of `rate` needs for one round's bytes at that share.
+// How long a link of `rate` needs for one round's bytes at that share. SharePeriod is 2^halvings,
+// but at most the number of segments.
 absl::Duration TimeOfShare(uint32_t halvings, double rate, const ShareWindow& window) {
   return absl::Seconds(static_cast<double>(window.round_bytes) / rate /
                        SharePeriod(halvings, window.segments));
@@ -162,6 +169,7 @@ bool ShareRule::JudgeLoad(const ShareWindow& window) {
 void ShareRule::Lower(const ShareWindow& window, double usual_rate) {
   const double rate = SlowerDirectionRate(kMedian, window, &RoundRates::mean);
   uint32_t halvings = share_.halvings;
+  // A replica must exchange at least one segment in each round, which limits the halvings.
   while (halvings < kHalvingsMax && (1U << halvings) < window.segments &&
          LoadOfShare(halvings, rate, usual_rate, window) > kReducedShareLoadTarget) {
     ++halvings;

@@ -5,6 +5,11 @@
 //
 // A *view* lists the replicas of one round, and a *rank* is an index into it. A *site* is a group
 // of machines that share an uplink.
+//
+// MeterTransfer records each transfer that ends, and JudgeLink runs at each publish. The resulting
+// share reaches the other daemons in the replica's report. SharesToFollow puts all shares into a
+// view, and HasTurn applies them. A *number* names a replica in the run's list of members.
+// IsPresent means that a replica is in the run, and its daemon is not known to be dead.
 #include "daemon/core/run/shares.h"
 
 #include <algorithm>
@@ -43,6 +48,8 @@ std::string MegabitsOf(uint64_t rate) { return RoundedNumber(8e-6 * static_cast<
 
 }  // namespace
 
+// The halvings of the members `numbers` in `round`. Empty if the round ignores shares, as it must
+// if a replica's software does not know them, or has them turned off.
 std::vector<uint8_t> SharesToFollow(const Run& run, absl::Span<const uint32_t> numbers,
                                     Round round) {
   std::vector<uint8_t> halvings;
@@ -70,12 +77,14 @@ bool HasTurn(const Run& run, const View& view, Round round, SegmentId segment, u
   const uint64_t segment_in_model = Value(round) % fragments * segments + Value(segment);
   // The hash gives different sites, or replicas, different turns.
   const uint64_t hash = (view.has_sites() ? view.site_hashes() : view.replica_hashes())[rank];
-  const uint32_t period = SharePeriod(halvings, segments);
+  const uint32_t period = SharePeriod(halvings, segments);  // 2^halvings, but at most `segments`
   const uint64_t phase = ((hash >> 32) + model_exchanges + segment_in_model) % period;
-  // A probe round tests whether the link could carry twice the share, so it has a second turn.
+  // Every 16th round is a *probe*. It tests whether the link could carry twice the share, so it has
+  // a second turn.
   return phase == 0 || (IsProbe(round) && phase == period / 2);
 }
 
+// Returns `numbers` without the members that have a reduced share, unless all have one.
 std::vector<uint32_t> PreferFast(const Run& run, std::vector<uint32_t> numbers) {
   const auto is_slow = [&run](uint32_t number) {
     return run.MemberAt(number).info.share.halvings > 0;
@@ -88,12 +97,13 @@ std::vector<uint32_t> PreferFast(const Run& run, std::vector<uint32_t> numbers) 
 // share. So a large site does not blame its own uplink for a transfer with a small site.
 void MeterTransfer(const Run& run, uint32_t own, uint32_t peer, MeteredTransfer transfer,
                    LinkMeter* meter) {
-  if (run.MemberAt(own).node == run.MemberAt(peer).node) return;
+  if (run.MemberAt(own).node == run.MemberAt(peer).node) return;  // no link is involved
   if (run.MemberAt(own).info.site != run.MemberAt(peer).info.site) {
     const auto view = run.ViewOf(transfer.round);
-    if (view->SiteOf(peer, own) == SourceSite::kOther) {
+    if (view->SiteOf(peer, own) == SourceSite::kOther) {  // both are in the view
       const bool is_timed = IsAtSmallSite(view->view(), view->RankOf(own)) ||
                             !IsAtSmallSite(view->view(), view->RankOf(peer));
+      // Only the duration of a kTimed transfer counts as a measurement of this site's uplink.
       transfer.crossing = is_timed ? Crossing::kTimed : Crossing::kUntimed;
     }
   }
@@ -103,8 +113,10 @@ void MeterTransfer(const Run& run, uint32_t own, uint32_t peer, MeteredTransfer 
 // Others may still be pulling the round before `round`, so the window of measurements ends before
 // that one.
 void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t round_bytes) {
+  // The link's meters, the start of the present window, and the rule. All local replicas share
+  // them.
   Run::OwnLink& link = run->own_link();
-  if (link.window_first == kNoRound) {
+  if (link.window_first == kNoRound) {  // the first call
     link.window_first = round;
     link.window_began_at = now;
   }
@@ -116,7 +128,8 @@ void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t rou
   const Round first = std::exchange(link.window_first, end);
   const absl::Duration time = now - std::exchange(link.window_began_at, now);
   const absl::Duration round_time = time / static_cast<int64_t>(Value(end) - Value(first));
-  // A change is announced one round later than usual, because the news must cross a full link.
+  // AnnouncedRound is the first round by which all others can have heard of a change. This one
+  // takes effect a round later, because the news must cross a full link.
   link.rule.Judge({.first = first,
                    .received = link.received.Take(end),
                    .sent = link.sent.Take(end),
@@ -127,6 +140,8 @@ void JudgeLink(Run* run, uint32_t own, absl::Time now, Round round, uint64_t rou
                    .announced = Next(run->AnnouncedRound(round_time))});
 }
 
+// A message for the user: why the share is reduced, and what to do if even the smallest one is too
+// much. Empty if the link keeps up.
 std::string DescribeShare(const Run& run, const LinkShare& share) {
   if (share.halvings == 0 && !share.is_too_slow) return "";
   // Name only the slower direction. The faster one was not saturated, so its rate says little.

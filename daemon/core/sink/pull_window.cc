@@ -5,6 +5,18 @@
 // So each source has a queue of rows, and a row starts, in the order of the round, when HasRoom
 // allows it. This file also times the round, separately for *near* sources and for *far* ones,
 // which are in another site, behind a shared uplink.
+//
+// Each round starts with Begin, and then Admit for each row. The owner reports every change of a
+// pull's state by Change, and its success by Landed. Whenever room may have come free, it calls
+// TakeNext until that returns nothing.
+//
+// A pull's Use is kNone before it is requested and after its end, kWaiting while its source has not
+// published its weights, and otherwise kInFlight. in_flight_ and bytes_in_flight_ count only the
+// last kind, so a late source takes no room from the others. A Source's `pulls` and `bytes` count
+// both kinds. sources_ is indexed by a replica's number in the run, and active_ lists those of this
+// round. Each queue is a linked list from Source::first to `last` through queued_, where `place` is
+// a row's position in the round's order. meter_ measures rate(), the bytes a second from all
+// sources. WindowBytes is what must be in flight to keep a link busy.
 #include "daemon/core/sink/pull_window.h"
 
 #include <algorithm>
@@ -20,8 +32,9 @@ constexpr uint32_t kPullsMin = 4;
 
 }  // namespace
 
-// Returns floor(frac((round - 1) * golden ratio) * segments). Steps by the golden ratio leave the
-// most even gaps, after any number of rounds.
+// The segment with which all replicas begin their pulls in `round`. It varies, so that all segments
+// are exchanged equally often even if only a part of each round arrives. It is floor(frac((round -
+// 1) * golden ratio) * segments), because such steps leave the most even gaps.
 uint32_t FirstSegmentOf(Round round, uint32_t segments) {
   constexpr uint64_t kGoldenRatio = 0x9e3779b97f4a7c15;               // its fraction, times 2^64
   const uint64_t fraction = (Value(round) - 1) * kGoldenRatio >> 32;  // in units of 2^-32
@@ -36,6 +49,7 @@ PullWindow::PullWindow(const Run* run, StepContext* context,
       is_moving_(segment_bytes->size() * run->config().peers * kBuffersPerPeer),
       queued_(segment_bytes->size() * run->config().peers) {}
 
+// `view` lists the round's replicas with their sites, and `own` is this replica's number.
 void PullWindow::Begin(absl::Time hard_deadline, const RoundView* view, uint32_t own) {
   view_ = view;
   own_ = own;
@@ -49,6 +63,7 @@ void PullWindow::Begin(absl::Time hard_deadline, const RoundView* view, uint32_t
   near_ = far_ = {};
 }
 
+// Returns true if `row` may be requested at once. Otherwise it is queued.
 bool PullWindow::Admit(uint32_t row, uint32_t source) {
   Source& from = sources_[source];
   if (!from.is_active) {
@@ -84,6 +99,7 @@ std::optional<uint32_t> PullWindow::TakeNext() {
   return best.has_value() ? TakeQueued(*best) : std::nullopt;
 }
 
+// Takes the first row out of one source's queue, whether there is room or not.
 std::optional<uint32_t> PullWindow::TakeQueued(uint32_t source) {
   Source& from = sources_[source];
   if (from.first == kNoRow) return std::nullopt;
@@ -101,6 +117,7 @@ bool PullWindow::HasRoom(uint32_t row, uint32_t source) {
   if (std::max(source_bytes, total_bytes) <= kWindowBytesMin) return true;
   // Pulls share the link. Too many at once would all miss the deadline, and delay the next round.
   const double seconds_left = absl::ToDoubleSeconds(hard_deadline_ - context_->now());
+  // A rate of 0 has not been measured yet.
   if (in_flight_ > 0 && rate() > 0 && static_cast<double>(total_bytes) > rate() * seconds_left) {
     return false;
   }
@@ -153,7 +170,8 @@ void PullWindow::Change(uint32_t row, uint32_t source, Use before, Use after) {
   }
 }
 
-// This and TransferEnded feed the rate meters. is_moving_ makes each transfer count exactly once.
+// This and TransferEnded feed the rate meters. is_moving_ makes each transfer count exactly once. A
+// row has two buffers, because a late transfer may outlive its round.
 void PullWindow::TransferBegan(uint32_t row, uint32_t buffer, LinkStatistics* link) {
   if (std::exchange(is_moving_[row * kBuffersPerPeer + buffer], 1) == 1) return;
   link->inbound.Begin(context_->now(), BytesOf(row));
@@ -166,6 +184,7 @@ void PullWindow::TransferEnded(uint32_t row, uint32_t buffer, bool landed, LinkS
   meter_.End(context_->now(), BytesOf(row), landed);
 }
 
+// All data of a pull from `source` has arrived.
 void PullWindow::Landed(uint32_t source) {
   Source& from = sources_[source];
   from.landed_at = context_->now();
@@ -178,6 +197,9 @@ void PullWindow::Landed(uint32_t source) {
   }
 }
 
+// When half of the sources had sent everything, or InfiniteFuture until then. The owner gives up on
+// sources that take much longer. With sites it must hold for both groups, because the uplink sets
+// the pace of a round.
 absl::Time PullWindow::median_source_ended_at() const {
   if (!has_sites_) return near_.median_ended_at;
   if (near_.active == 0) return far_.median_ended_at;

@@ -12,6 +12,10 @@
 //
 // It also times the round. For that it tells *near* sources from *far* ones, which are in another
 // site, behind a shared uplink.
+//
+// Each round starts with Begin, and then Admit for each row. The owner reports every change of a
+// pull's state by Change, and its success by Landed. Whenever room may have come free, it calls
+// TakeNext until that returns nothing. A row's segment is the row modulo the number of segments.
 #pragma once
 
 #include <cstdint>
@@ -35,7 +39,7 @@ class PullWindow {
  public:
   // What a pull takes of the window.
   enum class Use : uint8_t {
-    kNone,
+    kNone,      // it is not requested yet, or has ended
     kWaiting,   // its source has not published yet
     kInFlight,  // it is asked for, queued at its source, or moving
   };
@@ -43,8 +47,9 @@ class PullWindow {
   // All pointers must outlive the window.
   PullWindow(const Run* run, StepContext* context, const std::vector<uint64_t>* segment_bytes);
 
-  // A round begins. Pulls that cannot end by `hard_deadline` are held back. REQUIRES: no pull of
-  // the round before is queued or uses the window. `view` must live until the next Begin.
+  // A round begins. Pulls that cannot end by `hard_deadline` are held back. `view` lists the
+  // round's replicas with their sites, and must live until the next Begin. `own` is this replica's
+  // number. REQUIRES: no pull of the round before is queued or uses the window.
   void Begin(absl::Time hard_deadline, const RoundView* view, uint32_t own);
   // Returns true if `row` may be asked of `source` at once. Otherwise it is queued.
   bool Admit(uint32_t row, uint32_t source);
@@ -55,11 +60,12 @@ class PullWindow {
   // Call it whenever a pull's use of the window changes.
   void Change(uint32_t row, uint32_t source, Use before, Use after);
 
-  // Data begins to move into `buffer` (0 or 1) of `row`, or the transport lets go of that buffer.
-  // These two measure the rates. A transfer may outlive its round.
+  // Data begins to move into `buffer` of `row`, or the transport lets go of that buffer. A row has
+  // two buffers, 0 and 1, because a late transfer may outlive its round. These two calls measure
+  // the rates, over all sources and on the source's `link`.
   void TransferBegan(uint32_t row, uint32_t buffer, LinkStatistics* link);
   void TransferEnded(uint32_t row, uint32_t buffer, bool landed, LinkStatistics* link);
-  // A pull of this round has landed, and no longer uses the window.
+  // A pull of this round has *landed*: all its data has arrived. It no longer uses the window.
   void Landed(uint32_t source);
 
   // The sources of this round.
@@ -69,7 +75,7 @@ class PullWindow {
   // When a pull of this round last landed from the source; InfinitePast if none has.
   absl::Time LandedAt(uint32_t source) const { return sources_[source].landed_at; }
   bool has_pulls_in_flight() const { return in_flight_ > 0; }
-  bool is_receiving() const { return meter_.is_busy(); }
+  bool is_receiving() const { return meter_.is_busy(); }  // data moves now
   // When half of the sources had sent all their segments; InfiniteFuture until then. Much slower
   // sources then count as stragglers. With sites, half of the far sources must have ended, too,
   // because the uplink sets the pace of a round.
@@ -87,7 +93,7 @@ class PullWindow {
     uint32_t first = kNoRow;  // its queue of rows, a linked list within queued_
     uint32_t last = kNoRow;
     uint32_t pulls = 0;      // that use the window
-    uint32_t waiting = 0;    // of these
+    uint32_t waiting = 0;    // those of them in Use::kWaiting
     uint64_t bytes = 0;      // of `pulls`
     bool is_active = false;  // it is a source in this round
     bool is_far = false;     // at another site
@@ -95,12 +101,12 @@ class PullWindow {
   };
   // The near sources, or the far ones.
   struct Group {
-    uint32_t active = 0;      // sources in this round
-    uint32_t with_pulls = 0;  // sources whose pulls use the window now
-    uint32_t ended = 0;       // sources that have sent everything
-    absl::Time median_ended_at = absl::InfiniteFuture();
-    uint32_t in_flight = 0;  // pulls
-    absl::Time busy_since;
+    uint32_t active = 0;                                  // sources in this round
+    uint32_t with_pulls = 0;                              // sources whose pulls use the window now
+    uint32_t ended = 0;                                   // sources that have sent everything
+    absl::Time median_ended_at = absl::InfiniteFuture();  // when half of them had
+    uint32_t in_flight = 0;                               // pulls
+    absl::Time busy_since;                                // while in_flight is above 0
     absl::Duration busy_time;
   };
   struct QueuedRow {
@@ -116,19 +122,19 @@ class PullWindow {
   const Run* const run_;
   StepContext* const context_;
   const std::vector<uint64_t>* const segment_bytes_;
-  RateMeter meter_;
+  RateMeter meter_;                 // the rate over all sources, which sizes the window
   std::vector<uint8_t> is_moving_;  // for both buffers of each row
 
   // The round.
   const RoundView* view_ = nullptr;
   uint32_t own_ = 0;
   bool has_sites_ = false;
-  std::vector<Source> sources_;
-  std::vector<uint32_t> active_;
+  std::vector<Source> sources_;    // by number
+  std::vector<uint32_t> active_;   // the numbers of this round's sources
   std::vector<QueuedRow> queued_;  // by row
   uint32_t rows_queued_ = 0;
-  uint32_t next_place_ = 0;
-  uint32_t in_flight_ = 0;
+  uint32_t next_place_ = 0;  // for the next QueuedRow
+  uint32_t in_flight_ = 0;   // pulls in Use::kInFlight
   uint64_t bytes_in_flight_ = 0;
   Group near_;
   Group far_;

@@ -10,6 +10,19 @@
 //
 // Data may still arrive for a pull that was given up, so its buffer is *quarantined* until the
 // transport lets go of it. A *site* is a group of machines that share an *uplink*.
+//
+// The owner calls Tick at next_deadline_, which ScheduleTick sets. A pull in pulls_ is kAsked until
+// its source answers, kWaiting while that has not published the round, kQueued behind other
+// transfers, and kMoving while data comes. It is *promised* in kWaiting and kQueued. kEnding and
+// kRenewing wait for the transport to end a cancelled request, and the second then asks again.
+// open_pulls_ counts those without an outcome.
+//
+// The round began at began_at_, and the trainer asked for its result at collected_at_. A segment
+// last came or went at progress_at_. This daemon was paused until awake_since_. window_ is the flow
+// control, which also measures the rate. traits() describes the kind of round: `trains` holds for
+// ordinary training, and is_in_step if the sources publish this very round. A *consensus*, which
+// averages all replicas, has needs_every_source. LinkPatience is how long a working link may bring
+// nothing, as while other transfers fill it.
 #include <algorithm>
 
 #include "daemon/core/sink/replica_sink.h"
@@ -38,11 +51,12 @@ void ReplicaSink::Tick() {
   if (repeats()) RepeatPulls();
   LeaveSilentSources();
   if (!repeats()) MeetDeadline();
+  // In the modes that overlap transfers with training, the trainer waits only for a short *grace*.
   if (context_->now() >= grace_ends_at_) EndGrace();
   const auto stuck_after = [this](NodeId peer) { return StuckAfter(peer); };
   for (NodeId peer : inbox_.FindStuck(context_->now(), stuck_after)) context_->CutLink(peer);
-  AskQueued();
-  FinishCollect();
+  AskQueued();      // starts the pulls that now have room
+  FinishCollect();  // hands the round to the trainer if no pull is open
   ScheduleTick();
 }
 
@@ -62,7 +76,7 @@ void ReplicaSink::LeaveSilentSources() {
                               context_->now() - pull.asked_at >= times_.round_deadline;
     if (is_silent && pull.state == PullState::kMoving) {
       Quarantine(row);
-      Refused(row, Outcome::kDead);
+      Refused(row, Outcome::kDead);  // goes on to another source, if there is one
     } else if (is_silent || is_forgotten) {
       SetState(&pull, is_silent ? PullState::kEnding : PullState::kRenewing);
       pull.failure = Outcome::kDead;
@@ -71,6 +85,7 @@ void ReplicaSink::LeaveSilentSources() {
   }
 }
 
+// A source is silent only since it was asked, since this daemon woke, and since its last data.
 absl::Time ReplicaSink::SilentSince(const SegmentPull& pull) const {
   return std::max({pull.asked_at, awake_since_, window_.LandedAt(pull.source)});
 }
@@ -90,7 +105,7 @@ bool ReplicaSink::SourceIsSilent(const SegmentPull& pull) {
                              2 * times_.round_deadline);
     return true;
   }
-  if (!context_->HasPath(source)) return true;
+  if (!context_->HasPath(source)) return true;  // its daemon is dead, or no data comes from it
   if (context_->now() - context_->HeardFrom(source.node) >= times_.probe_timeout) {
     context_->AskForLife(source.node, times_.probe_timeout);
   }
@@ -102,6 +117,7 @@ void ReplicaSink::MeasureUplink() {
   if (view_ == nullptr || !traits().trains) return;
   const bool has_sites = view_->SiteOf(own_, own_) != SourceSite::kNoSites;
   site_size_ = has_sites ? view_->view().SiteSize(view_->RankOf(own_)) : 0;
+  // How long pulls from other sites were in flight.
   const absl::Duration busy = window_.far_busy_time();
   if (!has_sites) {
     uplink_time_ = busy;
@@ -133,9 +149,12 @@ absl::Time ReplicaSink::StragglersBeginAt() const {
 absl::Time ReplicaSink::HardDeadline() const {
   if (FollowsProgress()) return absl::InfiniteFuture();
   const absl::Time full = began_at_ + times_.round_deadline;
+  // ran_out_of_time_: the last deadline has ended transfers that were making progress. If the run
+  // has not reached this round, this replica is not behind.
   if (!ran_out_of_time_ || !traits().is_in_step || run_->newest_round() < round_) return full;
   const absl::Time half = began_at_ + times_.round_deadline / 2;
   if (run_->newest_round() > round_) return half;
+  // It ends together with the replica that has begun this round first.
   return std::clamp(run_->newest_round_at() + times_.round_deadline, half, full);
 }
 
@@ -143,6 +162,7 @@ absl::Time ReplicaSink::HardDeadline() const {
 absl::Time ReplicaSink::EndOfPatience() {
   if (!FollowsProgress()) return hard_deadline_;
   const absl::Time waits_since = std::max(collected_at_, awake_since_);
+  // Some kinds of round have a rule of their own.
   if (const auto end = rules_->EndOfWait(pulls_, waits_since, times_)) return *end;
   absl::Duration patience = times_.round_deadline;
   absl::Duration for_stragglers = times_.round_deadline;
@@ -175,6 +195,8 @@ void ReplicaSink::MeetDeadline() {
     if (run_->MemberAt(other).info.published_round <= late_round) NoteLateSource(other);
   }
   for (const SegmentPull& pull : pulls_) {
+    // late_sources_ has the newest round of each late source. It is not awaited until it has a
+    // newer one.
     if (SourceWasLate(pull)) late_sources_[pull.source] = pull.source_round;
   }
   AbandonAll(Outcome::kLate);
@@ -190,6 +212,7 @@ void ReplicaSink::NoteLateSource(uint32_t source) {
 // mode somewhat older weights will do. If the source had those, the pull has only waited behind
 // this replica's other transfers.
 bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
+  // AwaitsSnapshot: the source has yet to publish.
   if (!AwaitsSnapshot(pull.state) || !traits().is_in_step) return false;
   return run_->config().mode != Mode::kAsync ||
          pull.source_round < OldestRound(run_->config(), round_);
@@ -199,14 +222,17 @@ bool ReplicaSink::SourceWasLate(const SegmentPull& pull) const {
 // round should stay open for another training step. If rounds take several steps, the replicas
 // begin them some steps apart, so a source that has not published yet gets that time.
 bool ReplicaSink::GoesOnAfterStep() {
-  if (!may_defer_) return false;
+  if (!may_defer_) return false;  // the trainer wants the result now
   if (window_.has_pulls_in_flight()) return true;
+  // IsOpening: this is one of the replica's first rounds, which wait longer for their sources.
   if (training_->IsOpening() && context_->now() < StragglersBeginAt()) return true;
   return std::any_of(window_.sources().begin(), window_.sources().end(), [this](uint32_t source) {
     const NodeId node = run_->MemberAt(source).node;
     // If the link takes most of a step here, it may take more than a step at the source.
     const bool link_fills_step =
         2 * (TransferTime() + context_->LeastRoundTrip(node)) > collected_at_ - began_at_;
+    // A source gets that time only if rounds do take several steps: this round or the last one was
+    // already kept open (*deferred*), or the link is that slow.
     if (!was_deferred_ && !last_was_deferred_ && !link_fills_step) return false;
     const absl::Duration time_apart = TransferTime() + context_->CallTimeout(node);
     return window_.HasPulls(source) &&

@@ -10,6 +10,16 @@
 // - CatchUpRound: a joining replica copies the run's weights.
 //
 // *Marks* are counters that travel with the pulls, and that replicas merge by taking the maximum.
+//
+// In each round the sink calls Begin, Choose for each row, and PassesOver before it asks a source.
+// Landed follows for each pull that arrives. When the trainer asks for the result, EndOfWait limits
+// its wait, and Overhear runs before it is handed over. Mixed comes after the trainer has verified
+// and averaged the segments, with an outcome for each row.
+//
+// own() is this replica's number in the run, and a *view* lists a round's replicas. A pull's
+// waited_until is when its source's weights became ready. `failure` is why it has failed in the
+// end, and first_failure why its first source has. kDead means a dead or silent source, and
+// kRefused one whose weights are not finite.
 #include "daemon/core/sink/round_rules.h"
 
 #include <algorithm>
@@ -35,8 +45,8 @@ constexpr absl::Duration kEmptyPullStuckTime = absl::Minutes(1);
 
 }  // namespace
 
-// A source that has trained *ahead* while the run waited is not read, except by another such
-// replica.
+// Whether the pull skips this source. One that has trained *ahead* while the run waited in an
+// average is not read, except by another such replica.
 bool RoundRules::PassesOver(const SegmentPull& pull, Round /*round*/) const {
   return run().MemberAt(pull.source).info.attendance.is_ahead &&
          !run().MemberAt(own()).info.attendance.is_ahead;
@@ -66,8 +76,9 @@ void TrainingRound::Landed(const SegmentPull& pull, Round round, uint64_t bytes)
                 &run().own_link().received);
 }
 
-// Waits a whole deadline for a source that has not reached this step, unless that one is left out.
-// An answer that is merely on its way gets a short time, and none if its link was congested before.
+// When the open pulls count as late, for a trainer that has waited `since` then. It waits a whole
+// deadline for a source that has not published this step, unless that one is left out. An answer
+// that is merely on its way gets a short time, and none if its link was congested before.
 std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
                                                 const DerivedTimes& times) const {
   // Overload in a large mesh makes every wait longer.
@@ -80,7 +91,7 @@ std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
     const Member& source = run().MemberAt(pull.source);
     const bool keeps_up = source.info.global_part.is_left_out == 0;
     absl::Time due = std::max(pull.asked_at, pull.waited_until);
-    if (AwaitsSnapshot(pull.state) && keeps_up) {
+    if (AwaitsSnapshot(pull.state) && keeps_up) {  // it has not published yet
       due = since + times.round_deadline;
     } else if (!congested_.contains(pull.source)) {
       due += kEmptyPullTime + 4 * context().LeastRoundTrip(source.node);
@@ -90,6 +101,7 @@ std::optional<absl::Time> EmptyRound::EndOfWait(Pulls pulls, absl::Time since,
   return end;
 }
 
+// How long a transfer whose pull was given up may go on before its link is cut.
 absl::Duration EmptyRound::StuckTimeMin() const { return kEmptyPullStuckTime; }
 
 // Nobody waits for the answers of a slow replica, but its marks also arrive with its requests and
@@ -97,6 +109,7 @@ absl::Duration EmptyRound::StuckTimeMin() const { return kEmptyPullStuckTime; }
 void EmptyRound::Overhear(const RoundView& view, Round round, StepRecord* heard) const {
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
     const ReplicaInfo& other = run().MemberAt(view.NumberOf(rank)).info;
+    // They are *parted* if only one is ahead. Equal lineages mean that they descend from one model.
     if (IsLive(other.state) && !AreParted(other, run().MemberAt(own()).info) &&
         other.record.lineage == heard->lineage && other.record.round <= Value(round)) {
       heard->Raise({.marks = other.record.marks});
@@ -116,7 +129,8 @@ void EmptyRound::Mixed(const RoundView& /*view*/, Pulls pulls, Results /*results
   }
 }
 
-// sweep_ measures the distance between the replicas, and needs each row from one fixed source.
+// sweep_ measures the distance between the replicas. It needs one difference for each row, from a
+// source that stays fixed until that has arrived. Such rows are requested first.
 std::optional<RoundRules::Choice> AgreementRound::Choose(uint32_t row, uint32_t planned) const {
   return sweep_.Needs(row) ? Choice{sweep_.SourceOf(row), /*goes_first=*/true} : Choice{planned};
 }
@@ -128,7 +142,7 @@ bool AgreementRound::HasPathToMost(const RoundView& view) const {
   int unreachable = 0;
   for (uint32_t rank = 0; rank < view.size(); ++rank) {
     const Member& member = run().MemberAt(view.NumberOf(rank));
-    if (!IsLive(member.info.state) || member.host_gone) continue;
+    if (!IsLive(member.info.state) || member.host_gone) continue;  // it has ended, or its daemon
     if (context().HasPath(member)) {
       ++reachable;
     } else {
@@ -162,6 +176,7 @@ void AgreementRound::Mixed(const RoundView& view, Pulls pulls, Results results,
   summary->swept_distance = ClampDistance((n - 1) / (2 * n) * *sum / run().PeersIn(view));
 }
 
+// Only segments that are still missing, or too old by now, are pulled.
 std::optional<RoundRules::Choice> CatchUpRound::Choose(uint32_t row, uint32_t planned) const {
   return progress_.Needs(row) ? std::optional(Choice{planned}) : std::nullopt;
 }

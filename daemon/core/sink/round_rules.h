@@ -3,6 +3,11 @@
 // from other replicas, its *sources*. The trainer then *mixes* them into its own. The rules say
 // which sources are asked, how long they are awaited, and what happens if one fails. A ReplicaSink
 // has one object of each subclass below. Core thread.
+//
+// In each round the sink calls Begin, then Choose for each row, and PassesOver and OldestWanted
+// before it asks a source. Landed follows for each pull that arrives. When the trainer asks for the
+// result, EndOfWait limits its wait, and Overhear runs before the result is handed over. Mixed
+// comes last. A *view* is the list of a round's replicas. A *global model* is kept as in DiLoCo.
 #pragma once
 
 #include <cstdint>
@@ -23,14 +28,14 @@ class RoundRules {
  public:
   // The replica that pulls. The pointers must outlive the rules.
   struct Reader {
-    uint32_t own;
+    uint32_t own;  // its number
     Run* run;
-    StepContext* context;
+    StepContext* context;  // the clock, and what the daemon knows of its peers
   };
   // What follows when a source fails: ask another one, ask the same one again, or give up.
   enum class Fallback : uint8_t { kNextSource, kRepeat, kNone };
   struct Traits {
-    bool trains = false;              // it is a round of training; all others wait for every pull
+    bool trains = false;              // a round of training; other kinds wait for every pull
     bool is_in_step = false;          // the sources publish this very round, so they can be late
     bool needs_every_source = false;  // so even very slow sources are awaited
     Fallback fallback = Fallback::kNextSource;
@@ -52,9 +57,11 @@ class RoundRules {
   virtual std::optional<Choice> Choose(uint32_t /*row*/, uint32_t planned) const {
     return Choice{planned};
   }
-  // The oldest published round that will do for a pull of `round`. kNoRound: no special rule.
+  // The oldest published round that will do for a pull of `round`. kNoRound: the run's mode
+  // decides.
   virtual Round OldestWanted(Round /*round*/) const { return kNoRound; }
-  // Whether the pull goes on to the next source without asking this one.
+  // Whether the pull goes on to the next source without asking this one. By default that holds for
+  // a source that has trained on while the run waited in an average.
   virtual bool PassesOver(const SegmentPull& pull, Round round) const;
   // When the open pulls count as late, for a trainer that has waited `since` then. Nothing: when
   // they stop making progress.
@@ -96,13 +103,13 @@ class TrainingRound : public RoundRules {
   // A transfer whose pull was given up may go on at least this long before its link is cut.
   virtual absl::Duration StuckTimeMin() const { return absl::ZeroDuration(); }
 
-  // Whether this is one of the replica's first two rounds.
  protected:
+  // Whether this is one of the replica's first two rounds.
   bool is_early() const;
 
  private:
-  uint64_t begun_ = 0;  // rounds so far
-  absl::Time opening_ends_at_ = absl::InfinitePast();
+  uint64_t begun_ = 0;                                 // rounds so far
+  absl::Time opening_ends_at_ = absl::InfinitePast();  // the time limit of IsOpening
 };
 
 // A round of a run that keeps a global model, whose updates travel by other means. It carries no
@@ -130,15 +137,17 @@ class AgreementRound final : public RoundRules {
       : RoundRules(reader, {.is_in_step = true, .needs_every_source = true}) {}
 
   void Begin(const RoundPlan& plan) override { sweep_.Begin(plan); }
+  // Keeps a row at one source until its distance has been measured.
   std::optional<Choice> Choose(uint32_t row, uint32_t planned) const override;
   bool PassesOver(const SegmentPull& /*pull*/, Round /*round*/) const override { return false; }
   void Mixed(const RoundView& view, Pulls pulls, Results results, MixSummary* summary) override;
-  void ForgetDistances() { sweep_.Reset(); }
+  void ForgetDistances() { sweep_.Reset(); }  // when a new convergence begins
 
  private:
+  // Whether data comes from more than half of the replicas.
   bool HasPathToMost(const RoundView& view) const;
 
-  DistanceSweep sweep_;
+  DistanceSweep sweep_;  // sums the squared differences, once for each row
 };
 
 // A round of an exact mean along a reduction tree. Only the planned source has the right data, so a
@@ -148,6 +157,7 @@ class ExactRound final : public RoundRules {
   explicit ExactRound(Reader reader)
       : RoundRules(reader, {.needs_every_source = true, .fallback = Fallback::kRepeat}) {}
 
+  // A source keeps a segment unchanged until it is read, so any later round will do.
   Round OldestWanted(Round round) const override { return round; }
 };
 
@@ -164,7 +174,7 @@ class CatchUpRound final : public RoundRules {
   const CatchUpProgress& progress() const { return progress_; }
 
  private:
-  CatchUpProgress progress_;
+  CatchUpProgress progress_;  // which segments have arrived, and from which round
 };
 
 // One attempt to copy the initial weights, when a run starts. Its caller plans the next attempt.
@@ -172,6 +182,7 @@ class FirstCopyRound final : public RoundRules {
  public:
   explicit FirstCopyRound(Reader reader) : RoundRules(reader, {.fallback = Fallback::kNone}) {}
 
+  // Not a real round: this value marks a request for initial weights.
   Round OldestWanted(Round /*round*/) const override { return Round{wire::kFirstWeights}; }
 };
 

@@ -8,6 +8,12 @@
 //    is over.
 //
 // steer_calls_machines.cc has the calls about machines.
+//
+// On begins a call, and keeps it in calls_. AnswerFinished runs on all news and on a timer, and
+// answers each call exactly once. A Call has its `order`, the `result` so far, and in seen_at the
+// time at which each replica was last reachable. A stop `at_next_save` lets the trainers go on
+// until their script writes its own next checkpoint. steering_->RowOf is a trainer's last
+// TrainerRow, in which has_stopped says that it has saved for a stop.
 #include "daemon/core/steering/steer_calls.h"
 
 #include <algorithm>
@@ -33,7 +39,7 @@ bool IsActionOnRun(SteerAction action) {
 
 // Whether the member may just not have reported yet that it takes requests.
 bool HasJustJoined(const Run& run, const Member& member) {
-  const Round first = member.info.active_from;
+  const Round first = member.info.active_from;  // kNoRound unless it has joined late
   return first != kNoRound && Value(run.newest_round()) <= Value(first) + kRoundsUntilReport;
 }
 
@@ -78,11 +84,13 @@ void SteerCalls::AnswerFinished() {
   }
 }
 
+// Whether an operator still waits for the result of a stop.
 bool SteerCalls::AwaitsStop() const {
   return std::ranges::any_of(
       calls_, [](const auto& entry) { return entry.second.action == SteerAction::kStop; });
 }
 
+// Whether the replica takes part in the run's rounds, and its daemon is not known to be dead.
 bool SteerCalls::Trains(const Member& member) const {
   return TakesPart(member.info.state) && !member.host_gone;
 }
@@ -99,7 +107,7 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
   std::set<std::string> training;
   std::set<std::string> stopped;
   for (const auto& [run_id, run] : runs_) {
-    if (run->config().is_transfer) continue;
+    if (run->config().is_transfer) continue;  // it only copies data
     for (const auto& [replica, member] : run->members()) {
       if (Trains(member)) training.emplace(WithoutShard(run_id));
       if (HasStopped(member)) stopped.emplace(WithoutShard(run_id));
@@ -119,6 +127,7 @@ absl::StatusOr<std::string> SteerCalls::FindRun(const std::string& name) const {
 // Why the member's trainer cannot obey an order, for the operator. Empty if it can.
 std::string SteerCalls::WhyUnable(const Member& member) const {
   if (!context_->IsReachable(member)) return "";  // it may come back, and answer then
+  // A daemon with older software reports no readiness.
   if (steering_->SteeringStateOf(member.node).readiness == Readiness::kUnknown) {
     return "the daemon is of an earlier release: upgrade it";
   }
@@ -140,6 +149,7 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
     for (const auto& [replica, member] : run->members()) {
       if (!Trains(member) && !(stops && HasStopped(member))) continue;
       any_trains |= Trains(member);
+      // Otherwise a join at the wrong moment would make the whole stop fail.
       const std::string problem = stops && HasJustJoined(*run, member) ? "" : WhyUnable(member);
       replicas.push_back({.run_id = run_id,
                           .name = member.info.name,

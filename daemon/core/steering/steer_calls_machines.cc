@@ -6,6 +6,13 @@
 //
 // Each call finds the machine's daemons by name, and hands the action to Steering, which spreads it
 // to all daemons. It then waits until the machine's own daemons confirm it in their status.
+//
+// BeginOnMachine starts a call. UpdateNodes then runs on all news, until it returns true or the
+// caller's time is over. A *node* is one daemon. `machine` is an id that all daemons of one
+// machine's launchers share, or 0. steering_->evictions().Find returns a row that currently bans
+// the node or its machine. SteeringStateOf is what a daemon last said of itself: whether it knows
+// that it is evicted, and its *readiness*. That is kOpen if it accepts trainers, kDraining and then
+// kDrained in a drain, and kEnding if its process ends after the drain.
 #include <map>
 #include <utility>
 
@@ -64,11 +71,14 @@ std::vector<NamedNode> SteerCalls::AllNodes() const {
 // Starts the action on each daemon of the machine, unless one of them is too old for it.
 absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
   const bool means_self = name.empty() && call->action == SteerAction::kUndrain;
+  // The operator may name a machine by a daemon's id, host name or address, or by one of its
+  // replicas.
   const absl::StatusOr<std::vector<NamedNode>> found =
       FindMachine(means_self ? context_->self().node_id.ToString() : name, AllNodes());
   if (!found.ok()) return found.status();
   for (const NamedNode& node : *found) {
-    // Daemons of earlier releases report no readiness. Nor does an evicted one that is gone.
+    // A daemon with older software reports no readiness. Nor does an evicted one that is gone,
+    // which has a row with a version above 0.
     const bool is_old = steering_->SteeringStateOf(node.node).readiness == Readiness::kUnknown &&
                         steering_->evictions().VersionOf(node.node) == 0;
     if (is_old && call->action != SteerAction::kAdmit) {
@@ -92,6 +102,7 @@ absl::Status SteerCalls::BeginOnMachine(const std::string& name, Call* call) {
 absl::Status SteerCalls::Evict(const NamedNode& node) {
   const Evictions& evictions = steering_->evictions();
   if (evictions.Find(node.node, node.machine) != nullptr) return absl::OkStatus();
+  // Change fails only if the table of evictions is full.
   if (steering_->Change({node.node, node.machine, node.host_name, node.control_address,
                          evictions.VersionOf(node.node) + 1})) {
     return absl::OkStatus();

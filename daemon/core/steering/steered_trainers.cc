@@ -5,6 +5,16 @@
 // rising numbers, called *tickets*, and the trainer sees only the newest. It answers with a report
 // that names the ticket, which also answers all earlier ones. A stop is never replaced by a later
 // request, and holds until the trainer fails to save for it.
+//
+// Follow runs whenever orders_, the orders that this daemon knows, may have changed. Take runs for
+// each report. Report, Find and AnyStops read the results.
+//
+// trainers_ has a Trainer for each local replica. `attach` is its present connection, `request`
+// what it is shown, `tickets` the ticket under which it was given each order, and `answered` the
+// newest ticket that it has answered. is_steerable says that it polls for requests at all, and
+// stops() that it does so and was asked to stop. A stop `at_next_save` waits for the script's own
+// next checkpoint. IsNewestLife is false for a trainer that a newer one of the same name has
+// replaced.
 #include "daemon/core/steering/steered_trainers.h"
 
 #include <algorithm>
@@ -27,18 +37,20 @@ SteeredTrainers::Trainer& SteeredTrainers::Adopt(const LocalReplica& replica) {
   return trainer;
 }
 
-// Gives each local trainer the orders for its run that it has not had yet.
+// Gives each local trainer the orders for its run that it has not had yet. `is_stopping` tells
+// whether a stop of that run is still under way.
 void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
   for (const auto& [attach, replica] : replicas_) {
     const Run& run = replica->run();
-    if (replica->gone() || run.config().is_transfer) continue;
+    if (replica->gone() || run.config().is_transfer) continue;  // detached, or it only copies data
     if (!IsLive(replica->state()) || !replicas_.IsNewestLife(*replica)) continue;
     Trainer& trainer = Adopt(*replica);
-    if (!replica->started()) continue;
+    if (!replica->started()) continue;  // it still waits for the run's start
     std::erase_if(trainer.tickets,
                   [this](const auto& entry) { return !orders_.all().contains(entry.first); });
     for (const auto& [id, entry] : orders_.all()) {
       const bool stops = entry.order.kind == OrderKind::kStop;
+      // An order names a sharded model's runs without their shard suffix.
       if (entry.order.run_id != WithoutShard(run.run_id()) || trainer.tickets.contains(id))
         continue;
       // An order concerns only the trainers that were there when it was given. The exception is a
@@ -55,7 +67,7 @@ void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
       trainer.tickets[id] = trainer.request.ticket;
     }
     ProlongWaitingStop(trainer);
-    replica->Ask(trainer.request);
+    replica->Ask(trainer.request);  // shows it to the trainer
   }
   std::erase_if(trainers_, [this](const auto& entry) {
     return replicas_.Find(entry.second.attach) == nullptr;
@@ -77,6 +89,7 @@ void SteeredTrainers::Take(AttachId attach, const steering::Report& report) {
   LocalReplica* replica = replicas_.FindStarted(attach);
   if (replica == nullptr || !replicas_.IsNewestLife(*replica)) return;
   Trainer& trainer = Adopt(*replica);
+  // The other daemons must hear at once when a trainer begins to take requests.
   const bool is_news = report.is_steerable != trainer.status.is_steerable;
   trainer.status = {.is_steerable = report.is_steerable,
                     .run_steps = report.run_steps,
@@ -87,6 +100,7 @@ void SteeredTrainers::Take(AttachId attach, const steering::Report& report) {
                     .resume_step = report.resume_step};
   trainer.saved_at = context_->now() -
                      std::min(absl::Milliseconds(static_cast<double>(report.age_ms)), kRunAgeMax);
+  // An answer counts only if it is new, and for a ticket that was really given.
   if (report.answered > trainer.answered && report.answered <= trainer.request.ticket) {
     NoteAnswer(report.answered, replica, &trainer);
   }
@@ -134,6 +148,7 @@ TrainerRow SteeredTrainers::RowOf(ReplicaId replica, const Trainer& trainer) con
 std::vector<TrainerRow> SteeredTrainers::Report() const {
   std::vector<TrainerRow> rows;
   for (const auto& [replica, trainer] : trainers_) {
+    // A trainer that has never reported is left out.
     if (trainer.status != TrainerStatus{}) rows.push_back(RowOf(replica, trainer));
   }
   return rows;

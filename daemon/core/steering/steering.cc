@@ -8,6 +8,19 @@
 //
 // Both travel in the regular status messages between daemons: Record is what this one sends, and
 // Merge takes in another one's. After each change, Follow applies them here.
+//
+// Give and Change start an action for an operator who has called this daemon. On takes a local
+// trainer's report, and Tick runs on a timer. The state is:
+//
+// - orders_: the known orders, until they expire. failed_stops_ has those for which some trainer
+//   could not save.
+// - evictions_: a row for each node that was ever evicted. Find returns one that currently bans a
+//   node or its machine. is_evicted_ is whether this daemon is banned, as of the last Follow.
+// - trainers_: passes the orders to the local trainers, and keeps their answers.
+// - others_: each other daemon's last report, with its trainers' answers, and when it came.
+// - draining_: this daemon's drain. Its *readiness* says whether it accepts trainers, and is
+//   kDraining while replicas are still leaving.
+// - job_: the job of the `weightmesh run` launcher that has started this daemon, if any.
 #include "daemon/core/steering/steering.h"
 
 #include <algorithm>
@@ -41,6 +54,7 @@ OrderId Steering::Give(Order order) {
   order.origin = self.node_id;
   // The id is a hash of this daemon's process and a counter, so it is unique in the mesh.
   ++orders_given_;
+  // MakeRunKey serves only as a hash function here.
   order.id =
       MakeRunKey(absl::StrCat(self.node_id.ToString(), " ", self.session, " ", orders_given_));
   Take(order);
@@ -49,6 +63,8 @@ OrderId Steering::Give(Order order) {
   return order.id;
 }
 
+// Spreads an eviction or an admission. Returns false if nothing has changed, as when the table is
+// full.
 bool Steering::Change(const Eviction& row) {
   if (!Take(row)) return false;
   Follow();
@@ -110,6 +126,7 @@ void Steering::Take(const Order& order) {
                                          order.at_next_save ? " at its next save" : ""));
   }
   context_->Inform(absl::StrCat(who, " undrains ", Describe(order.target)));
+  // The drain of an evicted daemon ends only with its admission.
   if (order.target != context_->self().node_id || is_evicted_) return;
   // Only a drain that had begun before the order ends, so an old order cannot end a later drain.
   draining_->End(/*begun_by=*/context_->now() - order.age);
@@ -135,6 +152,7 @@ std::string Steering::Describe(NodeId node) const {
 
 // Applies the orders and evictions to the local trainers, the drain and the launcher's job.
 void Steering::Follow() {
+  // A trainer that attaches while its job or its run is being stopped gets the stop, too.
   trainers_.Follow([this](const Run& run) { return job_->is_told_to_stop() || IsStopping(run); });
   FollowEviction();
   // The launcher kills its trainers when it hears of an eviction. So it is told only after their
@@ -148,6 +166,7 @@ void Steering::Follow() {
 // run.
 void Steering::NoteFailedStops(const std::vector<TrainerRow>& rows) {
   for (const TrainerRow& row : rows) {
+    // A failed save withdraws the trainer's stop, so it then reports an error and no stop.
     if (row.status.stops || row.status.checkpoint_error.empty()) continue;
     for (const OrderId id : row.answered) {
       if (orders_.all().contains(id)) failed_stops_.insert(id);
@@ -155,6 +174,7 @@ void Steering::NoteFailedStops(const std::vector<TrainerRow>& rows) {
   }
 }
 
+// The runs that operators have stopped, without those in which a trainer could not save.
 std::set<std::string> Steering::StoppedRuns() const {
   std::set<std::string> runs;
   for (const auto& [id, entry] : orders_.all()) {

@@ -10,6 +10,17 @@
 //
 // Requests are those of gossip. Their field `round` carries the chunk's position, and
 // `oldest_round` says whether they ask for the chunk or acknowledge it.
+//
+// The owner calls Add for each part, passes on the trainer's and the transport's events, calls
+// Advance after each, and Tick on a timer. It gives up if lost_source_ gets set.
+//
+// own_ is this trainer, and `attach` names a trainer within its daemon. parts_ has the parts with
+// chunks yet to enter, chunks_ the window by position, and tasks_ the chunks with the trainer,
+// oldest first. A chunk's `place` has its source and reader. The source is null for an own chunk,
+// and the reader if there is none, or once it has acknowledged. is_asked says that the chunk has an
+// open pull, and answered_at since when it has waited for an answer, or InfiniteFuture. dropped_
+// has the neighbours that have ended. held_ has the reader's requests that await their chunk.
+// LinkPatience is how long a working link may bring nothing, as while other transfers fill it.
 #include "daemon/core/transfer/chunk_window.h"
 
 #include <algorithm>
@@ -52,6 +63,7 @@ void ChunkWindow::Admit() {
     const bool is_settled = oldest.state == State::kSettled ||
                             (oldest.state == State::kVerified && dropped_.contains(source));
     const bool is_read = reader == nullptr || dropped_.contains(reader);
+    // While the chunk has an open pull or send, a transport may use its slot.
     if (!is_settled || !is_read || oldest.is_asked || oldest.sends > 0) break;
     chunks_.erase(chunks_.begin());
   }
@@ -62,6 +74,8 @@ void ChunkWindow::Admit() {
     if (!is_own || !dropped_.contains(part.place.reader)) {
       const uint64_t bytes = std::min<uint64_t>(part.bytes - part.offset, transfer::kChunkBytes);
       if (!is_own) ++arrivals_;
+      // `arrival` numbers the pulled chunks from 1, so that the trainer can check their order. 0
+      // tells it to write the chunk.
       const transfer::Task task{.offset = part.offset,
                                 .arrival = is_own ? 0 : arrivals_,
                                 .part = part.number,
@@ -108,6 +122,7 @@ bool ChunkWindow::Ask(Round position, Chunk* chunk) {
   const TransferMember& source = *chunk->place.source;
   const bool wants_data = chunk->state == State::kMissing;
   LinkStatistics& link = context_->link(source.node);
+  // bytes_asked_ counts the open pulls, and WindowBytes is what keeps the link busy.
   if (wants_data && bytes_asked_ > transfer::kSlotBytes &&
       bytes_asked_ >= link.inbound.WindowBytes(context_->LeastRoundTrip(source.node))) {
     chunk->answered_at = absl::InfiniteFuture();  // waiting for room is not the source's fault
@@ -115,10 +130,11 @@ bool ChunkWindow::Ask(Round position, Chunk* chunk) {
   }
   chunk->answered_at = std::min(chunk->answered_at, context_->now());
   Mesh& mesh = context_->mesh();
+  // is_paused_ holds from a failed pull until the next Tick.
   if (is_paused_ || dropped_.contains(&source) || !mesh.Answers(source.node, source.session)) {
     return false;
   }
-  if (source.node != own_.node && !mesh.IsLinked(source.node)) {
+  if (source.node != own_.node && !mesh.IsLinked(source.node)) {  // no data connection yet
     mesh.Connect(source.node);
     return false;
   }
@@ -141,6 +157,7 @@ bool ChunkWindow::Ask(Round position, Chunk* chunk) {
   return true;
 }
 
+// kDead means that the source has ended. kData means that the chunk begins to arrive.
 void ChunkWindow::On(const PullAnswered& event) {
   const auto found = pulls_.find(event.answer.request_id);
   if (found == pulls_.end()) return;
@@ -170,12 +187,14 @@ void ChunkWindow::On(const PullEnded& event) {
     chunk.state = State::kDue;
     link.bytes_received += chunk.wire_bytes();
     ++link.pulls_landed;
-    context_->mesh().FrameCame(pull.peer);
+    context_->mesh().FrameCame(pull.peer);  // a sign of life
   } else {
     is_paused_ = true;  // the next Tick asks again, which avoids a busy loop
   }
 }
 
+// The trainer has ended its oldest task. Unless `is_done` it has rejected the chunk, which is then
+// pulled again. Returns false if it had no task.
 bool ChunkWindow::TaskEnded(bool is_done) {
   if (tasks_.empty()) return false;
   Chunk& chunk = *tasks_.front();
@@ -197,7 +216,7 @@ void ChunkWindow::On(const PullRequested& event) {
                         IsFrom(request, chunk->second.place.reader);
   if (request.oldest_round == Round{wire::kChunkAcknowledged}) {
     if (is_there) chunk->second.place.reader = nullptr;
-    return Answer(request, wire::Verdict::kGone);
+    return Answer(request, wire::Verdict::kGone);  // any final answer ends that pull
   }
   if (!is_there && held_.size() >= kHeldRequestsMax) return Answer(request, wire::Verdict::kBusy);
   // The reader has given up any earlier request for this chunk.
@@ -205,7 +224,8 @@ void ChunkWindow::On(const PullRequested& event) {
   if (!is_there) Answer(request, wire::Verdict::kWaiting);
 }
 
-// Sends the chunk if its reader has asked for it. At most two sends of it are open at a time.
+// Sends the chunk if its reader has asked for it. The reader may ask again while a send hangs, so a
+// second one may be open, but no more.
 void ChunkWindow::Serve(Round position, Chunk* chunk) {
   const auto held = held_.find(position);
   if (held == held_.end() || chunk->sends > 1 || !IsFrom(held->second.request, chunk->place.reader))
@@ -259,6 +279,7 @@ void ChunkWindow::Tick() {
   }
 }
 
+// Cancels the pulls, and tells the waiting readers that this trainer has ended.
 void ChunkWindow::Close() {
   for (const auto& [id, pull] : pulls_) context_->Emit(CancelPull{id});
   for (const auto& [position, held] : std::exchange(held_, {}))

@@ -16,6 +16,10 @@
 //
 // A settled chunk leaves when its reader has acknowledged it, and no transport uses its slot. So a
 // source can always send again what its reader lacks, and its trainer reads each byte once.
+//
+// The owner calls Add for each part, passes on the trainer's and the transport's events, and calls
+// Advance after each. It is done when is_empty(). After Close it must keep the memory until
+// is_idle().
 #pragma once
 
 #include <cstdint>
@@ -38,14 +42,14 @@ class ChunkWindow {
   ChunkWindow(const TransferMember* own, uint32_t slots, NodeContext* context)
       : own_(*own), slots_(slots), context_(context) {}
 
-  // Queues a part, with this member's neighbours in its chain. REQUIRES: `part` is higher than
-  // those before.
+  // Queues a part. `place` has this member's source and reader for it, of which either may be null.
+  // REQUIRES: `part` is higher than those before.
   void Add(uint32_t part, uint64_t bytes, ChainNeighbors place);
   // The member has ended: it gets no more chunks and no more acknowledgements.
   void Drop(const TransferMember* member) { dropped_.insert(member); }
   // Starts all that can be started. Call it after each of the other methods.
   void Advance();
-  // Call it several times a second, also after Close.
+  // Checks the timeouts. Call it several times a second, also after Close.
   void Tick();
   // Pulls and serves nothing more.
   void Close();
@@ -53,7 +57,8 @@ class ChunkWindow {
   // The trainer has ended its oldest task, and has rejected the chunk unless `is_done`. Returns
   // false if it had no task.
   bool TaskEnded(bool is_done);
-  // From the transport. They ignore ids that are not theirs.
+  // From the transport: a reader's request, the answer to an own pull, and the end of a pull or a
+  // send. They ignore ids that are not theirs.
   void On(const PullRequested& event);
   void On(const PullAnswered& event);
   void On(const PullEnded& event);
@@ -75,7 +80,7 @@ class ChunkWindow {
     uint64_t offset = 0;  // of the next chunk to enter
   };
   struct Chunk {
-    transfer::Task task;
+    transfer::Task task;   // its part, offset, size and slot
     ChainNeighbors place;  // the reader is null once it has acknowledged the chunk
     State state;
     absl::Time answered_at;  // since when it waits for its source's answer; else InfiniteFuture
@@ -88,7 +93,7 @@ class ChunkWindow {
     Chunk* chunk;
     NodeId peer;
     absl::Time since;
-    bool has_data = false;  // the link's RateMeter counts it
+    bool has_data = false;  // its data has begun, and counts in the link's rate
   };
   // A reader's request for a chunk that cannot be sent yet.
   struct HeldRequest {
@@ -98,9 +103,10 @@ class ChunkWindow {
 
   // Lets finished chunks leave the window, and new ones enter.
   void Admit();
-  // Returns false if the chunk's pull cannot begin now.
+  // Requests a missing chunk, or acknowledges a verified one. Returns false if that must wait. A
+  // *position* identifies a chunk by its part and offset, and has the type of a round number.
   bool Ask(Round position, Chunk* chunk);
-  void Serve(Round position, Chunk* chunk);
+  void Serve(Round position, Chunk* chunk);  // sends it if its reader has asked
   void Answer(const PullRequest& request, wire::Verdict verdict);
 
   const TransferMember& own_;

@@ -9,6 +9,16 @@
 // The member has *ended* when its window is empty and all have planned, or when a member that it
 // needs is lost. After a success the *reply* to its trainer waits until nobody fetches any more, so
 // that all trainers go on together.
+//
+// Follow runs on all news of the other members and on a timer, until the reply is sent. On takes
+// the trainer's reports, and Advance follows each event of window_, which moves the parts in
+// chunks. Follow and Advance return whether the other daemons have something new to hear. Close
+// sets has_ended_, and End also sends the reply.
+//
+// own_ is this member as the others see it. Members with an equal `key` belong together, and `rank`
+// is their priority for being the winner. members_ is the fixed set from kMet on, the winner first.
+// patience() is how long the trainer waits for the others to come. trainer_at_ is its last report,
+// or when it last had nothing to do.
 #include "daemon/core/transfer/local_transfer.h"
 
 #include <algorithm>
@@ -39,12 +49,15 @@ LocalTransfer::LocalTransfer(const TransferRequested& event, absl::string_view s
            .site = Hash64(site),
            .rank = request_.rank,
            .transfer_id = request_.transfer_id,
+           // A member may invite another replica to take part, with its weights or with its other
+           // state.
            .invitee = request_.invitee,
            .is_for_weights = request_.is_for_weights != 0,
            .node = context->self().node_id,
            .session = context->self().session},
       window_(&own_, event.slots, context) {}
 
+// `reported` has all known members with this key that have not ended, including this one.
 bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
   if (context_->now() >= heartbeat_at_ + kHeartbeatInterval) {
     heartbeat_at_ = context_->now();
@@ -87,7 +100,7 @@ void LocalTransfer::Meet(absl::Span<const TransferMember* const> reported) {
                             "; if all are there, update all trainers and daemons to one release"));
   }
   for (const TransferMember* member : present) members_.push_back(*member);
-  std::ranges::sort(members_, WinsOver);
+  std::ranges::sort(members_, WinsOver);  // by priority, then by name
   own_.stage = TransferStage::kMet;
   own_.group = group;
   AddPart(0, request_.parts * sizeof(transfer::ManifestEntry));
@@ -102,15 +115,19 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
     const auto found =
         std::ranges::find_if(reported, [&](const auto* one) { return one->Is(member); });
     const bool answers = context_->mesh().Answers(member.node, member.session);
+    // A member that has ended is no longer reported. One in another group has begun a later
+    // transfer.
     const bool has_left = found == reported.end() || ((*found)->stage != TransferStage::kWaiting &&
                                                       (*found)->group != own_.group);
     if (has_left ||
+        // A silent daemon gets kTransferOutageMax to come back.
         (!answers && context_->now() >= context_->HeardFrom(member.node) + kTransferOutageMax)) {
       // Before the plan, every member is needed. Afterwards one may simply have finished.
       if (own_.stage != TransferStage::kPlanned) return EndWithout(member);
       window_.Drop(&member);
       continue;
     }
+    // The parts in which it differs are final once it has compared.
     if (member.stage < TransferStage::kCompared) member.differences = (*found)->differences;
     member.stage = std::max(member.stage, (*found)->stage);
     all_have_compared &= member.stage >= TransferStage::kCompared;
@@ -119,7 +136,7 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
   if (own_.stage != TransferStage::kCompared || !all_have_compared) return;
   own_.stage = TransferStage::kPlanned;
   for (uint32_t part = 1; part <= request_.parts; ++part) {
-    if (sizes_[part - 1] > 0) AddPart(part, sizes_[part - 1]);
+    if (sizes_[part - 1] > 0) AddPart(part, sizes_[part - 1]);  // sizes_ has the winner's sizes
   }
 }
 
@@ -155,7 +172,7 @@ void LocalTransfer::On(const transfer::Report& report) {
   trainer_at_ = context_->now();
   if (report.kind == Kind::kHeartbeat) return;
   if (report.kind != Kind::kCompared) {
-    if (window_.TaskEnded(report.kind == Kind::kDone)) return;
+    if (window_.TaskEnded(report.kind == Kind::kDone)) return;  // false if it had no task
   } else if (own_.stage == TransferStage::kMet && report.sizes.size() == request_.parts) {
     own_.stage = TransferStage::kCompared;
     own_.differences = report.differences;

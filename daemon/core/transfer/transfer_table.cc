@@ -5,6 +5,13 @@
 //
 // This file keeps the local members and those that other daemons report, and passes events to the
 // local ones. It frees a member's shared memory once that has ended and no transport uses it.
+//
+// A local member begins with TransferRequested, and lives in locals_ under the id of its trainer's
+// connection (`attach`). Every event, every sync (Merge) and Tick end in Follow or in the member's
+// own Advance, which return whether the other daemons must be told. A member is in the stage
+// kWaiting until all have come. It *has ended* once it moves no more data, and *has replied* once
+// its trainer has the result. Its window() moves the data in chunks. reported_ has the other
+// daemons' members, and nullopt for a daemon whose software has no transfers.
 #include "daemon/core/transfer/transfer_table.h"
 
 #include <set>
@@ -20,6 +27,7 @@ void TransferTable::On(const TransferRequested& event) {
   Follow();
 }
 
+// The trainer has handled a chunk, has compared its state with the source's, or sends a heartbeat.
 void TransferTable::On(const TransferReported& event) {
   const auto found = locals_.find(event.attach);
   if (found == locals_.end() || found->second->has_ended()) return;
@@ -29,6 +37,7 @@ void TransferTable::On(const TransferReported& event) {
   if (has_compared || local.has_ended() || local.Advance()) Follow(/*has_news=*/true);
 }
 
+// A client's connection has closed. Returns whether it was that of a transfer.
 bool TransferTable::On(const TrainerGone& event) {
   const auto found = locals_.find(event.attach);
   if (found == locals_.end()) return false;
@@ -49,6 +58,7 @@ void TransferTable::On(const PullRequested& event) {
   if (found->second->Advance()) Follow(/*has_news=*/true);
 }
 
+// The local members, for a sync. One that has ended is left out, which tells the others so.
 std::vector<TransferMember> TransferTable::Report() const {
   std::vector<TransferMember> members;
   for (const auto& [attach, local] : locals_) {
@@ -104,7 +114,7 @@ void TransferTable::Follow(bool has_news) {
   }
   std::erase_if(locals_, [this](const auto& entry) {
     const bool is_free = entry.second->has_replied() && entry.second->window().is_idle();
-    if (is_free) context_->Emit(FreeArena{entry.first});
+    if (is_free) context_->Emit(FreeArena{entry.first});  // frees its shared memory
     return is_free;
   });
   if (!has_news) return;
@@ -126,7 +136,8 @@ void TransferTable::Tick() {
   Follow();
 }
 
-// A waiting member may invite a replica to take part. Returns the id of such a transfer, or 0.
+// A waiting member may invite a replica to take part, with its weights or with its other state. It
+// names the replica by the low half of its id. Returns the id of such a transfer, or 0.
 uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) const {
   for (const TransferMember* member : AllMembers()) {
     if (member->invitee == replica.low && member->is_for_weights == is_for_weights &&
@@ -139,7 +150,7 @@ uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) con
 }
 
 // Returns an error for the user if `local` waits in vain, because a trainer or a daemon that it
-// needs is of a release without transfers.
+// needs runs older software without transfers.
 std::string TransferTable::FindEarlierRelease(const LocalTransfer& local) const {
   const transfer::Request& request = local.request();
   // In place of a transfer, such a trainer starts a run named "RUN@NUMBER-PURPOSE", where a long
