@@ -6,6 +6,10 @@
 // another route. So each passes it two functions: one that makes an attempt at a given address, and
 // one that takes the final result. Two statuses have a special meaning. NotFound: another daemon
 // answers at that address. AlreadyExists: another process has this daemon's id.
+//
+// A *node* is one daemon, and a *session* one process of it. Most messages name the node that they
+// are `meant_for`, so that another daemon at that address can refuse them. CallsAreSlow means that
+// the mesh is overloaded. All results are fed to the core on its own thread.
 #include "daemon/runtime/peer_calls.h"
 
 #include <algorithm>
@@ -31,6 +35,7 @@ std::string ReasonOf(const absl::Status& status) { return std::string(status.mes
 
 }  // namespace
 
+// `timeout`, or longer if a call to the farthest daemon may take longer.
 absl::Duration PeerCalls::ForDistance(absl::Duration timeout) const {
   return std::max(timeout, options_.loop->core().LongestCallTimeout());
 }
@@ -39,6 +44,7 @@ absl::Duration PeerCalls::ForDistance(absl::Duration timeout) const {
 // sides several handshakes. So it is skipped under overload, where the cause is known, and for a
 // daemon that is not dialed directly.
 void PeerCalls::Doubt(const Callee& callee) {
+  // The routes after kSeed lead through a proxy or a tunnel.
   if (options_.loop->core().CallsAreSlow() || options_.router->RouteOf(callee).kind > Route::kSeed)
     return;
   options_.on_doubt(options_.router->AddressOf(callee));
@@ -51,6 +57,7 @@ void PeerCalls::Run(const Sync& action) {
   SyncMessage message = options_.loop->core().MakeSync();
   message.meant_for = action.node;
   options_.router->set_calls_are_slow(options_.loop->core().CallsAreSlow());
+  // Hints ask the callee to dial back if it cannot be dialed, and offer to relay for it.
   message.hints = options_.router->HintsFor(callee);
   options_.router->Call<SyncMessage>(
       callee, action.timeout,
@@ -61,12 +68,14 @@ void PeerCalls::Run(const Sync& action) {
       [this, callee](absl::StatusOr<SyncMessage> answer) {
         const auto& [node, address] = callee;
         if (answer.ok()) {
+          // If a seed has answered, the router learns that its address leads to that daemon.
           options_.router->Synced(answer->self, answer->hints, node.IsZero() ? address : "");
           return Feed(SyncAnswered{address, *std::move(answer), node});
         }
         const absl::Status& status = answer.status();
         if (absl::IsAlreadyExists(status))
           return Feed(SyncRefused{address, ReasonOf(status), node});
+        // A sync is large, so a timeout may mean a network that drops large packets.
         if (absl::IsDeadlineExceeded(status)) Doubt(callee);
         Feed(SyncFailed{address, ReasonOf(status), absl::IsNotFound(status), node});
       });
@@ -75,7 +84,7 @@ void PeerCalls::Run(const Sync& action) {
 // A ping of the failure detector.
 void PeerCalls::Run(const Probe& action) {
   const NodeId node = action.node;
-  if (action.follows_loss) Doubt({node, action.address});
+  if (action.follows_loss) Doubt({node, action.address});  // data from it was lost
   options_.router->Call<NodeInfo>(
       {node, action.address}, action.timeout,
       [this, node](const std::string& address, absl::Duration timeout, Done<NodeInfo> done) {
@@ -117,10 +126,12 @@ void PeerCalls::Run(const swim::IndirectProbe& action) {
       },
       [this, probe = action.id](const absl::StatusOr<IndirectProbeResult>& result) {
         if (!result.ok()) return Feed(IndirectProbeFailed{probe});
+        // `ack` says that the target has answered `via`.
         Feed(IndirectProbeAnswered{probe, result->ack, result->message});
       });
 }
 
+// Opens the link over which weights move.
 void PeerCalls::Run(const Connect& action) {
   LinkTo({action.node, action.address}, action.timeout,
          [this, node = action.node](const absl::StatusOr<SessionId>& linked) {
@@ -129,8 +140,8 @@ void PeerCalls::Run(const Connect& action) {
          });
 }
 
-// Delivers a message of a --ddp collective. An older daemon lacks this method. That counts as
-// delivered, because another try would not help.
+// Delivers a message of a collective between the machines of `weightmesh run --ddp`. A daemon with
+// older software lacks this method. That counts as delivered, because another try would not help.
 void PeerCalls::Run(const SendMemberMessage& action) {
   options_.router->Call<v1::LetterReply>(
       {action.message->meant_for, action.address}, action.timeout,
@@ -145,7 +156,7 @@ void PeerCalls::Run(const SendMemberMessage& action) {
 }
 
 // Exchanges offers of transports with a daemon, opens the data link, and waits a moment until the
-// best transport has been tested.
+// best transport has been tested. `done` gets that daemon's session.
 void PeerCalls::LinkTo(const Callee& callee, absl::Duration timeout, Done<SessionId> done) {
   const NodeId node = callee.node;
   LinkOffer offer = options_.data_plane->OfferTo(node);

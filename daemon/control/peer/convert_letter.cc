@@ -6,6 +6,10 @@
 // The wire has other names: a MemberMessage is a Letter, a node rank is a seat, a barrier is a
 // gate, a Decision is a verdict, and the join info is a memo. A number that can be kNone (2^64 - 1)
 // is sent plus one, so that kNone becomes 0.
+//
+// Each machine is a *member* of the job, and has an *agent* in the place of torchrun. An all-gather
+// is identified by a Key: its purpose, the count of the script's collectives before it, and the
+// step.
 #include "daemon/control/peer/convert_letter.h"
 
 #include <algorithm>
@@ -27,19 +31,19 @@ void Write(const Key& key, v1::GatherKey* proto) {
 
 void Write(const MemberStatus& status, v1::SeatStatus* proto) {
   const MemberPosition& position = status.position;
-  proto->set_world(position.world);
+  proto->set_world(position.world);  // a hash of the run's name, which tells jobs apart
   proto->set_id(position.id);
-  proto->set_connections(position.connections);
+  proto->set_connections(position.connections);  // how often the agent has connected
   proto->set_machines(position.machines);
-  proto->set_ranks(position.ranks);
+  proto->set_ranks(position.ranks);  // --nproc-per-node
   proto->set_seat(position.node_rank + 1);
-  proto->set_generation(position.generation);
-  proto->set_tenure(position.tenure);
+  proto->set_generation(position.generation);  // changes when all machines restart
+  proto->set_tenure(position.tenure);  // of two machines with one node rank, the higher keeps it
   proto->set_first_gate(position.first_barrier + 1);
   proto->set_count(position.count);
   proto->set_step(position.step);
   proto->set_reached_gate(position.reached_barrier);
-  proto->set_version(status.version);
+  proto->set_version(status.version);  // lets the receiver ignore an older status
   proto->set_name(status.name);
   proto->set_loop(static_cast<uint32_t>(status.loop));
   proto->set_step_us(status.step_us);
@@ -48,7 +52,9 @@ void Write(const MemberStatus& status, v1::SeatStatus* proto) {
   proto->set_has_finished(status.has_finished);
   proto->set_has_left(status.has_left);
   proto->set_saved_step(status.saved_step);
-  proto->set_volunteers(status.volunteers);
+  proto->set_volunteers(status.volunteers);  // it offers to take node rank 0
+  // A Wait is an all-gather whose result the member lacks. If a value will not come, the member
+  // accepts only the result of the node rank `arbiter`, and `lacks` lists the missing values.
   for (const Wait& wait : status.waits) {
     v1::SeatStatus::Wait& row = *proto->add_waits();
     Write(wait.key, row.mutable_key());
@@ -100,6 +106,8 @@ bool Read(const google::protobuf::RepeatedField<uint32_t>& proto,
          (node_ranks->empty() || node_ranks->back() < kMachinesMax);
 }
 
+// CleanText truncates a text and removes control characters. IsValid checks that the id is set, and
+// that the node rank and the counters are within their limits.
 bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
   *status = {.position = {.world = proto.world(),
                           .id = proto.id(),
@@ -148,7 +156,8 @@ bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
   const uint32_t bytes = piece.value_bytes();
   notes->emplace_back(Piece{key, piece.seat(), bytes, piece.index(),
                             std::make_shared<const std::string>(piece.data())});
-  // Each piece but the last of its value must be full.
+  // `bytes` is the size of the whole value, which is split into PiecesOf(bytes) pieces. Each but
+  // the last must have kPieceBytes.
   return bytes <= kValueBytesMax && piece.index() < PiecesOf(bytes) &&
          piece.data().size() == std::min(kPieceBytes, bytes - piece.index() * kPieceBytes);
 }
@@ -158,6 +167,8 @@ bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
 
 namespace weightmesh {
 
+// `self` is the sending daemon, and `meant_for` the receiving one. `to` is the id of a member
+// there, or 0 for all of its members.
 v1::Letter ToProto(const collective::MemberMessage& message) {
   v1::Letter proto;
   StampProtocolVersion(&proto);
@@ -171,6 +182,7 @@ v1::Letter ToProto(const collective::MemberMessage& message) {
   return proto;
 }
 
+// Wrong builds an error, and Within prefixes an error with the name of the field.
 absl::StatusOr<std::shared_ptr<const collective::MemberMessage>> MemberMessageFromProto(
     const v1::Letter& proto) {
   absl::StatusOr<NodeInfo> self = FromProto(proto.self());

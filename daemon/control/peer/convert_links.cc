@@ -7,6 +7,9 @@
 // - A *hello* opens a *pipe*, a bidirectional gRPC stream that carries *frames* of weights, or a
 //   tunnel to a daemon that cannot be dialed.
 // - A *ticket* tells such a daemon to dial one tunnel.
+//
+// The checks come from field_checks.h. CheckText and CheckCount reject what exceeds a limit, while
+// CleanText truncates it. Wrong builds an error, and Within prefixes one with a field's name.
 #include "daemon/control/peer/convert_links.h"
 
 #include <string>
@@ -35,7 +38,8 @@ Proto OfferToProto(const LinkOffer& offer) {
   *proto.mutable_self() = ToProto(offer.self);
   proto.set_transport_address(offer.transport_address);
   proto.set_transport_kind(offer.transport_kind);
-  proto.set_token(offer.token);
+  proto.set_token(offer.token);  // the peer must put it on every frame to the sender
+  // Behind NAT: the address of the sender's own interface. Otherwise empty.
   proto.set_inner_address(offer.inner_address);
   if (!offer.paths.has_value()) return proto;
   for (const DataPath path : kDataPaths) {
@@ -44,7 +48,8 @@ Proto OfferToProto(const LinkOffer& offer) {
     row->set_name(std::string(PathName(path)));
     row->set_problem(one.problem);
     row->set_address(one.address);
-    row->set_traits(one.traits);
+    row->set_traits(one.traits);  // opaque; the transport compares them with its own
+    // The addresses at which this transport accepts connections.
     for (const std::string& listener : one.listeners) row->add_listeners(listener);
   }
   return proto;
@@ -64,8 +69,9 @@ absl::StatusOr<PathOffer> PathFromProto(const v1::PathOffer& proto) {
       "", proto.address(), proto.traits(), {proto.listeners().begin(), proto.listeners().end()}};
 }
 
-// An earlier release lists no paths, and has only the transport of transport_address. A path that
-// is not listed counts as missing there, and one with an unknown name is ignored.
+// Reads the list of paths. A daemon with older software sends none, and has only the transport of
+// transport_address. A path that a list leaves out counts as unavailable at that daemon. A path
+// with an unknown name comes from newer software, and is ignored.
 template <typename Proto>
 absl::Status PathsFromProto(const Proto& proto, LinkOffer* offer) {
   if (proto.paths().empty()) return absl::OkStatus();
@@ -107,6 +113,8 @@ absl::StatusOr<LinkOffer> OfferFromProto(const Proto& proto, absl::string_view m
 
 }  // namespace
 
+// `meant_for` names the daemon that the caller expects, because another one may have taken its
+// address.
 v1::ConnectRequest ToConnectRequest(const LinkOffer& offer) {
   auto proto = OfferToProto<v1::ConnectRequest>(offer);
   StampProtocolVersion(&proto);
@@ -133,10 +141,11 @@ v1::PipeHello ToProto(const PipeRequest& request) {
   StampProtocolVersion(&proto);
   *proto.mutable_self() = ToProto(request.self);
   *proto.mutable_meant_for() = ToProto(request.meant_for);
+  // For a tunnel: the daemon to which it leads, which is the callee or a third one.
   *proto.mutable_target() = ToProto(request.target.node);
   proto.set_target_address(request.target.address);
-  proto.set_bulk(request.bulk);
-  proto.set_ticket(request.ticket);
+  proto.set_bulk(request.bulk);      // the tunnel is for weights, so no calls may share it
+  proto.set_ticket(request.ticket);  // not 0 if the caller dials a tunnel that was asked of it
   return proto;
 }
 
@@ -153,6 +162,9 @@ absl::StatusOr<PipeRequest> FromProto(const v1::PipeHello& proto) {
   return request;
 }
 
+// A daemon that cannot be dialed keeps the call AwaitTunnels open at this one. The reply has a
+// ticket for each tunnel that it should dial. `needless` tells it to stop calling, because it can
+// be dialed after all.
 v1::AwaitTunnelsReply ToProto(const TunnelTickets& tickets) {
   v1::AwaitTunnelsReply proto;
   proto.set_needless(tickets.needless);
@@ -170,12 +182,15 @@ absl::StatusOr<TunnelTickets> FromProto(const v1::AwaitTunnelsReply& proto) {
   if (!count.ok()) return count;
   TunnelTickets tickets{{}, proto.needless()};
   for (const v1::TunnelTicket& row : proto.tickets()) {
+    // Zero stands for no ticket.
     if (row.ticket() == 0) return Wrong("AwaitTunnelsReply has a ticket that is zero");
     tickets.tickets.push_back({row.ticket(), row.bulk()});
   }
   return tickets;
 }
 
+// Rejects a message with too many or too large frames, which bounds what a peer can make this
+// daemon store.
 absl::Status CheckFrames(const v1::PipeMessage& message) {
   absl::Status status = CheckCount("PipeMessage.frames", message.frames_size(), kPipeFramesMax);
   for (const v1::PipeFrame& frame : message.frames()) {

@@ -3,6 +3,10 @@
 // *evictions* of machines, and a row with each local trainer's answers. The operator gets a
 // SaveReply or a MachineReply.
 //
+// A daemon that is *drained* refuses trainers, and an undrain lifts that. Its Readiness says
+// whether it accepts them. Times travel as ages, because the machines' clocks need not agree. Each
+// 128-bit id travels as a high and a low half.
+//
 // What comes from a peer is not trusted: lists and texts are truncated to their limits, unprintable
 // characters are removed, and unreadable rows are left out.
 #include "daemon/control/peer/convert_steering.h"
@@ -32,11 +36,13 @@ uint64_t AgeToProto(absl::Duration age) {
   return static_cast<uint64_t>(std::max<int64_t>(0, absl::ToInt64Milliseconds(age)));
 }
 
+// `answered` lists the ids of the orders that the trainer has carried out or failed.
 TrainerRow ReadTrainerRow(const v1::TrainerRow& proto) {
   const v1::TrainerStatus& status = proto.status();
   const int answers = std::min(proto.answered_size(), static_cast<int>(kOrdersMax));
   return {
       .replica = {proto.replica_high(), proto.replica_low()},
+      // is_steerable: it obeys orders. stops: it was asked to stop.
       .status = {.is_steerable = status.is_steerable(),
                  .stops = status.stops(),
                  .run_steps = status.run_steps(),
@@ -45,14 +51,19 @@ TrainerRow ReadTrainerRow(const v1::TrainerRow& proto) {
                  .checkpoint_step = status.checkpoint_step(),
                  .checkpoint_age = AgeFromProto(status.checkpoint_age_ms()),
                  .checkpoint_error = CleanText(status.checkpoint_error(), steering::kErrorBytesMax),
+                 // If the checkpoint has only weights, a restart resumes from the script's own
+                 // checkpoint of resume_step.
                  .resume_step =
                      status.is_weights_only() ? std::optional(status.resume_step()) : std::nullopt,
                  .stops_at_next_save = status.stops_at_next_save()},
-      .has_stopped = proto.has_stopped(),
+      .has_stopped = proto.has_stopped(),  // it has saved for a stop
       .answered = {proto.answered().begin(), proto.answered().begin() + answers}};
 }
 
-// An order of an unknown kind, from a later release, is left out.
+// An order of an unknown kind, from newer software, is left out. `origin` is the daemon that the
+// operator has called, and `target` the one to undrain. A stop `at_next_save` waits for the
+// script's own next checkpoint. `prolonged` is the age up to which a trainer has waited for that,
+// so it cannot exceed the order's age.
 void ReadOrders(const v1::SteeringRecord& proto, SteeringRecord* record) {
   for (const v1::Order& order : proto.orders()) {
     if (record->orders.size() == kOrdersMax) return;
@@ -69,7 +80,8 @@ void ReadOrders(const v1::SteeringRecord& proto, SteeringRecord* record) {
   }
 }
 
-// A version near the end of its range could never be outranked, so such a row is left out.
+// Each eviction or readmission of a machine raises its version, and the highest version wins. One
+// near the end of the range could never be overruled, so such a row is left out.
 void ReadEvictions(const v1::SteeringRecord& proto, SteeringRecord* record) {
   for (const v1::Eviction& row : proto.evictions()) {
     if (record->evictions.size() == kEvictionsMax) return;
@@ -139,6 +151,7 @@ v1::SteeringRecord ToProto(const SteeringRecord& record) {
   return proto;
 }
 
+// The reply to a checkpoint or a stop: for each replica, where it has saved, or why it has not.
 v1::SaveReply ToSaveReply(const SteerResult& result) {
   v1::SaveReply proto;
   proto.set_run_id(result.run_id);
@@ -158,6 +171,8 @@ v1::SaveReply ToSaveReply(const SteerResult& result) {
   return proto;
 }
 
+// The reply to an eviction, a readmission or an undrain. `problem` is empty for each daemon at
+// which the action is complete.
 v1::MachineReply ToMachineReply(const SteerResult& result) {
   v1::MachineReply proto;
   for (const SteeredNode& node : result.nodes) {

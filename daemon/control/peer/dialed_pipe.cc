@@ -5,6 +5,10 @@
 // Each side first sends a *hello*. From the other's hello and its TLS certificate, this side checks
 // that the intended daemon has answered. The *gatekeeper* holds this daemon's own certificate, and
 // judges those of others. It is null without TLS.
+//
+// The order of calls is Dial, OnHello for the first message, OnReadDone and OnWriteDone any number
+// of times, and OnDone last. All but Dial come on gRPC's threads. The pipe's *owner*, which reads
+// and writes it, asks is_trusted and is_outdated to learn when to drop or replace it.
 #include "daemon/control/peer/dialed_pipe.h"
 
 #include <grpcpp/generic/generic_stub.h>
@@ -48,6 +52,7 @@ class DialedPipe final : public PipeCall,
         own_certificate_(options_.gatekeeper == nullptr ? nullptr : options_.gatekeeper->own()) {}
 
   void Dial(const PipeRequest& request) {
+    // The dialer may refuse new calls. NeverBegins then ends the pipe at once, with that reason.
     if (const absl::Status allowed = options_.on_begin(&context_); !allowed.ok()) {
       return NeverBegins(std::string(allowed.message()));
     }
@@ -56,12 +61,13 @@ class DialedPipe final : public PipeCall,
     // The hold keeps the call alive until Release, because operations also begin outside of gRPC's
     // callbacks.
     AddHold();
-    Begin();
+    Begin();  // PipeCall keeps itself alive from here until Done
     SendHello(ToProto(request));
     StartCall();
   }
 
-  // The certificate is checked again each time, because it may expire while the pipe is open.
+  // Whether the peer's certificate may still speak for the callee. It is checked again each time,
+  // because it may expire while the pipe is open. There is none without TLS, or before the hello.
   bool is_trusted() const override {
     const MutexLock lock(&peer_certificate_mutex_);
     return !peer_certificate_.has_value() ||
@@ -70,18 +76,21 @@ class DialedPipe final : public PipeCall,
 
   // With TLS, a pipe should be replaced if either certificate has changed, or if it is old.
   bool is_outdated() const override {
-    if (own_certificate_ == nullptr) return false;
+    if (own_certificate_ == nullptr) return false;  // no TLS
     return own_certificate_ != options_.gatekeeper->own() ||
            absl::Now() - dialed_at_ > kPipeAgeMax || !is_trusted();
   }
 
  private:
+  // PipeCall starts gRPC's operations through these five, one at a time. Release is the last.
   void BeginRead(grpc::ByteBuffer* message) override { StartRead(message); }
   void BeginWrite(const grpc::ByteBuffer* message) override { StartWrite(message); }
   void EndWrites() override { StartWritesDone(); }
   void Cancel() override { context_.TryCancel(); }
   void Release(const absl::Status& /*status*/) override { RemoveHold(); }
 
+  // Judges the peer's hello: its protocol version, its identity and its certificate. An error ends
+  // the pipe before any data has left.
   absl::Status OnHello(const v1::PipeHello& hello) override {
     absl::Status version = CheckPeerProtocolVersion(
         hello.protocol_version(), hello.oldest_protocol_version(), "the daemon that answers");
@@ -99,6 +108,8 @@ class DialedPipe final : public PipeCall,
   void OnReadDone(bool ok) override { ReadDone(ok); }
   void OnWriteDone(bool ok) override { WriteDone(ok); }
   void OnDone(const grpc::Status& status) override {
+    // on_end returns a second function, which must run only when this thread no longer uses the
+    // call.
     const std::function<void()> at_last = options_.on_end(&context_);
     Done(WhyPipeEnded(status));  // may destroy this
     at_last();
@@ -115,6 +126,8 @@ class DialedPipe final : public PipeCall,
 
 }  // namespace
 
+// Returns at once, and a failure shows as the pipe's end. Hand makes the owner's pointer, whose
+// destruction breaks the call off.
 std::shared_ptr<Pipe> DialPipe(const PipeRequest& request, DialedPipeOptions options) {
   const auto call = std::make_shared<DialedPipe>(request.meant_for, std::move(options));
   call->Dial(request);

@@ -6,6 +6,18 @@
 // gRPC allows one read and one write at a time, and calls back on any thread. So each method
 // changes the state under the lock, and then calls Pump. That asks Next which operation has become
 // possible, and starts it without holding the lock.
+//
+// The reactor calls Begin and SendHello, then ReadDone and WriteDone as operations end, and Done
+// last. The state is:
+//
+// - in_ has the frames that wait for the owner's Read, and out_ those that wait to be sent. They
+//   leave only after Flush or Close has set is_flushed_.
+// - is_reading_ and is_writing_ say that gRPC has that operation open, with the buffer reading_ or
+//   writing_. reads_ended_ and writes_ended_ say that no further one is possible.
+// - closing_ is set by Close, which sends out_ first. broken_ is set by Break or an invalid
+//   message, and cancels the call at once. Each holds the reason.
+// - is_released_ says that this class starts no more operations. gRPC then ends the call, and Done
+//   sets ended_ to the reason that the owner sees.
 #include "daemon/control/peer/pipe_call.h"
 
 #include <utility>
@@ -50,6 +62,7 @@ void PipeCall::Break(std::string reason) {
   Pump();
 }
 
+// `wake` is called when there is something to read, new room to write, or an end.
 void PipeCall::SetWake(std::function<void()> wake) {
   const MutexLock lock(&wake_mutex_);
   wake_ = std::move(wake);
@@ -70,6 +83,7 @@ std::optional<PipeFrame> PipeCall::Read() {
   return frame;
 }
 
+// Only queues the frame, so that several can leave in one message at the next Flush.
 void PipeCall::Write(absl::string_view head, absl::Span<const absl::string_view> data) {
   grpc::Slice frame = EncodePipeFrame(head, data);
   const MutexLock lock(&mutex_);
@@ -110,10 +124,11 @@ std::optional<std::string> PipeCall::end() const {
 // --- the reactor ---
 
 void PipeCall::Begin() {
-  self_ = shared_from_this();
+  self_ = shared_from_this();  // gRPC refers to this object until Done
   Pump();
 }
 
+// Called instead of Begin, if the call cannot be made.
 void PipeCall::NeverBegins(std::string reason) {
   const MutexLock lock(&mutex_);
   is_released_ = true;
@@ -139,6 +154,7 @@ void PipeCall::ReadDone(bool ok) {
       ok ? DecodePipeMessage(reading_) : DecodedPipeMessage{};
   reading_.Clear();
   absl::Status validity = message.status();
+  // The first message must be the hello. The reactor checks it, without the lock.
   if (ok && validity.ok() && is_first) validity = OnHello(message->hello);
   {
     const MutexLock lock(&mutex_);
@@ -240,6 +256,7 @@ PipeCall::Operation PipeCall::Next() {
 // state again after each operation, so other threads can leave their changes to it.
 void PipeCall::Pump() {
   const std::shared_ptr<PipeCall> alive = shared_from_this();
+  // `is_own_turn` is true from the second pass on, when this thread itself has set is_pumping_.
   for (bool is_own_turn = false;; is_own_turn = true) {
     Operation operation = Operation::kNone;
     absl::Status status;
@@ -249,7 +266,8 @@ void PipeCall::Pump() {
       if (is_pumping_ && !is_own_turn) return;
       const size_t unsent = out_bytes_;
       operation = Next();
-      // The owner may be waiting for a long queue to shrink.
+      // The owner may have stopped writing because kPipeRoomBytes or more were unsent. It is woken
+      // when such a queue shrinks.
       has_new_room = unsent >= kPipeRoomBytes && out_bytes_ < unsent;
       is_pumping_ = operation != Operation::kNone;
       if (operation == Operation::kRelease) status = closing_.value_or(absl::OkStatus());

@@ -50,7 +50,8 @@ uint8_t* AppendPart(absl::string_view part, uint8_t* out) {
   return out + part.size();
 }
 
-// Reads slices as one sequence of bytes.
+// gRPC hands a message over as several buffers (*slices*). This reads them as one sequence of
+// bytes.
 class SliceCursor {
  public:
   SliceCursor(const std::vector<grpc::Slice>& slices, size_t bytes)
@@ -76,6 +77,7 @@ class SliceCursor {
     if (left_ <= left_min || static_cast<uint8_t>(Rest().front()) != tag) return 0;
     Skip(1);
     size_t length = 0;
+    // A varint has seven bits in each byte, the lowest first. The top bit says that more follow.
     for (int shift = 0; shift < kLengthBitsMax && left_ > left_min; shift += 7) {
       const auto byte = static_cast<uint8_t>(Rest().front());
       Skip(1);
@@ -110,6 +112,7 @@ std::optional<std::vector<PipeFrame>> ReadFramesInPlace(
   std::vector<PipeFrame> frames;
   for (SliceCursor cursor(*slices, bytes); cursor.left() > 0;) {
     const size_t length = cursor.Enter(kFrameTag, 0).value_or(0);
+    // Length 0 means another field, or an empty frame. Both are left to the generated parser.
     if (length == 0 || length > kPipeFrameBytesMax || frames.size() == kPipeFramesMax) {
       return std::nullopt;
     }
@@ -119,14 +122,18 @@ std::optional<std::vector<PipeFrame>> ReadFramesInPlace(
     std::string head = JoinParts(cursor.Take(*head_bytes));
     const std::optional<size_t> data_bytes = cursor.Enter(kDataTag, left_after);
     if (!data_bytes.has_value()) return std::nullopt;
+    // PipeData holds views into the slices, and a reference that keeps them alive.
     frames.push_back({std::move(head), PipeData(cursor.Take(*data_bytes), slices)});
-    if (cursor.left() != left_after) return std::nullopt;
+    if (cursor.left() != left_after) return std::nullopt;  // the frame has an unknown field
   }
   return frames;
 }
 
 }  // namespace
 
+// Returns one `frames` field, whose data is the concatenation of `data`. Any sequence of such
+// slices is a valid message. The data is copied, because gRPC may keep the slice after the caller
+// has reused its memory.
 grpc::Slice EncodePipeFrame(absl::string_view head, absl::Span<const absl::string_view> data) {
   size_t data_bytes = 0;
   for (const absl::string_view part : data) data_bytes += part.size();
@@ -154,6 +161,8 @@ absl::StatusOr<DecodedPipeMessage> DecodePipeMessage(const grpc::ByteBuffer& byt
     decoded.frames = *std::move(frames);
     return decoded;
   }
+  // The slow path, for a hello or anything unusual. CheckFrames applies the same limits on the
+  // number and size of frames as the fast path.
   v1::PipeMessage message;
   const size_t length = bytes.Length();
   if (!message.ParseFromString(JoinParts(SliceCursor(*slices, length).Take(length)))) {

@@ -9,6 +9,14 @@
 //
 // Trials use the transports' ordinary requests, with ids of their own. Take filters their events
 // out, so that the daemon's *core*, which pulls the weights, never sees them.
+//
+// The owner calls Add for each peer, then Settle, then Ask before each pull of weights, and Remove
+// at the end. A Link has the peer's *offer* of transports (`theirs`), the last problem of each
+// path, the id of each open trial's pull, and the callbacks of Settle that still wait. Its `serial`
+// tells it from an earlier link to the same peer. choice.best() is the path in use, and a lower
+// DataPath is better. choice.Broke gives a path up. options_.why_blocked says why this daemon
+// itself cannot use a path at the moment, and options_.cut ends all transfers with a peer over a
+// path.
 #include "daemon/runtime/loop/path_trials.h"
 
 #include <algorithm>
@@ -63,6 +71,7 @@ PathTrials::Link* PathTrials::Find(NodeId peer) {
   return found == links_.end() ? nullptr : &found->second;
 }
 
+// `problems` says for each path why it may never be used with this peer. Empty: it may.
 void PathTrials::Add(const LinkOffer& theirs, const ByPath<std::string>& problems) {
   Remove(theirs.self.node_id);
   ByPath<bool> allowed;
@@ -86,7 +95,8 @@ void PathTrials::Settle(NodeId peer, absl::Duration timeout, std::function<void(
   Advance(peer);
 }
 
-// Returns the path for a pull of weights, and notes that the link is in use.
+// Returns the path for a pull of weights. With `expects_answer`, a long silence after this pull
+// causes a trial.
 std::optional<DataPath> PathTrials::Ask(NodeId peer, bool expects_answer) {
   Link* link = Find(peer);
   if (link == nullptr) return std::nullopt;
@@ -98,6 +108,7 @@ std::optional<DataPath> PathTrials::Ask(NodeId peer, bool expects_answer) {
   return link->choice.best();
 }
 
+// The owner has cut all connections to the peer, so the path in use must prove itself again.
 void PathTrials::WasCut(NodeId peer) {
   Link* link = Find(peer);
   if (link != nullptr) link->choice.Broke(Executor::Now(), link->choice.best());
@@ -126,11 +137,12 @@ void PathTrials::Advance(NodeId peer) {
     if (step->kind == PathChoice::Step::kBeginTrial) {
       Begin(link, step->path);
     } else {
-      End(link, step->path,
+      End(link, step->path,  // the trial's pull has timed out
           absl::StrCat("calls are answered, but a trial of ", kTrialBytes >> 10,
                        " KiB did not arrive in time; `weightmeshctl doctor` looks for the cause"));
     }
   }
+  // Settled: every better path than the one in use has had its first trial.
   if (link->choice.is_settled() || now >= link->settle_until) {
     for (auto& done : std::exchange(link->settled, {})) executor_->Post(std::move(done));
     link->settle_until = absl::InfiniteFuture();
@@ -148,7 +160,7 @@ void PathTrials::Begin(Link* link, DataPath path) {
     // The link may have been removed or replaced during the check.
     Link* current_link = Find(peer);
     if (current_link == nullptr || current_link->serial != serial) return;
-    if (!checked.peer_answers) {
+    if (!checked.peer_answers) {  // says nothing about the path
       current_link->choice.TrialEnded(Executor::Now(), path, PathChoice::Outcome::kPeerSilent);
     } else if (!checked.problem.empty()) {
       End(current_link, path, std::move(checked.problem));
@@ -209,10 +221,12 @@ void PathTrials::OnPullEnded(const PullEnded& event) {
     // If UCX has given a reason, that says more.
     for (const PathReport& report : options_.transports[trial.path]->Paths()) {
       const bool has_reason = report.peer == trial.peer && absl::StartsWith(report.reason, "UCX");
+      // A report without a transport is that of a connection that does not work.
       if (has_reason && report.transport.empty()) problem = report.reason;
     }
     End(link, trial.path, std::move(problem));
   } else {
+    // Any other end says nothing about the path, so the trial is simply repeated later.
     link->choice.TrialEnded(Executor::Now(), trial.path, PathChoice::Outcome::kPeerSilent);
   }
   Advance(trial.peer);

@@ -5,6 +5,10 @@
 // A test is called a *trial*. It first checks the path over the control connection, and then
 // *pulls* (requests) a few packets of zeros over it. A PathChoice for each peer decides when a
 // trial is due. This class carries it out, and answers the trials of other daemons.
+//
+// A *link* is all that concerns one peer. The owner calls Add when the two have exchanged their
+// *offers* (lists of transports), then Settle, then Ask before each pull of weights, and Remove at
+// the end. Every event of a transport goes through Take first.
 #pragma once
 
 #include <cstddef>
@@ -28,7 +32,7 @@ namespace weightmesh {
 
 // The result of the check that precedes a trial's pull.
 struct CheckedPath {
-  bool peer_answers = true;
+  bool peer_answers = true;  // false: the check says nothing about the path
   std::string problem = {};  // why a pull is not worth trying, for people; empty: it is
   absl::Duration round_trip = {};
 };
@@ -85,26 +89,27 @@ class PathTrials {
 
  private:
   struct Link {
-    LinkOffer theirs;
-    PathChoice choice;
-    uint64_t serial = 0;  // tells it from an earlier link to the same peer
-    ByPath<std::string> problems;
-    ByPath<RequestId> pulls = {};                     // of the open trials; 0: none
-    ByPath<int> sends = {};                           // open ones, for the peer's trials
-    std::vector<std::function<void()>> settled = {};  // the callbacks of Settle that still wait
-    absl::Time settle_until = absl::InfiniteFuture();
+    LinkOffer theirs;              // the peer's offer
+    PathChoice choice;             // which paths work, and when each is due for a trial
+    uint64_t serial = 0;           // tells it from an earlier link to the same peer
+    ByPath<std::string> problems;  // why each path is not usable; empty: nothing is known
+    ByPath<RequestId> pulls = {};  // of the open trials; 0: none
+    ByPath<int> sends = {};        // open ones, for the peer's trials
+    std::vector<std::function<void()>> settled = {};   // the callbacks of Settle that still wait
+    absl::Time settle_until = absl::InfiniteFuture();  // when those are called in any case
   };
   // The open pull of a trial.
   struct Trial {
     NodeId peer;
     DataPath path;
-    bool is_refused = false;
+    bool is_refused = false;  // the peer has answered that it cannot use the path
   };
 
   PathTrials(PathTrialsOptions options, Executor* executor);
   Link* Find(NodeId peer);
   // Begins or gives up the trials that the link's PathChoice asks for.
   void Advance(NodeId peer);
+  // The three stages of a trial. `problem` is empty if it has passed.
   void Begin(Link* link, DataPath path);
   void Pull(Link* link, DataPath path, absl::Duration timeout);
   void End(Link* link, DataPath path, std::string problem);
@@ -118,11 +123,11 @@ class PathTrials {
   Executor* const executor_;
   std::vector<std::byte> memory_;
   std::unique_ptr<Timer> timer_;
-  absl::Time wake_at_ = absl::InfiniteFuture();
+  absl::Time wake_at_ = absl::InfiniteFuture();  // what timer_ is set to
   absl::flat_hash_map<NodeId, Link> links_;
   std::map<RequestId, Trial> pulls_;
   std::map<SendId, std::pair<NodeId, uint64_t>> sends_;  // the peer, and its link's serial
-  uint64_t last_id_;
+  uint64_t last_id_;                                     // for pulls, sends and serials alike
 };
 
 }  // namespace weightmesh

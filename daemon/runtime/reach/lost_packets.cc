@@ -107,6 +107,8 @@ std::vector<Packet> SendPackets(const addrinfo& to, const std::vector<int>& size
 
 }  // namespace
 
+// Blocks for some seconds. The findings say whether the port accepts or refuses connections, and
+// which packet sizes vanish. `speaks_tls`: the daemon there expects TLS.
 PortFindings ExaminePort(const HostPort& address, bool speaks_tls) {
   PortFindings findings;
   const absl::StatusOr<AddressList> list = ResolveAddress(address);
@@ -118,6 +120,7 @@ PortFindings ExaminePort(const HostPort& address, bool speaks_tls) {
   for (int pass = 0; pass < 2; ++pass) {
     const std::vector<Packet> packets = SendPackets(**list, sizes, speaks_tls, &findings);
     const auto lost = std::ranges::find(packets, false, &Packet::has_arrived);
+    // If even the smallest packet is lost, the size is not the cause.
     if (lost == packets.end() || lost == packets.begin()) return findings;
     arrives = std::prev(lost)->bytes;
     sizes = {arrives, lost->bytes};

@@ -8,6 +8,14 @@
 //
 // router_tunnels.cc builds the *tunnels* to daemons that cannot be dialed. A call enters one at a
 // local socket, its *entrance*, and such a daemon waits here as a *guest*.
+//
+// A call goes through Begin, MakeAttempt and AttemptEnded, and is in calls_ meanwhile. While it is
+// held, its `held` is the function that delivers its failure, and held_ has its deadline. A
+// callee's node is zero for a *seed*, a configured address whose daemon is not known yet.
+// Route::dials() is true for the routes without a tunnel. entrances_ has the entrances by callee
+// and route, and detours_ each callee's detour as it was last announced. options_.peers is the gRPC
+// client, and options_.stream the transport that sends weights over gRPC. Everything runs on the
+// event loop's thread, to which gRPC's callbacks post.
 #include "daemon/runtime/reach/router.h"
 
 #include <algorithm>
@@ -54,6 +62,7 @@ Router::Router(RouterOptions options)
               [this](const std::string& address) { return options_.proxy.Serves(address); }),
       guests_([this](const Callee& guest) { routes_.GuestStopped(Executor::Now(), guest); }) {}
 
+// Ends all tunnels and the waits of guests. Calls go on over direct routes.
 void Router::Stop() {
   is_stopped_ = true;
   guests_.Clear();
@@ -109,6 +118,7 @@ void Router::AttemptEnded(uint64_t id, int attempt, const Route& route, const ab
   RouteActions actions;
   if (HasNotArrived(status)) {
     if (attempt != call.attempts) return;
+    // Unlike a timeout, such a failure cannot be put down to overload.
     if (!absl::IsDeadlineExceeded(status)) routes_.Refused(callee);
     const bool may_hold = routes_.Failed(now, callee, route, &actions);
     if (may_hold && now < call.deadline && call.attempts < kAttemptsPerCallMax) {
@@ -142,7 +152,7 @@ void Router::FailIfHeld(uint64_t id) {
 // --- routes ---
 
 // A status message has come from `sender`. Its *hints* say whether it wants this daemon as a guest,
-// and whether it can relay.
+// and whether it can relay. `seed_address` is the seed at which it has answered, or empty.
 void Router::Synced(const NodeInfo& sender, RouteHints hints, const std::string& seed_address) {
   const Callee callee{sender.node_id, sender.control_address};
   if (!seed_address.empty()) routes_.AnsweredAtSeed(Executor::Now(), callee, seed_address);
@@ -157,6 +167,7 @@ void Router::Forget(const Callee& callee) {
   Perform(actions, callee);
 }
 
+// The node is dead or has left, so its tunnels are closed.
 void Router::DropTunnels(NodeId node) {
   for (const Callee& callee : routes_.DropTunnels(node)) CloseDetour(callee);
 }
@@ -184,6 +195,7 @@ void Router::Run(const TryRoute& action) {
     WarnOnce(opened);
     return ended(opened);
   }
+  // Under overload a trial is *patient*, and gets the longest timeout of any call.
   const absl::Duration timeout = action.is_patient ? RoundTrip::kTimeoutMax : kFirstCallTimeout;
   options_.peers->Probe(AddressOf(action.callee, action.route), options_.self, timeout,
                         [ended, node = action.callee.node](const absl::StatusOr<NodeInfo>& answer) {
@@ -206,6 +218,7 @@ void Router::TrialEnded(const TryRoute& trial, const absl::Status& result) {
   }
   RouteActions actions;
   routes_.TrialEnded(Executor::Now(), callee, route, answered, &actions);
+  // CloseUnusedEntrances spares an entrance only while it is in use or in a trial.
   if (!route.dials() && entrances_.contains(callee)) entrances_[callee][route].is_in_trial = false;
   // A channel to a dead address would dial again every second. Close it, if this callee is reached
   // by a detour, and no other one is at that address.
@@ -228,6 +241,7 @@ void Router::Run(const RouteChanged& action) {
   }
   if (callee.node.IsZero()) return;
   const auto known = detours_.find(callee);
+  // The route may be the same as before, if only held calls had to be released.
   if (route == (known == detours_.end() ? Route{} : known->second)) return;
   const bool is_direct = route.kind == Route::kDirect;
   if (is_direct) {
@@ -238,6 +252,7 @@ void Router::Run(const RouteChanged& action) {
   if (options_.stream != nullptr) {
     options_.stream->SetDetour(
         callee.node, callee.address,
+        // Weights take a separate (`bulk`) tunnel, so that calls never wait behind them.
         {is_direct ? "" : AddressOf(callee, route, /*bulk=*/true), Describe(route)});
   }
   options_.log(false, absl::StrCat("node ", callee.node.ToString(),

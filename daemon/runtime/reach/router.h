@@ -7,6 +7,10 @@
 // reached through a *tunnel*, which it dials back on request, perhaps by way of a *relay*. A tunnel
 // carries the bytes of a whole gRPC connection, which enters it at a local socket, its *entrance*.
 // So TLS runs from end to end, and a relay can neither read nor forge what it passes on.
+//
+// A call goes through Begin, MakeAttempt and AttemptEnded. After each change routes_ returns
+// *actions*, such as to test a route with a ping (a *trial*), and Perform carries those out. A
+// Callee is a daemon's id together with its address. A *pipe* is a bidirectional gRPC stream.
 #pragma once
 
 #include <cstdint>
@@ -36,13 +40,13 @@ struct RouterOptions {
   NodeInfo self;
   std::string listen_address;
   Executor* executor = nullptr;
-  PeerClient* peers = nullptr;
+  PeerClient* peers = nullptr;        // makes the gRPC calls
   StreamTransport* stream = nullptr;  // the transport for weights over gRPC; may be null
   double relay_bytes_per_second = 0;  // 0: this daemon relays nothing
   // Whether this daemon may be a guest at other machines. That lets them call it, so it is false
   // for a daemon that is meant to be reached only from its own machine.
   bool may_wait_at_other_machines = false;
-  Proxy proxy;  // that of `peers`
+  Proxy proxy;  // the HTTP proxy that `peers` uses
   std::function<void(bool is_warning, std::string text)> log;
 };
 
@@ -82,13 +86,14 @@ class Router {
   Route RouteOf(const Callee& callee) const { return routes_.RouteOf(callee); }
   // The address for PeerClient that leads to `callee` now.
   std::string AddressOf(const Callee& callee) const { return AddressOf(callee, RouteOf(callee)); }
-  void Forget(const Callee& callee);
+  void Forget(const Callee& callee);  // frees its route and its tunnels
   // The node is dead or has left: closes the entrances of its tunnels.
   void DropTunnels(NodeId node);
 
-  // Another daemon has opened a stream, for weights or a tunnel, or polls here as a guest.
+  // Another daemon has opened a pipe, for weights or a tunnel. `greet` accepts it.
   void OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
               const PipeHandler::Greet& greet);
+  // A guest polls here. `done` later gets a *ticket* for each tunnel that it should dial.
   void OnAwaitTunnels(const NodeInfo& guest, Done<TunnelTickets> done);
 
   // Ends all tunnels and the waits of guests. Calls go on over direct routes.
@@ -119,19 +124,19 @@ class Router {
 
   // router.cc: calls and routes.
   void Begin(OpenCall call);
-  void MakeAttempt(uint64_t id);
+  void MakeAttempt(uint64_t id);  // over the route that is current now
   void AttemptEnded(uint64_t id, int attempt, const Route& route, const absl::Status& status,
                     const Deliver& deliver);
   std::vector<uint64_t> CallsTo(const Callee& callee) const;
-  void FailIfHeld(uint64_t id);
+  void FailIfHeld(uint64_t id);  // ends a held call with its failure
   // Executes `actions`, which concern `callee`, and sets the timer.
   void Perform(const RouteActions& actions, const Callee& callee);
-  void Run(const TryRoute& action);
-  void Run(const RouteChanged& action);
-  void Run(const SearchEnded& action);
+  void Run(const TryRoute& action);      // makes a trial
+  void Run(const RouteChanged& action);  // repeats the calls over the new route
+  void Run(const SearchEnded& action);   // no route was found, so the held calls fail
   void Run(const CalleeForgotten& action);
   void TrialEnded(const TryRoute& trial, const absl::Status& result);
-  void CloseDetour(const Callee& callee);
+  void CloseDetour(const Callee& callee);  // frees what an indirect route has needed
   void OnTimer();
   template <typename T>
   void AskNext(std::vector<std::string> addresses, absl::Duration timeout, Attempt<T> attempt,
@@ -141,10 +146,12 @@ class Router {
   std::string AddressOf(const Callee& callee, const Route& route, bool bulk = false) const;
   absl::Status OpenEntrances(const Callee& callee, const Route& route);
   void CloseUnusedEntrances(const Callee& callee);
+  // The three roles in a tunnel: its start at an entrance, its middle, and its end at this daemon's
+  // own gRPC port. The tunnel counts against the limit of the daemon `owner`.
   void Enter(const Callee& callee, const Route& route, bool bulk, FileDescriptor connection);
   void Relay(const PipeRequest& request, std::shared_ptr<Pipe> pipe);
   absl::Status LeadToOwnPort(std::shared_ptr<Pipe> pipe, NodeId owner);
-  void Run(const WaitAt& action);
+  void Run(const WaitAt& action);  // polls at another daemon as its guest
   absl::Status StartSplicer();
   void WarnOnce(const absl::Status& problem);
 
@@ -154,9 +161,10 @@ class Router {
   std::map<uint64_t, OpenCall> calls_;
   std::map<uint64_t, absl::Time> held_;  // the deadlines of held calls
   uint64_t last_call_ = 0;
+  // When the gRPC channels without a connection are next closed.
   absl::Time next_channel_sweep_ = Executor::Now();
   std::unique_ptr<Splicer> splicer_;  // copies the bytes of tunnels; null until the first
-  Guests guests_;
+  Guests guests_;                     // their open polls, and the tunnels that wait for them
   std::map<Callee, std::map<Route, Entrances>> entrances_;
   std::map<Callee, Route> detours_;  // the routes that are not direct, as last announced
   std::map<Callee, std::string> proxy_problems_;  // as last logged

@@ -11,6 +11,14 @@
 // - At the end, it connects the tunnel to its own gRPC port (LeadToOwnPort).
 //
 // A *bulk* tunnel is for weights, and is separate so that calls never wait behind those.
+//
+// A route is kDirect, kSeed or kProxy, for which dials() is true, or it needs a tunnel: kGuest, or
+// kRelay through the daemon `via`. OpenEntrances runs before such a route is tested, and
+// CloseUnusedEntrances afterwards. entrances_ has them by callee and route. guests_ keeps the
+// guests' open calls and the parked tunnels. A pipe's request names the caller, the daemon that it
+// dials, the tunnel's target, whether it is bulk, and a ticket. A pipe that is simply let go
+// breaks, which its other end sees. Perform carries out what routes_ asks for, and sets the timer,
+// so Perform({}, {}) only does the latter.
 #include "absl/strings/str_cat.h"
 #include "absl/strings/strip.h"
 #include "daemon/control/base/address.h"
@@ -43,6 +51,7 @@ void Router::WarnOnce(const absl::Status& problem) {
 // entrance, if that is open.
 std::string Router::AddressOf(const Callee& callee, const Route& route, bool bulk) const {
   if (route.kind == Route::kSeed) return route.via.address;
+  // The prefix tells the gRPC client to go through the proxy.
   if (route.kind == Route::kProxy) return absl::StrCat(kByProxy, route.via.address);
   const auto all = route.dials() ? entrances_.end() : entrances_.find(callee);
   if (all == entrances_.end()) return callee.address;
@@ -80,6 +89,7 @@ void Router::CloseUnusedEntrances(const Callee& callee) {
   std::erase_if(all->second, [this, used = RouteOf(callee)](const auto& one) {
     const auto& [route, entrances] = one;
     if (route == used || entrances.is_in_trial) return false;
+    // Also close the gRPC channel to that entrance, which would dial it again and again.
     if (entrances.calls != nullptr) options_.peers->Forget(entrances.calls->address());
     return true;
   });
@@ -112,7 +122,7 @@ void Router::OnPipe(const PipeRequest& request, std::shared_ptr<Pipe> pipe,
   const Callee caller{request.self.node_id, request.self.control_address};
   absl::Status splicer_status = request.is_tunnel() ? StartSplicer() : absl::OkStatus();
   if (!splicer_status.ok()) return WarnOnce(splicer_status);
-  greet(options_.self);
+  greet(options_.self);  // sends this side's hello, which accepts the pipe
   if (!request.is_tunnel()) {
     if (options_.stream != nullptr) options_.stream->Accept(caller.node, std::move(pipe));
   } else if (request.ticket != 0) {
@@ -133,7 +143,7 @@ void Router::Relay(const PipeRequest& request, std::shared_ptr<Pipe> pipe) {
   const absl::Time now = Executor::Now();
   const Callee caller{request.self.node_id, request.self.control_address};
   const Callee& target = request.target;
-  if (options_.relay_bytes_per_second <= 0) return;
+  if (options_.relay_bytes_per_second <= 0) return;  // this daemon does not relay
   Splicer::Tunnel tunnel{{std::move(pipe)}, caller.node, /*is_relayed=*/true};
   if (routes_.IsGuest(now, target)) {
     guests_.Park(now, target, std::move(tunnel), request.bulk);
@@ -157,7 +167,7 @@ absl::Status Router::LeadToOwnPort(std::shared_ptr<Pipe> pipe, NodeId owner) {
 
 // --- hosts and guests ---
 
-// The host's side: a guest has come to wait.
+// The host's side: a guest has come to wait. `needless` tells it to stop, as when it can be dialed.
 void Router::OnAwaitTunnels(const NodeInfo& guest, Done<TunnelTickets> done) {
   const Callee callee{guest.node_id, guest.control_address};
   const absl::Time now = Executor::Now();
@@ -182,6 +192,7 @@ void Router::Run(const WaitAt& action) {
       WarnOnce(status);
     }
     RouteActions actions;
+    // If the host has answered and still wants this guest, routes_ asks for the next wait.
     routes_.WaitEnded(host, answer.ok() && !answer->needless && !is_stopped_, &actions);
     Perform(actions, host);
   };

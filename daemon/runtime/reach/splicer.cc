@@ -4,6 +4,13 @@
 //
 // An end is read only while the other has room, so the slowest part of a tunnel sets its pace, and
 // no queue grows. Tunnels that are *relayed* between two other daemons also share a rate limit.
+//
+// Join hands a tunnel over from another thread, and Add keeps it in tunnels_. Its `owner` is the
+// daemon that has asked for it. by_owner_ counts each one's tunnels, so that none can use up the
+// limit, and relayed_ counts the relayed ones. pace_ is the rate limit, and read_at the time until
+// which that pauses each end. drop_at is set once one end has ended. due_ lists when to pump which
+// tunnel. A Pipe never blocks: Write queues a *frame* of bytes, Flush sends the queue, and end()
+// has a value once the pipe has ended and all was read.
 #include "daemon/runtime/reach/splicer.h"
 
 #include <system_error>
@@ -65,6 +72,7 @@ void Splicer::Add(Tunnel tunnel) {
   if (tunnel.is_relayed) ++relayed_;
   const uint64_t id = ++last_id_;
   const Joined& joined = tunnels_[id] = Joined{std::move(tunnel)};
+  // An end wakes, on any thread, when it has something to read, new room, or has ended.
   for (const auto& end : joined.tunnel.ends) end->SetWake([this, id] { PumpSoon(id); });
   Pump(id);
 }
@@ -119,7 +127,7 @@ void Splicer::Pass(uint64_t id, Joined* joined, size_t from) {
       // Each relayed tunnel is two flows, one in each direction.
       joined->read_at[from] = pace_->Passed(now, frame->data.size(), 2 * relayed_);
     }
-    target.Write("", frame->data.parts());
+    target.Write("", frame->data.parts());  // a tunnel's frames have no head
   }
 }
 

@@ -4,6 +4,11 @@
 // gRPC and UCX abort without a word when memory, descriptors or threads run out. So a handler for
 // SIGABRT checks which of them is short, and names the limit to raise. The code that signal
 // handlers call allocates no memory.
+//
+// ExplainFailures is called once at the start, before there are other threads. NoteFailure follows
+// for an ordinary error that ends the daemon, and NoteNoThread whenever a thread cannot start.
+// MemoryShortage and DescriptorShortage try to get the resource, and return null if they can.
+// Otherwise they, and ThreadShortage, return a text that names the limit.
 #include "daemon/runtime/surroundings/failure.h"
 
 #include <fcntl.h>
@@ -60,6 +65,7 @@ void WriteLine(int file, Pieces pieces) {
 
 void WriteNote(Pieces pieces) {
   if (note_path[0] == '\0') return;
+  // Create the file anew, so that a link which someone has put there is not followed.
   ::unlink(note_path.data());
   const FileDescriptor note(
       ::open(note_path.data(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600));
@@ -75,6 +81,7 @@ void SayLast(const char* what, const char* cause) {
   WriteNote({what, cause});
 }
 
+// Handles SIGXCPU and SIGABRT. An abort without a shortage is a bug, and gets no explanation.
 void OnFatalSignal(int number) {
   if (number == SIGXCPU) {
     SayLast("ended: ",
@@ -123,6 +130,8 @@ std::string WhatIsMissing() {
 
 }  // namespace
 
+// Installs the signal handlers. The note goes beside `attach_socket`, and there is none if that is
+// empty.
 void ExplainFailures(const std::string& attach_socket) {
   if (!attach_socket.empty()) {
     std::snprintf(note_path.data(), note_path.size(), "%s%s", attach_socket.c_str(),
@@ -139,10 +148,11 @@ void ExplainFailures(const std::string& attach_socket) {
     ::sigaction(number, &action, nullptr);
     sigaddset(&fatal, number);
   }
-  ::pthread_sigmask(SIG_UNBLOCK, &fatal, nullptr);
+  ::pthread_sigmask(SIG_UNBLOCK, &fatal, nullptr);  // a parent may have passed them on blocked
   AskForWarningOfCpuLimit();
 }
 
+// Returns `failure` with hints about the environment, and writes that into the note.
 absl::Status NoteFailure(const absl::Status& failure) {
   const std::string text = absl::StrCat(failure.message(), WhatIsMissing());
   // The note belongs to the daemon that has the socket. If another one holds the lock, leave it
@@ -152,6 +162,8 @@ absl::Status NoteFailure(const absl::Status& failure) {
   return {failure.code(), text};
 }
 
+// On the main thread this ends the process, because the daemon needs every thread that is started
+// there. Elsewhere it only logs the cause.
 void NoteNoThread(size_t stack_bytes) {
   constexpr char kWhat[] = "cannot start a thread: ";
   const char* const cause = ThreadShortage(stack_bytes);

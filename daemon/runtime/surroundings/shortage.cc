@@ -75,6 +75,7 @@ uint64_t ThreadsOfMachine() {
 
 }  // namespace
 
+// Why the process cannot get `bytes` more of memory. Null if it can.
 const char* MemoryShortage(size_t bytes) {
   if (CanMap(bytes, PROT_READ | PROT_WRITE)) return nullptr;
   // Memory that cannot be written counts only as address space.
@@ -89,7 +90,8 @@ const char* MemoryShortage(size_t bytes) {
                "(sysctl)";
 }
 
-// Holds one more descriptor at each level of the recursion, until it has `count` or fails.
+// Why the process cannot open `count` more descriptors. Null if it can. It holds one more at each
+// level of the recursion, which needs no allocation.
 const char* DescriptorShortage(int count) {
   if (count <= 0) return nullptr;
   const FileDescriptor held(::fcntl(STDERR_FILENO, F_DUPFD_CLOEXEC, 0));
@@ -97,14 +99,15 @@ const char* DescriptorShortage(int count) {
   return "the daemon's limit of open files is too low; raise it (ulimit -n, LimitNOFILE=)";
 }
 
+// Why a thread with a stack of `stack_bytes` has just failed to start. Never null.
 const char* ThreadShortage(size_t stack_bytes) {
   if (const char* const memory = MemoryShortage(stack_bytes)) return memory;
   if (HasFullCgroup()) {
     return "the daemon's cgroup has reached its limit of processes and threads; raise pids.max "
            "(TasksMax=, the container's --pids-limit)";
   }
-  // That limit counts the user's threads, and does not apply to root. The machine's count is an
-  // upper bound for the user's.
+  // RLIMIT_NPROC counts the user's threads, and does not apply to root. The machine's count is an
+  // upper bound for the user's, so a higher limit cannot be the cause.
   if (::getuid() != 0 && SoftLimitOf(RLIMIT_NPROC) <= ThreadsOfMachine()) {
     return "the daemon's user has reached the limit of processes and threads; raise it (ulimit -u, "
            "LimitNPROC=)";
@@ -114,6 +117,7 @@ const char* ThreadShortage(size_t stack_bytes) {
          "kernel.pid_max";
 }
 
+// The text for the errno of a call that makes or passes a descriptor, with the limit behind it.
 std::string DescribeDescriptorError(int error) {
   const std::string text = std::strerror(error);
   switch (error) {

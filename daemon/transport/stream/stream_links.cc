@@ -9,6 +9,17 @@
 // - *Retired*, it gets no new transfers, and closes after its last one. That happens when it is
 //   surplus, old, or no longer on the route to its peer.
 // - *Dropped*, it is destroyed at once, and its transfers fail.
+//
+// Each turn of the owner's thread calls Fetch for the pipes that have woken, then the queued
+// commands such as Connect, Handle for what it has fetched, and Flush or FlushReplies.
+// observer_.Wake schedules a pipe for the next turn. Results go to sink_, the rest of the daemon.
+//
+// ends_ has all ends. An end's `dialed` is the address that this daemon has dialed, and is empty if
+// the peer has. dialed_ counts the first kind. A link's `own` lists those, the oldest first. Its
+// `count` finds by measurement how many of them fill the link, and count.GiveUp() goes back to one.
+// has_carried says that the link has proved to work. requests_ has the pipe of each open request of
+// a peer, and pulls_ and sends_ this daemon's transfers. written_ has the pipes with frames to
+// flush, and replying_ those with only held-back confirmations.
 #include "daemon/transport/stream/stream_links.h"
 
 #include <algorithm>
@@ -121,7 +132,7 @@ StreamLinks::End* StreamLinks::AddEnd(NodeId peer, std::shared_ptr<Pipe> pipe) {
   end.peer = peer;
   end.pipe = std::move(pipe);
   end.pipe->SetWake([observer = &observer_, id] { observer->Wake(id); });
-  observer_.Wake(id);
+  observer_.Wake(id);  // frames may have come before the wake was set
   return &end;
 }
 
@@ -149,13 +160,16 @@ StreamLinks::End* StreamLinks::OwnEnd(Link* link) {
       return end == nullptr || end->is_retired;
     });
     if (link->own.empty()) return Dial(link, target);
-    // The newest pipe stays, because earlier releases send all answers over it.
+    // The oldest goes and the newest stays, because a peer with older software sends all answers
+    // over the newest.
     if (link->own.size() > wanted) {
       Retire(FindEnd(link->own.front()));
       continue;
     }
     End* end = FindEnd(
         std::ranges::min(link->own, {}, [this](PipeId id) { return FindEnd(id)->transfers; }));
+    // The route has changed, or the pipe is old or was opened with a certificate that has been
+    // replaced.
     if (end->dialed != target || end->pipe->is_outdated()) {
       Retire(end);
       continue;
@@ -172,13 +186,14 @@ StreamLinks::End* StreamLinks::Dial(Link* link, const std::string& target) {
   end->dialed = target;
   end->last_use = ++uses_;
   ++dialed_;
-  if (link->own.empty()) link->has_carried = false;
+  if (link->own.empty()) link->has_carried = false;  // a fresh start must prove itself
   link->own.push_back(end->id);
   return end;
 }
 
-// The pipe for an answer: that of the request, or else the newest that has brought any request, or
-// else an own one.
+// The pipe for an answer: that of the request, or else the newest that has brought any request
+// (asked_over), or else an own one. `is_last`: no other answer follows, so the request is
+// forgotten.
 StreamLinks::End* StreamLinks::AnswerEnd(Link* link, RequestId request_id, bool is_last) {
   const auto asked = requests_.find(std::pair(link->peer.node, request_id));
   if (asked != requests_.end()) {
@@ -266,10 +281,11 @@ void StreamLinks::Handle(Arrival arrival) {
   if (end == nullptr) return;
   // A pipe may outlive a certificate. Its open transfers may end, but it gets no new ones.
   if (!arrival.frames.empty() && !end->is_retired && !end->pipe->is_trusted()) Retire(end);
-  for (const PipeFrame& frame : arrival.frames) Take(end, frame);
+  for (const PipeFrame& frame : arrival.frames) Take(end, frame);  // in stream_links_frames.cc
+  // is_overrun: too much is queued in the pipe.
   if (end->is_overrun) return OnEnded(arrival.pipe, "the other daemon does not read");
   if (arrival.end.has_value()) return OnEnded(arrival.pipe, *arrival.end);
-  ContinuePushes(end);
+  ContinuePushes(end);  // the pipe may have woken because it has room again
 }
 
 void StreamLinks::Flush() {
@@ -284,6 +300,8 @@ void StreamLinks::FlushReplies() {
   Flush();
 }
 
+// How long gRPC may pause between reads of its sockets, given the bytes that are due and their
+// rate. Longer pauses save processor time.
 absl::Duration StreamLinks::poll_pause() const {
   return PollPauseFor(expected_bytes_, expected_.rate());
 }

@@ -11,6 +11,10 @@
 // come down, so a request never waits behind data. A source dials only if it has something to say
 // and no such pipe. If one pipe does not fill the link, the reader spreads its requests over more
 // (pipe_count.h).
+//
+// Each turn of the owner's thread calls Fetch for the pipes that have woken, SetTime, the queued
+// commands, Handle for what it has fetched, and then Flush or FlushReplies. A *transfer* is an open
+// pull or send, and a *link* is all that concerns one other daemon.
 #pragma once
 
 #include <cstddef>
@@ -52,8 +56,8 @@ struct StreamOptions {
   // for its newest.
   size_t accepted_max = 8192;
   size_t accepted_per_peer_max = 2 * kPipesOfLinkMax + 2;  // all may be replaced at once
-  // For this many of the peers' open requests, the pipe is remembered. At the limit all are
-  // forgotten, and their answers take their reader's newest pipe.
+  // For this many of the peers' open requests, the pipe is remembered. That bounds the memory. At
+  // the limit all are forgotten, which is harmless: their answers take their reader's newest pipe.
   size_t requests_max = 65536;
   // The most that may be queued for a peer that does not read. Beyond it the pipe is broken off.
   size_t unsent_bytes_max = size_t{8} << 20;
@@ -96,7 +100,9 @@ class StreamLinks {
   // The time of the calls that follow, on a clock that does not jump.
   void SetTime(absl::Time now) { now_ = now; }
 
-  // These carry out the commands of the interface Transport. REQUIRES: the memory is registered.
+  // These carry out the commands of the interface Transport. Connect comes before any other for
+  // that peer. Pull and Cancel are the reader's, and Answer and Send the source's. Disconnect lets
+  // open transfers end unless `force` is set. REQUIRES: the memory is registered.
   void Connect(const PeerLink& peer);
   void Disconnect(NodeId node, bool force);
   void Pull(const PullRequest& request, const MemoryRegion& landing);
@@ -141,13 +147,13 @@ class StreamLinks {
     uint64_t sending_bytes = 0;         // of its open sends
     uint64_t last_use = 0;              // from uses_, for closing the least recently used
     bool is_retired = false;            // closes after its last transfer
-    bool is_closing = false;
-    bool was_swept_closing = false;  // Sweep drops it if it is still closing next time
-    bool is_overrun = false;         // the peer does not read
+    bool is_closing = false;            // Close was called on the pipe
+    bool was_swept_closing = false;     // Sweep drops it if it is still closing next time
+    bool is_overrun = false;            // the peer does not read
   };
   // The link to one other daemon, which may have several pipes.
   struct Link {
-    PeerLink peer;
+    PeerLink peer;                 // its address, and the tokens that frames must carry
     std::vector<PipeId> own = {};  // the pipes that this daemon has dialed, the oldest first
     PipeCount count = {};          // how many of those there should be
     PipeId asked_over{};           // the newest pipe that has brought a request
@@ -159,7 +165,7 @@ class StreamLinks {
     PullRequest request;
     MemoryRegion landing;  // where the data goes
     PipeId pipe{};         // of the request; from the first piece on, of the data
-    uint32_t waits = 0;    // answers so far that were not final
+    uint32_t waits = 0;    // answers so far that said to wait
     std::optional<uint64_t> push_id = std::nullopt;  // set when the data has begun
     uint64_t landed_bytes = 0;
     bool is_expected = false;  // it counts in expected_bytes_
@@ -167,7 +173,7 @@ class StreamLinks {
   struct OpenSend {
     SendId id{};
     PipeId pipe{};
-    wire::WithRecord<wire::PushFrame> header;
+    wire::WithRecord<wire::PushFrame> header;  // precedes each piece, with that piece's offset
     MemoryRegion data;
     bool is_datagram = false;
     uint64_t pushed_bytes = 0;
@@ -179,7 +185,7 @@ class StreamLinks {
   };
 
   // stream_links.cc: links and pipes.
-  Link* UsableLink(NodeId node);
+  Link* UsableLink(NodeId node);  // null if it is unknown or draining
   End* FindEnd(PipeId id);
   End* AddEnd(NodeId peer, std::shared_ptr<Pipe> pipe);
   const StreamDetour* DetourOf(const Link& link) const;
@@ -188,22 +194,22 @@ class StreamLinks {
   End* Dial(Link* link, const std::string& target);
   // The pipe for an answer to that request. `is_last`: no other answer follows.
   End* AnswerEnd(Link* link, RequestId request_id, bool is_last);
-  void MakeRoomToDial();
-  void Retire(End* end);
+  void MakeRoomToDial();  // at the limit, retires an idle pipe
+  void Retire(End* end);  // it gets no new transfers, and then closes
   void CloseIfDone(End* end);
   // Ends the pipe's transfers as failed, and destroys it. Returns whether there were pulls.
   bool Drop(PipeId id);
   std::vector<PipeId> EndsOf(NodeId peer) const;
   void OnEnded(PipeId id, const std::string& reason);
-  void ForgetIfDrained(NodeId node);
+  void ForgetIfDrained(NodeId node);  // forgets a disconnected link without transfers
   void ReportPath(const Link& link, std::string reason);
-  void MarkCarried(NodeId peer);
+  void MarkCarried(NodeId peer);  // the link has proved to work
 
   // stream_links_frames.cc: pulls and sends.
   // Both queue a frame, but only Write makes the next Flush send it.
   void Queue(End* end, const void* head, size_t head_bytes, absl::string_view data = {});
   void Write(End* end, const void* head, size_t head_bytes, absl::string_view data = {});
-  void ContinuePushes(End* end);
+  void ContinuePushes(End* end);  // writes pieces of its sends while it has room
   // Handles a received frame, with one overload for each kind.
   void Take(End* end, const PipeFrame& frame);
   void Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole);
@@ -212,10 +218,11 @@ class StreamLinks {
   void Take(End* end, const wire::IdleCloseFrame& frame, const PipeFrame& whole);
   void Take(End* end, const wire::PushFrame& frame, const PipeFrame& whole);
   void Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& whole);
-  void Refuse(NodeId peer, FrameRefusal reason);
+  void Refuse(NodeId peer, FrameRefusal reason);  // reports an invalid frame
   void ReplyToPush(End* end, RequestId request_id, uint64_t push_id, bool landed);
   // The bytes in host memory, valid until the next call; nothing if a GPU fails.
   std::optional<absl::string_view> OnHost(const MemoryRegion& piece);
+  // Copies received data to its place. Both return false if a GPU fails.
   bool Land(const PipeData& data, const MemoryRegion& landing);
   bool Copy(const MemoryRegion& from, const MemoryRegion& to);
   // Notes whether the pull's data is on its way, and measures the rates from that.
@@ -230,9 +237,9 @@ class StreamLinks {
   absl::flat_hash_map<NodeId, Link> links_;
   std::map<std::pair<NodeId, std::string>, StreamDetour> detours_;
   std::map<PipeId, End> ends_;
-  std::set<PipeId> written_;   // since the last Flush
-  std::set<PipeId> replying_;  // since the last FlushReplies
-  size_t dialed_ = 0;
+  std::set<PipeId> written_;   // the pipes that the next Flush sends
+  std::set<PipeId> replying_;  // those whose replies wait for FlushReplies
+  size_t dialed_ = 0;          // the ends that this daemon has dialed
   absl::flat_hash_map<RequestId, OpenPull> pulls_;
   absl::flat_hash_map<uint64_t, OpenSend> sends_;  // by push_id
   absl::flat_hash_map<std::pair<NodeId, RequestId>, OpenRequest> requests_;
@@ -243,7 +250,7 @@ class StreamLinks {
   RateMeter expected_;
   uint64_t last_pipe_ = 0;
   uint64_t last_push_id_ = 0;
-  uint64_t uses_ = 0;
+  uint64_t uses_ = 0;  // a counter, for End::last_use
   MemoryCopier copier_;
   std::string staged_;        // a piece on its way from a GPU
   std::string copy_failure_;  // the last one that was reported

@@ -11,6 +11,21 @@
 // A *datagram*, an update of a global model, travels like a segment. Frames carry a *token*, the
 // secret that their receiver has given out. The end of each pull and each send is reported to sink_
 // exactly once.
+//
+// The reader calls Pull, and perhaps Cancel. The source's sink_, the rest of the daemon, hears of
+// the request, and calls Answer or Send. Take handles each received frame. Frames are queued, and
+// at the end of its turn the owner's thread flushes the pipes in written_. It flushes those in
+// replying_ once the sink has made its next requests. The state is:
+//
+// - A *link* is all that concerns one other daemon. UsableLink is null once it is disconnected. Its
+//   `own` lists the pipes that this daemon has dialed, and OwnEnd picks or dials one. Its `count`
+//   finds by measurement how many of them fill the link. MarkCarried notes that it works.
+// - An end counts its open pulls and sends in `transfers`, and `pushes` lists its sends with pieces
+//   left. A *retired* end takes no new transfers, and closes after its last one.
+// - pulls_ has the open pulls. A pull's push_id is set once its data has begun.
+// - sends_ has the open sends, by push_id, until their reply comes.
+// - requests_ has the pipe of each open request of a peer. AnswerEnd returns that pipe, or else
+//   another one to that peer.
 #include <algorithm>
 #include <cstring>
 #include <variant>
@@ -85,7 +100,8 @@ void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) 
   const auto [pull, is_new] =
       pulls_.emplace(request.request_id, OpenPull{request, landing, end->id});
   WEIGHTMESH_CHECK(is_new, "a request id was used twice");
-  // A request for a datagram may stay open for long, so it says nothing about the link.
+  // A request for a datagram may stay open for long, so it does not count in the link's rate until
+  // its data begins (see SetExpected).
   SetExpected(&pull->second, !IsAboutDatagram(request));
   ++end->transfers;
   const auto frame = MakeRequestFrame(link->peer.send_token, request, /*takes_push=*/true);
@@ -105,6 +121,8 @@ void StreamLinks::Cancel(RequestId request_id) {
   EndPull(request_id, PullEnd::kCancelled);
 }
 
+// Answers a request without data. A *final* verdict ends it, and any other tells the reader to
+// wait.
 void StreamLinks::Answer(const PullAnswer& answer) {
   Link* link = UsableLink(answer.peer);
   if (link == nullptr) return;
@@ -122,6 +140,7 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
   const bool is_datagram = request != requests_.end() && request->second.is_for_datagram;
   End* end = AnswerEnd(link, answer.request_id, /*is_last=*/true);
   const uint64_t push_id = ++last_push_id_;
+  // Each piece begins with this header: the answer, the piece's offset, and the push's id.
   wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0,
                        push_id};
   push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
@@ -236,6 +255,7 @@ void StreamLinks::Take(End* end, const PipeFrame& frame) {
   if (push != nullptr) ReplyToPush(end, RequestId{push->answer.request_id}, push->push_id, false);
 }
 
+// A peer's request. One over a closing link or pipe is ignored, and fails when that has ended.
 void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole) {
   Link* link = UsableLink(end->peer);
   if (link == nullptr || end->is_retired) return;
@@ -244,11 +264,15 @@ void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const Pipe
     link->asked_over = end->id;
   PullRequest request = ToPullRequest(end->peer, frame);
   request.record = RecordIn(frame, whole);
+  // The limit bounds the memory for requests that were never answered. Forgetting all is harmless,
+  // because their answers then take the fallback.
   if (requests_.size() >= options_.requests_max) requests_.clear();
   requests_[{end->peer, request.request_id}] = {end->id, IsAboutDatagram(request)};
   sink_.OnPullRequest(request);
 }
 
+// An answer without data. It is ignored unless it is for an open pull from that peer, whose data
+// has not begun.
 void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeFrame& whole) {
   PullAnswer answer = ToPullAnswer(end->peer, frame);
   answer.record = RecordIn(frame, whole);
@@ -258,11 +282,13 @@ void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeF
     return observer_.AnswerUnasked();
   }
   MarkCarried(end->peer);
+  // Fits: the answer matches the request, and names a round that it accepts.
   if (!Fits(answer, found->second.request)) return Refuse(end->peer, FrameRefusal::kUnfitting);
   if (!IsFinal(answer.verdict)) {  // the pull must wait, which a peer may say only so often
     ++found->second.waits;
     if (found->second.waits >= kAnswersPerPullMax) return Refuse(end->peer, FrameRefusal::kTooMany);
   }
+  // kQueued means that the data is ready and follows. Otherwise none is on its way.
   SetExpected(&found->second, answer.verdict == wire::Verdict::kQueued);
   sink_.OnPullAnswer(answer);
   if (IsFinal(answer.verdict)) EndPull(answer.request_id, PullEnd::kNoData);
@@ -295,12 +321,13 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
     return ReplyToPush(end, id, frame.push_id, false);
   }
   if (begins) {
-    // Data over another pipe than the request's shows an earlier release. That sends everything
-    // over one pipe, and accepts only a few.
+    // Data over another pipe than the request's means that the peer runs older software. That sends
+    // everything over one pipe, and accepts only a few. So go back to one pipe.
     if (Link* link = UsableLink(end->peer); link != nullptr && pull->pipe != end->id) {
       link->count.GiveUp();
     }
-    // The size of a datagram is known only now.
+    // The size of a datagram is known only now, and a pull for one is not yet expected. For a
+    // segment BytesDue leaves the size as it is.
     if (!pull->is_expected)
       pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
     SetExpected(pull, true);
@@ -352,15 +379,18 @@ void StreamLinks::SetExpected(OpenPull* pull, bool is_expected) {
   expected_.End(now_, bytes, has_landed);
   Link* link = UsableLink(pull->request.peer);
   if (link == nullptr) return;
-  // A test of more pipes counts only once they are all dialed, which takes new pulls.
+  // link->count compares the rates with different numbers of pipes. A measurement counts only once
+  // all wanted pipes are dialed, which takes new pulls. Interrupt discards the present interval.
   if (!has_landed || link->own.size() < link->count.wanted()) return link->count.Interrupt();
   size_t transfers = 0;  // with this one
   for (const PipeId id : link->own) {
     if (const End* end = FindEnd(id)) transfers += end->transfers;
   }
+  // The time until the next arrival measures the link only if more transfers are open.
   link->count.Landed(now_, bytes, transfers > 1, absl::Microseconds(pull->request.round_trip_us));
 }
 
+// Ends a pull. If its data has begun, the source gets the reply that ends its send.
 void StreamLinks::EndPull(RequestId id, PullEnd how) {
   OpenPull pull = pulls_.extract(id).mapped();
   SetExpected(&pull, false);
@@ -381,6 +411,7 @@ void StreamLinks::EndSend(uint64_t push_id, bool sent) {
   sink_.OnSendEnded(send.id, sent);
 }
 
+// A pipe's last transfer may be what a retired pipe, or a disconnected link, has waited for.
 void StreamLinks::TransferEnded(PipeId id) {
   End* end = FindEnd(id);
   if (end == nullptr) return;

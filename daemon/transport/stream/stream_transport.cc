@@ -8,6 +8,10 @@
 // sink events, the thread waits until the sink has made all the calls that follow from them. It
 // also holds back its *replies*, which confirm received data, to send them with the sink's next
 // requests.
+//
+// Start comes first and Stop last. In between, Connect names a peer, Pull and Cancel request its
+// weights, and Answer and Send serve its requests. Accept takes a pipe that a peer has dialed, and
+// SetDetour names a tunnel or proxy to dial instead of its address. Any thread may call these.
 #include "daemon/transport/stream/stream_transport.h"
 
 #include <atomic>
@@ -60,6 +64,7 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
                            : absl::OkStatus();
   }
 
+  // Pull and Send accept only memory that lies in a registered range.
   absl::Status Register(const MemoryRegion& memory) override {
     if (memory_.Add(memory, true)) return absl::OkStatus();
     return absl::InvalidArgumentError("the memory is empty, or overlaps registered memory");
@@ -116,7 +121,8 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   using Task = std::function<void(StreamLinks*)>;
   using Clock = std::chrono::steady_clock;
 
-  // StreamLinks::Observer.
+  // StreamLinks::Observer. Wake comes from any thread, when a pipe has frames, new room, or has
+  // ended.
   void Wake(StreamLinks::PipeId pipe) override {
     {
       const MutexLock lock(&mutex_);
@@ -152,6 +158,7 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
       holds_replies_ = holds_replies;
       if (std::exchange(awaits_sink_, true)) return;
     }
+    // AfterEvents runs this once the sink has handled all events so far, perhaps on its own thread.
     sink_->AfterEvents([this] {
       {
         const MutexLock lock(&mutex_);
@@ -200,12 +207,13 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
     for (bool goes_on = true; goes_on;) {
       // Frames are fetched before the tasks are taken, and handled after those. So a command that
       // was given before a frame arrived, such as Connect, always runs first.
+      // Without pipes there is nothing to sweep, so the thread sleeps without a timeout.
       for (const auto pipe : Await(links.has_pipes() ? std::optional(next_sweep) : std::nullopt)) {
         arrivals.push_back(links.Fetch(pipe));
       }
       ++turns_;
       links.SetTime(absl::UnixEpoch() + absl::FromChrono(Clock::now().time_since_epoch()));
-      sink_->OnBatchBegan();
+      sink_->OnBatchBegan();  // lets the sink wake its thread once for all events
       bool replies_are_due = false;
       goes_on = TakeTasks(&tasks, &replies_are_due);
       for (const Task& task : tasks) task(&links);
@@ -222,7 +230,7 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
       }
       if (has_read && goes_on) AwaitSink(links.holds_replies());
       sink_->OnBatchEnded();
-      SetPollPause(links.poll_pause());
+      SetPollPause(links.poll_pause());  // how long gRPC may pause between reads of its sockets
       if (replies_are_due) {
         links.FlushReplies();
       } else {
@@ -235,18 +243,22 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
 
   const StreamOptions options_;
   TransportSink* sink_ = nullptr;
-  MemoryRanges<bool> memory_;  // the registered ranges; the values mean nothing
-  std::atomic<uint64_t> frames_refused_{0};
-  std::atomic<uint64_t> answers_unasked_{0};
+  MemoryRanges<bool> memory_;                 // the registered ranges; the values mean nothing
+  std::atomic<uint64_t> frames_refused_{0};   // invalid frames
+  std::atomic<uint64_t> answers_unasked_{0};  // answers to no open pull
   std::atomic<uint64_t> turns_{0};  // of the loop in Run, which show that the thread does not hang
 
   mutable Mutex mutex_;
   std::condition_variable wake_;
   std::vector<Task> tasks_ ABSL_GUARDED_BY(mutex_);
   std::set<StreamLinks::PipeId> woken_ ABSL_GUARDED_BY(mutex_);
+  // The state of each link, for operators.
   std::map<NodeId, PathReport> paths_ ABSL_GUARDED_BY(mutex_);
+  // Set by AwaitSink, until the sink has handled the events. New tasks do not wake the thread
+  // meanwhile.
   bool awaits_sink_ ABSL_GUARDED_BY(mutex_) = false;
   bool holds_replies_ ABSL_GUARDED_BY(mutex_) = false;  // when the wait for the sink began
+  // That wait is over, so the next turn sends the held replies, with or without new requests.
   bool replies_are_due_ ABSL_GUARDED_BY(mutex_) = false;
   bool stopping_ ABSL_GUARDED_BY(mutex_) = false;
   std::thread thread_;

@@ -6,6 +6,14 @@
 //
 // UCX is given only one piece for each endpoint at a time. So other requests and answers overtake
 // the segments that wait here, and a push that its reader has cancelled stops.
+//
+// At the source a push goes from BeginPush through SendPiece and OnPieceSent for each piece, to
+// EndPush at the reply or a failure. EndSend then reports the result, and frees its SendSlot.
+// pushes_ has the sends with pieces left, the oldest first. An *endpoint* is the connection to one
+// peer, whose `pushes` counts its entries there. has_piece, of an endpoint and of a push, says that
+// UCX still reads a piece. At the reader a pull's `landing` is the memory for its data, and its
+// push_id is set once that has begun. Every frame carries the *token* that its receiver has given
+// out. `record` is the sender's training step, which travels with the data.
 #include <algorithm>
 #include <cstring>
 
@@ -55,6 +63,7 @@ bool UcxDataThread::ContinuePushes() {
   int pieces = 0;
   for (size_t next = 0; next < pushes_.size() && pieces < kPiecesPerTurn;) {
     const UcxEndpoint& endpoint = *pushes_[next]->endpoint;
+    // The endpoint is busy, or has failed. A failed one's pushes end in EndPushes.
     if (endpoint.has_piece || endpoint.failure.load() != UCS_OK) {
       ++next;
     } else {
@@ -138,16 +147,19 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
   answer.record = RecordBehind(frame, received.header, received.header_bytes);
   const auto found = pulls_by_id_.find(answer.request_id);
   PullSlot* pull = found == pulls_by_id_.end() ? nullptr : found->second;
+  // `receiving` means that the data already comes by a rendezvous.
   const bool is_wanted = pull != nullptr && pull->request.peer == peer && !pull->receiving &&
                          pull->push_id.value_or(frame.push_id) == frame.push_id;
   if (!is_wanted) {
     if (frame.offset > 0) return UCS_OK;  // it was declined at its first piece
     ReplyToPush(peer, answer.request_id, frame.push_id, false);
-    return Decline(received);
+    return Decline(received);  // counts it, and lets UCX drop the data
   }
   const bool begins = !pull->push_id.has_value();
   pull->push_id = frame.push_id;
+  // The size of a model update (a *datagram*) is known only now. That of a segment stays as it is.
   if (begins) pull->landing.bytes = BytesDue(answer, pull->request, pull->landing.bytes);
+  // Fits: the answer matches the request, and names a round that it accepts.
   if (!Fits(answer, pull->request) || pull->landing.kind != MemoryKind::kHost ||
       frame.answer.bytes != pull->landing.bytes || frame.offset != pull->pushed_bytes) {
     EndPull(pull, PullEnd::kFailed);
