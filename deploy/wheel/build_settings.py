@@ -3,6 +3,9 @@
 weightmesh has a build backend of its own (recipe.py). The settings with a dot in their names are
 those of scikit-build-core, so that tools which know that backend work here, too. As there, the
 variable SKBUILD_NAME overrides the setting NAME. client/docs/install.md lists them all.
+
+`read` is the entry point, and each hook of the backend calls it. The result is a Settings. A build
+is *portable* if it takes its compilers and libraries from conda-forge, and not from this machine.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ class _Reader:
         self.unread = {
             name.replace("skbuild.", "", 1): value for name, value in (given or {}).items()
         }
-        self.known = [f"{_DEFINE}NAME"]
+        self.known = [f"{_DEFINE}NAME"]  # the names that were asked for, for the error message
 
     def _values(self, name: str) -> list[str]:
         """All values that were given for `name`, or [""] if there are none."""
@@ -78,7 +81,7 @@ class _Reader:
             return True
         if text not in ("no", "false", "off", "0", ""):
             sys.exit(f"The setting {name} is {text!r}; give yes or no")
-        return default and not text
+        return default and not text  # no value gives the default
 
     def definitions(self) -> list[str]:
         """NAME=VALUE for each setting cmake.define.NAME."""
@@ -122,6 +125,7 @@ def read(given: Given) -> Settings:
         )
     if settings.is_cross and settings.processor not in ELF_MACHINES:
         sys.exit(f"The setting processor is {settings.processor!r}; give x86_64 or aarch64")
+    # A finished build is only packed, so options for compiling would silently have no effect.
     if finished and (options or settings.is_portable):
         sys.exit(
             f"build={finished} packs what is compiled already, for the libraries of this machine. "

@@ -11,6 +11,10 @@ The files in locks/ fix each download by its SHA-256. As a program, which needs 
 # recipe.py builds the wheels with these packages if the machine's own compiler or libraries do not
 # do, or if the wheel must be portable. They are installed into a folder called the *prefix*. A
 # *lock* lists the exact files, and the *fetcher* is py-rattler, a client library for conda.
+#
+# A build calls `fetch`. Unless the prefix has the file "complete", that runs this file as a child
+# program, which calls `_install`. `_write_lock` is for maintainers. A *record* is rattler's
+# description of one package file, and the *host* is the processor of the building machine.
 
 from __future__ import annotations
 

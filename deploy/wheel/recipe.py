@@ -9,6 +9,14 @@ Both are built in the same way:
 3. Pack that folder, with its metadata.
 
 If a step fails with one toolchain, the next one is tried.
+
+pip calls `get_requires_for_build_wheel`, perhaps `prepare_metadata_for_build_wheel`, and then
+`build_wheel`. A BuildError means that the next toolchain is tried, while `sys.exit` ends the build.
+
+A toolchain's `prefix` is set only if everything comes from conda-forge. The wheel must then run on
+other machines, too. Its `run` executes a program in the toolchain's environment, and raises
+BuildError if that fails. In the settings, `finished_build` names a CMake folder to pack instead of
+compiling, and `is_cross` says that the wheel is for another processor than this machine's.
 """
 
 from __future__ import annotations
@@ -138,6 +146,7 @@ class Wheel(abc.ABC):
 
     def _build_with(self, toolchain: Toolchain, settings: Settings, work: Path, out: Path) -> str:
         """Compiles, fills and packs with one toolchain. Returns the name of the wheel in `out`."""
+        # Build in the source tree if it is writable, so that a later build can reuse the objects.
         builds = ROOT / "build" if os.access(ROOT, os.W_OK) else work
         folder = settings.finished_build or self._compile(toolchain, settings, builds)
         tree = work / "tree"
@@ -216,11 +225,13 @@ class PackageWheel(Wheel):
             shutil.copyfile(file, copy)
         (package / "version.txt").write_text(f"{VERSION}\n")
         build.copy(f"lib/{LIBRARY}", package / LIBRARY)
+        # The library's search path points into the prefix, which other machines lack.
         if build.toolchain.prefix:
             build.toolchain.run("patchelf", "--remove-rpath", package / LIBRARY)
         if not build.settings.is_cross:
             # Check that the library loads. That uses the user's own environment and not the
             # toolchain's, because a Python from a cluster's module may start only there.
+            # The empty variable makes the package load its own library.
             python = Toolchain("Python", {}, {**os.environ, "WEIGHTMESH_LIBRARY": ""})
             load = "import sys; sys.path[:0] = sys.argv[1:]; __import__('weightmesh').version()"
             python.run(sys.executable, "-BSc", load, package.parent)
@@ -244,6 +255,8 @@ class EditableWheel(PackageWheel):
         super()._fill(package, licences, build)
         lines = f"{SOURCES.parent}\n"
         (SOURCES / LIBRARY).unlink(missing_ok=True)  # a running trainer keeps the old file
+        # The setting editable.rebuild: the .pth file installs a hook that runs the build at each
+        # import.
         if build.settings.rebuilds_on_import:
             (SOURCES / LIBRARY).symlink_to(build.folder / "lib" / LIBRARY)
             module = "_weightmesh_rebuild"
@@ -282,6 +295,7 @@ class DaemonWheel(Wheel):
         shutil.copy(HERE / self.package / "__init__.py", package)
         for program in self.targets:
             build.copy(f"bin/{program}", package / "bin" / program)
+        # Copy the libraries that the programs need from the prefix, with their licences.
         if toolchain.prefix:
             Bundle(package, toolchain, toolchain.prefix).fill(licences)
         for program in self.targets:

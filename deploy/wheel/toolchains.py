@@ -9,6 +9,11 @@ conda-forge into a folder called the *prefix*. By default `candidates` offers, i
 4. the system's compiler, with CUDA only if CMake finds it.
 
 The variable WEIGHTMESH_TOOLCHAIN and the build's settings can restrict that.
+
+The build backend asks `requirements` what pip must install, and then tries the `candidates` until
+one raises no BuildError. In the settings, `finished_build` names a CMake folder to pack instead of
+compiling, `is_portable` demands the third toolchain, and `is_cross` says that `processor` is not
+this machine's.
 """
 
 from __future__ import annotations
@@ -132,7 +137,7 @@ def requirements(settings: Settings) -> list[str]:
     if _choice(settings) != "conda-forge" and _has_compiler():
         if _release("cmake") < _CMAKE_MIN:
             needed.append("cmake>={}.{}".format(*_CMAKE_MIN))
-        if not any(_release("ninja")):
+        if not any(_release("ninja")):  # (0, 0): it is missing
             needed.append("ninja")
     return needed
 
@@ -175,6 +180,7 @@ def _portable(prefix: Path, compilers: Path, processor: str) -> Toolchain:
         "CMAKE_FIND_ROOT_PATH_MODE_PACKAGE": "ONLY",
         "CMAKE_PREFIX_PATH": prefix,
         "CMAKE_SHARED_LINKER_FLAGS": "-Wl,--as-needed,-z,defs",
+        # Use conda-forge's own linker, and none that this machine has.
         "WEIGHTMESH_LLD": "OFF",
         "WEIGHTMESH_MOLD": "OFF",
     }

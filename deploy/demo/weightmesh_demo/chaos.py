@@ -10,6 +10,11 @@ each node's Presence:
     AWAY -> COMING -> HERE     it is started again, and trains once it has joined
 
 In the last rounds there are no strikes, and all nodes are brought back.
+
+The demo calls `look` after each poll of the daemons, and reads `presence`, `paused` and `counts`. A
+node's `k` is its number. `mesh` has the polled figures: `round` is the run's progress, and
+`newest_round` the highest round of any replica. A replica's `mark` replaces its state in the table
+on the screen, and `is_active` says that its daemon has reported since then that it trains.
 """
 
 from __future__ import annotations
@@ -66,11 +71,13 @@ class Chaos:
             self._begun_at = self._strike_due = now
         elif self._mesh.newest_round >= self._quiet_from:  # the last rounds
             for node in nodes:
+                # A trainer that has finished, or has found the run over, is not brought back.
                 is_over = node.has_finished() or self._cluster.came_too_late(node)
                 if self.presence[node.k] is Presence.AWAY and not is_over:
                     self._bring_back(node)
         elif now >= self._strike_due:
             self._strike_due = max(self._strike_due + _STRIKE_SECONDS, now)
+            # None if all nodes are spared just now. A strike without a fault brings its node back.
             strike = self._plan.next(self.presence, self.paused)
             if strike and strike.fault:
                 self._strike(nodes[strike.node], strike.fault, strike.pause_seconds)
@@ -158,6 +165,7 @@ class Chaos:
         if not is_active and node.trainer.is_running:
             self._wait_for(node, "was started again, and did not train")
         elif self._cluster.came_too_late(node) or not (is_active or is_new):
+            # The second case is an old trainer that has finished alone, before it could rejoin.
             self._move(k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over")
         else:  # it trains, or its new trainer has already trained to the end
             self.counts["joins" if is_new else "rejoins"] += 1

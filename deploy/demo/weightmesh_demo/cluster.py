@@ -3,6 +3,12 @@
 A *node* is one daemon and its trainer, and stands for one machine. All run on this machine, over
 loopback. Each new daemon is given the address of a running one as its *seed*, and finds the others
 through that.
+
+The demo calls `Cluster.start_daemon` for each node, then `Node.start_trainer`, `Cluster.check`
+while they train, and `Cluster.end` last. A node's `daemon` and `trainer` are Child processes. A
+child's `code` is its exit code, and is None while it runs and after the demo has killed it. Its
+`check` raises Failure if that code is not 0. `flags(a_b=1)` gives the words of the option --a-b.
+With --chaos the demo kills, pauses and restarts the processes at random.
 """
 
 from __future__ import annotations
@@ -93,6 +99,8 @@ class Node:
         words += flags(result=self.trainer.result, weights=self.weights)
         if options.chaos is not None:
             words += flags(round_deadline_ms=_CHAOS_ROUND_DEADLINE_MS)
+            # A trainer that was held up then skips the rounds that it has missed. In lockstep the
+            # others wait for it instead.
             words += [] if options.mode == "lockstep" else ["--keep-up"]
         if joins:
             words += ["--join", *flags(start_timeout_ms=_JOIN_TIMEOUT_MS)]
@@ -138,6 +146,7 @@ class Cluster:
         for node in self.nodes:
             if node.daemon.code is None or (self._has_chaos and node.is_aborted_by_ucx()):
                 continue
+            # A crash raises here. A clean exit is a failure, too, unless the demo has asked for it.
             node.daemon.check()
             if not node.drains:
                 raise node.daemon.failure("ended while it was needed")

@@ -3,6 +3,12 @@
 It starts several *nodes* on this machine, each a daemon with a trainer. While they train by gossip,
 it polls the daemons' statistics, shows them, and injects the faults that the options ask for. It
 then prints a report on the accuracy and the traffic, and ends all processes.
+
+`_cluster` starts and checks the processes, and `_mesh` keeps the figures from the statistics. There
+a replica's `steps` counts its rounds, and `total` sums its daemon's counters over all restarts.
+`_chaos` injects the random faults (*strikes*) of --chaos, and knows which nodes are HERE, that is,
+taking part. The *survivors* are the replicas that have neither lost their daemon to --kill, nor are
+away at the end. A *pull* fetches one segment (slice) of the model from another replica.
 """
 
 from __future__ import annotations
@@ -132,7 +138,7 @@ class Demo:
         if replica.round >= kill.round:
             self._killed = self._cluster.nodes[kill.node]
             self._killed.daemon.kill()
-            replica.mark("daemon killed")
+            replica.mark("daemon killed")  # shown in place of its state
             self._screen.say(
                 f"Killed daemon {kill.node} at round {replica.round}: its trainer trains on alone, "
                 "the others pull from each other."
@@ -143,6 +149,7 @@ class Demo:
 
         A replica that --chaos has left away at the end may have no result, or an older one.
         """
+        # The trainer's result file is required, unless the node is away.
         is_away = self._chaos is not None and self._chaos.presence[node.k] is not Presence.HERE
         result = {"alone": False}
         with contextlib.suppress(Failure) if is_away else contextlib.nullcontext():
@@ -156,6 +163,7 @@ class Demo:
             **{key: track.total[key] for key in _TOTAL_KEYS},
             "daemon_address": node.address,
             "pulls": track.pulls,
+            # How many segments it has got from each replica.
             "arrived_from": [track.total[f"replica-{k}"] for k in range(self._options.nodes)],
         }
 
@@ -166,7 +174,7 @@ class Demo:
             self._screen.say(
                 "Training the same model with exact averaging, and without communication ..."
             )
-        counted = survivors(replicas) or replicas
+        counted = survivors(replicas) or replicas  # all, if none has survived
         weights = [self._cluster.nodes[each["replica"]].weights for each in counted]
         report = summarize(options, replicas, self._chaos.counts if self._chaos else None)
         report.update(score(options, self._folder, weights), work_dir=str(self._folder))

@@ -3,6 +3,10 @@
 The trainers sync by gossip: in each *round*, each *pulls* the *segments* (slices) of the model
 from other replicas, and averages them with its own. `parse` reads the options, and refuses those
 that contradict each other. The texts for --help in `_make_parser` say what each one means.
+
+A *node* is one daemon with its trainer. With --chaos the demo injects a random fault (a *strike*)
+about once a second. With --slow one trainer's rounds are stretched, and --pace-ms is the least time
+of a round.
 """
 
 from __future__ import annotations
@@ -111,7 +115,7 @@ def parse(words: Sequence[str], programs: Path) -> Options:
     """
     options = _make_parser(programs).parse_args(_normalize(words), Options())
     # The default of --pace-ms depends on other options.
-    if "pace_ms" not in options:
+    if "pace_ms" not in options:  # argparse.SUPPRESS leaves it unset if it was not given
         usual_ms = 0 if options.mode == "lockstep" else _OVERLAP_PACE_MS
         options.pace_ms = usual_ms if options.chaos is None else _CHAOS_PACE_MS
     if conflict := _kill_conflict(options) or _slow_conflict(options) or _chaos_conflict(options):
@@ -215,6 +219,7 @@ def _normalize(words: Sequence[str]) -> list[str]:
         name, _, value = word.lower().partition("=")
         if name in _SWITCHES and value in ("true", "on", "yes", "1"):
             plain.append(name)
+        # A switch that is turned off is left out. All other words pass unchanged.
         elif name not in _SWITCHES or value not in ("false", "off", "no", "0"):
             plain.append(word)
         if name in named:
@@ -237,6 +242,7 @@ def _whole_number(least: int, most: int) -> Callable[[str], int]:
     return convert
 
 
+# The argparse types of --kill and --slow. An empty value means that the option is not used.
 def _kill(text: str) -> Kill | None:
     node, _, at = text.partition("@")
     with contextlib.suppress(ValueError):

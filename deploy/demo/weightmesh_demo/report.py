@@ -3,6 +3,15 @@
 It has each replica's test accuracy beside two baselines, and a matrix of who has *pulled* (fetched)
 how many *segments* (slices of the model) from whom. It also counts the pulls by their outcome. A
 *redirect* is a pull that went to another replica, because the first one could not serve it.
+
+The demo calls `summarize`, adds the scores and the folder to its document, and prints that as JSON
+or by `as_text`. The scores are "mean_model_accuracy", of the average of the final weights, and the
+baselines "all_reduce" and "no_communication", unless those were turned off.
+
+A replica's entry has its "accuracy" and training "seconds", which are missing if it left no result.
+"daemon_killed" means that --kill has hit it, "away" that --chaos has left it out at the end, and
+"alone" that its trainer ended without a daemon. "pulls" counts its pulls by outcome, and
+"arrived_from" the segments from each replica.
 """
 
 from __future__ import annotations
@@ -48,7 +57,7 @@ def summarize(
         settings["slow"] = options.slow._asdict()
     if options.kill:
         settings["kill"] = options.kill._asdict()
-    counted = survivors(replicas) or replicas
+    counted = survivors(replicas) or replicas  # all, if none has survived
     report = {
         "options": settings,
         "replicas": replicas,
@@ -90,7 +99,7 @@ def _accuracies(report: Document, options: Options) -> Iterator[str]:
     yield "Test accuracy, rows 16,001-20,000 of UCI Letter"
     for k, replica in enumerate(report["replicas"]):
         remark = next((text for fate, text in _FATES.items() if replica[fate]), "")
-        if options.slowness(k) > 1:
+        if options.slowness(k) > 1:  # the factor of --slow, or 1
             remark += f"   {options.slowness(k):g} times slower, {options.rounds_of(k)} rounds"
         yield _row(f"replica {k}", replica.get("accuracy"), remark)
     some_lost = 0 < len(survivors(report["replicas"])) < len(report["replicas"])

@@ -3,6 +3,11 @@
 A ReplicaTrack follows one replica, and a MeshTrack the whole run. The statistics are the message
 Stats of mesh.proto as JSON. In each gossip *round* a replica *publishes* its weights, and *pulls*
 those of others. This module does no I/O, and the time is passed in.
+
+The demo calls `MeshTrack.update` after each poll, with each daemon's answer by its number, and then
+reads the figures. A replica is "joining" while it fetches the others' weights, "draining" while it
+leaves on request, "left" after a clean end, and "dead" once its trainer has vanished. A *redirect*
+is a pull that went to another replica, because the first one could not serve it.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ class ReplicaTrack:
         self.total: Counter[str] = Counter()
         self.round = 0
         self.loss: float | None = None
-        self.consensus_distance = 0.0
+        self.consensus_distance = 0.0  # the mean squared distance from the replicas' mean
         self.round_ms = 0.0
         self.megabytes_per_second = 0.0
         self.is_active = False  # its daemon has reported since the last mark() that it trains
@@ -86,7 +91,7 @@ class ReplicaTrack:
             self.is_active = False
             self.megabytes_per_second = 0
             return
-        stats = answer["replicas"][0]
+        stats = answer["replicas"][0]  # each daemon of the demo has one trainer
         state = stats["state"].rpartition("_")[2].lower()  # the last word of the enum's name
         self.is_active = state == "active"
         self._reported = "training" if self.is_active else state
