@@ -16,6 +16,10 @@
 //
 // The name of a machine's replica begins with "RANK-NAME/". RANK has as many digits as the highest
 // node rank, and NAME is the value of kEnter. By that the daemon matches replicas with members.
+//
+// An agent sends kEnter, then kBegin when its training loop begins, kJoin if it is late, kBarrier
+// before each step, and kFinish last. kGather and kPeek may come in between. A machine's *replica*
+// is its copy of the model, which the daemons average with the others'.
 #pragma once
 
 #include <compare>
@@ -50,7 +54,7 @@ enum class Purpose : uint64_t {
 // Identifies an all-gather. Keys have one total order, in which an average comes before the
 // script's next collective.
 struct Key {
-  uint64_t count = 0;  // the script's collectives so far, with gaps; 0 for kJoinState
+  uint64_t count = 0;  // the script's collectives so far, maybe skipping some
   Purpose purpose = Purpose::kScript;
   uint64_t step = 0;  // the training steps before it; 0 for kScript
 
@@ -64,19 +68,19 @@ struct Key {
 // survives a restart of the daemon. Before each training step a machine passes a *barrier*, where
 // it waits if it is too far ahead of the others. Barriers are counted from 1.
 struct MemberPosition {
-  uint64_t world = 0;          // a hash of the run's name
-  uint64_t id = 0;             // drawn by the agent; not 0
-  uint64_t connections = 0;    // how often the agent has connected to its daemon
-  uint64_t machines = 0;       // --nnodes
-  uint64_t ranks = 0;          // --nproc-per-node; 0: as on the other machines
-  uint64_t node_rank = kNone;  // only a request while `generation` is 0
-  uint64_t generation = 0;     // the id of the machine that started this world; 0: no rank yet
-  uint64_t tenure = 0;         // if two machines have one node rank, the higher tenure keeps it
-  uint64_t first_barrier = 0;  // where a late machine begins; kNone until it is ready to train
-  uint64_t count = 0;          // of the script's collectives
-  uint64_t step = 0;           // the training steps so far
-  uint64_t reached_barrier = 0;
-  uint64_t passed_barrier = 0;
+  uint64_t world = 0;            // a hash of the run's name
+  uint64_t id = 0;               // drawn by the agent; not 0
+  uint64_t connections = 0;      // how often the agent has connected to its daemon
+  uint64_t machines = 0;         // --nnodes
+  uint64_t ranks = 0;            // --nproc-per-node; 0: as on the other machines
+  uint64_t node_rank = kNone;    // only a request while `generation` is 0
+  uint64_t generation = 0;       // the id of the machine that started this world; 0: no rank yet
+  uint64_t tenure = 0;           // if two machines have one node rank, the higher tenure keeps it
+  uint64_t first_barrier = 0;    // where a late machine begins; kNone until it is ready to train
+  uint64_t count = 0;            // of the script's collectives
+  uint64_t step = 0;             // the training steps so far
+  uint64_t reached_barrier = 0;  // the last one that it has come to
+  uint64_t passed_barrier = 0;   // the last one that it was let through
 
   bool has_rank() const { return generation != 0; }
   bool IsValid() const {
@@ -100,7 +104,7 @@ enum class RequestType : uint64_t {
 struct RequestOptions {
   RequestType type = RequestType::kEnter;
   Key key = {};
-  uint64_t step = 0;
+  uint64_t step = 0;        // the training steps so far
   uint64_t source = kNone;  // for a broadcast: the node rank whose value is required
   uint64_t step_us = 0;     // the usual time of a step, without waits
   uint64_t timeout_ms = 0;  // how long the others wait for this script; 0: forever
@@ -136,7 +140,7 @@ struct Answer {
 };
 
 // Each struct is sent as a byte string with its length, so that later releases can append fields.
-// Returns false if the request is malformed.
+// Fields that the sender lacks keep their defaults. Returns false if the request is malformed.
 inline bool Decode(std::string_view payload, Request* request) {
   ByteReader reader(payload);
   reader.Text().copy(reinterpret_cast<char*>(&request->options), sizeof(RequestOptions));
@@ -146,6 +150,8 @@ inline bool Decode(std::string_view payload, Request* request) {
   request->value = reader.Text();
   const RequestOptions& options = request->options;
   return reader.ok() && options.type <= RequestType::kFinish && options.key.IsValid() &&
+         // The OR tests all three against a power of two. Half the limit leaves room to add to
+         // them.
          (options.step | options.step_us | options.timeout_ms) < kCountMax / 2 &&
          request->present.size() <= kMachinesMax &&
          (options.type != RequestType::kEnter || request->position.IsValid());

@@ -10,7 +10,6 @@
 //
 //   n(y) = y · (1 / unit), rounded to the nearest integer, and to an even one in the middle
 //   Q(y) = n(y) · unit;   code(y) = n(y) mod 2^b;   reach = 2^(b-1) · unit
-//   Q(y) = n(y) · unit;   code(y) = n(y) mod 2^b;   reach = 2^(b-1) · unit
 //
 // The source sends the codes. The reader takes, for each code, the integer with these low bits that
 // is nearest to its own y / unit. That is the source's n(y) if Q(y) is less than the reach away.
@@ -28,6 +27,13 @@
 // rows of 16 words of 32 bits, so that a vector unit needs only shifts: parameter i of a row lies
 // in word i mod 16, from bit b · (i / 16) on. The codes after the last whole row follow one
 // another. A range with NaN or infinity has only zeros, and its segment is marked (segment_seal.h).
+//
+// This file has only the formulas for one parameter and one range. To encode a range, the source
+// takes ModuloUnit and ModuloScale once, and then WholeOf, CheckTerm and CodePlace for each weight.
+// The reader takes GridOfScale, then NearestWhole and CheckTerm for each code, compares the check,
+// and asks IsOnlyRounding. HalfValueOf gives the decoded value. Fp32Bits and Fp32FromBits are bit
+// casts. To *mix* is to average a peer's values in. The rest of this comment says how the reach is
+// chosen, which is no part of the format.
 //
 // The source chooses the reach (client/src/weights/stretch_reach.h), once for each *stretch*: the
 // part of a tensor in a segment. `seen` is how far its peers were lately, `drift` how far they may
@@ -86,7 +92,7 @@ WEIGHTMESH_ANYWHERE int32_t MagnitudeBits(float value) {
   return static_cast<int32_t>(Fp32Bits(value) & 0x7fffffff);
 }
 
-// The 8 bytes of a range in a block. In int8 they are an Int8Range.
+// The 8 bytes of a range in a block. The wire format int8 keeps an Int8Range in the same place.
 struct RangeHeader {
   uint32_t scale;  // the unit and a sample weight, as ModuloScale packs them
   uint32_t check;
@@ -100,6 +106,8 @@ constexpr uint32_t kUnitMask = 0x3ff;
 // The smallest valid unit that is at least `wanted`, and is not too fine for weights up to
 // `largest`.
 WEIGHTMESH_ANYWHERE float ModuloUnit(float wanted, float largest) {
+  // The floor is 2^-21 times `largest`, and at least 2^-58. The unit is clamped between that and
+  // 2^124.
   const float floor = largest > 0x1p-37f ? largest * 0x1p-21f : 0x1p-58f;
   const float unit = wanted < floor ? floor : wanted < 0x1p124f ? wanted : 0x1p124f;
   // Round the mantissa up to two bits.
@@ -174,6 +182,7 @@ WEIGHTMESH_ANYWHERE constexpr uint32_t ModuloRowParameters(uint32_t bits) {
 WEIGHTMESH_ANYWHERE uint32_t CodePlace(uint32_t bits, uint32_t parameter, uint32_t parameters) {
   const uint32_t in_row = parameter & (ModuloRowParameters(bits) - 1);
   const uint32_t row_first = parameter - in_row;
+  // The last, incomplete row is packed in plain order.
   if (row_first + ModuloRowParameters(bits) > parameters) return parameter * bits;
   return row_first * bits + in_row % kModuloRowWords * 32 + in_row / kModuloRowWords * bits;
 }

@@ -6,6 +6,11 @@
 // `reserved` of those entries in the page's ring of commands that run_scalars.h leaves free. An
 // older daemon leaves them 0, and would refuse a report. An older trainer overwrites them, and
 // never reads them.
+//
+// The daemon calls Put whenever the request changes. The trainer calls Get between its steps. When
+// it sees a new ticket it writes a checkpoint, and sends a Report with that ticket in `answered`.
+// It also reports without a request, with its progress, but only if takes_reports(). A script may
+// write checkpoints of its *own*, with its optimizer and data position, besides weightmesh's.
 #pragma once
 
 #include <atomic>
@@ -66,6 +71,8 @@ class RequestWords {
 
  private:
   enum Index : uint8_t {
+    // The indexes of the entries. The script's metrics (*scalars*) take three words each before
+    // these.
     kTakesReports = 3 * control_page::kScalarsMax,  // the first word after the table of scalars
     kRequest,                                       // the ticket, and below it one bit for `stops`
     kHasReport,
@@ -91,7 +98,7 @@ struct Report {
   uint64_t step = 0;
   uint64_t age_ms = 0;
   std::string error = {};  // of the last write; empty: it has succeeded
-  Effort effort = {};      // where its time goes
+  Effort effort = {};      // its step count, and where its time goes
   // Set if `path` has only weights: the step of the script's own checkpoint, or 0 without one.
   std::optional<uint64_t> resume_step = {};
 };

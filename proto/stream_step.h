@@ -18,6 +18,16 @@
 // header each, and a *piece* is the part of one tensor in a range. A *modulo* wire sends only the
 // low bits of each weight, and works only for peers that are *in reach* (modulo_wire.h). A *running
 // statistic*, such as BatchNorm's, is averaged without an outer step.
+//
+// Publishing a fragment fills a PieceMeasure for each piece, and an OwnRange for each range. When
+// the peers' data has come, each of their ranges gets a RangeComparison. StepWeight or
+// StatisticStep then updates each weight from the ranges that are kMixed.
+//
+// RoundedProduct is a product that is never fused with a sum, so that CPU and GPU get the same
+// bits. MagnitudeBits is |value
+// as an integer that compares alike. A RangeHeader has two words, `scale` and `check`. A ModuloGrid
+// is the quantization step (*unit*) that `scale` encodes. The *reach* is the largest distance
+// between two replicas' weights that a modulo wire can decode.
 #pragma once
 
 #include <cstdint>
@@ -51,11 +61,11 @@ struct StreamPiece {
 
 // What is measured in a piece when it is published.
 struct PieceMeasure {
-  int32_t largest;  // MagnitudeBits of y
-  int32_t move;     // MagnitudeBits of y - s
-  float squared;    // sum of (y - s)²
-  float first;      // the smallest and the largest y
-  Int8Extent extent;
+  int32_t largest;    // MagnitudeBits of y
+  int32_t move;       // MagnitudeBits of y - s
+  float squared;      // sum of (y - s)²
+  float first;        // the piece's first y, which a modulo header carries as a sample
+  Int8Extent extent;  // the smallest and the largest y
 };
 
 // The part of a tensor in a fragment, for the checks of the outer step. Running statistics have
@@ -120,6 +130,7 @@ struct ModuloDifferences {
   float squared;  // sum of their squares
 };
 
+// A check that differs means that some weight was decoded wrongly. The factor 4 undoes the halving.
 WEIGHTMESH_ANYWHERE RangeComparison CompareModulo(const ModuloGrid& own, const RangeHeader& peer,
                                                   const ModuloDifferences& found) {
   if (found.check != peer.check) return {RangeVerdict::kOutOfReach, peer.scale, 0, 0};

@@ -19,6 +19,10 @@
 // The *window* is shared memory with a row of slots. Each holds one chunk, and then its checksum.
 // The daemon gives the trainer a *task* for each chunk: to write it into its slot, or to verify and
 // take it. Only trainers read the bytes.
+//
+// So the winner first writes the manifest. Each other trainer takes it, and reports kCompared, as
+// the winner does. The tasks for the parts follow. Integers and texts are encoded by ByteWriter,
+// and a ByteReader is ok() unless it has run past the end.
 #pragma once
 
 #include <algorithm>
@@ -54,10 +58,10 @@ static_assert(kPartsMax * sizeof(ManifestEntry) <= kChunkBytes);
 // Begins a transfer. Replicas with the same run_id, transfer_id and counts take part in the same
 // one.
 struct Request {
-  std::string run_id = {};
+  std::string run_id = {};  // the name of the training run
   std::string replica_name = {};
-  uint64_t transfer_id = 0;
-  uint32_t replicas = 2;  // how many take part
+  uint64_t transfer_id = 0;  // tells several transfers of one run apart
+  uint32_t replicas = 2;     // how many take part
   uint32_t parts = 1;
   uint64_t rank = 0;         // the priority, and no process rank
   uint64_t patience_ms = 0;  // how long to wait for the other replicas
@@ -70,8 +74,8 @@ struct Request {
 // What the trainer must do with one chunk. It is sent as it lies in memory.
 struct Task {
   uint64_t offset = 0;  // of the chunk in its part
-  // 0: write the chunk into the slot. Otherwise it has landed there, and this counts such chunks
-  // from 1 on. The trainer takes them only in that order.
+  // 0: write the chunk into the slot. Otherwise the chunk has arrived there, and this numbers such
+  // chunks from 1 on. The trainer takes them only in that order.
   uint64_t arrival = 0;
   uint32_t part = 0;
   uint32_t bytes = 0;
@@ -83,7 +87,7 @@ static_assert(sizeof(Task) == 32);
 // The parts in which a replica differs from the winner, in ascending order. It already has the
 // winner's bytes in all others.
 struct Differences {
-  std::vector<uint32_t> wanted;
+  std::vector<uint32_t> wanted;   // it needs the winner's bytes of these
   std::vector<uint32_t> ignored;  // the trainer has declined these
 
   bool Wants(uint32_t part) const { return std::ranges::binary_search(wanted, part); }
@@ -137,7 +141,7 @@ inline bool Decode(std::string_view payload, Request* to) {
 inline bool Decode(std::string_view payload, Report* to) {
   ByteReader in(payload);
   to->kind = static_cast<Report::Kind>(in.U32());
-  to->sizes.resize(in.Count(8));
+  to->sizes.resize(in.Count(8));  // Count checks that so many items of 8 bytes can follow
   for (uint64_t& size : to->sizes) size = in.U64();
   for (std::vector<uint32_t>* parts : {&to->differences.wanted, &to->differences.ignored}) {
     parts->resize(in.Count(4));

@@ -12,6 +12,10 @@
 //           normally distributed values.
 //   sparse  The levels are whole multiples of the scale, including 0. The lowest code means that
 //           the *weight* is exactly 0, as after pruning. It is decoded as -0, so it adds nothing.
+//
+// The caller writes the Header, calls EncodeBlock for each block, and reads it back by DecodeBlock.
+// EncodeBlock measures the block's Sizes, from which WriteScale derives the Levels for Pack.
+// Fp32Bits and Fp32FromBits are bit casts.
 #pragma once
 
 #include <cstdint>
@@ -39,7 +43,7 @@ struct Header {
 };
 
 WEIGHTMESH_ANYWHERE constexpr uint32_t BlockBytes(uint32_t bits) {
-  const uint32_t scale_bytes = bits % 32 != 0 ? 2 : 0;
+  const uint32_t scale_bytes = bits % 32 != 0 ? 2 : 0;  // none with 0 or 32 bits
   return bits * kBlock / 8 + scale_bytes;
 }
 // The bytes of `count` values, without the header.
@@ -70,6 +74,7 @@ struct Magnitudes {
 // Sums of floats would depend on their order. So a block's statistics use *sizes*: its magnitudes
 // times this factor, truncated to integers of at most 1024.
 WEIGHTMESH_ANYWHERE float SizeFactor(int32_t largest) {
+  // The extra half keeps rounding from taking the largest value below 1024.
   return largest >= kSmallest ? 1024.5F / Fp32FromBits(largest) : 0;
 }
 
@@ -102,7 +107,7 @@ struct Levels {
 // would waste the few levels on outliers, so the scale follows the typical magnitude.
 template <uint32_t kBits>
 WEIGHTMESH_ANYWHERE Levels WriteScale(const Sizes& sizes, uint32_t count, uint8_t* block) {
-  constexpr int32_t kMiddle = 1 << (kBits - 1);
+  constexpr int32_t kMiddle = 1 << (kBits - 1);  // the code nearest to 0
   bool is_sparse = true;
   float scale = sizes.largest >= kSmallest ? Fp32FromBits(sizes.largest) / (kMiddle - 1) : 0;
   if (kBits == 2) {
@@ -200,7 +205,7 @@ WEIGHTMESH_ANYWHERE void Unpack(const uint8_t* __restrict block, float* __restri
 // kBlock `values`.
 WEIGHTMESH_ANYWHERE void DecodeBlock(const uint8_t* __restrict piece, uint32_t first,
                                      uint32_t count, float* __restrict values) {
-  const uint32_t bits = piece[0];
+  const uint32_t bits = piece[0];  // Header::bits
   const uint8_t* const block = piece + sizeof(Header) + size_t{first / kBlock} * BlockBytes(bits);
   if (bits == 2) return Unpack<2>(block, values);
   if (bits == 4) return Unpack<4>(block, values);

@@ -8,6 +8,12 @@
 // a rectangular part of one tensor. update_code.h has the format of a piece's *code*. A *running
 // statistic*, such as BatchNorm's, is sent as its value instead of a difference.
 // cuda/update_kernels.h does the same on a GPU, with the same bits.
+//
+// In each sync a replica encodes and sends its update, and trains on. Later the steps arrive, and
+// it applies them together with its `own` code of that update. From update_code.h come kPruned, the
+// -0 that marks a weight which is exactly 0, and kMagnitude, which masks a float's sign away.
+// AfterStep adds a step to g, gives 0 for a pruned one, and for a statistic takes the step as the
+// new value. Least and Most are min and max, and WEIGHTMESH_ANYWHERE compiles for CPU and GPU.
 #pragma once
 
 #include <cstdint>
@@ -54,7 +60,7 @@ struct EncodePass {
   Tile tile;
   const float* global;  // g; null: x itself is encoded, as for a running statistic
   uint8_t* code;        // the output for the piece; its header is not written
-  uint32_t bits;
+  uint32_t bits;        // of each value: 2, 4, 8 or 32
 };
 
 // The most outer steps that one pass applies. If more are pending, they are summed first.
@@ -157,7 +163,7 @@ WEIGHTMESH_ANYWHERE void ApplySteps(const ApplyPass& pass, uint32_t first, uint3
   if (pass.own != nullptr && pass.own[0] != 0) {
     DecodeBlock(pass.own, first, count, other);
   } else {
-    if (is_statistic) return;
+    if (is_statistic) return;  // without an own value there is no change to apply
     for (float& value : other) value = 0;
   }
   float copy[kBlock];
@@ -172,6 +178,8 @@ WEIGHTMESH_ANYWHERE void ApplySteps(const ApplyPass& pass, uint32_t first, uint3
   for (uint32_t i = 0; i < count; ++i) zeros += (Fp32Bits(x[i]) & kMagnitude) == 0 ? 1 : 0;
   if (zeros != 0 && !is_statistic) {
     for (uint32_t i = 0; i < count; ++i) {
+      // g already has the steps, so it equals their sum if it was 0 before. sum = other adds
+      // nothing to x.
       if ((Fp32Bits(x[i]) & kMagnitude) == 0 && g[i] != sum[i]) sum[i] = other[i];
     }
   }
@@ -179,6 +187,7 @@ WEIGHTMESH_ANYWHERE void ApplySteps(const ApplyPass& pass, uint32_t first, uint3
   // because Least and Most then give their second argument.
   if (is_statistic) {
     for (uint32_t i = 0; i < count; ++i) {
+      // x moves by the difference between the global value and the one that it has sent.
       x[i] = Least(Most(x[i], g[i]), Most(Least(x[i], g[i]), x[i] + (g[i] - other[i])));
     }
   } else {
