@@ -13,6 +13,9 @@
 //
 // Terms:
 // - A *piece* is the part of one tensor that lies in one segment.
+// - A *statistic* is a buffer such as BatchNorm's running mean, whose changes are not judged.
+// - An update is *answered* once an outer step includes it. Applying that step also subtracts the
+//   update from x, which has contained it all along, so that the training counts only once.
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
 // - After a network partition, a segment's history has two *branches*. A *merge* is an update that
 //   adds the losing branch's training to the winning branch.
@@ -20,7 +23,8 @@
 //   kExact (32 bits), kReset (a rollback), and kLoaded (supports other replicas' rollbacks).
 //
 // Found or TakeGlobal comes first. Each training step then calls BeginStep and Advance. A consensus
-// calls BeginConsensus, Advance until it has ended, and EndConsensus.
+// calls BeginConsensus, Advance until it has ended, and EndConsensus. The caller holds the
+// protocol's lock, and `unlocked` releases it for the long passes over the weights.
 //
 // The helpers and the state:
 // - `schedule_` says which segments are due, and `passes` batches the reads and writes of x.
@@ -173,6 +177,8 @@ void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress
     local.has_reset = false;
     protocol.Pin(segment);  // g must not change while the pass reads it without the lock
     progress->parameters += layout_.segments[segment].size;
+    // If the change brings a loss spike that the script's load was meant to undo, the load becomes
+    // a reset.
     loads_.KeepOutSpikes(segment, change, model_.RecordOf(segment));
     passes->Apply(segment, change, monitor_,
                   [this](const Piece& piece) { return loads_.Holds(piece); });
@@ -233,6 +239,7 @@ Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
     // Quantization would take weights that the script clamps beyond their bounds.
     if (in_consensus_ && is_clamped) flags |= kExact;
     if (loads_.IsReset(piece)) flags |= kReset;
+    // A rollback needs most replicas. A recent load here counts as a vote for it.
     if (loads_.SupportsReset(piece, model_.RecordOf(segment).pieces[k])) flags |= kLoaded;
     draft.flags.push_back(flags);
   }
@@ -251,7 +258,7 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
         const double decay =
             weights.decay != nullptr ? weights.decay[piece.tensor] - decays_[piece.number] : 0;
         const bool is_plausible = decay > 0 && decay <= kDecayShareMax;
-        AddPiece(piece, BitsOfPiece(*flags++, bits_), 0,
+        AddPiece(piece, BitsOfPiece(*flags++, bits_), /*flags=*/0,
                  is_plausible ? static_cast<float>(decay) : 0, draft.code.get());
       }
       passes->Encode(draft.segment, draft.code.get());
@@ -331,7 +338,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     const Piece& piece = layout_.segments[draft.segment].pieces[k];
     const UpdateMonitor::Move& move = draft.moves[k];
     header[offsetof(update_code::Header, flags)] = draft.flags[k];
-    header += update_code::PieceBytes(header[0], piece.size());
+    header += update_code::PieceBytes(header[0], piece.size());  // [0] holds the bits
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
     // With `sets_weights`, the owner waits for the other replicas, which may make the same change.
     if ((draft.flags[k] & (kExact | kReset)) != 0 && !update.is_merge) update.sets_weights = true;
@@ -414,7 +421,7 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
     progress->parameters += layout_.segments[draft.segment].size;
   }
   progress->has_news = true;
-  monitor_.Sum();
+  monitor_.Sum();  // updates its limits with what it has just learned
   return {};
 }
 

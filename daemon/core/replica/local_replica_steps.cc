@@ -21,7 +21,13 @@
 // *outdated* (others have trained far beyond them during a consensus), or *ahead* (it has trained
 // past a waiting run). agreement_.Covers(round) is true for a round of a consensus, in which nobody
 // trains. TakesPart means that a replica is in the run's rounds, and gone_ that its trainer has
-// detached.
+// detached. IsLive is wider: the replica has neither left nor died. leaving_ says that it has begun
+// to leave, and started() that its run has started.
+//
+// sink_ receives the peers' weights, and sink_->heard() is the progress that came with them, which
+// may be newer than page_.heard. Likewise page_.is_outdated is what the trainer was last told of
+// staleness_. exact_ carries out a consensus, and exact_.meeting() is what its members have
+// decided. plan_ describes the newest round.
 #include <algorithm>
 #include <utility>
 
@@ -41,7 +47,7 @@ void LocalReplica::TakeWeightsOf(uint64_t lineage, const Newcomer& own) {
 // The replica's own weights outrank the run's, and begin the new `lineage`.
 void LocalReplica::KeepWeights(uint64_t lineage, uint64_t step) {
   lineage_ = lineage;
-  run_->Find(replica_)->info.record = {lineage, /*round=*/0, step, step};
+  run_->Find(replica_)->info.record = {lineage, /*round=*/0, step, /*previous_step=*/step};
   page_.keeps_weights = true;
 }
 
@@ -76,7 +82,9 @@ void LocalReplica::FollowLead() {
     CutOff(absl::StrCat("replica ", own.name, " of run ", run_->run_id(), " is at step ",
                         own.record.step, ", and others have come with weights of step ", lead.step,
                         ": it joins them"));
-  } else if (!CutOffIfStoodStill() && !has_published()) {  // that is CutOffIfMissedSteps here
+  } else if (!CutOffIfStoodStill() && !has_published()) {
+    // In a run that counts steps, CutOffIfStoodStill calls CutOffIfMissedSteps. A trainer that
+    // stays and has not begun yet gets the run's latest progress in page_.
     UpdateTrainer();
   }
 }
@@ -89,6 +97,7 @@ bool LocalReplica::CutOffIfMissedSteps(bool publishes) {
   if (!standstill_.HasPaused(context_->now())) return false;
   // A call is running until the consensus has ended for this replica.
   const bool is_in_consensus = run_->MemberAt(own_).info.attendance.call.is_running();
+  // A replica that is ahead has missed nothing by waiting there. CutOffIfAhead judges it.
   if (is_in_consensus && staleness_.head_start().is_ahead()) return false;
   // If all others wait in a consensus, they would not serve a join. That consensus will give this
   // replica their weights anyway.

@@ -55,7 +55,7 @@ class Result(NamedTuple):
     arrived: int = 0
     late: int = 0
     refused: int = 0
-    mixed: bytes = b""  # only if pulls failed: for each segment, whether anything was mixed into it
+    mixed: bytes = b""  # for each segment, whether it was averaged as usual; empty if all were
     difference_squared: float = 0.0  # between the peers' weights and ours, summed
     wait_seconds: float = 0.0
     in_flight: bool = False  # the last round goes on, so nothing was mixed or published
