@@ -36,6 +36,12 @@ v1::Check Good(const std::string& name, const std::string& found) {
   return check;
 }
 
+v1::Check Untested(const std::string& name, const std::string& why) {
+  v1::Check check = Good(name, why);
+  check.set_untested(true);
+  return check;
+}
+
 v1::Check Bad(const std::string& name, const std::string& found, const std::string& cure) {
   v1::Check check;
   check.set_name(name);
@@ -74,7 +80,7 @@ v1::Check Speed(const std::string& name, const v1::TestPull& pull) {
 
 v1::Check GpuSpeed(const v1::Examination& found) {
   if (found.has_gpu_memory()) return Speed("GPU memory", found.gpu_memory());
-  return Good("GPU memory", "holds no snapshots (gpu_snapshots is off)");
+  return Untested("GPU memory", "holds no snapshots (gpu_snapshots is off)");
 }
 
 // --- ports and clocks ---
@@ -325,7 +331,7 @@ v1::Check Certificate(const v1::Machine& machine) {
 
 v1::Check Ucx(const v1::Examination& found) {
   if (found.ucx_version().empty())
-    return Good("UCX", "not in use (transport.kind, transport.paths)");
+    return Untested("UCX", "not in use (transport.kind, transport.paths)");
   std::vector<std::string> lanes;
   for (const v1::NetworkDevice& device : found.machine().devices()) {
     lanes.push_back(absl::StrCat(device.transport(), "/", device.name()));
@@ -342,7 +348,8 @@ v1::Check Ucx(const v1::Examination& found) {
 }
 
 v1::Check Driver(const v1::Machine& machine) {
-  return Good("CUDA driver", machine.nvidia_driver().empty() ? "none" : machine.nvidia_driver());
+  if (machine.nvidia_driver().empty()) return Untested("CUDA driver", "none");
+  return Good("CUDA driver", machine.nvidia_driver());
 }
 
 }  // namespace

@@ -12,6 +12,10 @@ namespace weightmesh::ctl {
 std::string RenderDoctor(const v1::DoctorReport& report) {
   Table table({{""}, {"CHECK"}, {"FOUND"}});
   for (const v1::Check& check : report.checks()) {
+    if (check.untested()) {
+      table.AddRow({"--", check.name(), check.found() + ", so not tested"});
+      continue;
+    }
     table.AddRow({check.ok() ? "ok" : "PROBLEM", check.name(), check.found()});
     if (!check.ok()) table.AddRow({"", "", "-> " + check.cure()});
   }

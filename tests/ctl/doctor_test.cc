@@ -37,7 +37,7 @@ TEST(Doctor, AllIsWell) {
 
     CHECK             FOUND
 ok  host memory       1.95 GiB/s from 10.0.0.2:7473 over tcp (eth0)
-ok  GPU memory        holds no snapshots (gpu_snapshots is off)
+--  GPU memory        holds no snapshots (gpu_snapshots is off), so not tested
 ok  device eth0       tcp, 25000 Mbit/s
 ok  other daemons     known: 2; called: 2; silent: 0
 ok  packet sizes      none was seen to vanish
@@ -53,7 +53,7 @@ ok  process limits    none is in the way
 ok  state directory   /var/lib/weightmesh is writable, 20.0 GiB are free
 ok  certificate       none: calls are not encrypted
 ok  UCX               1.13.1, tcp/eth0
-ok  CUDA driver       none
+--  CUDA driver       none, so not tested
 
 All is well.
 )");
