@@ -155,7 +155,7 @@ void Mesh::OnNotice(const swim::Notice& notice) {
     case swim::NoticeKind::kDied:
       OnGone(node,
              absl::StrCat("is dead: it did not answer ", DescribeAccuser(notice.by),
-                          ", and has not refuted that in time"),
+                          ", and has stayed silent since"),
              "the daemon stopped answering and is dead");
       return DropLink(node);
     case swim::NoticeKind::kLeft:
