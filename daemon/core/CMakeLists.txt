@@ -66,6 +66,8 @@ add_library(weightmesh_core STATIC
   progress/pace_meter.cc
   progress/progress_watch.cc
   progress/progress_watch_views.cc
+  progress/slow_links.cc
+  progress/stalls.cc
   replica/awaited_arenas.cc
   replica/first_copy.cc
   replica/local_replica.cc
