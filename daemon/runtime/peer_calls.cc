@@ -43,7 +43,7 @@ absl::Duration PeerCalls::ForDistance(absl::Duration timeout) const {
 // Asks for a diagnosis of the network to `callee`, which may be losing packets. That costs both
 // sides several handshakes. So it is skipped under overload, where the cause is known, and for a
 // daemon that is not dialed directly.
-void PeerCalls::Doubt(const Callee& callee) {
+void PeerCalls::DiagnosePacketLoss(const Callee& callee) {
   // The routes after kSeed lead through a proxy or a tunnel.
   if (options_.loop->core().CallsAreSlow() || options_.router->RouteOf(callee).kind > Route::kSeed)
     return;
@@ -76,7 +76,7 @@ void PeerCalls::Run(const Sync& action) {
         if (absl::IsAlreadyExists(status))
           return Feed(SyncRefused{address, ReasonOf(status), node});
         // A sync is large, so a timeout may mean a network that drops large packets.
-        if (absl::IsDeadlineExceeded(status)) Doubt(callee);
+        if (absl::IsDeadlineExceeded(status)) DiagnosePacketLoss(callee);
         Feed(SyncFailed{address, ReasonOf(status), absl::IsNotFound(status), node});
       });
 }
@@ -84,7 +84,7 @@ void PeerCalls::Run(const Sync& action) {
 // A ping of the failure detector.
 void PeerCalls::Run(const Probe& action) {
   const NodeId node = action.node;
-  if (action.follows_loss) Doubt({node, action.address});  // data from it was lost
+  if (action.follows_loss) DiagnosePacketLoss({node, action.address});  // data from it was lost
   options_.router->Call<NodeInfo>(
       {node, action.address}, action.timeout,
       [this, node](const std::string& address, absl::Duration timeout, Done<NodeInfo> done) {

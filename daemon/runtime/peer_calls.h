@@ -59,7 +59,7 @@ class PeerCalls {
 
  private:
   void Feed(const Event& event) { options_.loop->Feed(event); }
-  void Doubt(const Callee& callee);
+  void DiagnosePacketLoss(const Callee& callee);
 
   const PeerCallsOptions options_;
 };

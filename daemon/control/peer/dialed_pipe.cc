@@ -52,9 +52,9 @@ class DialedPipe final : public PipeCall,
         own_certificate_(options_.gatekeeper == nullptr ? nullptr : options_.gatekeeper->own()) {}
 
   void Dial(const PipeRequest& request) {
-    // The dialer may refuse new calls. NeverBegins then ends the pipe at once, with that reason.
+    // The dialer may refuse new calls. FailToBegin then ends the pipe at once, with that reason.
     if (const absl::Status allowed = options_.on_begin(&context_); !allowed.ok()) {
-      return NeverBegins(std::string(allowed.message()));
+      return FailToBegin(std::string(allowed.message()));
     }
     const std::string method = absl::StrCat("/", v1::PeerService::service_full_name(), "/OpenPipe");
     grpc::GenericStub(options_.channel).PrepareBidiStreamingCall(&context_, method, {}, this);
@@ -110,9 +110,9 @@ class DialedPipe final : public PipeCall,
   void OnDone(const grpc::Status& status) override {
     // on_end returns a second function, which must run only when this thread no longer uses the
     // call.
-    const std::function<void()> at_last = options_.on_end(&context_);
+    const std::function<void()> after_done = options_.on_end(&context_);
     Done(WhyPipeEnded(status));  // may destroy this
-    at_last();
+    after_done();
   }
 
   const NodeId callee_;
@@ -126,12 +126,12 @@ class DialedPipe final : public PipeCall,
 
 }  // namespace
 
-// Returns at once, and a failure shows as the pipe's end. Hand makes the owner's pointer, whose
-// destruction breaks the call off.
+// Returns at once, and a failure shows as the pipe's end. MakeOwnerHandle makes the owner's
+// pointer, whose destruction breaks the call off.
 std::shared_ptr<Pipe> DialPipe(const PipeRequest& request, DialedPipeOptions options) {
   const auto call = std::make_shared<DialedPipe>(request.meant_for, std::move(options));
   call->Dial(request);
-  return call->Hand();
+  return call->MakeOwnerHandle();
 }
 
 }  // namespace weightmesh

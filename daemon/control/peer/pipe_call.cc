@@ -44,7 +44,7 @@ size_t BytesOf(const grpc::Slice& frame) { return sizeof frame + frame.size(); }
 
 // The owner's pointer has a deleter of its own, which breaks the call off. The object itself lives
 // on until gRPC is done with it.
-std::shared_ptr<Pipe> PipeCall::Hand() {
+std::shared_ptr<Pipe> PipeCall::MakeOwnerHandle() {
   return {this, [call = shared_from_this()](Pipe* /*pipe*/) mutable {
             call->SetWake(nullptr);
             call->Break("this daemon has dropped it");
@@ -129,7 +129,7 @@ void PipeCall::Begin() {
 }
 
 // Called instead of Begin, if the call cannot be made.
-void PipeCall::NeverBegins(std::string reason) {
+void PipeCall::FailToBegin(std::string reason) {
   const MutexLock lock(&mutex_);
   is_released_ = true;
   ended_ = std::move(reason);
@@ -256,14 +256,15 @@ PipeCall::Operation PipeCall::Next() {
 // state again after each operation, so other threads can leave their changes to it.
 void PipeCall::Pump() {
   const std::shared_ptr<PipeCall> alive = shared_from_this();
-  // `is_own_turn` is true from the second pass on, when this thread itself has set is_pumping_.
-  for (bool is_own_turn = false;; is_own_turn = true) {
+  // `this_thread_pumps` is true from the second pass on, when this thread itself has set
+  // is_pumping_.
+  for (bool this_thread_pumps = false;; this_thread_pumps = true) {
     Operation operation = Operation::kNone;
     absl::Status status;
     bool has_new_room = false;
     {
       const MutexLock lock(&mutex_);
-      if (is_pumping_ && !is_own_turn) return;
+      if (is_pumping_ && !this_thread_pumps) return;
       const size_t unsent = out_bytes_;
       operation = Next();
       // The owner may have stopped writing because kPipeRoomBytes or more were unsent. It is woken

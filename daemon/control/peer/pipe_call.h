@@ -32,7 +32,7 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
  public:
   // Returns the pipe for its owner. When the last copy is gone, the call is broken off. Call it
   // once.
-  std::shared_ptr<Pipe> Hand();
+  std::shared_ptr<Pipe> MakeOwnerHandle();
   // Breaks the call off.
   void Break(std::string reason);
 
@@ -62,7 +62,7 @@ class PipeCall : public Pipe, public std::enable_shared_from_this<PipeCall> {
   // The rest is for the reactor. From Begin until Done the call keeps itself alive.
   void Begin();
   // Instead of Begin: the pipe ends at once.
-  void NeverBegins(std::string reason);
+  void FailToBegin(std::string reason);
   void SendHello(v1::PipeHello hello);
   // gRPC's callbacks.
   void ReadDone(bool ok);

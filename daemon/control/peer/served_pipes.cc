@@ -55,9 +55,10 @@ class ServedPipe final : public PipeCall,
     caller_ = request->self.node_id;
     if (gatekeeper_ != nullptr) caller_certificate_ = CertificateIn(*context_->auth_context());
     auto call = std::static_pointer_cast<ServedPipe>(shared_from_this());
-    handler_->OnPipe(*std::move(request), Hand(), [call = std::move(call)](const NodeInfo& self) {
-      call->SendHello(ToProto(PipeRequest{self, {}}));
-    });
+    handler_->OnPipe(*std::move(request), MakeOwnerHandle(),
+                     [call = std::move(call)](const NodeInfo& self) {
+                       call->SendHello(ToProto(PipeRequest{self, {}}));
+                     });
     return absl::OkStatus();
   }
 

@@ -39,43 +39,45 @@ constexpr absl::Duration kQueueRemembered = absl::Seconds(2);
 }  // namespace
 
 void RateMeter::Begin(absl::Time now, uint64_t bytes) {
-  if (under_way_ == 0) {
-    peak_ = 0;
+  if (bytes_in_flight_ == 0) {
+    peak_bytes_ = 0;
     counted_until_ = now;
   }
-  under_way_ += bytes;
-  peak_ = std::max(peak_, under_way_);
+  bytes_in_flight_ += bytes;
+  peak_bytes_ = std::max(peak_bytes_, bytes_in_flight_);
 }
 
 void RateMeter::End(absl::Time now, uint64_t bytes, bool is_delivered) {
   // The transfer began before this meter was made, which happens if the peer was forgotten
   // meanwhile.
-  if (bytes > under_way_) return;
+  if (bytes > bytes_in_flight_) return;
   // Shrink the history to what must be remembered. Scaling both sums keeps the rate.
-  const double bytes_remembered = kWindowsRemembered * static_cast<double>(under_way_);
-  if (busy_seconds_ > kSecondsRemembered && delivered_ > bytes_remembered) {
-    const double kept = std::max(kSecondsRemembered / busy_seconds_, bytes_remembered / delivered_);
-    delivered_ *= kept;
+  const double bytes_remembered = kWindowsRemembered * static_cast<double>(bytes_in_flight_);
+  if (busy_seconds_ > kSecondsRemembered && delivered_bytes_ > bytes_remembered) {
+    const double kept =
+        std::max(kSecondsRemembered / busy_seconds_, bytes_remembered / delivered_bytes_);
+    delivered_bytes_ *= kept;
     busy_seconds_ *= kept;
   }
-  under_way_ -= bytes;
-  if (is_delivered) delivered_ += static_cast<double>(bytes);
+  bytes_in_flight_ -= bytes;
+  if (is_delivered) delivered_bytes_ += static_cast<double>(bytes);
   busy_seconds_ += 1e-9 * static_cast<double>(absl::ToInt64Nanoseconds(now - counted_until_));
   counted_until_ = now;
 }
 
-double RateMeter::rate() const { return delivered_ / std::max(busy_seconds_, kSecondsMin); }
+double RateMeter::rate() const { return delivered_bytes_ / std::max(busy_seconds_, kSecondsMin); }
 
 uint64_t RateMeter::WindowBytes(absl::Duration round_trip) const {
   const double seconds = absl::ToDoubleSeconds(kWindowRoundTrips * round_trip + kWindowSlack);
-  const double bytes_per_second = delivered_ > 0 ? rate() : kRateAssumed;
+  const double bytes_per_second = delivered_bytes_ > 0 ? rate() : kRateAssumed;
   return std::max(kWindowBytesMin, static_cast<uint64_t>(bytes_per_second * seconds));
 }
 
 // The time that the most bytes recently in flight would take at the lowest plausible rate.
 absl::Duration RateMeter::QueueTimeMax(absl::Time now) const {
-  if (under_way_ == 0 && now - counted_until_ > kQueueRemembered) return absl::ZeroDuration();
-  return absl::Seconds(static_cast<double>(peak_) / std::max(kRateMin, rate() / kSlowdownMax));
+  if (bytes_in_flight_ == 0 && now - counted_until_ > kQueueRemembered) return absl::ZeroDuration();
+  return absl::Seconds(static_cast<double>(peak_bytes_) /
+                       std::max(kRateMin, rate() / kSlowdownMax));
 }
 
 }  // namespace weightmesh

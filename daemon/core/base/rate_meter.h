@@ -20,9 +20,9 @@ class RateMeter {
   // That transfer has ended. Its bytes count towards the rate only if they were delivered.
   void End(absl::Time now, uint64_t bytes, bool is_delivered);
   // Call it after a reconnection, because the new link may have any rate.
-  void ForgetRate() { delivered_ = busy_seconds_ = 0; }
+  void ForgetRate() { delivered_bytes_ = busy_seconds_ = 0; }
 
-  bool is_busy() const { return under_way_ > 0; }
+  bool is_busy() const { return bytes_in_flight_ > 0; }
   // The recent rate in bytes a second, not counting idle time. 0: nothing has arrived yet.
   double rate() const;
   // How many bytes must be on their way to keep the link busy.
@@ -31,13 +31,13 @@ class RateMeter {
   absl::Duration QueueTimeMax(absl::Time now) const;
 
  private:
-  uint64_t under_way_ = 0;  // the bytes in flight
-  uint64_t peak_ = 0;       // of under_way_, since that was last 0
+  uint64_t bytes_in_flight_ = 0;  // the bytes in flight
+  uint64_t peak_bytes_ = 0;       // of bytes_in_flight_, since that was last 0
   // busy_seconds_ covers the time up to here. While the link is idle, it is when the last transfer
   // ended.
   absl::Time counted_until_ = absl::InfinitePast();
   // The rate is the quotient of these two. Both decay, so that older transfers count less.
-  double delivered_ = 0;
+  double delivered_bytes_ = 0;
   double busy_seconds_ = 0;
 };
 

@@ -44,12 +44,12 @@ class RoundTrip {
   absl::Duration latest() const { return latest_; }
   // How long to wait for a call's answer. A living daemon should need no longer.
   absl::Duration timeout() const {
-    return std::min(kTimeoutMax, kTripsOfACall * std::max(mean_, latest_) + 4 * variation_);
+    return std::min(kTimeoutMax, kTripsPerCall * std::max(mean_, latest_) + 4 * variation_);
   }
 
  private:
   // A call may have to open a connection first. TCP, TLS, HTTP/2 and the call take one trip each.
-  static constexpr int kTripsOfACall = 4;
+  static constexpr int kTripsPerCall = 4;
   // Each sample raises the minimum by at most 1/256 of the difference. So it follows a longer route
   // in the end, but not a passing queue.
   static constexpr int kLeastMemory = 256;

@@ -30,8 +30,8 @@ void Overrun::Trained(uint64_t stop) {
   const StepRecord& record = own().record;
   // A replica that has joined has skipped all steps up to its first one.
   if (std::exchange(is_joining_, false)) skipped_steps_ = end_step_min_ = record.step;
-  counts_itself_ = stop == 0;
-  if (counts_itself_ && skipped_steps_ != 0 && !was_off_step_) was_off_step_ = KeepsRunWaiting();
+  counts_own_steps_ = stop == 0;
+  if (counts_own_steps_ && skipped_steps_ != 0 && !was_off_step_) was_off_step_ = KeepsRunWaiting();
 }
 
 // Whether half of the run waits in a consensus at a step that this replica has passed. Normally
@@ -54,7 +54,7 @@ bool Overrun::KeepsRunWaiting() const {
 // Records the steps that this consensus has made the replica skip. One that overruns its run only
 // agrees with other latecomers, so that consensus changes nothing.
 void Overrun::Agreed(Round last, uint64_t step) {
-  Judge(last);
+  UpdateBefore(last);
   if (overruns_) return;
   const uint64_t called_at = own().attendance.call.step;
   if (std::exchange(is_joining_, false)) skipped_steps_ = called_at;
@@ -62,15 +62,15 @@ void Overrun::Agreed(Round last, uint64_t step) {
   skipped_steps_ += step - std::min(step, called_at);
   end_step_min_ = step;
   agreed_round_ = last;
-  counts_itself_ = false;
-  left_ = {};
+  counts_own_steps_ = false;
+  departed_end_ = {};
 }
 
 // The likeliest end of the run: the consensus before the round `before` after which the most other
 // replicas have stopped training.
 Overrun::End Overrun::FindEnd(Round before) const {
   std::map<Round, End> ends;
-  End largest = left_;
+  End largest = departed_end_;
   for (const auto& [replica, member] : run_->members()) {
     const Attendance& other = member.info.attendance;
     if (replica == replica_ || member.info.record.lineage != own().record.lineage) continue;
@@ -101,9 +101,9 @@ bool Overrun::GoesOnAfter(const End& end) const {
 }
 
 // Sets overruns_. Consensuses from the round `before` on are ignored.
-void Overrun::Judge(Round before) {
+void Overrun::UpdateBefore(Round before) {
   overruns_ = false;
-  if (!counts_itself_ || skipped_steps_ == 0) return;
+  if (!counts_own_steps_ || skipped_steps_ == 0) return;
   const End end = FindEnd(before);
   // A replica that took part in that consensus at the right step is in step with the run.
   if (end.members == 0 || (end.round <= agreed_round_ && !was_off_step_)) return;
@@ -112,7 +112,7 @@ void Overrun::Judge(Round before) {
   overruns_ = own().record.step <= step_max && !GoesOnAfter(end);
   // The run forgets members that have left, so the verdict about their end is kept here.
   if (!end.have_left) return;
-  left_ = overruns_ ? end : End{};
+  departed_end_ = overruns_ ? end : End{};
   if (!overruns_) end_step_min_ = end.step + 1;
 }
 

@@ -31,7 +31,7 @@ class Overrun {
   // Its consensus has ended in round `last`, with a mean that counts as `step`.
   void Agreed(Round last, uint64_t step);
   // Updates overruns() from the other replicas' reports.
-  void Update() { Judge(Round{UINT64_MAX}); }
+  void Update() { UpdateBefore(Round{UINT64_MAX}); }
 
   bool overruns() const { return overruns_; }
 
@@ -46,7 +46,7 @@ class Overrun {
 
   const ReplicaInfo& own() const { return run_->members().at(replica_).info; }
   // These two ignore consensuses from round `before` on.
-  void Judge(Round before);
+  void UpdateBefore(Round before);
   End FindEnd(Round before) const;
   bool GoesOnAfter(const End& end) const;
   bool KeepsRunWaiting() const;
@@ -54,13 +54,13 @@ class Overrun {
   const ReplicaId replica_;
   const Run* const run_;
   bool is_joining_ = false;
-  bool counts_itself_ = false;  // it has trained without a stop since its last consensus
-  bool was_off_step_ = false;   // it has trained past a consensus, or come to one at another step
+  bool counts_own_steps_ = false;  // it has trained without a stop since its last consensus
+  bool was_off_step_ = false;  // it has trained past a consensus, or come to one at another step
   bool overruns_ = false;
   uint64_t skipped_steps_ = 0;  // that its script's own counter has missed
   uint64_t end_step_min_ = 0;   // a consensus at an earlier step was not the run's end
   Round agreed_round_{};        // of its last consensus with the run
-  End left_;  // an end whose members have all left, and which the run soon forgets
+  End departed_end_;  // an end whose members have all left, and which the run soon forgets
 };
 
 }  // namespace weightmesh

@@ -20,8 +20,8 @@ class Lateness {
   }
 
   // How much longer a remote call takes because threads wait for a processor.
-  absl::Duration OfACall() const {
-    return std::clamp(kWakesOfACall * (mean_ - kHarmless), absl::ZeroDuration(), kOfACallMax);
+  absl::Duration CallDelay() const {
+    return std::clamp(kWakeUpsPerCall * (mean_ - kHarmless), absl::ZeroDuration(), kCallDelayMax);
   }
 
  private:
@@ -29,9 +29,9 @@ class Lateness {
   static constexpr absl::Duration kHarmless = absl::Milliseconds(4);
   // How often a call with a handshake wakes a thread, at both ends together. Each wake-up is
   // assumed to be as late as a timer.
-  static constexpr int kWakesOfACall = 24;
+  static constexpr int kWakeUpsPerCall = 24;
   // The limit of the result, so that overload cannot hide a death for long.
-  static constexpr absl::Duration kOfACallMax = absl::Seconds(1);
+  static constexpr absl::Duration kCallDelayMax = absl::Seconds(1);
 
   absl::Duration mean_;
 };

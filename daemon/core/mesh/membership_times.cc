@@ -10,7 +10,7 @@
 // The members that are read here:
 //
 // - usual_round_trip_ measures the syncs with all peers, and Peer::round_trip those with one.
-// - lateness_.OfACall() is how much longer a call takes because threads wait for a processor.
+// - lateness_.CallDelay() is how much longer a call takes because threads wait for a processor.
 // - datagram_delay_ is how long the slowest datagrams take, and zero if none are sent.
 // - answering_ counts the peers that answer. peers_not_lost() also counts silent ones that are
 //   still expected back.
@@ -32,13 +32,13 @@ constexpr int kOverdueFactor = 3;
 constexpr absl::Duration kFarthestTrip = absl::Milliseconds(300);
 // A call's timeout allows for this many backlogs, because the busiest daemon may be so much slower
 // than the usual one.
-constexpr int kBacklogsOfACall = 16;
+constexpr int kBacklogsPerCall = 16;
 // While this daemon is overloaded itself, it does not hold a peer's silence against it for this
 // long.
 constexpr absl::Duration kSwampedSilenceExcused = absl::Minutes(2);
 // A call's timeout allows for this many datagram delays, because it may lose packets, or have to
 // open a connection.
-constexpr int kDatagramDelaysOfACall = 4;
+constexpr int kDatagramDelaysPerCall = 4;
 // Up to this many peers, the first call to each gets a long timeout. In a larger mesh most calls
 // are first ones, so that timeout would hide every death.
 constexpr size_t kPatientPeersMax = 256;
@@ -101,7 +101,7 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
   // The peer's measured round trip may be from a time when all was quick, so the present load sets
   // a lower limit.
   const absl::Duration time_under_load =
-      std::min(std::max(kBacklogsOfACall * Backlog(), kDatagramDelaysOfACall * datagram_delay_),
+      std::min(std::max(kBacklogsPerCall * Backlog(), kDatagramDelaysPerCall * datagram_delay_),
                RoundTrip::kTimeoutMax);
   if (is_first) return std::min(kFirstCallTimeout + time_under_load, RoundTrip::kTimeoutMax);
   // If messages of the peer still come, but not the answer to the last sync, a queue has filled.
@@ -114,14 +114,14 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
 }
 
 absl::Duration Membership::Backlog() const {
-  return std::max(lateness_.OfACall(), usual_round_trip_.mean() - kFarthestTrip);
+  return std::max(lateness_.CallDelay(), usual_round_trip_.mean() - kFarthestTrip);
 }
 
 // How much longer the replicas wait for each other under overload. It is zero in a mesh of fewer
 // than kCrowdPeersMin peers.
 absl::Duration Membership::Slack() const {
   if (peers_not_lost() < kCrowdPeersMin) return absl::ZeroDuration();
-  return std::min(kBacklogsOfACall * Backlog(), RoundTrip::kTimeoutMax);
+  return std::min(kBacklogsPerCall * Backlog(), RoundTrip::kTimeoutMax);
 }
 
 // Whether the peer's silence, which began at `since`, must not count as a sign of its death.
@@ -136,7 +136,7 @@ bool Membership::CallsAreSlow() const {
 }
 
 // Whether this daemon waits so long for a processor that each call is noticeably delayed.
-bool Membership::IsStarved() const { return lateness_.OfACall() > kFarthestTrip / 3; }
+bool Membership::IsStarved() const { return lateness_.CallDelay() > kFarthestTrip / 3; }
 
 // The round trip to the node with empty queues. Zero if it is not known.
 absl::Duration Membership::LeastRoundTrip(NodeId node) const {

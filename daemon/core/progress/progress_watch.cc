@@ -41,8 +41,8 @@ void ProgressWatch::On(const TrainerReported& event) {
 
 void ProgressWatch::Tick() {
   for (const auto& [attach, replica] : replicas_) SampleWaits(attach, *replica);
-  if (context_.now() < next_look_) return;
-  next_look_ = context_.now() + kProgressInterval;
+  if (context_.now() < next_update_at_) return;
+  next_update_at_ = context_.now() + kProgressInterval;
   std::erase_if(meters_,
                 [this](const auto& each) { return replicas_.FindStarted(each.first) == nullptr; });
   for (const auto& [attach, meter] : meters_) Measure(*replicas_.FindStarted(attach), meter);
@@ -51,7 +51,7 @@ void ProgressWatch::Tick() {
     const Run* run = runs_.Find(each.first);
     return run == nullptr || run->started_at != each.second.started_at;
   });
-  for (const auto& [run_id, run] : runs_) Remember(*run);
+  for (const auto& [run_id, run] : runs_) AddToHistory(*run);
 }
 
 // The replica's entry in its run. Null if a newer trainer, here or elsewhere, has taken its name.
@@ -120,7 +120,7 @@ void ProgressWatch::CompareLinks(const Run& run, Pace* pace) {
 }
 
 // Adds the run's present state to its history, if any of its trainers reports.
-void ProgressWatch::Remember(const Run& run) {
+void ProgressWatch::AddToHistory(const Run& run) {
   const auto reports = [this](const auto& each) {
     const ReplicaInfo& info = each.second.info;
     // `scalars` are the metrics that the script reports by name.

@@ -70,7 +70,7 @@ class ProgressWatch {
   void Measure(const LocalReplica& replica, const Meters& meters);
   void CompareLinks(const Run& run, Pace* pace);
   // Adds the run's present loss, bottlenecks and lost machines to its History.
-  void Remember(const Run& run);
+  void AddToHistory(const Run& run);
 
   // Presenting, in progress_watch_views.cc.
   RunProgress Describe(const Run& run) const;
@@ -90,8 +90,9 @@ class ProgressWatch {
   const Steering& steering_;
   const collective::LocalMembers& ddp_members_;
   std::map<AttachId, Meters> meters_;
-  std::map<std::string, History> histories_;     // by run_id
-  absl::Time next_look_ = absl::InfinitePast();  // when the paces and histories are next updated
+  std::map<std::string, History> histories_;  // by run_id
+  absl::Time next_update_at_ =
+      absl::InfinitePast();  // when the paces and histories are next updated
 };
 
 }  // namespace weightmesh

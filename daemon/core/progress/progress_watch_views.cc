@@ -28,7 +28,7 @@ uint64_t StepReachedBy(const Run& run, const ReplicaInfo& info) {
 
 // A value that the script reports under the name "loss" is preferred to the one that it passes with
 // each step. A framework may pass the loss of only a part of the batch there.
-std::optional<double> LossToldBy(const ReplicaInfo& info) {
+std::optional<double> LossReportedBy(const ReplicaInfo& info) {
   const auto reported = std::ranges::find(info.scalars, "loss", &ReportedScalar::name);
   if (reported != info.scalars.end()) return reported->value;
   return info.pace.loss;
@@ -228,7 +228,7 @@ std::optional<LossPoint> ProgressWatch::LossOf(const Run& run) const {
   LossPoint sum;
   double count = 0;
   for (const auto& [replica, member] : run.members()) {
-    const std::optional<double> loss = LossToldBy(member.info);
+    const std::optional<double> loss = LossReportedBy(member.info);
     if (!loss.has_value() || !Trains(member)) continue;
     // Use the step that was reported with the loss. Newer steps may have come with weights since.
     const uint64_t step = member.info.pace.run_step;

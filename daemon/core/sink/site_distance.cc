@@ -26,11 +26,11 @@ void SiteDistance::Add(const RoundView& view, uint32_t own, uint32_t source,
 double SiteDistance::EndRound(const RoundView& view) {
   for (Stratum* stratum : {&own_site_, &other_sites_}) {
     if (stratum->bytes == 0) continue;
-    stratum->sum_a_byte = stratum->sum / static_cast<double>(stratum->bytes);
+    stratum->sum_per_byte = stratum->sum / static_cast<double>(stratum->bytes);
     stratum->sum = 0;
     stratum->bytes = 0;
   }
-  return (own_site_.sum_a_byte + other_sites_.sum_a_byte) / (2.0 * view.size());
+  return (own_site_.sum_per_byte + other_sites_.sum_per_byte) / (2.0 * view.size());
 }
 
 }  // namespace weightmesh

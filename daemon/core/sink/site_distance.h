@@ -27,9 +27,9 @@ class SiteDistance {
 
  private:
   struct Stratum {
-    double sum = 0;         // of this round's pulls, each times the replicas that it stands for
-    uint64_t bytes = 0;     // of those pulls
-    double sum_a_byte = 0;  // sum / bytes, of the last round that had such pulls
+    double sum = 0;           // of this round's pulls, each times the replicas that it stands for
+    uint64_t bytes = 0;       // of those pulls
+    double sum_per_byte = 0;  // sum / bytes, of the last round that had such pulls
   };
 
   Stratum own_site_;

@@ -17,7 +17,7 @@
 // - evictions_: a row for each node that was ever evicted. Find returns one that currently bans a
 //   node or its machine. is_evicted_ is whether this daemon is banned, as of the last Follow.
 // - trainers_: passes the orders to the local trainers, and keeps their answers.
-// - others_: each other daemon's last report, with its trainers' answers, and when it came.
+// - peer_reports_: each other daemon's last report, with its trainers' answers, and when it came.
 // - draining_: this daemon's drain. Its *readiness* says whether it accepts trainers, and is
 //   kDraining while replicas are still leaving.
 // - job_: the job of the `weightmesh run` launcher that has started this daemon, if any.
@@ -76,7 +76,7 @@ bool Steering::Change(const Eviction& row) {
 void Steering::SpreadToAll() {
   context_->mesh().SpreadNews([this] {
     std::set<NodeId> all;
-    for (const auto& [node, other] : others_) all.insert(node);
+    for (const auto& [node, other] : peer_reports_) all.insert(node);
     return all;
   });
 }
@@ -94,7 +94,7 @@ SteeringRecord Steering::Record() const {
 
 void Steering::Merge(const SyncMessage& message) {
   const SteeringRecord& theirs = message.steering;
-  others_[message.self.node_id] = {
+  peer_reports_[message.self.node_id] = {
       {theirs.host_name, message.job.machine, theirs.readiness, theirs.is_evicted},
       theirs.trainers,
       context_->now()};
@@ -216,8 +216,8 @@ NodeSteeringState Steering::SteeringStateOf(NodeId node) const {
   if (node == context_->self().node_id) {
     return {host_name_, machine_, draining_->readiness(), is_evicted_};
   }
-  const auto found = others_.find(node);
-  return found == others_.end() ? NodeSteeringState{} : found->second.standing;
+  const auto found = peer_reports_.find(node);
+  return found == peer_reports_.end() ? NodeSteeringState{} : found->second.state;
 }
 
 bool Steering::IsEvicted(NodeId node) const {
@@ -228,15 +228,15 @@ bool Steering::IsEvicted(NodeId node) const {
 // The status of the member's trainer, from this daemon or from the last report of its own.
 std::optional<TrainerRow> Steering::RowOf(const Member& member) const {
   if (member.node == context_->self().node_id) return trainers_.Find(member.info.replica_id);
-  const auto other = others_.find(member.node);
-  if (other == others_.end()) return std::nullopt;
+  const auto other = peer_reports_.find(member.node);
+  if (other == peer_reports_.end()) return std::nullopt;
   const std::vector<TrainerRow>& rows = other->second.trainers;
   const auto found = std::ranges::find(rows, member.info.replica_id, &TrainerRow::replica);
   if (found == rows.end()) return std::nullopt;
   TrainerRow row = *found;
   // The checkpoint has aged since that report.
   if (!row.status.checkpoint_path.empty()) {
-    row.status.checkpoint_age += context_->now() - other->second.told_at;
+    row.status.checkpoint_age += context_->now() - other->second.reported_at;
   }
   return row;
 }

@@ -53,7 +53,7 @@ class Steering {
   // What this daemon sends in each sync, and what it does with another one's.
   SteeringRecord Record() const;
   void Merge(const SyncMessage& message);
-  void Forget(NodeId node) { others_.erase(node); }
+  void Forget(NodeId node) { peer_reports_.erase(node); }
   void On(const TrainerReported& event);
   // To be called several times a second, and after a trainer has attached.
   void Tick();
@@ -69,10 +69,10 @@ class Steering {
 
  private:
   // Another daemon's last report.
-  struct Other {
-    NodeSteeringState standing;
+  struct PeerReport {
+    NodeSteeringState state;
     std::vector<TrainerRow> trainers;
-    absl::Time told_at;
+    absl::Time reported_at;
   };
 
   // These two store and log what is new.
@@ -96,7 +96,7 @@ class Steering {
   Orders orders_;
   Evictions evictions_;
   SteeredTrainers trainers_;
-  std::map<NodeId, Other> others_;  // at most one for each peer of the mesh
+  std::map<NodeId, PeerReport> peer_reports_;  // at most one for each peer of the mesh
   std::set<OrderId> failed_stops_;  // of orders_: a replica could not save, and trains on
   uint64_t orders_given_ = 0;
   bool is_evicted_ = false;

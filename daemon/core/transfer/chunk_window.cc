@@ -16,11 +16,12 @@
 //
 // own_ is this trainer, and `attach` names a trainer within its daemon. parts_ has the parts with
 // chunks yet to enter, chunks_ the window by position, and tasks_ the chunks with the trainer,
-// oldest first. A chunk's `place` has its source and reader. The source is null for an own chunk,
-// and the reader if there is none, or once it has acknowledged. is_asked says that the chunk has an
-// open pull, and answered_at since when it has waited for an answer, or InfiniteFuture. dropped_
-// has the neighbours that have ended. held_ has the reader's requests that await their chunk.
-// LinkPatience is how long a working link may bring nothing, as while other transfers fill it.
+// oldest first. A chunk's `neighbors` has its source and reader. The source is null for an own
+// chunk, and the reader if there is none, or once it has acknowledged. has_open_pull says that the
+// chunk has an open pull, and unanswered_since since when it has waited for an answer, or
+// InfiniteFuture. dropped_ has the neighbours that have ended. held_ has the reader's requests that
+// await their chunk. LinkPatience is how long a working link may bring nothing, as while other
+// transfers fill it.
 #include "daemon/core/transfer/chunk_window.h"
 
 #include <algorithm>
@@ -49,29 +50,29 @@ bool IsFrom(const PullRequest& request, const TransferMember* member) {
 
 }  // namespace
 
-void ChunkWindow::Add(uint32_t part, uint64_t bytes, ChainNeighbors place) {
-  const bool has_neighbour = place.source != nullptr || place.reader != nullptr;
-  if (bytes > 0 && has_neighbour) parts_.push_back({part, bytes, place});
+void ChunkWindow::Add(uint32_t part, uint64_t bytes, ChainNeighbors neighbors) {
+  const bool has_neighbour = neighbors.source != nullptr || neighbors.reader != nullptr;
+  if (bytes > 0 && has_neighbour) parts_.push_back({part, bytes, neighbors});
 }
 
 // Lets finished chunks leave at the front of the window, and new ones enter at the back. A
 // neighbour that was dropped is not waited for.
-void ChunkWindow::Admit() {
+void ChunkWindow::Slide() {
   while (!chunks_.empty()) {
     const Chunk& oldest = chunks_.begin()->second;
-    const auto [source, reader] = oldest.place;
+    const auto [source, reader] = oldest.neighbors;
     const bool is_settled = oldest.state == State::kSettled ||
                             (oldest.state == State::kVerified && dropped_.contains(source));
     const bool is_read = reader == nullptr || dropped_.contains(reader);
     // While the chunk has an open pull or send, a transport may use its slot.
-    if (!is_settled || !is_read || oldest.is_asked || oldest.sends > 0) break;
+    if (!is_settled || !is_read || oldest.has_open_pull || oldest.sends > 0) break;
     chunks_.erase(chunks_.begin());
   }
   while (!parts_.empty() && chunks_.size() < slots_) {
     Part& part = parts_.front();
-    const bool is_own = part.place.source == nullptr;
+    const bool is_own = part.neighbors.source == nullptr;
     // An own part whose reader is gone is of no use to anybody, and is skipped.
-    if (!is_own || !dropped_.contains(part.place.reader)) {
+    if (!is_own || !dropped_.contains(part.neighbors.reader)) {
       const uint64_t bytes = std::min<uint64_t>(part.bytes - part.offset, transfer::kChunkBytes);
       if (!is_own) ++arrivals_;
       // `arrival` numbers the pulled chunks from 1, so that the trainer can check their order. 0
@@ -82,9 +83,9 @@ void ChunkWindow::Admit() {
                                 .bytes = static_cast<uint32_t>(bytes),
                                 .slot = static_cast<uint32_t>(entered_ % slots_)};
       ++entered_;
-      chunks_.emplace(
-          PositionOf(task),
-          Chunk{task, part.place, is_own ? State::kDue : State::kMissing, absl::InfiniteFuture()});
+      chunks_.emplace(PositionOf(task),
+                      Chunk{task, part.neighbors, is_own ? State::kDue : State::kMissing,
+                            absl::InfiniteFuture()});
       part.offset += bytes;
       if (part.offset < part.bytes) continue;
     }
@@ -95,20 +96,21 @@ void ChunkWindow::Admit() {
 // Takes the next step for each chunk. The trainer gets its tasks in order, so none after a missing
 // chunk. Pulls start in order, too.
 void ChunkWindow::Advance() {
-  Admit();
+  Slide();
   bool has_gap = false;
   bool may_pull = true;
   for (auto& [position, chunk] : chunks_) {
     if (chunk.state == State::kMissing) {
       has_gap = true;
-      if (dropped_.contains(chunk.place.source)) lost_source_ = chunk.place.source;
-      if (may_pull) may_pull = Ask(position, &chunk);
+      if (dropped_.contains(chunk.neighbors.source)) lost_source_ = chunk.neighbors.source;
+      if (may_pull) may_pull = PullOrAcknowledge(position, &chunk);
     } else if (chunk.state == State::kDue && !has_gap) {
       chunk.state = State::kWithTrainer;
       tasks_.push_back(&chunk);
       context_->Emit(AssignTask{own_.attach, chunk.task});
     } else if (chunk.state >= State::kVerified) {
-      if (chunk.state == State::kVerified) Ask(position, &chunk);  // the acknowledgement
+      if (chunk.state == State::kVerified)
+        PullOrAcknowledge(position, &chunk);  // the acknowledgement
       Serve(position, &chunk);
     }
   }
@@ -117,18 +119,18 @@ void ChunkWindow::Advance() {
 // Requests a missing chunk from its source, or acknowledges a verified one. Returns false if that
 // must wait. The bytes in flight are limited to what the link carries, but two chunks always fit,
 // so that one moves while the next is asked for.
-bool ChunkWindow::Ask(Round position, Chunk* chunk) {
-  if (chunk->is_asked) return true;
-  const TransferMember& source = *chunk->place.source;
+bool ChunkWindow::PullOrAcknowledge(Round position, Chunk* chunk) {
+  if (chunk->has_open_pull) return true;
+  const TransferMember& source = *chunk->neighbors.source;
   const bool wants_data = chunk->state == State::kMissing;
   LinkStatistics& link = context_->link(source.node);
-  // bytes_asked_ counts the open pulls, and WindowBytes is what keeps the link busy.
-  if (wants_data && bytes_asked_ > transfer::kSlotBytes &&
-      bytes_asked_ >= link.inbound.WindowBytes(context_->LeastRoundTrip(source.node))) {
-    chunk->answered_at = absl::InfiniteFuture();  // waiting for room is not the source's fault
+  // open_pull_bytes_ counts the open pulls, and WindowBytes is what keeps the link busy.
+  if (wants_data && open_pull_bytes_ > transfer::kSlotBytes &&
+      open_pull_bytes_ >= link.inbound.WindowBytes(context_->LeastRoundTrip(source.node))) {
+    chunk->unanswered_since = absl::InfiniteFuture();  // waiting for room is not the source's fault
     return false;
   }
-  chunk->answered_at = std::min(chunk->answered_at, context_->now());
+  chunk->unanswered_since = std::min(chunk->unanswered_since, context_->now());
   Mesh& mesh = context_->mesh();
   // is_paused_ holds from a failed pull until the next Tick.
   if (is_paused_ || dropped_.contains(&source) || !mesh.Answers(source.node, source.session)) {
@@ -149,10 +151,10 @@ bool ChunkWindow::Ask(Round position, Chunk* chunk) {
   request.remaining_ms = absl::ToInt64Milliseconds(kHangTime);
   request.takes_push = true;
   request.round_trip_us = absl::ToInt64Microseconds(context_->LeastRoundTrip(source.node));
-  chunk->is_asked = true;
-  if (wants_data) bytes_asked_ += chunk->wire_bytes();
+  chunk->has_open_pull = true;
+  if (wants_data) open_pull_bytes_ += chunk->wire_bytes();
   link.PullOpened(context_->now());
-  pulls_.emplace(request.request_id, Move{chunk, source.node, context_->now()});
+  pulls_.emplace(request.request_id, OpenOperation{chunk, source.node, context_->now()});
   context_->Emit(StartPull{request, own_.attach, chunk->task.slot, chunk->wire_bytes()});
   return true;
 }
@@ -161,8 +163,8 @@ bool ChunkWindow::Ask(Round position, Chunk* chunk) {
 void ChunkWindow::On(const PullAnswered& event) {
   const auto found = pulls_.find(event.answer.request_id);
   if (found == pulls_.end()) return;
-  Move& pull = found->second;
-  if (event.answer.verdict == wire::Verdict::kDead) Drop(pull.chunk->place.source);
+  OpenOperation& pull = found->second;
+  if (event.answer.verdict == wire::Verdict::kDead) Drop(pull.chunk->neighbors.source);
   if (event.answer.verdict != wire::Verdict::kData || pull.has_data) return;
   pull.has_data = true;
   context_->link(pull.peer).inbound.Begin(context_->now(), pull.chunk->wire_bytes());
@@ -171,16 +173,16 @@ void ChunkWindow::On(const PullAnswered& event) {
 void ChunkWindow::On(const PullEnded& event) {
   const auto found = pulls_.extract(event.request_id);
   if (found.empty()) return;
-  const Move& pull = found.mapped();
+  const OpenOperation& pull = found.mapped();
   Chunk& chunk = *pull.chunk;
   const bool has_landed = event.end == PullEnd::kLanded;
   const bool is_answered = has_landed || event.end == PullEnd::kNoData;
   LinkStatistics& link = context_->link(pull.peer);
   link.PullClosed(context_->now());
   if (pull.has_data) link.inbound.End(context_->now(), chunk.wire_bytes(), has_landed);
-  if (is_answered) chunk.answered_at = absl::InfiniteFuture();
-  if (chunk.state == State::kMissing) bytes_asked_ -= chunk.wire_bytes();
-  chunk.is_asked = false;
+  if (is_answered) chunk.unanswered_since = absl::InfiniteFuture();
+  if (chunk.state == State::kMissing) open_pull_bytes_ -= chunk.wire_bytes();
+  chunk.has_open_pull = false;
   if (chunk.state == State::kVerified && is_answered) {  // it was the acknowledgement
     chunk.state = State::kSettled;
   } else if (has_landed) {
@@ -199,7 +201,7 @@ bool ChunkWindow::TaskEnded(bool is_done) {
   if (tasks_.empty()) return false;
   Chunk& chunk = *tasks_.front();
   tasks_.pop_front();
-  const bool is_own = chunk.place.source == nullptr;
+  const bool is_own = chunk.neighbors.source == nullptr;
   if (is_own) {
     chunk.state = State::kSettled;
   } else {
@@ -213,9 +215,9 @@ void ChunkWindow::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   const auto chunk = chunks_.find(request.round);
   const bool is_there = chunk != chunks_.end() && chunk->second.state >= State::kVerified &&
-                        IsFrom(request, chunk->second.place.reader);
+                        IsFrom(request, chunk->second.neighbors.reader);
   if (request.oldest_round == Round{wire::kChunkAcknowledged}) {
-    if (is_there) chunk->second.place.reader = nullptr;
+    if (is_there) chunk->second.neighbors.reader = nullptr;
     return Answer(request, wire::Verdict::kGone);  // any final answer ends that pull
   }
   if (!is_there && held_.size() >= kHeldRequestsMax) return Answer(request, wire::Verdict::kBusy);
@@ -228,14 +230,15 @@ void ChunkWindow::On(const PullRequested& event) {
 // second one may be open, but no more.
 void ChunkWindow::Serve(Round position, Chunk* chunk) {
   const auto held = held_.find(position);
-  if (held == held_.end() || chunk->sends > 1 || !IsFrom(held->second.request, chunk->place.reader))
+  if (held == held_.end() || chunk->sends > 1 ||
+      !IsFrom(held->second.request, chunk->neighbors.reader))
     return;
   PullAnswer answer = AnswerTo(held->second.request, wire::Verdict::kData);
   answer.round = position;
   held_.erase(held);
   const SendId id = context_->NewSendId();
   ++chunk->sends;
-  sends_.emplace(id, Move{chunk, answer.peer, context_->now()});
+  sends_.emplace(id, OpenOperation{chunk, answer.peer, context_->now()});
   context_->link(answer.peer).outbound.Begin(context_->now(), chunk->wire_bytes());
   context_->Emit(StartSend{answer, own_.attach, SlotId{chunk->task.slot}, id, chunk->wire_bytes()});
 }
@@ -262,20 +265,21 @@ void ChunkWindow::Tick() {
     return now >= entry.second.until;
   });
   std::set<NodeId> hung;
-  const auto check_for_hang = [&](Move& move) {
-    if (move.peer == own_.node || now < move.since + kHangTime + context_->LinkPatience(move.peer))
+  const auto check_for_hang = [&](OpenOperation& operation) {
+    if (operation.peer == own_.node ||
+        now < operation.since + kHangTime + context_->LinkPatience(operation.peer))
       return;
-    move.since = now;
-    hung.insert(move.peer);
+    operation.since = now;
+    hung.insert(operation.peer);
   };
   for (auto& [id, pull] : pulls_) check_for_hang(pull);
   for (auto& [id, send] : sends_) check_for_hang(send);
   for (const NodeId node : hung) context_->mesh().CutLink(node, "a transfer over it hangs");
   for (const auto& [position, chunk] : chunks_) {
-    if (chunk.answered_at == absl::InfiniteFuture()) continue;
-    const absl::Duration queued = context_->LinkPatience(chunk.place.source->node);
-    if (now >= chunk.answered_at + kHangTime + kTransferOutageMax + 2 * queued)
-      Drop(chunk.place.source);
+    if (chunk.unanswered_since == absl::InfiniteFuture()) continue;
+    const absl::Duration queued = context_->LinkPatience(chunk.neighbors.source->node);
+    if (now >= chunk.unanswered_since + kHangTime + kTransferOutageMax + 2 * queued)
+      Drop(chunk.neighbors.source);
   }
 }
 

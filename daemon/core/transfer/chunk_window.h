@@ -42,9 +42,9 @@ class ChunkWindow {
   ChunkWindow(const TransferMember* own, uint32_t slots, NodeContext* context)
       : own_(*own), slots_(slots), context_(context) {}
 
-  // Queues a part. `place` has this member's source and reader for it, of which either may be null.
-  // REQUIRES: `part` is higher than those before.
-  void Add(uint32_t part, uint64_t bytes, ChainNeighbors place);
+  // Queues a part. `neighbors` has this member's source and reader for it, of which either may be
+  // null. REQUIRES: `part` is higher than those before.
+  void Add(uint32_t part, uint64_t bytes, ChainNeighbors neighbors);
   // The member has ended: it gets no more chunks and no more acknowledgements.
   void Drop(const TransferMember* member) { dropped_.insert(member); }
   // Starts all that can be started. Call it after each of the other methods.
@@ -76,20 +76,21 @@ class ChunkWindow {
   struct Part {
     uint32_t number;
     uint64_t bytes;
-    ChainNeighbors place;
+    ChainNeighbors neighbors;
     uint64_t offset = 0;  // of the next chunk to enter
   };
   struct Chunk {
-    transfer::Task task;   // its part, offset, size and slot
-    ChainNeighbors place;  // the reader is null once it has acknowledged the chunk
+    transfer::Task task;       // its part, offset, size and slot
+    ChainNeighbors neighbors;  // the reader is null once it has acknowledged the chunk
     State state;
-    absl::Time answered_at;  // since when it waits for its source's answer; else InfiniteFuture
-    bool is_asked = false;   // it has an open pull
-    uint32_t sends = 0;      // that are open
+    absl::Time
+        unanswered_since;        // since when it waits for its source's answer; else InfiniteFuture
+    bool has_open_pull = false;  // it has an open pull
+    uint32_t sends = 0;          // that are open
     uint32_t wire_bytes() const { return task.bytes + transfer::kChunkChecksumBytes; }
   };
   // An open pull or send.
-  struct Move {
+  struct OpenOperation {
     Chunk* chunk;
     NodeId peer;
     absl::Time since;
@@ -102,10 +103,10 @@ class ChunkWindow {
   };
 
   // Lets finished chunks leave the window, and new ones enter.
-  void Admit();
+  void Slide();
   // Requests a missing chunk, or acknowledges a verified one. Returns false if that must wait. A
   // *position* identifies a chunk by its part and offset, and has the type of a round number.
-  bool Ask(Round position, Chunk* chunk);
+  bool PullOrAcknowledge(Round position, Chunk* chunk);
   void Serve(Round position, Chunk* chunk);  // sends it if its reader has asked
   void Answer(const PullRequest& request, wire::Verdict verdict);
 
@@ -115,15 +116,15 @@ class ChunkWindow {
   std::deque<Part> parts_;         // with chunks that have not entered
   std::map<Round, Chunk> chunks_;  // by position, which requests carry in their field `round`
   std::deque<Chunk*> tasks_;       // the chunks that are with the trainer, oldest first
-  std::map<RequestId, Move> pulls_;
-  std::map<SendId, Move> sends_;
+  std::map<RequestId, OpenOperation> pulls_;
+  std::map<SendId, OpenOperation> sends_;
   std::map<Round, HeldRequest> held_;  // for chunks that are not verified yet
   std::set<const TransferMember*> dropped_;
   const TransferMember* lost_source_ = nullptr;
-  uint64_t entered_ = 0;      // all chunks so far
-  uint64_t arrivals_ = 0;     // those of them that come from a source
-  uint64_t bytes_asked_ = 0;  // in open pulls
-  bool is_paused_ = false;    // until the next Tick, because a pull has brought nothing
+  uint64_t entered_ = 0;          // all chunks so far
+  uint64_t arrivals_ = 0;         // those of them that come from a source
+  uint64_t open_pull_bytes_ = 0;  // in open pulls
+  bool is_paused_ = false;        // until the next Tick, because a pull has brought nothing
 };
 
 }  // namespace weightmesh

@@ -1,7 +1,7 @@
 // Takes one local trainer through a *transfer*, which copies state exactly from one trainer (the
 // *winner*) to the other *members*. Each daemon reports its members' stages to the others:
 //
-// 1. kWaiting: Meet waits until the requested number of members has come.
+// 1. kWaiting: FormGroup waits until the requested number of members has come.
 // 2. kMet: part 0 moves. It is the *manifest*, with the sizes and checksums of the winner's parts.
 // 3. kCompared: the trainer has reported which of its parts differ from that.
 // 4. kPlanned: all have compared, and the differing parts move through window_.
@@ -17,8 +17,8 @@
 //
 // own_ is this member as the others see it. Members with an equal `key` belong together, and `rank`
 // is their priority for being the winner. members_ is the fixed set from kMet on, the winner first.
-// patience() is how long the trainer waits for the others to come. trainer_at_ is its last report,
-// or when it last had nothing to do.
+// patience() is how long the trainer waits for the others to come. trainer_silent_since_ is its
+// last report, or when it last had nothing to do.
 #include "daemon/core/transfer/local_transfer.h"
 
 #include <algorithm>
@@ -70,7 +70,7 @@ bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
   }
   const TransferStage before = own_.stage;
   if (before == TransferStage::kWaiting) {
-    Meet(reported);
+    FormGroup(reported);
   } else {
     Refresh(reported);
   }
@@ -80,7 +80,7 @@ bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
 // Fixes the members once enough have come. `group` is a hash of that set, by which the others
 // verify that they have fixed the same one. Members that have met in another group belong to an
 // earlier transfer with the same key, which must end first.
-void LocalTransfer::Meet(absl::Span<const TransferMember* const> reported) {
+void LocalTransfer::FormGroup(absl::Span<const TransferMember* const> reported) {
   std::vector<const TransferMember*> present;
   uint64_t group = 0;
   for (const TransferMember* member : reported) {
@@ -123,7 +123,7 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
         // A silent daemon gets kTransferOutageMax to come back.
         (!answers && context_->now() >= context_->HeardFrom(member.node) + kTransferOutageMax)) {
       // Before the plan, every member is needed. Afterwards one may simply have finished.
-      if (own_.stage != TransferStage::kPlanned) return EndWithout(member);
+      if (own_.stage != TransferStage::kPlanned) return FailForLostMember(member);
       window_.Drop(&member);
       continue;
     }
@@ -149,10 +149,10 @@ void LocalTransfer::AddPart(uint32_t part, uint64_t bytes) {
 bool LocalTransfer::Advance() {
   const bool trainer_is_comparing = own_.stage == TransferStage::kMet && window_.is_empty();
   // The trainer's silence counts only while it has something to do.
-  if (!trainer_is_comparing && !window_.awaits_trainer()) trainer_at_ = context_->now();
+  if (!trainer_is_comparing && !window_.awaits_trainer()) trainer_silent_since_ = context_->now();
   window_.Advance();
   if (window_.lost_source() != nullptr) {
-    EndWithout(*window_.lost_source());
+    FailForLostMember(*window_.lost_source());
   } else if (all_have_planned_ && window_.is_empty()) {
     // Success. With only two members nobody else can still be fetching, so the reply need not wait.
     if (members_.size() > 2) {
@@ -160,7 +160,7 @@ bool LocalTransfer::Advance() {
     } else {
       End(attach::ReplyCode::kOk, "");
     }
-  } else if (context_->now() >= trainer_at_ + std::max(kTrainerSilenceMax, patience())) {
+  } else if (context_->now() >= trainer_silent_since_ + std::max(kTrainerSilenceMax, patience())) {
     End(attach::ReplyCode::kUnavailable, "this trainer stood still during the transfer");
   }
   return has_ended_;
@@ -169,7 +169,7 @@ bool LocalTransfer::Advance() {
 // A report of the trainer. One that does not fit the stage ends the transfer.
 void LocalTransfer::On(const transfer::Report& report) {
   using Kind = transfer::Report::Kind;
-  trainer_at_ = context_->now();
+  trainer_silent_since_ = context_->now();
   if (report.kind == Kind::kHeartbeat) return;
   if (report.kind != Kind::kCompared) {
     if (window_.TaskEnded(report.kind == Kind::kDone)) return;  // false if it had no task
@@ -182,7 +182,7 @@ void LocalTransfer::On(const transfer::Report& report) {
   End(attach::ReplyCode::kInvalid, "a report of the transfer is not due now; use libweightmesh");
 }
 
-void LocalTransfer::EndWithout(const TransferMember& member) {
+void LocalTransfer::FailForLostMember(const TransferMember& member) {
   End(attach::ReplyCode::kUnavailable,
       absl::StrCat("replica ", member.name, " has left the transfer, or is out of reach"));
 }

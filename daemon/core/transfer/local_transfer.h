@@ -52,14 +52,14 @@ class LocalTransfer {
 
  private:
   // Fixes the members, once all have come.
-  void Meet(absl::Span<const TransferMember* const> reported);
+  void FormGroup(absl::Span<const TransferMember* const> reported);
   // Updates their stages, and plans the parts once all have compared.
   void Refresh(absl::Span<const TransferMember* const> reported);
   void AddPart(uint32_t part, uint64_t bytes);
   bool IsFetching(const TransferMember& reported) const;
   void Close();
   // Fails, because `member` is lost.
-  void EndWithout(const TransferMember& member);
+  void FailForLostMember(const TransferMember& member);
   absl::Duration patience() const {
     return absl::Milliseconds(static_cast<double>(request_.patience_ms));
   }
@@ -67,7 +67,8 @@ class LocalTransfer {
   const transfer::Request request_;
   NodeContext* const context_;
   const absl::Time began_at_ = context_->now();
-  absl::Time trainer_at_ = began_at_;    // its last report, or when it last had nothing to do
+  absl::Time trainer_silent_since_ =
+      began_at_;                         // its last report, or when it last had nothing to do
   absl::Time heartbeat_at_ = began_at_;  // the last one that the trainer was sent
   TransferMember own_;
   std::vector<TransferMember> members_;  // from kMet on; the winner is first; they never move

@@ -130,7 +130,7 @@ void TransferTable::Tick() {
   for (auto& [attach, local] : locals_) {
     local->window().Tick();
     if (local->own().stage != TransferStage::kWaiting) continue;
-    std::string refusal = FindEarlierRelease(*local);
+    std::string refusal = DescribeReleaseMismatch(*local);
     if (!refusal.empty()) local->End(attach::ReplyCode::kMismatch, std::move(refusal));
   }
   Follow();
@@ -151,7 +151,7 @@ uint64_t TransferTable::InvitationOf(ReplicaId replica, bool is_for_weights) con
 
 // Returns an error for the user if `local` waits in vain, because a trainer or a daemon that it
 // needs runs older software without transfers.
-std::string TransferTable::FindEarlierRelease(const LocalTransfer& local) const {
+std::string TransferTable::DescribeReleaseMismatch(const LocalTransfer& local) const {
   const transfer::Request& request = local.request();
   // In place of a transfer, such a trainer starts a run named "RUN@NUMBER-PURPOSE", where a long
   // RUN is truncated. Its seed is the transfer_id, unless its purpose is "start".

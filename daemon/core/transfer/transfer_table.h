@@ -63,7 +63,7 @@ class TransferTable {
   std::vector<const TransferMember*> AllMembers() const;
   // An error for the user if `local` waits in vain, because the others are of an earlier release.
   // Otherwise empty.
-  std::string FindEarlierRelease(const LocalTransfer& local) const;
+  std::string DescribeReleaseMismatch(const LocalTransfer& local) const;
 
   const std::string site_;  // the name of this machine's site
   NodeContext* const context_;

@@ -7,10 +7,10 @@
 //
 // Join hands a tunnel over from another thread, and Add keeps it in tunnels_. Its `owner` is the
 // daemon that has asked for it. by_owner_ counts each one's tunnels, so that none can use up the
-// limit, and relayed_ counts the relayed ones. pace_ is the rate limit, and read_at the time until
-// which that pauses each end. drop_at is set once one end has ended. due_ lists when to pump which
-// tunnel. A Pipe never blocks: Write queues a *frame* of bytes, Flush sends the queue, and end()
-// has a value once the pipe has ended and all was read.
+// limit, and relayed_ counts the relayed ones. rate_limit_ is the rate limit, and read_at the time
+// until which that pauses each end. drop_at is set once one end has ended. due_ lists when to pump
+// which tunnel. A Pipe never blocks: Write queues a *frame* of bytes, Flush sends the queue, and
+// end() has a value once the pipe has ended and all was read.
 #include "daemon/runtime/reach/splicer.h"
 
 #include <system_error>
@@ -49,7 +49,7 @@ absl::StatusOr<std::unique_ptr<Splicer>> Splicer::Start(double relay_bytes_per_s
 
 Splicer::Splicer(std::unique_ptr<Executor> executor, double relay_bytes_per_second)
     : executor_(std::move(executor)) {
-  if (relay_bytes_per_second > 0) pace_.emplace(relay_bytes_per_second);
+  if (relay_bytes_per_second > 0) rate_limit_.emplace(relay_bytes_per_second);
 }
 
 Splicer::~Splicer() {
@@ -88,9 +88,9 @@ void Splicer::Pump(uint64_t id) {
   if (found == tunnels_.end()) return;
   Joined& joined = found->second;
   const auto& [first, second] = joined.tunnel.ends;
-  Pass(id, &joined, 0);
+  CopyFrom(id, &joined, 0);
   second->Flush();
-  Pass(id, &joined, 1);
+  CopyFrom(id, &joined, 1);
   first->Flush();
   const bool first_has_ended = first->end().has_value();
   const bool second_has_ended = second->end().has_value();
@@ -110,7 +110,7 @@ void Splicer::Pump(uint64_t id) {
 }
 
 // Copies from the end `from` to the other one, as far as that has room and the rate limit allows.
-void Splicer::Pass(uint64_t id, Joined* joined, size_t from) {
+void Splicer::CopyFrom(uint64_t id, Joined* joined, size_t from) {
   Pipe& source = *joined->tunnel.ends[from];
   Pipe& target = *joined->tunnel.ends[1 - from];
   // If the target has ended, the source is still read, because only then does it report its own
@@ -125,7 +125,7 @@ void Splicer::Pass(uint64_t id, Joined* joined, size_t from) {
     if (discards) continue;
     if (joined->tunnel.is_relayed) {
       // Each relayed tunnel is two flows, one in each direction.
-      joined->read_at[from] = pace_->Passed(now, frame->data.size(), 2 * relayed_);
+      joined->read_at[from] = rate_limit_->Passed(now, frame->data.size(), 2 * relayed_);
     }
     target.Write("", frame->data.parts());  // a tunnel's frames have no head
   }

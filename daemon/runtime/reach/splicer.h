@@ -62,13 +62,13 @@ class Splicer {
   // Copies in both directions, and frees the tunnel when it has ended.
   void Pump(uint64_t id);
   // Copies from the end `from` to the other one.
-  void Pass(uint64_t id, Joined* joined, size_t from);
+  void CopyFrom(uint64_t id, Joined* joined, size_t from);
   void PumpAt(absl::Time time, uint64_t id);
   void OnTimer();
 
   const std::unique_ptr<Executor> executor_;
   std::unique_ptr<Timer> timer_;
-  std::optional<RelayPace> pace_;  // the rate limit of the relayed tunnels
+  std::optional<RelayPace> rate_limit_;  // the rate limit of the relayed tunnels
   std::map<uint64_t, Joined> tunnels_;
   std::map<NodeId, size_t> by_owner_;              // the number of tunnels
   size_t relayed_ = 0;                             // likewise

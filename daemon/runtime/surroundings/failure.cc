@@ -75,7 +75,7 @@ void WriteNote(Pieces pieces) {
 }
 
 // Writes the last log line and the note. REQUIRES: the process ends next.
-void SayLast(const char* what, const char* cause) {
+void ReportFatal(const char* what, const char* cause) {
   WriteLine(STDERR_FILENO, {"weightmeshd: ", what, cause});
   ::close(STDIN_FILENO);  // frees a descriptor for the note
   WriteNote({what, cause});
@@ -84,13 +84,14 @@ void SayLast(const char* what, const char* cause) {
 // Handles SIGXCPU and SIGABRT. An abort without a shortage is a bug, and gets no explanation.
 void OnFatalSignal(int number) {
   if (number == SIGXCPU) {
-    SayLast("ended: ",
-            "the daemon has used up its limit of processor time; remove it (ulimit -t, LimitCPU=)");
+    ReportFatal(
+        "ended: ",
+        "the daemon has used up its limit of processor time; remove it (ulimit -t, LimitCPU=)");
   } else {
     const char* cause = MemoryShortage(kAbortRoomBytes);
     if (cause == nullptr) cause = DescriptorShortage(kAbortRoomDescriptors);
     if (cause == nullptr) cause = thread_shortage.load();
-    if (cause != nullptr) SayLast("aborted, and ", cause);
+    if (cause != nullptr) ReportFatal("aborted, and ", cause);
   }
   ::raise(number);  // SA_RESETHAND has restored the default action
 }
@@ -169,7 +170,7 @@ void NoteNoThread(size_t stack_bytes) {
   const char* const cause = ThreadShortage(stack_bytes);
   // The main thread's id is that of the process. glibc 2.28 has no gettid.
   if (::syscall(SYS_gettid) == ::getpid()) {
-    SayLast(kWhat, cause);
+    ReportFatal(kWhat, cause);
     ::_exit(1);
   }
   // Remember the cause for the abort that may follow, and log it only once.

@@ -147,7 +147,7 @@ void StreamLinks::Accept(NodeId peer, std::shared_ptr<Pipe> pipe) {
 
 // The pipe for a new pull: the own one with the fewest transfers, or a new one if all are busy and
 // the link should have more. Surplus and outdated pipes are retired on the way.
-StreamLinks::End* StreamLinks::OwnEnd(Link* link) {
+StreamLinks::End* StreamLinks::EndForPull(Link* link) {
   const StreamDetour* detour = DetourOf(*link);
   const std::string& target = detour == nullptr ? link->peer.address : detour->target;
   // A detour gets only one pipe, because a relay carries few connections. Further pipes are dialed
@@ -192,17 +192,17 @@ StreamLinks::End* StreamLinks::Dial(Link* link, const std::string& target) {
 }
 
 // The pipe for an answer: that of the request, or else the newest that has brought any request
-// (asked_over), or else an own one. `is_last`: no other answer follows, so the request is
+// (newest_request_pipe), or else an own one. `is_last`: no other answer follows, so the request is
 // forgotten.
-StreamLinks::End* StreamLinks::AnswerEnd(Link* link, RequestId request_id, bool is_last) {
+StreamLinks::End* StreamLinks::EndForAnswer(Link* link, RequestId request_id, bool is_last) {
   const auto asked = requests_.find(std::pair(link->peer.node, request_id));
   if (asked != requests_.end()) {
     End* end = FindEnd(asked->second.pipe);
     if (is_last) requests_.erase(asked);
     if (end != nullptr && !end->is_retired) return end;
   }
-  End* end = FindEnd(link->asked_over);
-  return end != nullptr && !end->is_closing ? end : OwnEnd(link);
+  End* end = FindEnd(link->newest_request_pipe);
+  return end != nullptr && !end->is_closing ? end : EndForPull(link);
 }
 
 // At the limit, retires the idle pipe that was used longest ago. If all are busy the limit is
@@ -281,7 +281,7 @@ void StreamLinks::Handle(Arrival arrival) {
   if (end == nullptr) return;
   // A pipe may outlive a certificate. Its open transfers may end, but it gets no new ones.
   if (!arrival.frames.empty() && !end->is_retired && !end->pipe->is_trusted()) Retire(end);
-  for (const PipeFrame& frame : arrival.frames) Take(end, frame);  // in stream_links_frames.cc
+  for (const PipeFrame& frame : arrival.frames) OnFrame(end, frame);  // in stream_links_frames.cc
   // is_overrun: too much is queued in the pipe.
   if (end->is_overrun) return OnEnded(arrival.pipe, "the other daemon does not read");
   if (arrival.end.has_value()) return OnEnded(arrival.pipe, *arrival.end);

@@ -156,7 +156,7 @@ class StreamLinks {
     PeerLink peer;                 // its address, and the tokens that frames must carry
     std::vector<PipeId> own = {};  // the pipes that this daemon has dialed, the oldest first
     PipeCount count = {};          // how many of those there should be
-    PipeId asked_over{};           // the newest pipe that has brought a request
+    PipeId newest_request_pipe{};  // the newest pipe that has brought a request
     bool is_draining = false;      // it is disconnected, and waits for its last transfers
     bool has_carried = false;      // it is known to work
     bool has_sent = false;         // this daemon has begun a send on it
@@ -190,10 +190,10 @@ class StreamLinks {
   End* AddEnd(NodeId peer, std::shared_ptr<Pipe> pipe);
   const StreamDetour* DetourOf(const Link& link) const;
   // The pipe for a new pull.
-  End* OwnEnd(Link* link);
+  End* EndForPull(Link* link);
   End* Dial(Link* link, const std::string& target);
   // The pipe for an answer to that request. `is_last`: no other answer follows.
-  End* AnswerEnd(Link* link, RequestId request_id, bool is_last);
+  End* EndForAnswer(Link* link, RequestId request_id, bool is_last);
   void MakeRoomToDial();  // at the limit, retires an idle pipe
   void Retire(End* end);  // it gets no new transfers, and then closes
   void CloseIfDone(End* end);
@@ -211,13 +211,13 @@ class StreamLinks {
   void Write(End* end, const void* head, size_t head_bytes, absl::string_view data = {});
   void ContinuePushes(End* end);  // writes pieces of its sends while it has room
   // Handles a received frame, with one overload for each kind.
-  void Take(End* end, const PipeFrame& frame);
-  void Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole);
-  void Take(End* end, const wire::PullAnswerFrame& frame, const PipeFrame& whole);
-  void Take(End* end, const wire::PullCancelFrame& frame, const PipeFrame& whole);
-  void Take(End* end, const wire::IdleCloseFrame& frame, const PipeFrame& whole);
-  void Take(End* end, const wire::PushFrame& frame, const PipeFrame& whole);
-  void Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& whole);
+  void OnFrame(End* end, const PipeFrame& frame);
+  void OnFrame(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole);
+  void OnFrame(End* end, const wire::PullAnswerFrame& frame, const PipeFrame& whole);
+  void OnFrame(End* end, const wire::PullCancelFrame& frame, const PipeFrame& whole);
+  void OnFrame(End* end, const wire::IdleCloseFrame& frame, const PipeFrame& whole);
+  void OnFrame(End* end, const wire::PushFrame& frame, const PipeFrame& whole);
+  void OnFrame(End* end, const wire::PushEndFrame& frame, const PipeFrame& whole);
   void Refuse(NodeId peer, FrameRefusal reason);  // reports an invalid frame
   void ReplyToPush(End* end, RequestId request_id, uint64_t push_id, bool landed);
   // The bytes in host memory, valid until the next call; nothing if a GPU fails.

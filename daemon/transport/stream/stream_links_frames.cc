@@ -13,18 +13,18 @@
 // exactly once.
 //
 // The reader calls Pull, and perhaps Cancel. The source's sink_, the rest of the daemon, hears of
-// the request, and calls Answer or Send. Take handles each received frame. Frames are queued, and
-// at the end of its turn the owner's thread flushes the pipes in written_. It flushes those in
+// the request, and calls Answer or Send. OnFrame handles each received frame. Frames are queued,
+// and at the end of its turn the owner's thread flushes the pipes in written_. It flushes those in
 // replying_ once the sink has made its next requests. The state is:
 //
 // - A *link* is all that concerns one other daemon. UsableLink is null once it is disconnected. Its
-//   `own` lists the pipes that this daemon has dialed, and OwnEnd picks or dials one. Its `count`
-//   finds by measurement how many of them fill the link. MarkCarried notes that it works.
+//   `own` lists the pipes that this daemon has dialed, and EndForPull picks or dials one. Its
+//   `count` finds by measurement how many of them fill the link. MarkCarried notes that it works.
 // - An end counts its open pulls and sends in `transfers`, and `pushes` lists its sends with pieces
 //   left. A *retired* end takes no new transfers, and closes after its last one.
 // - pulls_ has the open pulls. A pull's push_id is set once its data has begun.
 // - sends_ has the open sends, by push_id, until their reply comes.
-// - requests_ has the pipe of each open request of a peer. AnswerEnd returns that pipe, or else
+// - requests_ has the pipe of each open request of a peer. EndForAnswer returns that pipe, or else
 //   another one to that peer.
 #include <algorithm>
 #include <cstring>
@@ -96,7 +96,7 @@ void StreamLinks::Pull(const PullRequest& request, const MemoryRegion& landing) 
   if (pulls_.size() >= options_.pulls_max) {
     return sink_.OnPullEnded(request.request_id, PullEnd::kNoRoom);
   }
-  End* end = OwnEnd(link);
+  End* end = EndForPull(link);
   const auto [pull, is_new] =
       pulls_.emplace(request.request_id, OpenPull{request, landing, end->id});
   WEIGHTMESH_CHECK(is_new, "a request id was used twice");
@@ -127,7 +127,7 @@ void StreamLinks::Answer(const PullAnswer& answer) {
   Link* link = UsableLink(answer.peer);
   if (link == nullptr) return;
   const auto frame = MakeAnswerFrame(link->peer.send_token, answer, 0);
-  Write(AnswerEnd(link, answer.request_id, IsFinal(answer.verdict)), &frame, frame.bytes());
+  Write(EndForAnswer(link, answer.request_id, IsFinal(answer.verdict)), &frame, frame.bytes());
 }
 
 // Answers a request with data. Its pieces leave as the pipe has room, after those of earlier sends.
@@ -138,7 +138,7 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
   }
   const auto request = requests_.find(std::pair(answer.peer, answer.request_id));
   const bool is_datagram = request != requests_.end() && request->second.is_for_datagram;
-  End* end = AnswerEnd(link, answer.request_id, /*is_last=*/true);
+  End* end = EndForAnswer(link, answer.request_id, /*is_last=*/true);
   const uint64_t push_id = ++last_push_id_;
   // Each piece begins with this header: the answer, the piece's offset, and the push's id.
   wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0,
@@ -241,13 +241,13 @@ void StreamLinks::Refuse(NodeId peer, FrameRefusal reason) {
 
 // Checks a received frame, and passes it to the overload for its kind. The token must be that of
 // the pipe's peer, so with TLS a frame is bound to a certificate.
-void StreamLinks::Take(End* end, const PipeFrame& frame) {
+void StreamLinks::OnFrame(End* end, const PipeFrame& frame) {
   const std::optional<ReceivedFrame> read = ReadPipeFrame(frame);
   if (!read.has_value()) return Refuse(end->peer, FrameRefusal::kMalformed);
   const auto link = links_.find(end->peer);
   const bool has_token = link != links_.end() && link->second.peer.receive_token == TokenOf(*read);
   if (has_token || std::holds_alternative<wire::PushEndFrame>(*read)) {
-    return std::visit([&](const auto& kind) { Take(end, kind, frame); }, *read);
+    return std::visit([&](const auto& kind) { OnFrame(end, kind, frame); }, *read);
   }
   const auto* push = std::get_if<wire::PushFrame>(&*read);
   if (push != nullptr && push->offset > 0) return;  // it was refused at its first piece
@@ -256,12 +256,12 @@ void StreamLinks::Take(End* end, const PipeFrame& frame) {
 }
 
 // A peer's request. One over a closing link or pipe is ignored, and fails when that has ended.
-void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole) {
+void StreamLinks::OnFrame(End* end, const wire::PullRequestFrame& frame, const PipeFrame& whole) {
   Link* link = UsableLink(end->peer);
   if (link == nullptr || end->is_retired) return;
   // Remember the request's pipe for the answer, and the newest such pipe as a fallback.
-  if (end->id > link->asked_over || FindEnd(link->asked_over) == nullptr)
-    link->asked_over = end->id;
+  if (end->id > link->newest_request_pipe || FindEnd(link->newest_request_pipe) == nullptr)
+    link->newest_request_pipe = end->id;
   PullRequest request = ToPullRequest(end->peer, frame);
   request.record = RecordIn(frame, whole);
   // The limit bounds the memory for requests that were never answered. Forgetting all is harmless,
@@ -273,7 +273,7 @@ void StreamLinks::Take(End* end, const wire::PullRequestFrame& frame, const Pipe
 
 // An answer without data. It is ignored unless it is for an open pull from that peer, whose data
 // has not begun.
-void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeFrame& whole) {
+void StreamLinks::OnFrame(End* end, const wire::PullAnswerFrame& frame, const PipeFrame& whole) {
   PullAnswer answer = ToPullAnswer(end->peer, frame);
   answer.record = RecordIn(frame, whole);
   const auto found = pulls_.find(answer.request_id);
@@ -294,19 +294,20 @@ void StreamLinks::Take(End* end, const wire::PullAnswerFrame& frame, const PipeF
   if (IsFinal(answer.verdict)) EndPull(answer.request_id, PullEnd::kNoData);
 }
 
-void StreamLinks::Take(End* end, const wire::PullCancelFrame& frame, const PipeFrame& /*whole*/) {
+void StreamLinks::OnFrame(End* end, const wire::PullCancelFrame& frame,
+                          const PipeFrame& /*whole*/) {
   requests_.erase(std::pair(end->peer, RequestId{frame.request_id}));
   sink_.OnPullCancel(end->peer, RequestId{frame.request_id});
 }
 
-void StreamLinks::Take(End* end, const wire::IdleCloseFrame& /*frame*/,
-                       const PipeFrame& /*whole*/) {
+void StreamLinks::OnFrame(End* end, const wire::IdleCloseFrame& /*frame*/,
+                          const PipeFrame& /*whole*/) {
   Refuse(end->peer, FrameRefusal::kMalformed);  // only UCX has such frames
 }
 
 // A piece of data. The first one binds the pull to that push and its pipe. The pieces must come in
 // order, and have the expected size in all.
-void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& whole) {
+void StreamLinks::OnFrame(End* end, const wire::PushFrame& frame, const PipeFrame& whole) {
   PullAnswer answer = ToPullAnswer(end->peer, frame.answer);
   answer.record = RecordIn(frame, whole);
   const RequestId id = answer.request_id;
@@ -354,7 +355,7 @@ void StreamLinks::Take(End* end, const wire::PushFrame& frame, const PipeFrame& 
 }
 
 // The reader's reply ends a send.
-void StreamLinks::Take(End* end, const wire::PushEndFrame& frame, const PipeFrame& /*whole*/) {
+void StreamLinks::OnFrame(End* end, const wire::PushEndFrame& frame, const PipeFrame& /*whole*/) {
   const auto found = sends_.find(frame.push_id);
   if (found == sends_.end() || found->second.pipe != end->id) return;
   const bool sent = frame.landed == 1 && found->second.pushed_bytes == found->second.data.bytes;
