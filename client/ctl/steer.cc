@@ -126,7 +126,7 @@ SteerOutcome DescribeMachines(Command command, const v1::MachineReply& reply) {
   const char* result = " accepts trainers";
   if (command == Command::kEvict) result = " is evicted until you admit it";
   if (command == Command::kAdmit) result = " is admitted";
-  SteerOutcome outcome{"", true};
+  SteerOutcome outcome{.text = "", .is_complete = true};
   for (const v1::SteeredNode& node : reply.nodes()) {
     const std::string name = absl::StrCat(node.host_name(), node.host_name().empty() ? "(" : " (",
                                           ShortId(node.node_id()), " at ", node.control_address());

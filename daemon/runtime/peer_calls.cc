@@ -77,7 +77,10 @@ void PeerCalls::Run(const Sync& action) {
           return Feed(SyncRefused{address, ReasonOf(status), node});
         // A sync is large, so a timeout may mean a network that drops large packets.
         if (absl::IsDeadlineExceeded(status)) DiagnosePacketLoss(callee);
-        Feed(SyncFailed{address, ReasonOf(status), absl::IsNotFound(status), node});
+        Feed(SyncFailed{.address = address,
+                        .reason = ReasonOf(status),
+                        .is_another = absl::IsNotFound(status),
+                        .node = node});
       });
 }
 
@@ -111,8 +114,10 @@ void PeerCalls::Run(const Gossip& action) {
       },
       [this, address = action.address, probe = action.probe](absl::StatusOr<swim::Message> answer) {
         if (answer.ok()) return Feed(GossipAnswered{address, probe, *std::move(answer)});
-        Feed(GossipFailed{address, probe, ReasonOf(answer.status()),
-                          absl::IsAlreadyExists(answer.status())});
+        Feed(GossipFailed{.address = address,
+                          .probe = probe,
+                          .reason = ReasonOf(answer.status()),
+                          .refused = absl::IsAlreadyExists(answer.status())});
       });
 }
 
@@ -151,7 +156,10 @@ void PeerCalls::Run(const SendMemberMessage& action) {
       },
       [this, attach = action.attach,
        call = action.call](const absl::StatusOr<v1::LetterReply>& reply) {
-        Feed(MemberMessageEnded{attach, call, reply.ok() || absl::IsUnimplemented(reply.status())});
+        Feed(
+            MemberMessageEnded{.attach = attach,
+                               .call = call,
+                               .has_arrived = reply.ok() || absl::IsUnimplemented(reply.status())});
       });
 }
 

@@ -55,11 +55,12 @@ std::string JsonCurves(const CurveLog& log) {
 void CurveRecorder::OnPublished(absl::Time now) {
   if (now < next_sample_) return;
   next_sample_ = now + kSamplePauseMin;
-  source_->Stats("", /*with_segments=*/false, [this](const absl::StatusOr<StatsReport>& stats) {
-    if (!stats.ok()) return;  // the core's queue is full: the curves lack one point
-    const MutexLock lock(&mutex_);
-    log_.Add(*stats);
-  });
+  source_->Stats(/*run_id=*/"", /*with_segments=*/false,
+                 [this](const absl::StatusOr<StatsReport>& stats) {
+                   if (!stats.ok()) return;  // the core's queue is full: the curves lack one point
+                   const MutexLock lock(&mutex_);
+                   log_.Add(*stats);
+                 });
 }
 
 // Forgets the replicas that are gone, so that a new trainer cannot inherit the curves of an earlier
@@ -73,7 +74,7 @@ void CurveRecorder::BeforeAttach(const std::vector<ReplicaStatsSnapshot>& all) {
 // thread wait for it. The JSON is built here, and not on the event loop.
 absl::StatusOr<std::string> CurveRecorder::Json() {
   Question<CurveLog> question([this](MeshSource::Done<CurveLog> done) {
-    source_->Stats("", /*with_segments=*/false,
+    source_->Stats(/*run_id=*/"", /*with_segments=*/false,
                    [this, done = std::move(done)](const absl::StatusOr<StatsReport>& stats) {
                      if (!stats.ok()) return done(stats.status());
                      const MutexLock lock(&mutex_);

@@ -133,7 +133,8 @@ bool Read(const v1::SeatStatus& proto, MemberStatus* status) {
              .volunteers = proto.volunteers()};
   for (const v1::SeatStatus::Wait& row : proto.waits()) {
     if (status->waits.size() == kWaitsMax) return false;
-    Wait& wait = status->waits.emplace_back(Wait{{}, row.passed_gate(), row.arbiter() - 1});
+    Wait& wait = status->waits.emplace_back(
+        Wait{.key = {}, .passed_barrier = row.passed_gate(), .arbiter = row.arbiter() - 1});
     if (!Read(row.key(), &wait.key) || !Read(row.lacks(), &wait.lacks)) return false;
   }
   return status->position.IsValid();
@@ -147,15 +148,21 @@ bool Read(const v1::SeatNote& proto, std::vector<Note>* notes) {
   if (proto.has_skip()) notes->emplace_back(Skip{key});
   if (proto.has_verdict()) notes->emplace_back(Decision{key, node_ranks});
   if (const auto& grant = proto.grant(); proto.has_grant()) {
-    notes->emplace_back(
-        Grant{grant.seat(), grant.tenure(), grant.is_late(), node_ranks, grant.memo()});
+    notes->emplace_back(Grant{.node_rank = grant.seat(),
+                              .tenure = grant.tenure(),
+                              .is_late = grant.is_late(),
+                              .present = node_ranks,
+                              .join_info = grant.memo()});
     return grant.memo().size() <= kJoinInfoBytesMax;
   }
   if (!proto.has_piece()) return true;
   const auto& piece = proto.piece();
   const uint32_t bytes = piece.value_bytes();
-  notes->emplace_back(Piece{key, piece.seat(), bytes, piece.index(),
-                            std::make_shared<const std::string>(piece.data())});
+  notes->emplace_back(Piece{.key = key,
+                            .node_rank = piece.seat(),
+                            .value_bytes = bytes,
+                            .index = piece.index(),
+                            .bytes = std::make_shared<const std::string>(piece.data())});
   // `bytes` is the size of the whole value, which is split into PiecesOf(bytes) pieces. Each but
   // the last must have kPieceBytes.
   return bytes <= kValueBytesMax && piece.index() < PiecesOf(bytes) &&
@@ -187,8 +194,10 @@ absl::StatusOr<std::shared_ptr<const collective::MemberMessage>> MemberMessageFr
     const v1::Letter& proto) {
   absl::StatusOr<NodeInfo> self = FromProto(proto.self());
   if (!self.ok()) return Within(self.status(), "Letter.self");
-  collective::MemberMessage message{
-      *std::move(self), CalleeFromProto(proto.meant_for()), proto.to(), {}};
+  collective::MemberMessage message{.self = *std::move(self),
+                                    .meant_for = CalleeFromProto(proto.meant_for()),
+                                    .to = proto.to(),
+                                    .status = {}};
   if (!collective::Read(proto.status(), &message.status)) {
     return Wrong("Letter.status has a seat, a count or a wait beyond the limits");
   }

@@ -57,7 +57,8 @@ Proto OfferToProto(const LinkOffer& offer) {
 
 // A path with a problem is not offered, so its other fields do not matter.
 absl::StatusOr<PathOffer> PathFromProto(const v1::PathOffer& proto) {
-  if (!proto.problem().empty()) return PathOffer{CleanText(proto.problem(), kReasonBytesMax)};
+  if (!proto.problem().empty())
+    return PathOffer{.problem = CleanText(proto.problem(), kReasonBytesMax)};
   absl::Status status = CheckCount("address", proto.address().size(), kTransportAddressBytesMax);
   status.Update(CheckCount("traits", proto.traits().size(), kReasonBytesMax));
   status.Update(CheckCount("listeners", proto.listeners_size(), kDataAddressesMax));
@@ -65,8 +66,10 @@ absl::StatusOr<PathOffer> PathFromProto(const v1::PathOffer& proto) {
     if (status.ok()) status = CheckHostPort("listeners", listener);
   }
   if (!status.ok()) return status;
-  return PathOffer{
-      "", proto.address(), proto.traits(), {proto.listeners().begin(), proto.listeners().end()}};
+  return PathOffer{.problem = "",
+                   .address = proto.address(),
+                   .traits = proto.traits(),
+                   .listeners = {proto.listeners().begin(), proto.listeners().end()}};
 }
 
 // Reads the list of paths. A daemon with older software sends none, and has only the transport of
@@ -152,8 +155,11 @@ v1::PipeHello ToProto(const PipeRequest& request) {
 absl::StatusOr<PipeRequest> FromProto(const v1::PipeHello& proto) {
   absl::StatusOr<NodeInfo> self = FromProto(proto.self());
   if (!self.ok()) return Within(self.status(), "PipeHello.self");
-  PipeRequest request{*std::move(self), CalleeFromProto(proto.meant_for()),
-                      Callee{CalleeFromProto(proto.target()), ""}, proto.bulk(), proto.ticket()};
+  PipeRequest request{.self = *std::move(self),
+                      .meant_for = CalleeFromProto(proto.meant_for()),
+                      .target = Callee{.node = CalleeFromProto(proto.target()), .address = ""},
+                      .bulk = proto.bulk(),
+                      .ticket = proto.ticket()};
   // Only a tunnel has a target.
   if (request.target.node.IsZero()) return request;
   const absl::Status address = CheckHostPort("PipeHello.target_address", proto.target_address());
@@ -180,7 +186,7 @@ absl::StatusOr<TunnelTickets> FromProto(const v1::AwaitTunnelsReply& proto) {
   const absl::Status count =
       CheckCount("AwaitTunnelsReply.tickets", proto.tickets_size(), kTicketsMax);
   if (!count.ok()) return count;
-  TunnelTickets tickets{{}, proto.needless()};
+  TunnelTickets tickets{.tickets = {}, .needless = proto.needless()};
   for (const v1::TunnelTicket& row : proto.tickets()) {
     // Zero stands for no ticket.
     if (row.ticket() == 0) return Wrong("AwaitTunnelsReply has a ticket that is zero");

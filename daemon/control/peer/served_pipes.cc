@@ -57,7 +57,7 @@ class ServedPipe final : public PipeCall,
     auto call = std::static_pointer_cast<ServedPipe>(shared_from_this());
     handler_->OnPipe(*std::move(request), MakeOwnerHandle(),
                      [call = std::move(call)](const NodeInfo& self) {
-                       call->SendHello(ToProto(PipeRequest{self, {}}));
+                       call->SendHello(ToProto(PipeRequest{.self = self, .meant_for = {}}));
                      });
     return absl::OkStatus();
   }

@@ -99,7 +99,7 @@ void ExactAgreement::AwaitOthers() {
     }
     // With a daemon or a trainer of an earlier release, the consensus cannot leave anybody out.
     needs_all_ |= !other.knows_meetings || (is_ready && !other.attendance.call.is_running());
-    attendees.push_back({&other, is_ready});
+    attendees.push_back({.info = &other, .calls = is_ready});
     const Round last_training_round =
         is_ready ? Round{Value(other.ready_from) - 1} : other.published_round;
     if (last_training_round >= Unpublished())
@@ -157,7 +157,9 @@ void ExactAgreement::FollowMeeting(absl::Span<const Attendee> attendees,
       static_cast<uint32_t>(std::ranges::find(numbers, own().number) - numbers.begin());
   // patience_ is the trainer's timeout. half_since_ is since when half of the run has been calling,
   // and InfiniteFuture while fewer do.
-  const ConsensusTimes times = {patience_, now - ready_since_, now - std::min(now, half_since_)};
+  const ConsensusTimes times = {.timeout = patience_,
+                                .waited = now - ready_since_,
+                                .waited_as_half = now - std::min(now, half_since_)};
   ConsensusDecision decision = DecideConsensus(attendees, place, times);
   half_since_ = decision.has_half ? std::min(now, half_since_) : absl::InfiniteFuture();
   if (*decision.reason != '\0') Inform(absl::StrCat("waits no longer: ", decision.reason));

@@ -101,7 +101,7 @@ std::optional<uint64_t> HeadStart::FindWaitingRun() const {
     if (!IsPresent(member)) continue;
     // That replica's daemon runs older software, which would not understand the flags.
     if (!member.info.knows_meetings) return std::nullopt;
-    attendees.push_back({&member.info, WaitsInCall(member.info)});
+    attendees.push_back({.info = &member.info, .calls = WaitsInCall(member.info)});
   }
   // It has a value if the callers are at least half of the run, and outnumber those that have
   // passed them.
@@ -131,7 +131,7 @@ void HeadStart::CompareWithRun() {
   // If the holders do not outnumber those that are ahead, there is no run left to defer to.
   if (steps.size() <= ahead_count || has_lapsed) {
     info.attendance.is_new = false;
-    return SetAhead(false, 0);
+    return SetAhead(false, /*run_step=*/0);
   }
   std::ranges::sort(steps);
   // A replica is no longer new once an older one has reached the first step that it has trained.
@@ -141,7 +141,7 @@ void HeadStart::CompareWithRun() {
   if (is_ahead()) {
     const uint64_t median = steps[steps.size() / 2];
     has_run_gone_on_ = median > run_step_;
-    if (median >= StepOf(info)) SetAhead(false, 0);
+    if (median >= StepOf(info)) SetAhead(false, /*run_step=*/0);
     return;
   }
   // A replica that rejoins may just be much faster than the others, and would have to join again

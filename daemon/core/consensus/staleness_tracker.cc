@@ -212,7 +212,8 @@ void StalenessTracker::Update(bool waits) {
 Census StalenessTracker::census() const {
   if (run_->config().is_transfer) return {};
   const bool lacks_model = is_outdated() || missed_step_ != 0 || overrun_.overruns();
-  return lacks_model ? Census{0, std::max(run_->live_replicas(), 1U)} : run_->survivors();
+  return lacks_model ? Census{.holders = 0, .replicas = std::max(run_->live_replicas(), 1U)}
+                     : run_->survivors();
 }
 
 bool StalenessTracker::is_apart() const {

@@ -132,12 +132,16 @@ void FirstCopy::BeginPass(FirstWeights weights) {
       std::erase(weights.holders, sources_[segment]);
   }
   const uint32_t number = *run_->NumberOf(replica_);
-  RoundPlan plan{Round{tag_}, RoundKind::kFirstCopy, run_->ViewOf(Next(run_->newest_round())), {}};
+  RoundPlan plan{.round = Round{tag_},
+                 .kind = RoundKind::kFirstCopy,
+                 .view = run_->ViewOf(Next(run_->newest_round())),
+                 .partners = {}};
   const auto segments = static_cast<uint32_t>(in_arena_.size());
   sources_ = FirstWeightsSources(weights, *plan.view, number, segments, passes_);
   for (uint32_t segment = 0; segment < segments; ++segment) {
     // A replica that is its own source pulls nothing.
-    plan.partners.push_back({in_arena_[segment] ? number : sources_[segment], number});
+    plan.partners.push_back(
+        {.source = in_arena_[segment] ? number : sources_[segment], .sink = number});
   }
   ++passes_;
   next_pass_at_ = context_->now() + kPassInterval;
@@ -181,7 +185,10 @@ void FirstCopy::Finish() {
   if (run_->config().counts_steps) {
     const uint64_t step = FirstStepOf(*run_, own().weights_tag);
     own().first_step = step;
-    own().record = {NewLineage(run_->origin(), own().weights_tag), /*round=*/0, step, step};
+    own().record = {.lineage = NewLineage(run_->origin(), own().weights_tag),
+                    .round = 0,
+                    .step = step,
+                    .previous_step = step};
   }
   context_->TellHosts();
   Close();

@@ -164,7 +164,11 @@ void LocalReplica::NoteStep(const Published& event) {
   ReplicaInfo& own = run_->MemberAt(own_).info;
   const uint64_t previous = has_published() ? own.record.step : page_.heard.step;
   // `marks` are counters that only trainers interpret. The daemon passes them on.
-  own.record = {lineage_, Value(event.round), event.record.step, previous, event.record.marks};
+  own.record = {.lineage = lineage_,
+                .round = Value(event.round),
+                .step = event.record.step,
+                .previous_step = previous,
+                .marks = event.record.marks};
   // During an exact average, the weights count as those of the mean's step.
   if (const std::optional<ConsensusDecision>& meeting = exact_.meeting();
       meeting.has_value() && exact_.is_averaging()) {

@@ -31,7 +31,10 @@ constexpr absl::Duration kDonorLagMax = absl::Seconds(15);
 // has failed to bring that segment.
 RoundPlan CatchUpPlanner::PlanPass(Round round, size_t segments,
                                    const CatchUpProgress& progress) const {
-  RoundPlan plan = {round, RoundKind::kCatchUp, run_->ViewOf(Next(run_->newest_round())), {}};
+  RoundPlan plan = {.round = round,
+                    .kind = RoundKind::kCatchUp,
+                    .view = run_->ViewOf(Next(run_->newest_round())),
+                    .partners = {}};
   // Slow replicas sit out some gossip exchanges. That must not affect where a failed pull goes
   // next.
   if (plan.view->view().has_shares()) plan.view = plan.view->Uniform();
@@ -43,8 +46,8 @@ RoundPlan CatchUpPlanner::PlanPass(Round round, size_t segments,
   for (uint32_t segment = 0; !all.empty() && segment < segments; ++segment) {
     const uint64_t draw = Hash64({replica_.high, replica_.low, Value(round), segment});
     const bool stays_in_site = !same_site.empty() && !progress.HasFailed(segment);
-    plan.partners.push_back(
-        {stays_in_site ? same_site[draw % same_site.size()] : all[draw % all.size()], own_});
+    const std::vector<uint32_t>& donors = stays_in_site ? same_site : all;
+    plan.partners.push_back({.source = donors[draw % donors.size()], .sink = own_});
   }
   return plan;
 }

@@ -107,7 +107,7 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
       if (Precedes(info, winner->info, knows_foreign)) winner = &member;
     } else if (is_equal) {
       // That founder already trains from the same weights as this one has.
-      return {Action::kEqual, info.weights_tag, {}, {}};
+      return {.action = Action::kEqual, .tag = info.weights_tag, .holders = {}, .takers = {}};
     } else {
       others_train = true;
     }

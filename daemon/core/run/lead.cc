@@ -30,7 +30,9 @@ Lead FindLead(const Run& run, IsReachableMember is_reachable) {
     if (member.info.attendance.is_ahead) record.step = 0;
     const bool leads = lead.lineage == 0 || record.step > lead.step ||
                        (record.step == lead.step && record.lineage < lead.lineage);
-    if (leads && Holds(member, is_reachable)) lead = {record.lineage, record.step, 0};
+    if (leads && Holds(member, is_reachable)) {
+      lead = {.lineage = record.lineage, .step = record.step};
+    }
   }
   // Count the holders of its lineage, as this daemon sees them and as their own daemons do.
   for (const auto& [replica, member] : run.members()) {

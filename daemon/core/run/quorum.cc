@@ -27,7 +27,7 @@ Round LastKnownRound(const ReplicaInfo& info) {
 // `replicas` are those plus the members lost with it. Members that were gone earlier do not count.
 Census CountSides(const Run& run, const Member& lost) {
   const Round last = LastKnownRound(lost.info);
-  Census census = {0, 0};
+  Census census = {.holders = 0, .replicas = 0};
   for (const auto& [replica, member] : run.members()) {
     const ReplicaInfo& info = member.info;
     // Whether both were in the run in some round.

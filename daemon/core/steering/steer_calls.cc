@@ -59,7 +59,9 @@ std::string DescribeUnable(const std::vector<ReplicaSave>& replicas) {
 
 void SteerCalls::On(const SteerRequested& event) {
   const SteerRequest& request = event.request;
-  Call call{request.action, context_->now() + request.wait, request.at_next_save};
+  Call call{.action = request.action,
+            .deadline = context_->now() + request.wait,
+            .at_next_save = request.at_next_save};
   absl::Status begun = absl::ResourceExhaustedError(absl::StrCat(
       kSteerCallsMax, " actions wait for their results here; try again later, or elsewhere"));
   if (calls_.size() < kSteerCallsMax) {

@@ -94,10 +94,12 @@ SteeringRecord Steering::Record() const {
 
 void Steering::Merge(const SyncMessage& message) {
   const SteeringRecord& theirs = message.steering;
-  peer_reports_[message.self.node_id] = {
-      {theirs.host_name, message.job.machine, theirs.readiness, theirs.is_evicted},
-      theirs.trainers,
-      context_->now()};
+  peer_reports_[message.self.node_id] = {.state = {.host_name = theirs.host_name,
+                                                   .machine = message.job.machine,
+                                                   .readiness = theirs.readiness,
+                                                   .knows_eviction = theirs.is_evicted},
+                                         .trainers = theirs.trainers,
+                                         .reported_at = context_->now()};
   for (const Eviction& row : theirs.evictions) Take(row);
   for (const Order& order : theirs.orders) Take(order);
   NoteFailedStops(theirs.trainers);

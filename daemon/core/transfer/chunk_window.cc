@@ -83,9 +83,10 @@ void ChunkWindow::Slide() {
                                 .bytes = static_cast<uint32_t>(bytes),
                                 .slot = static_cast<uint32_t>(entered_ % slots_)};
       ++entered_;
-      chunks_.emplace(PositionOf(task),
-                      Chunk{task, part.neighbors, is_own ? State::kDue : State::kMissing,
-                            absl::InfiniteFuture()});
+      chunks_.emplace(PositionOf(task), Chunk{.task = task,
+                                              .neighbors = part.neighbors,
+                                              .state = is_own ? State::kDue : State::kMissing,
+                                              .unanswered_since = absl::InfiniteFuture()});
       part.offset += bytes;
       if (part.offset < part.bytes) continue;
     }

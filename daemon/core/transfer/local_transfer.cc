@@ -35,6 +35,8 @@ namespace {
 constexpr absl::Duration kTrainerSilenceMax = absl::Seconds(15);
 // This often the waiting trainer is shown that its daemon lives.
 constexpr absl::Duration kHeartbeatInterval = absl::Seconds(10);
+// The parts of the state itself are numbered from 1.
+constexpr uint32_t kManifestPart = 0;
 
 }  // namespace
 
@@ -103,7 +105,7 @@ void LocalTransfer::FormGroup(absl::Span<const TransferMember* const> reported) 
   std::ranges::sort(members_, WinsOver);  // by priority, then by name
   own_.stage = TransferStage::kMet;
   own_.group = group;
-  AddPart(0, request_.parts * sizeof(transfer::ManifestEntry));
+  AddPart(kManifestPart, request_.parts * sizeof(transfer::ManifestEntry));
 }
 
 // Updates the members' stages from their daemons' reports, and plans the parts once all have

@@ -76,7 +76,10 @@ void PathTrials::Add(const LinkOffer& theirs, const ByPath<std::string>& problem
   Remove(theirs.self.node_id);
   ByPath<bool> allowed;
   for (const DataPath path : kDataPaths) allowed[path] = problems[path].empty();
-  links_.emplace(theirs.self.node_id, Link{theirs, PathChoice(allowed), ++last_id_, problems});
+  links_.emplace(theirs.self.node_id, Link{.theirs = theirs,
+                                           .choice = PathChoice(allowed),
+                                           .serial = ++last_id_,
+                                           .problems = problems});
 }
 
 void PathTrials::Remove(NodeId peer) {
@@ -213,7 +216,7 @@ void PathTrials::OnPullEnded(const PullEnded& event) {
   if (link->pulls[trial.path] != event.request_id) return;
   link->pulls[trial.path] = RequestId{};
   if (event.end == PullEnd::kLanded) {
-    End(link, trial.path, "");
+    End(link, trial.path, /*problem=*/"");
   } else if (trial.is_refused) {
     End(link, trial.path, "the other daemon cannot use it now; its log says why");
   } else if (event.end == PullEnd::kFailed) {

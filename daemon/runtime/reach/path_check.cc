@@ -33,7 +33,7 @@ void PathCheck::Check(const LinkOffer& theirs, DataPath path, const Done& done) 
   // Look is a ping whose reply also says from which address it has come.
   const auto attempt = [this, node](const std::string& address, absl::Duration timeout,
                                     const Router::Done<v1::ProbeReply>& answered) {
-    options_.peers->Look(address, options_.self, 0, timeout,
+    options_.peers->Look(address, options_.self, /*padding_bytes=*/0, timeout,
                          [node, answered](absl::StatusOr<v1::ProbeReply> reply) {
                            if (reply.ok() && !IsFrom(reply, node)) {
                              return answered(absl::NotFoundError("another daemon answers"));
@@ -71,7 +71,7 @@ void PathCheck::CheckTcp(const LinkOffer& theirs, const v1::ProbeReply& reply, c
                                   theirs.inner_address, " behind ", theirs.self.control_address)});
   };
   options_.peers->Look(
-      theirs.inner_address, options_.self, 0, PortTrials::kPatience,
+      theirs.inner_address, options_.self, /*padding_bytes=*/0, PortTrials::kPatience,
       [this, on_inner_reply, address = theirs.inner_address](absl::StatusOr<v1::ProbeReply> inner) {
         options_.executor->Post([=, this, inner = std::move(inner)] {
           options_.peers->Forget(address);

@@ -212,8 +212,9 @@ void Router::TrialEnded(const TryRoute& trial, const absl::Status& result) {
   if (!answered && route.kind == Route::kProxy && callee.node.IsZero()) {
     const std::string why = WhyNotConnected(result.message());
     if (std::exchange(proxy_problems_[callee], why) != why) {
-      options_.log(false, absl::StrCat("the proxy ", options_.proxy.address, " does not lead to ",
-                                       callee.address, ": ", why));
+      options_.log(/*is_warning=*/false,
+                   absl::StrCat("the proxy ", options_.proxy.address, " does not lead to ",
+                                callee.address, ": ", why));
     }
   }
   RouteActions actions;
@@ -255,9 +256,10 @@ void Router::Run(const RouteChanged& action) {
         // Weights take a separate (`bulk`) tunnel, so that calls never wait behind them.
         {is_direct ? "" : AddressOf(callee, route, /*bulk=*/true), Describe(route)});
   }
-  options_.log(false, absl::StrCat("node ", callee.node.ToString(),
-                                   is_direct ? " answers" : " does not answer", " at ",
-                                   callee.address, "; the route to it is now: ", Describe(route)));
+  options_.log(
+      /*is_warning=*/false,
+      absl::StrCat("node ", callee.node.ToString(), is_direct ? " answers" : " does not answer",
+                   " at ", callee.address, "; the route to it is now: ", Describe(route)));
 }
 
 // No route was found, so the held calls fail.

@@ -41,7 +41,7 @@ absl::Status Router::StartSplicer() {
 void Router::WarnOnce(const absl::Status& problem) {
   if (!absl::IsResourceExhausted(problem) || problem.message() == last_problem_) return;
   last_problem_ = std::string(problem.message());
-  options_.log(true,
+  options_.log(/*is_warning=*/true,
                absl::StrCat("daemons that cannot be dialed are out of reach: ", last_problem_));
 }
 
@@ -99,7 +99,8 @@ void Router::CloseUnusedEntrances(const Callee& callee) {
 // The gRPC client has connected to an entrance. Continues that connection to a guest, or to a
 // relay. If that is not possible, it is dropped, which the client sees as a failed connection.
 void Router::Enter(const Callee& callee, const Route& route, bool bulk, FileDescriptor connection) {
-  Splicer::Tunnel tunnel{{splicer_->PipeOver(std::move(connection))}, options_.self.node_id};
+  Splicer::Tunnel tunnel{.ends = {splicer_->PipeOver(std::move(connection))},
+                         .owner = options_.self.node_id};
   const absl::Time now = Executor::Now();
   if (route.kind == Route::kGuest) {
     if (routes_.IsGuest(now, callee)) guests_.Park(now, callee, std::move(tunnel), bulk);
@@ -108,8 +109,9 @@ void Router::Enter(const Callee& callee, const Route& route, bool bulk, FileDesc
   // The way to a relay must not be relayed itself, or two daemons could be each other's relay.
   const Route to_relay = RouteOf(route.via);
   if (to_relay.kind == Route::kRelay) return;
-  tunnel.ends[1] = options_.peers->OpenPipe(AddressOf(route.via, to_relay, bulk),
-                                            {options_.self, route.via.node, callee, bulk});
+  tunnel.ends[1] = options_.peers->OpenPipe(
+      AddressOf(route.via, to_relay, bulk),
+      {.self = options_.self, .meant_for = route.via.node, .target = callee, .bulk = bulk});
   splicer_->Join(std::move(tunnel));
 }
 
@@ -144,15 +146,16 @@ void Router::Relay(const PipeRequest& request, std::shared_ptr<Pipe> pipe) {
   const Callee caller{request.self.node_id, request.self.control_address};
   const Callee& target = request.target;
   if (options_.relay_bytes_per_second <= 0) return;  // this daemon does not relay
-  Splicer::Tunnel tunnel{{std::move(pipe)}, caller.node, /*is_relayed=*/true};
+  Splicer::Tunnel tunnel{.ends = {std::move(pipe)}, .owner = caller.node, .is_relayed = true};
   if (routes_.IsGuest(now, target)) {
     guests_.Park(now, target, std::move(tunnel), request.bulk);
     return Perform({}, {});
   }
   const Route* route = routes_.Working(target);
   if (route == nullptr || !route->dials() || !routes_.IsGuest(now, caller)) return;
-  tunnel.ends[1] = options_.peers->OpenPipe(AddressOf(target, *route),
-                                            {options_.self, target.node, target, request.bulk});
+  tunnel.ends[1] = options_.peers->OpenPipe(
+      AddressOf(target, *route),
+      {.self = options_.self, .meant_for = target.node, .target = target, .bulk = request.bulk});
   splicer_->Join(std::move(tunnel));
 }
 
@@ -186,7 +189,9 @@ void Router::Run(const WaitAt& action) {
       absl::Status status = StartSplicer();
       if (status.ok()) {
         status = LeadToOwnPort(
-            options_.peers->OpenPipe(address, {options_.self, host.node, {}, bulk, ticket}),
+            options_.peers->OpenPipe(
+                address,
+                {.self = options_.self, .meant_for = host.node, .bulk = bulk, .ticket = ticket}),
             host.node);
       }
       WarnOnce(status);

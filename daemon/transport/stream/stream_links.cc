@@ -95,7 +95,8 @@ const StreamDetour* StreamLinks::DetourOf(const Link& link) const {
 // Publishes the link's state for operators. It counts as in use only once it has carried something.
 void StreamLinks::ReportPath(const Link& link, std::string reason) {
   if (link.is_draining) return;
-  PathReport path{link.peer.node, "", "", std::move(reason)};
+  PathReport path{
+      .peer = link.peer.node, .transport = "", .device = "", .reason = std::move(reason)};
   if (link.has_carried) {
     const StreamDetour* detour = DetourOf(link);
     path.transport = "stream";
@@ -243,7 +244,7 @@ bool StreamLinks::Drop(PipeId id) {
   for (const auto& [push_id, send] : sends_) {
     if (send.pipe == id) sends.push_back(push_id);
   }
-  for (const uint64_t push_id : sends) EndSend(push_id, false);
+  for (const uint64_t push_id : sends) EndSend(push_id, /*sent=*/false);
   ForgetIfDrained(dropped.mapped().peer);
   return !pulls.empty();
 }
@@ -263,7 +264,7 @@ void StreamLinks::OnEnded(PipeId id, const std::string& reason) {
 
 // Takes the frames that have arrived on a pipe. Handle then acts on them.
 StreamLinks::Arrival StreamLinks::Fetch(PipeId id) {
-  Arrival arrival{id, {}, std::nullopt};
+  Arrival arrival{.pipe = id, .frames = {}, .end = std::nullopt};
   const End* end = FindEnd(id);
   if (end == nullptr) return arrival;
   while (std::optional<PipeFrame> frame = end->pipe->Read()) {

@@ -126,7 +126,7 @@ void StreamLinks::Cancel(RequestId request_id) {
 void StreamLinks::Answer(const PullAnswer& answer) {
   Link* link = UsableLink(answer.peer);
   if (link == nullptr) return;
-  const auto frame = MakeAnswerFrame(link->peer.send_token, answer, 0);
+  const auto frame = MakeAnswerFrame(link->peer.send_token, answer, /*data_bytes=*/0);
   Write(EndForAnswer(link, answer.request_id, IsFinal(answer.verdict)), &frame, frame.bytes());
 }
 
@@ -134,15 +134,16 @@ void StreamLinks::Answer(const PullAnswer& answer) {
 void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendId send_id) {
   Link* link = UsableLink(answer.peer);
   if (link == nullptr || sends_.size() >= options_.sends_max) {
-    return sink_.OnSendEnded(send_id, false);
+    return sink_.OnSendEnded(send_id, /*sent=*/false);
   }
   const auto request = requests_.find(std::pair(answer.peer, answer.request_id));
   const bool is_datagram = request != requests_.end() && request->second.is_for_datagram;
   End* end = EndForAnswer(link, answer.request_id, /*is_last=*/true);
   const uint64_t push_id = ++last_push_id_;
   // Each piece begins with this header: the answer, the piece's offset, and the push's id.
-  wire::PushFrame push{MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame, 0,
-                       push_id};
+  wire::PushFrame push{.answer = MakeAnswerFrame(link->peer.send_token, answer, data.bytes).frame,
+                       .offset = 0,
+                       .push_id = push_id};
   push.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   push.answer.verdict = static_cast<uint32_t>(wire::Verdict::kData);
   const OpenSend& send = sends_[push_id] =
@@ -178,7 +179,7 @@ void StreamLinks::ContinuePushes(End* end) {
       // offset makes it end the pull.
       send.header.frame.offset = send.data.bytes;
       Write(end, &send.header, send.header.bytes());
-      EndSend(push_id, false);
+      EndSend(push_id, /*sent=*/false);
       continue;
     }
     send.header.frame.offset = send.pushed_bytes;
@@ -222,8 +223,8 @@ bool StreamLinks::Copy(const MemoryRegion& from, const MemoryRegion& to) {
 // The reply needs no token, because only the pipe's other end knows the push_id. A positive one is
 // held back, so that it can share a message with the next request.
 void StreamLinks::ReplyToPush(End* end, RequestId request_id, uint64_t push_id, bool landed) {
-  const wire::PushEndFrame frame{MakeHeader(wire::FrameType::kPushEnd, 0), Value(request_id),
-                                 push_id, landed ? 1U : 0U};
+  const wire::PushEndFrame frame{MakeHeader(wire::FrameType::kPushEnd, /*token=*/0),
+                                 Value(request_id), push_id, landed ? 1U : 0U};
   Queue(end, &frame, sizeof frame);
   if (landed) {
     replying_.insert(end->id);
@@ -252,7 +253,8 @@ void StreamLinks::OnFrame(End* end, const PipeFrame& frame) {
   const auto* push = std::get_if<wire::PushFrame>(&*read);
   if (push != nullptr && push->offset > 0) return;  // it was refused at its first piece
   Refuse(end->peer, FrameRefusal::kUnknownToken);
-  if (push != nullptr) ReplyToPush(end, RequestId{push->answer.request_id}, push->push_id, false);
+  if (push != nullptr)
+    ReplyToPush(end, RequestId{push->answer.request_id}, push->push_id, /*landed=*/false);
 }
 
 // A peer's request. One over a closing link or pipe is ignored, and fails when that has ended.
@@ -319,7 +321,7 @@ void StreamLinks::OnFrame(End* end, const wire::PushFrame& frame, const PipeFram
   if (!is_wanted) {
     if (frame.offset > 0) return;  // it was declined at its first piece
     observer_.AnswerUnasked();
-    return ReplyToPush(end, id, frame.push_id, false);
+    return ReplyToPush(end, id, frame.push_id, /*landed=*/false);
   }
   if (begins) {
     // Data over another pipe than the request's means that the peer runs older software. That sends
@@ -388,7 +390,8 @@ void StreamLinks::SetExpected(OpenPull* pull, bool is_expected) {
     if (const End* end = FindEnd(id)) transfers += end->transfers;
   }
   // The time until the next arrival measures the link only if more transfers are open.
-  link->count.Landed(now_, bytes, transfers > 1, absl::Microseconds(pull->request.round_trip_us));
+  link->count.Landed(now_, bytes, /*has_more=*/transfers > 1,
+                     absl::Microseconds(pull->request.round_trip_us));
 }
 
 // Ends a pull. If its data has begun, the source gets the reply that ends its send.

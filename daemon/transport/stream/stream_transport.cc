@@ -94,7 +94,7 @@ class StreamTransportImpl final : public StreamTransport, private StreamLinks::O
   void Send(const PullAnswer& answer, const MemoryRegion& data, SendId send_id) override {
     Post([this, answer, data, send_id](StreamLinks* links) {
       if (memory_.Find(data).has_value()) return links->Send(answer, data, send_id);
-      sink_->OnSendEnded(send_id, false);
+      sink_->OnSendEnded(send_id, /*sent=*/false);
     });
   }
   void Accept(NodeId peer, std::shared_ptr<Pipe> pipe) override {

@@ -38,8 +38,9 @@ constexpr int kPiecesPerTurn = 16;
 // the reader at once that the transfer has begun.
 void UcxDataThread::BeginPush(SendSlot* send, const MemoryRegion& data, ucp_mem_h memory) {
   const auto push_id = static_cast<uint64_t>(send - sends_.slots().data());
+  const wire::PushFrame frame{.answer = send->header.frame, .offset = 0, .push_id = push_id};
   Push& push = send->push.emplace(
-      Push{{{send->header.frame, 0, push_id}, send->header.record}, data, memory});
+      Push{.header = {frame, send->header.record}, .data = data, .memory = memory});
   push.header.frame.answer.header.type = static_cast<uint16_t>(wire::FrameType::kPush);
   UcxEndpoint* endpoint = send->endpoint;
   const bool must_wait = endpoint->pushes > 0 || endpoint->has_piece;
@@ -133,7 +134,8 @@ void UcxDataThread::EndPush(SendSlot* send, bool sent) {
 // Fails all pushes of an endpoint.
 void UcxDataThread::EndPushes(const UcxEndpoint* endpoint) {
   for (SendSlot& send : sends_.slots()) {
-    if (send.open && send.endpoint == endpoint && send.push.has_value()) EndPush(&send, false);
+    if (send.open && send.endpoint == endpoint && send.push.has_value())
+      EndPush(&send, /*sent=*/false);
   }
 }
 
@@ -152,7 +154,7 @@ ucs_status_t UcxDataThread::Take(NodeId peer, const wire::PushFrame& frame,
                          pull->push_id.value_or(frame.push_id) == frame.push_id;
   if (!is_wanted) {
     if (frame.offset > 0) return UCS_OK;  // it was declined at its first piece
-    ReplyToPush(peer, answer.request_id, frame.push_id, false);
+    ReplyToPush(peer, answer.request_id, frame.push_id, /*landed=*/false);
     return Decline(received);  // counts it, and lets UCX drop the data
   }
   const bool begins = !pull->push_id.has_value();
