@@ -232,7 +232,10 @@ PipeCall::Operation PipeCall::Next() {
   // A caller that has ended its side may have stopped reading. A write of the callee would then
   // never end, so it is cancelled.
   const bool must_cancel = broken_.has_value() || (reads_ended_ && is_writing_ && !is_caller_);
-  if (must_cancel && !std::exchange(is_cancelled_, true)) return Operation::kCancel;
+  if (must_cancel && !is_cancelled_) {
+    is_cancelled_ = true;
+    return Operation::kCancel;
+  }
   const bool is_over = is_cancelled_ || reads_ended_;
   if (!is_over && !is_reading_ && in_bytes_ < kReadAheadBytes) {
     is_reading_ = true;
@@ -248,7 +251,10 @@ PipeCall::Operation PipeCall::Next() {
     is_released_ = true;
     return Operation::kRelease;
   }
-  if (is_closed && !std::exchange(writes_ended_, true)) return Operation::kEndWrites;
+  if (is_closed && !writes_ended_) {
+    writes_ended_ = true;
+    return Operation::kEndWrites;
+  }
   return Operation::kNone;
 }
 

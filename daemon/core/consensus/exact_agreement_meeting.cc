@@ -201,7 +201,11 @@ void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint3
   members_.clear();
   absent_.clear();
   for (uint32_t k = 0; k < numbers.size(); ++k) {
-    (std::ranges::binary_search(decision.members, k) ? members_ : absent_).push_back(numbers[k]);
+    if (std::ranges::binary_search(decision.members, k)) {
+      members_.push_back(numbers[k]);
+    } else {
+      absent_.push_back(numbers[k]);
+    }
   }
   // A model may be exchanged in fragments, one in each round of a cycle. The consensus of such a
   // run takes one round, and skips the rest of a cycle, so that no fragment loses its turn.
@@ -227,7 +231,8 @@ void ExactAgreement::PlanTree(ConsensusDecision decision, absl::Span<const uint3
   if (!absent_.empty() || tries_ > 0) context_->TellHosts();
   // No weights need to move if the trainer averages by other means, or all still hold the same
   // result.
-  BeginTree(first, decision.receivers, way_ == ConsensusWay::kBarrier || decision.are_equal);
+  const bool is_barrier = way_ == ConsensusWay::kBarrier || decision.are_equal;
+  BeginTree(first, decision.receivers, is_barrier);
   meeting_ = std::move(decision);
 }
 

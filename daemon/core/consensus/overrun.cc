@@ -29,7 +29,11 @@ bool RestsAfterConsensus(const ReplicaInfo& info) {
 void Overrun::Trained(uint64_t stop) {
   const StepRecord& record = own().record;
   // A replica that has joined has skipped all steps up to its first one.
-  if (std::exchange(is_joining_, false)) skipped_steps_ = end_step_min_ = record.step;
+  if (is_joining_) {
+    is_joining_ = false;
+    skipped_steps_ = record.step;
+    end_step_min_ = record.step;
+  }
   counts_own_steps_ = stop == 0;
   if (counts_own_steps_ && skipped_steps_ != 0 && !was_off_step_) was_off_step_ = KeepsRunWaiting();
 }

@@ -166,7 +166,10 @@ void StalenessTracker::Update(bool waits) {
   if (waits && head_start_.must_yield()) {
     standstill_->SetStep(head_start_.run_step());
     ConsensusCall& call = info.attendance.call;
-    if (std::exchange(call.outdated_at, OutdatedAt()) != OutdatedAt()) context_->TellHosts();
+    if (call.outdated_at != OutdatedAt()) {
+      call.outdated_at = OutdatedAt();
+      context_->TellHosts();
+    }
   }
   // Find the highest steps of the replicas that descend from the same model, present and gone.
   uint64_t highest_present_step = 0;
@@ -189,9 +192,13 @@ void StalenessTracker::Update(bool waits) {
   // The loss is made up for once the rest has trained clearly further. The margin is there because
   // those that are gone may have taken steps after their last report.
   if (highest_present_step >= missed_step_ + standstill_->StepsOfStandstill()) missed_step_ = 0;
+  UpdateOutdated(waits, is_behind, highest_present_step);
+}
 
-  // Weights become outdated only while the replica waits in a consensus, and not if most of the run
-  // waits with it. They stay outdated while it is behind.
+// Weights become outdated only while the replica waits in a consensus, and not if most of the run
+// waits with it. They stay outdated while it is far behind `highest_present_step`.
+void StalenessTracker::UpdateOutdated(bool waits, bool is_behind, uint64_t highest_present_step) {
+  ReplicaInfo& info = own();
   const auto waits_with_most = [&] {
     return info.attendance.call.is_running() && HaveMostStayed();
   };

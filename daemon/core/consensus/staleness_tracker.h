@@ -78,6 +78,7 @@ class StalenessTracker {
 
  private:
   ReplicaInfo& own() const { return run_->Find(replica_)->info; }
+  void UpdateOutdated(bool waits, bool is_behind, uint64_t highest_present_step);
 
   const ReplicaId replica_;
   Run* const run_;

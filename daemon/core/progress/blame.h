@@ -15,17 +15,32 @@ using Finding = std::optional<Bottleneck>;
 
 constexpr char kCollectivesAdvice[] = "Log, evaluate or save less often";
 
-// Builds a finding. If `culprit` is to blame, it reads "limited by <of_one><machine>: <evidence>",
-// and otherwise "limited by <of_all>: <evidence>".
-inline Bottleneck Blame(Bottleneck::Kind kind, const PacedReplica* culprit, const char* of_one,
-                        const char* of_all, const std::string& evidence, std::string advice) {
-  Bottleneck found = {.kind = kind, .cure = std::move(advice)};
-  if (culprit != nullptr) found.node = culprit->node;
-  if (culprit != nullptr) found.machine = culprit->machine;
-  const std::string cause =
-      culprit != nullptr ? of_one + NameWithRanks(culprit->machine, culprit->pace.ranks) : of_all;
-  found.finding = absl::StrCat("limited by ", cause, ": ", evidence);
+// A finding about the whole run: "limited by <cause>: <evidence>".
+inline Bottleneck BlameRun(Bottleneck::Kind kind, const std::string& cause,
+                           const std::string& evidence, std::string advice) {
+  return {.kind = kind,
+          .finding = absl::StrCat("limited by ", cause, ": ", evidence),
+          .cure = std::move(advice)};
+}
+
+// A finding about one machine. With the `prefix` "the link of " it reads
+// "limited by the link of node-b: <evidence>".
+inline Bottleneck BlameMachine(Bottleneck::Kind kind, const PacedReplica& culprit,
+                               const char* prefix, const std::string& evidence,
+                               std::string advice) {
+  const std::string cause = prefix + NameWithRanks(culprit.machine, culprit.pace.ranks);
+  Bottleneck found = BlameRun(kind, cause, evidence, std::move(advice));
+  found.node = culprit.node;
+  found.machine = culprit.machine;
   return found;
+}
+
+// Blames the machine of `culprit`, or the whole run if that is null.
+inline Bottleneck Blame(Bottleneck::Kind kind, const PacedReplica* culprit,
+                        const char* machine_prefix, const char* run_cause,
+                        const std::string& evidence, std::string advice) {
+  if (culprit == nullptr) return BlameRun(kind, run_cause, evidence, std::move(advice));
+  return BlameMachine(kind, *culprit, machine_prefix, evidence, std::move(advice));
 }
 
 // Notes that the other machines were seen to wait for the culprit.

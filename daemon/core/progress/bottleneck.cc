@@ -51,7 +51,7 @@ std::string InPercent(double share) { return absl::StrCat(std::lround(100 * shar
 
 Bottleneck BlameTrainer(const PacedReplica& culprit, const std::string& evidence,
                         const char* advice) {
-  return Blame(Bottleneck::kSlowTrainer, &culprit, "a slow trainer on ", "", evidence, advice);
+  return BlameMachine(Bottleneck::kSlowTrainer, culprit, "a slow trainer on ", evidence, advice);
 }
 
 // Null if no trainer's own work takes clearly longer than the others'.
@@ -111,8 +111,8 @@ Finding CostlyCollectives(const PacedReplicas& replicas) {
   if (Finding link = AwaitedLink(
           replicas, "all machines wait for it in collectives and global averages, " + time))
     return link;
-  return Blame(Bottleneck::kCollectives, nullptr, "", "the script's collectives",
-               "they take " + time, kCollectivesAdvice);
+  return BlameRun(Bottleneck::kCollectives, "the script's collectives", "they take " + time,
+                  kCollectivesAdvice);
 }
 
 // The run's sync interval. A replica's figure grows until its first sync is over, and in a large
@@ -153,8 +153,8 @@ Finding RareSyncs(const PacedReplicas& replicas) {
   }
   const PacedReplica& owner = WithHighest(replicas, &Pace::owner_share);
   if (owner.pace.owner_share >= kBusyOwnerShare) {
-    return Blame(Bottleneck::kOwner, &owner, "the processor of ", "", evidence,
-                 "Leave more cores free there, or add machines, so that each owns less");
+    return BlameMachine(Bottleneck::kOwner, owner, "the processor of ", evidence,
+                        "Leave more cores free there, or add machines, so that each owns less");
   }
   // An owner also waits for the update of a slow trainer. Straggler reports that case.
   const PacedReplica* slowest = SlowestTrainer(replicas);

@@ -21,29 +21,35 @@ constexpr size_t kFadingFindings = 12;
 
 }  // namespace
 
+void IncidentLog::Entry::UpdateText(const Bottleneck& finding) {
+  // A finding in which others waited is not replaced by one without waits: a slow link looks
+  // harmless between two evaluations.
+  if (bottleneck.is_awaited && !finding.is_awaited) return;
+  if (finding.is_awaited != bottleneck.is_awaited || finding.is_stall) recent.clear();
+  if (recent.size() == kFadingFindings) recent.pop_front();
+  recent.push_back(finding);
+  bottleneck = finding;
+}
+
+IncidentLog::Entry& IncidentLog::FindOrAdd(const Bottleneck& finding) {
+  const auto known = std::ranges::find_if(incidents_, [&finding](const Incident& incident) {
+    const Bottleneck& old = incident.bottleneck;
+    return old.kind == finding.kind && old.node == finding.node && old.is_stall == finding.is_stall;
+  });
+  if (known != incidents_.end()) return *known;
+  if (incidents_.size() == kIncidentsKeptMax) incidents_.pop_back();
+  return incidents_.emplace_back();
+}
+
 void IncidentLog::Add(const std::vector<Bottleneck>& found, double seconds) {
   seconds_ += seconds;
   if (found.front().kind != Bottleneck::kUnknown) main_seconds_[found.front().kind] += seconds;
   for (Incident& incident : incidents_) incident.is_current = false;
   for (const Bottleneck& each : found) {
-    auto known = std::ranges::find_if(incidents_, [&each](const Incident& incident) {
-      const Bottleneck& old = incident.bottleneck;
-      return old.kind == each.kind && old.node == each.node && old.is_stall == each.is_stall;
-    });
-    if (known == incidents_.end()) {
-      if (incidents_.size() == kIncidentsKeptMax) incidents_.pop_back();
-      known = incidents_.emplace(incidents_.end());
-    }
-    // Update the incident's text. A finding in which others waited is not replaced by one without
-    // waits: a slow link looks harmless between two evaluations.
-    if (each.is_awaited || !known->bottleneck.is_awaited) {
-      if (each.is_awaited != known->bottleneck.is_awaited || each.is_stall) known->recent.clear();
-      if (known->recent.size() == kFadingFindings) known->recent.pop_front();
-      known->recent.push_back(each);
-      known->bottleneck = each;
-    }
-    if (!known->is_current) known->seconds += seconds;
-    known->is_current = true;
+    Entry& entry = FindOrAdd(each);
+    entry.UpdateText(each);
+    if (!entry.is_current) entry.seconds += seconds;
+    entry.is_current = true;
   }
   // An incident that has just ended goes back to its text from before the fading.
   for (Entry& entry : incidents_) {

@@ -32,7 +32,13 @@ class IncidentLog {
     // Its last findings, while it is current. The figures in a finding fade for some seconds after
     // its cause is gone, so an incident that ends keeps the oldest of these.
     std::deque<Bottleneck> recent = {};
+
+    // Makes `finding` the one that the user is shown, unless the present one says more.
+    void UpdateText(const Bottleneck& finding);
   };
+
+  // The incident to which `finding` belongs. In a full log a new one replaces the last.
+  Entry& FindOrAdd(const Bottleneck& finding);
 
   std::vector<Entry> incidents_;  // the longest first
   // For each kind of bottleneck, how long it was the main one.

@@ -81,20 +81,20 @@ Finding AwaitedLink(PacedReplicas replicas, const std::string& evidence) {
     if (busy < kAwaitedLinkShareMin || one.is_starved || other.is_starved) return std::nullopt;
     const auto [first, second] = std::minmax(replicas[0].machine, replicas[1].machine);
     const std::string link = absl::StrCat("the link between ", first, " and ", second);
-    return MarkAwaited(Blame(Bottleneck::kCollectives, nullptr, "", link.c_str(), evidence,
-                             absl::StrCat(kCollectivesAdvice, ", or use a faster link")));
+    return MarkAwaited(BlameRun(Bottleneck::kCollectives, link, evidence,
+                                absl::StrCat(kCollectivesAdvice, ", or use a faster link")));
   }
   const PacedReplica* culprit = WithAwaitedLink(replicas);
   if (culprit == nullptr) return std::nullopt;
   // If only this daemon is starved, its processor is the cause, though it looks like a slow link.
   // The median of the flags is 0 if at least half of the daemons are not starved.
   if (culprit->pace.is_starved && MedianOf(replicas, &Pace::is_starved) == 0) {
-    return MarkAwaited(Blame(Bottleneck::kOwner, culprit, "the processor of ", "", evidence,
-                             "Leave a core free for the daemon"));
+    return MarkAwaited(BlameMachine(Bottleneck::kOwner, *culprit, "the processor of ", evidence,
+                                    "Leave a core free for the daemon"));
   }
   return MarkAwaited(
-      Blame(Bottleneck::kLink, culprit, "the link of ", "", evidence,
-            "Give that machine a faster link, or log, evaluate and save less often"));
+      BlameMachine(Bottleneck::kLink, *culprit, "the link of ", evidence,
+                   "Give that machine a faster link, or log, evaluate and save less often"));
 }
 
 Bottleneck BlameTransport(const PacedReplicas& replicas, const std::string& evidence,

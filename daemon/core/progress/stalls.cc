@@ -24,8 +24,8 @@ constexpr double kStallStepsMin = 3;
 constexpr char kStallAdvice[] = "If it does not evaluate or save, it hangs: read its log";
 
 Bottleneck BlameStall(const PacedReplica& culprit, const std::string& evidence) {
-  Bottleneck found = Blame(Bottleneck::kSlowTrainer, &culprit, "a stalled trainer on ", "",
-                           evidence, kStallAdvice);
+  Bottleneck found = BlameMachine(Bottleneck::kSlowTrainer, culprit, "a stalled trainer on ",
+                                  evidence, kStallAdvice);
   found.is_stall = true;
   return found;
 }
@@ -93,8 +93,7 @@ std::vector<Bottleneck> ExplainLongWait(const PacedReplicas& replicas) {
   if (!waiting.empty() && std::ranges::none_of(replicas, is_sending))
     blame(averaging, "it has been in a global average");
   if (!stalls.empty()) return stalls;
-  return {Blame(Bottleneck::kCollectives, nullptr, "", "the script's collectives", wait,
-                kCollectivesAdvice)};
+  return {BlameRun(Bottleneck::kCollectives, "the script's collectives", wait, kCollectivesAdvice)};
 }
 
 Finding IdleTrainer(const PacedReplicas& replicas) {

@@ -37,8 +37,11 @@ void LocalReplica::WantAgreement(Round round, double distance, bool first) {
 void LocalReplica::Meet(const MeetingRequested& meeting) {
   ++meetings_;
   standstill_.WaitBegins(context_->now());  // this wait must not count as a pause of the trainer
-  if (!meeting.first && TakesPart(state_)) exact_.Meet(meeting);
-  if (!meeting.first || !Accepts(page_.next_round)) return;
+  if (!meeting.first) {
+    if (TakesPart(state_)) exact_.Meet(meeting);
+    return;
+  }
+  if (!Accepts(page_.next_round)) return;
   agreement_.Close();  // ends the gossip of an earlier call
   agrees_from_ = page_.next_round;
   // With kReceive the trainer itself says that its weights are too old to count.

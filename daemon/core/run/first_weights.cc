@@ -120,7 +120,8 @@ FirstWeights ChooseFirstWeights(const Run& run, const Member& own) {
   const bool may_choose =
       present.size() > lost || (present.size() == lost && winner == first_of_all);
   // If all founders have the same weights, both sides of a partition would choose alike.
-  if (others_train || !(may_choose || all_equal)) return weights;
+  const bool must_wait = !may_choose && !all_equal;
+  if (others_train || must_wait) return weights;
   for (const Member* member : present) {
     const bool holds = member->info.weights_tag == weights.tag;
     (holds ? weights.holders : weights.takers).push_back(member->number);

@@ -17,6 +17,13 @@ namespace {
 // reported it yet, so nothing is known. No round begins before that report.
 bool LacksSiteSupport(const ReplicaInfo& info) { return !info.knows_sites && !info.name.empty(); }
 
+// Which software of such a replica is too old. An old daemon sends no site. An old client library
+// matters only with the wire formats mod8 and mod4.
+const char* GuessOutdatedPart(const Run& run, const ReplicaInfo& info) {
+  if (!IsModulo(run.config().wire)) return "daemon";
+  return info.site.empty() ? "daemon or library" : "library";
+}
+
 bool CrossesSites(const ReplicaInfo& a, const ReplicaInfo& b) { return a.site != b.site; }
 
 }  // namespace
@@ -47,13 +54,8 @@ std::string WhySitesAreIgnored(const Run& run, const RoundView& view) {
                         ", and only hash_cycle follows sites");
   }
   if (unsupported == nullptr) return "";
-  // Guess which part is too old. An old daemon sends no site. An old client library matters only
-  // with the wire formats mod8 and mod4.
-  const char* const outdated_part = !IsModulo(run.config().wire) ? "daemon"
-                                    : unsupported->site.empty()  ? "daemon or library"
-                                                                 : "library";
-  return absl::StrCat("the ", outdated_part, " of replica ", unsupported->name,
-                      " is of a release without sites; upgrade it");
+  return absl::StrCat("the ", GuessOutdatedPart(run, *unsupported), " of replica ",
+                      unsupported->name, " is of a release without sites; upgrade it");
 }
 
 void CountReceivedBySite(const ReplicaInfo& source, uint64_t bytes, ReplicaInfo* own) {

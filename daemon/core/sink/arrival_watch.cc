@@ -46,20 +46,24 @@ void ArrivalWatch::Count(Outcome outcome, ShortfallCause why_late) {
   ++pulls_[static_cast<size_t>(is_harmless ? ShortfallCause::kNone : cause)];
 }
 
+void ArrivalWatch::UpdateShortfall(double rate) {
+  const uint64_t all = std::accumulate(pulls_.begin(), pulls_.end(), uint64_t{0});
+  // Entry 0, for the cause kNone, counts the pulls that have arrived.
+  const uint64_t percent = all == 0 ? 100 : 100 * pulls_[0] / all;
+  const bool was_short = shortfall_.cause != ShortfallCause::kNone;
+  const auto cause = std::max_element(pulls_.begin() + 1, pulls_.end()) - pulls_.begin();
+  shortfall_ = {};
+  if (percent < (was_short ? kPercentGood : kPercentLow)) {
+    // The cap keeps the number within 32 bits.
+    const auto kilobytes_per_second = static_cast<uint32_t>(std::min(rate / 1e3, 4e9));
+    shortfall_ = {static_cast<ShortfallCause>(cause), static_cast<uint8_t>(percent),
+                  kilobytes_per_second};
+  }
+}
+
 void ArrivalWatch::RoundBegins(absl::Time now, double rate) {
   if (rounds_ >= kRoundsMin && now - span_began_at_ >= kSpan) {
-    const uint64_t all = std::accumulate(pulls_.begin(), pulls_.end(), uint64_t{0});
-    // Entry 0, for the cause kNone, counts the pulls that have arrived.
-    const uint64_t percent = all == 0 ? 100 : 100 * pulls_[0] / all;
-    const bool was_short = shortfall_.cause != ShortfallCause::kNone;
-    const auto cause = std::max_element(pulls_.begin() + 1, pulls_.end()) - pulls_.begin();
-    shortfall_ = {};
-    if (percent < (was_short ? kPercentGood : kPercentLow)) {
-      // The cap keeps the number within 32 bits.
-      const auto kilobytes_per_second = static_cast<uint32_t>(std::min(rate / 1e3, 4e9));
-      shortfall_ = {static_cast<ShortfallCause>(cause), static_cast<uint8_t>(percent),
-                    kilobytes_per_second};
-    }
+    UpdateShortfall(rate);
     rounds_ = 0;
   }
   if (rounds_ == 0) {  // a new span begins

@@ -32,6 +32,9 @@ class ArrivalWatch {
   const Shortfall& shortfall() const { return shortfall_; }
 
  private:
+  // Sets shortfall_ from the pulls of the span that has just ended.
+  void UpdateShortfall(double rate);
+
   const bool has_empty_rounds_;
   std::array<uint64_t, kShortfallCauseCount> pulls_{};  // by cause; kNone: they have arrived
   absl::Time span_began_at_;

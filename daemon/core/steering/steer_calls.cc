@@ -149,9 +149,10 @@ absl::Status SteerCalls::BeginSave(const std::string& name, Call* call) {
   for (const auto& [run_id, run] : runs_) {
     if (WithoutShard(run_id) != *found || run->config().is_transfer) continue;
     for (const auto& [replica, member] : run->members()) {
-      if (!Trains(member) && !(stops && HasStopped(member))) continue;
+      const bool is_listed = Trains(member) || (stops && HasStopped(member));
+      if (!is_listed) continue;
       any_trains |= Trains(member);
-      // Otherwise a join at the wrong moment would make the whole stop fail.
+      // A replica that has just joined counts as able, or its join would make the whole stop fail.
       const std::string problem = stops && HasJustJoined(*run, member) ? "" : WhyUnable(member);
       replicas.push_back({.run_id = run_id,
                           .name = member.info.name,

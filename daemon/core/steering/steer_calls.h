@@ -65,6 +65,7 @@ class SteerCalls {
   void Admit(const NamedNode& node);
   absl::Status Undrain(const NamedNode& node);
   bool Answers(NodeId node) const;
+  bool IsConfirmed(SteerAction action, NodeId node) const;
   bool UpdateNodes(Call* call) const;
 
   NodeContext* const context_;

@@ -132,29 +132,31 @@ absl::Status SteerCalls::Undrain(const NamedNode& node) {
   return absl::OkStatus();
 }
 
-// Updates the result for each daemon. Returns whether all have confirmed the action, or do not
-// answer. It is confirmed when:
+// Whether the action is complete at `node`. It is when:
 //
 // - after an undrain, the daemon accepts trainers;
-// - after an admission, it no longer takes itself for evicted;
+// - after an admission, it no longer takes itself for evicted, or does not answer;
 // - after an eviction, its replicas have left, or it is ending or gone.
+bool SteerCalls::IsConfirmed(SteerAction action, NodeId node) const {
+  const NodeSteeringState state = steering_->SteeringStateOf(node);
+  const bool answers = Answers(node);
+  if (action == SteerAction::kUndrain) return answers && state.readiness == Readiness::kOpen;
+  if (action == SteerAction::kAdmit) return !answers || !state.knows_eviction;
+  const Peer* peer = context_->mesh().Find(node);
+  const bool is_gone =
+      !answers && (peer == nullptr || context_->now() >= peer->silence->since + kSilenceOfGone);
+  return is_gone || state.readiness == Readiness::kEnding ||
+         (state.knows_eviction && state.readiness == Readiness::kDrained);
+}
+
+// Updates the result for each daemon. Returns whether all have confirmed the action, or do not
+// answer.
 bool SteerCalls::UpdateNodes(Call* call) const {
   bool is_finished = true;
   for (SteeredNode& node : call->result.nodes) {
-    const NodeSteeringState state = steering_->SteeringStateOf(node.node);
-    const bool answers = Answers(node.node);
-    bool is_done = answers && state.readiness == Readiness::kOpen;
-    if (call->action == SteerAction::kAdmit) is_done = !answers || !state.knows_eviction;
-    if (call->action == SteerAction::kEvict) {
-      const Peer* peer = context_->mesh().Find(node.node);
-      const bool is_gone =
-          !answers && (peer == nullptr || context_->now() >= peer->silence->since + kSilenceOfGone);
-      is_done = is_gone || state.readiness == Readiness::kEnding ||
-                (state.knows_eviction && state.readiness == Readiness::kDrained);
-    }
-    if (is_done) {
+    if (IsConfirmed(call->action, node.node)) {
       node.problem = "";
-    } else if (answers) {
+    } else if (Answers(node.node)) {
       node.problem = "its daemon has not confirmed it yet";
       is_finished = false;
     } else {

@@ -56,12 +56,16 @@ void SteeredTrainers::Follow(absl::FunctionRef<bool(const Run&)> is_stopping) {
       // An order concerns only the trainers that were there when it was given. The exception is a
       // stop that is still under way, because a later trainer would otherwise train on alone.
       const bool came_later = trainer.attached_at > entry.given_at;
-      if (came_later && !(stops && is_stopping(run))) continue;
+      const bool applies = !came_later || (stops && is_stopping(run));
+      if (!applies) continue;
       // A later trainer goes by the newest stop, because an older one may be from before a restart.
       const bool waits_for_next_save =
           came_later ? orders_.NewestStopWaits(entry.order.run_id) : entry.order.at_next_save;
-      if (!trainer.request.stops)
-        trainer.request = {++last_ticket_, stops, stops && waits_for_next_save};
+      if (!trainer.request.stops) {
+        ++last_ticket_;
+        trainer.request = {
+            .ticket = last_ticket_, .stops = stops, .at_next_save = stops && waits_for_next_save};
+      }
       // A plain stop overrides one that waits, and keeps its ticket.
       if (stops && !waits_for_next_save) trainer.request.at_next_save = false;
       trainer.tickets[id] = trainer.request.ticket;

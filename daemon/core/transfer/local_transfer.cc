@@ -76,7 +76,8 @@ bool LocalTransfer::Follow(absl::Span<const TransferMember* const> reported) {
   } else {
     Refresh(reported);
   }
-  return has_ended_ || Advance() || own_.stage != before;
+  if (!has_ended_) Advance();
+  return has_ended_ || own_.stage != before;
 }
 
 // Fixes the members once enough have come. `group` is a hash of that set, by which the others
@@ -121,9 +122,11 @@ void LocalTransfer::Refresh(absl::Span<const TransferMember* const> reported) {
     // transfer.
     const bool has_left = found == reported.end() || ((*found)->stage != TransferStage::kWaiting &&
                                                       (*found)->group != own_.group);
-    if (has_left ||
-        // A silent daemon gets kTransferOutageMax to come back.
-        (!answers && context_->now() >= context_->HeardFrom(member.node) + kTransferOutageMax)) {
+    // A silent daemon gets kTransferOutageMax to come back.
+    const bool is_gone =
+        has_left ||
+        (!answers && context_->now() >= context_->HeardFrom(member.node) + kTransferOutageMax);
+    if (is_gone) {
       // Before the plan, every member is needed. Afterwards one may simply have finished.
       if (own_.stage != TransferStage::kPlanned) return FailForLostMember(member);
       window_.Drop(&member);

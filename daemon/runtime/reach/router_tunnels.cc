@@ -53,7 +53,8 @@ std::string Router::AddressOf(const Callee& callee, const Route& route, bool bul
   if (route.kind == Route::kSeed) return route.via.address;
   // The prefix tells the gRPC client to go through the proxy.
   if (route.kind == Route::kProxy) return absl::StrCat(kByProxy, route.via.address);
-  const auto all = route.dials() ? entrances_.end() : entrances_.find(callee);
+  if (route.dials()) return callee.address;
+  const auto all = entrances_.find(callee);
   if (all == entrances_.end()) return callee.address;
   const auto found = all->second.find(route);
   if (found == all->second.end() || found->second.calls == nullptr) return callee.address;
@@ -75,7 +76,8 @@ absl::Status Router::OpenEntrances(const Callee& callee, const Route& route) {
   };
   auto calls = open(/*bulk=*/false);
   auto bulk = open(/*bulk=*/true);
-  if (!calls.ok() || !bulk.ok()) return calls.ok() ? bulk.status() : calls.status();
+  if (!calls.ok()) return calls.status();
+  if (!bulk.ok()) return bulk.status();
   entrances.calls = *std::move(calls);
   entrances.bulk = *std::move(bulk);
   return absl::OkStatus();
@@ -203,7 +205,9 @@ void Router::Run(const WaitAt& action) {
   };
   // Waiting lets the host call this daemon, which the configuration may allow only on this machine.
   const absl::StatusOr<HostPort> parsed = ParseHostPort(absl::StripPrefix(address, kByProxy));
-  if (!parsed.ok() || !(options_.may_wait_at_other_machines || IsLoopbackHost(parsed->host))) {
+  const bool may_wait =
+      parsed.ok() && (options_.may_wait_at_other_machines || IsLoopbackHost(parsed->host));
+  if (!may_wait) {
     return ended(TunnelTickets{{}, /*needless=*/true});
   }
   options_.peers->AwaitTunnels(

@@ -56,7 +56,8 @@ void PipeCount::Landed(absl::Time now, uint64_t bytes, bool has_more, absl::Dura
   }
   EndPeriod(static_cast<double>(bytes_) / absl::ToDoubleSeconds(busy_), round_trip);
   busy_ = absl::ZeroDuration();
-  bytes_ = segments_ = 0;
+  bytes_ = 0;
+  segments_ = 0;
 }
 
 void PipeCount::EndPeriod(double rate, absl::Duration round_trip) {
@@ -80,7 +81,8 @@ void PipeCount::EndPeriod(double rate, absl::Duration round_trip) {
 }
 
 void PipeCount::GiveUp() {
-  if (std::exchange(wanted_, 1) == 1) return;
+  if (wanted_ == 1) return;
+  wanted_ = 1;
   rate_before_trial_.reset();
   Rest();
 }

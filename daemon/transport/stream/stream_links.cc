@@ -224,7 +224,8 @@ void StreamLinks::Retire(End* end) {
 }
 
 void StreamLinks::CloseIfDone(End* end) {
-  if (!end->is_retired || end->transfers > 0 || std::exchange(end->is_closing, true)) return;
+  if (!end->is_retired || end->transfers > 0 || end->is_closing) return;
+  end->is_closing = true;
   end->pipe->Close(absl::OkStatus());
 }
 
@@ -312,7 +313,10 @@ absl::Duration StreamLinks::poll_pause() const {
 void StreamLinks::Sweep() {
   std::vector<PipeId> stuck;
   for (auto& [id, end] : ends_) {
-    if (end.is_closing && std::exchange(end.was_swept_closing, true)) stuck.push_back(id);
+    if (end.is_closing) {
+      if (end.was_swept_closing) stuck.push_back(id);
+      end.was_swept_closing = true;
+    }
     if (end.dialed.has_value() && end.pipe->is_outdated()) Retire(&end);
   }
   for (const PipeId id : stuck) Drop(id);

@@ -151,9 +151,10 @@ void StreamLinks::Send(const PullAnswer& answer, const MemoryRegion& data, SendI
   ++end->transfers;
   end->sending_bytes += data.bytes;
   // If the data cannot leave now, an empty piece tells the reader that the transfer has begun, and
-  // it measures the link from then on. A link's first large segment is announced, too. If that
-  // began and arrived in one message, the link would look very fast.
-  const bool is_first = !std::exchange(link->has_sent, true) && data.bytes >= kAnnouncedBytesMin;
+  // it measures the link from then on. A link's first segment is announced, too, if it is large.
+  // If that began and arrived in one message, the link would look very fast.
+  const bool is_first = !link->has_sent && data.bytes >= kAnnouncedBytesMin;
+  link->has_sent = true;
   if (is_first || !end->pushes.empty() ||
       end->pipe->unsent_bytes() >= QueuedBytesMax(end->sending_bytes)) {
     Write(end, &send.header, send.header.bytes());

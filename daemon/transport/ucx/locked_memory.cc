@@ -29,7 +29,10 @@ bool MayLockAll() {
   uint64_t capabilities = 0;
   std::ifstream status("/proc/self/status");
   for (std::string word; status >> word;) {
-    if (word == "CapEff:" && status >> word && !absl::SimpleHexAtoi(word, &capabilities)) break;
+    if (word != "CapEff:") continue;
+    std::string digits;
+    status >> digits;
+    if (!absl::SimpleHexAtoi(digits, &capabilities)) break;
   }
   const bool is_in_initial_namespace = first_uid == 0 && uid_count == UINT32_MAX;
   return is_in_initial_namespace && (capabilities & kIpcLock) != 0;
