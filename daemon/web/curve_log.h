@@ -1,6 +1,6 @@
 // CurveLog: the history of the numbers that this daemon's trainers report, such as the loss, for
 // the charts of its web page. It keeps one *curve* for each number of each local replica, over the
-// gossip rounds, in bounded memory. Pure, and used by one thread at a time.
+// gossip rounds, in bounded memory. Used by one thread at a time.
 #pragma once
 
 #include <cstddef>

@@ -1,5 +1,6 @@
 // Writes the Prometheus gauges for the progress of each training run: its phase, step, loss,
-// remaining time and bottleneck. The daemon's HTTP server calls it for /metrics. Pure, any thread.
+// remaining time and bottleneck. The daemon's HTTP server calls it for /metrics. Any thread may
+// call these functions.
 #pragma once
 
 #include <vector>

@@ -1,5 +1,5 @@
 // ControlTraffic: counts this daemon's gRPC calls to and from other daemons, and their bytes, for
-// the metrics. The streams that carry weights are not counted. Any thread.
+// the metrics. The streams that carry weights are not counted. Any thread may use it.
 #pragma once
 
 #include <atomic>

@@ -1,6 +1,7 @@
 // Converts the records of a `weightmesh run` job between the daemon's own structs
 // (core/messages/job_record.h) and protobuf (job.proto). Daemons send each other a JobRecord. The
-// launcher sends its daemon a Launch, and gets a JobState back. Pure, any thread.
+// launcher sends its daemon a Launch, and gets a JobState back. Any thread may call these
+// functions.
 //
 // FromProto does not trust its input, and never fails: it truncates lists and texts to their
 // limits, and removes unprintable characters.

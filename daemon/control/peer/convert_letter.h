@@ -1,6 +1,7 @@
 // Converts the messages that daemons exchange for the collectives of `weightmesh run --ddp`,
 // between their own struct (core/messages/member_message.h) and protobuf. There the message is
-// called a Letter. It carries one machine's status, and pieces of all-gathers. Pure, any thread.
+// called a Letter. It carries one machine's status, and pieces of all-gathers. Any thread may call
+// these functions.
 #pragma once
 
 #include <memory>

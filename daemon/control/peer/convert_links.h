@@ -1,7 +1,7 @@
 // Converts the messages about *pipes* between the daemon's own structs and protobuf. A pipe is a
 // bidirectional gRPC stream between two daemons. It begins with a *hello*, and then carries
 // *frames* of weights, or a tunnel to a daemon that cannot be dialed. Such a daemon polls for
-// *tickets*, each of which tells it to dial one tunnel. Pure, any thread.
+// *tickets*, each of which tells it to dial one tunnel. Any thread may call these functions.
 #pragma once
 
 #include "absl/status/statusor.h"

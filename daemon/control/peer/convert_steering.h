@@ -1,5 +1,6 @@
 // Converts the messages about an operator's actions (checkpoint, stop, evict, admit, undrain)
-// between the daemon's own structs (core/messages/steering.h) and protobuf. Pure, any thread.
+// between the daemon's own structs (core/messages/steering.h) and protobuf. Any thread may call
+// these functions.
 #pragma once
 
 #include "daemon/core/messages/steering.h"

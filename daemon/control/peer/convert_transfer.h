@@ -1,7 +1,7 @@
 // Converts the *members* of transfers to and from protobuf. A transfer copies state exactly from
 // one trainer to others, such as the optimizer's for a replica that joins. Each daemon lists its
 // trainers that take part in one (core/messages/transfer_member.h) in its status messages, which is
-// how they find each other. Pure, any thread.
+// how they find each other. Any thread may call these functions.
 #pragma once
 
 #include <vector>

@@ -1,5 +1,5 @@
 // Opens a Pipe to another daemon. A *pipe* is a bidirectional gRPC stream (PeerService.OpenPipe).
-// It carries weights, or a tunnel to a daemon that cannot be dialed. Any thread.
+// It carries weights, or a tunnel to a daemon that cannot be dialed. Any thread may use it.
 //
 // Includes gRPC, so only .cc files may include it.
 #pragma once

@@ -1,7 +1,7 @@
 // Serializes and parses a PipeMessage (proto/weightmesh/v1/peer.proto) by hand. Those are the
 // messages of a *pipe*, the gRPC stream over which two daemons exchange weights. The first has a
 // *hello*, and the others have *frames*, each with a small head and its data. Generated protobuf
-// code would copy that data several times. Pure, any thread.
+// code would copy that data several times. Any thread may call these functions.
 //
 // Includes gRPC, so only .cc files and the headers of pipes may include it.
 #pragma once

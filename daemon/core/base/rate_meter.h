@@ -1,7 +1,7 @@
 // RateMeter: measures the throughput of one network link from the transfers that share it. The
 // daemon reports each transfer's begin and end. Two things follow from the measured rate: the
 // *window*, which is how many bytes to keep in flight, and how much longer a timeout must be
-// because a message may queue behind those bytes. Pure: the caller passes the time.
+// because a message may queue behind those bytes. The caller passes the time.
 #pragma once
 
 #include <cstdint>
@@ -31,8 +31,8 @@ class RateMeter {
   absl::Duration QueueTimeMax(absl::Time now) const;
 
  private:
-  uint64_t bytes_in_flight_ = 0;  // the bytes in flight
-  uint64_t peak_bytes_ = 0;       // of bytes_in_flight_, since that was last 0
+  uint64_t bytes_in_flight_ = 0;
+  uint64_t peak_bytes_ = 0;  // of bytes_in_flight_, since that was last 0
   // busy_seconds_ covers the time up to here. While the link is idle, it is when the last transfer
   // ended.
   absl::Time counted_until_ = absl::InfinitePast();

@@ -1,6 +1,6 @@
 // RoundTrip: estimates how long remote calls to one other daemon take, and derives a timeout from
 // that. No fixed timeout suits both a cluster and a congested link between continents. The caller
-// adds the duration of each answered call. Pure.
+// adds the duration of each answered call.
 #pragma once
 
 #include <algorithm>

@@ -2,7 +2,7 @@
 // *consensus*, an exact average of the replicas' weights. Normally the highest step wins: replicas
 // that lag skip steps, or take the leader's weights. This minority's higher step must not have that
 // effect. Each local replica has one HeadStart, which sets two flags in its Attendance for the
-// other daemons to read. Core thread.
+// other daemons to read. Used only on the event loop's thread.
 //
 // A replica that joins is *new* until an older replica has trained beside it. A replica is *ahead*
 // if it has passed the step at which the run waits, or if it is new and has left the older replicas

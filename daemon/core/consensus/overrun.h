@@ -1,5 +1,6 @@
 // Overrun: notices a training loop that goes on after the rest of its run has finished, so that its
-// weights do not replace the final model. Each local replica has one. Core thread.
+// weights do not replace the final model. Each local replica has one. Used only on the event loop's
+// thread.
 //
 // A run ends with a *consensus*, an exact average of the replicas' weights. A replica skips steps
 // when it joins late, or when a consensus moves it to the run's step. If its script counts steps by

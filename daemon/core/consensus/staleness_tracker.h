@@ -1,7 +1,8 @@
 // StalenessTracker: decides whether a local replica's weights still contain the training of its
 // run, so that stale weights are neither averaged in nor saved as the run's model. Weights become
 // stale, for example, when a replica waits in a *consensus* (an exact average of the replicas'
-// weights) while the others train on. Each local replica has one tracker. Core thread.
+// weights) while the others train on. Each local replica has one tracker. Used only on the event
+// loop's thread.
 //
 // The weights are *outdated* if the replica waits in a consensus, and others have trained far
 // beyond it, unless most of the run waits with it. "Far" is StandstillWatch's limit, at least 16

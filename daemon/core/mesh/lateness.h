@@ -1,6 +1,6 @@
 // Lateness: estimates how overloaded this daemon's processor is, from how late its timers fire. The
 // failure detector adds the result to its timeouts, so that a busy machine does not take its peers
-// for dead. Pure.
+// for dead.
 #pragma once
 
 #include <algorithm>

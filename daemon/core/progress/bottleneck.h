@@ -1,5 +1,5 @@
 // Finds out what limits a run's speed, from the timings that its replicas report. `weightmesh
-// status`, the live page and the metrics all show this one answer. Pure.
+// status`, the live page and the metrics all show this one answer.
 //
 // The causes are checked in the order of their harm:
 //

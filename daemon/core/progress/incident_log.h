@@ -1,6 +1,11 @@
 // IncidentLog: remembers which bottlenecks have limited a run, and for how long, for the summary
-// that the user sees at its end. It is fed the current findings about once a second. All findings
-// of one kind about one machine form one *incident*. Pure.
+// that the user sees at its end. It is fed the current findings about once a second. A *finding* is
+// a Bottleneck, with a text such as:
+//
+//   limited by the link of node-b: the trainers wait 28 % of the time
+//
+// All findings of one kind about one machine form one *incident*, whatever their figures. The
+// machine's stalls, in which it makes no steps at all, form a separate one.
 #pragma once
 
 #include <array>
@@ -24,7 +29,9 @@ class IncidentLog {
 
   // The run's usual bottleneck: the longest incident of the kind that was the main one for longest.
   Bottleneck Usual() const;
-  // The stalls and the lasting bottlenecks of single machines, the longest first.
+  // Up to kIncidentsListedMax incidents that name a machine, the longest first. Each has held for
+  // at
+  // least 15 s and 2 % of the logged time, or is a stall for which the other machines have waited.
   std::vector<Incident> List() const;
 
  private:

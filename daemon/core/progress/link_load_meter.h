@@ -1,6 +1,6 @@
 // LinkLoadMeter: finds the slow link behind a trainer's waits, for the progress report. While the
 // trainer waits for other machines, it samples which of this daemon's links to its peers are
-// *busy*, which means that sent data is not yet confirmed. Pure.
+// *busy*, which means that sent data is not yet confirmed.
 //
 // A low rate alone proves nothing, because a link with little to carry has one, too. A link is
 // blamed only if it is both busy for much of the wait and much slower than another.

@@ -1,4 +1,4 @@
-// LossHistory: a run's loss curve in bounded memory, for the charts that operators see. Pure.
+// LossHistory: a run's loss curve in bounded memory, for the charts that operators see.
 //
 // Each point is the mean of equally many samples. When the list is full, neighbouring points are
 // merged in pairs, and later points take twice as many samples. So the curve always covers the
@@ -13,7 +13,6 @@
 
 namespace weightmesh {
 
-// Each point is the mean of equally many samples, so the curve gets smoother as it grows.
 class LossHistory {
  public:
   // Enough for a smooth chart, and small enough for each status reply.

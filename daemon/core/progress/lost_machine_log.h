@@ -1,6 +1,6 @@
 // LostMachineLog: remembers the machines that a run has lost, at which step and why, and whether
 // they came back. The run trains on without them, so the user would otherwise not notice.
-// `weightmesh status` and the final summary show the list. Pure.
+// `weightmesh status` and the final summary show the list.
 #pragma once
 
 #include <cstddef>

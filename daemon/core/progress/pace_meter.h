@@ -1,6 +1,6 @@
 // PaceMeter: computes a local replica's recent speed, and where its time goes, for the progress
 // report. Its trainer reports cumulative counters about once a second. The meter keeps about ten
-// seconds of them, and turns their differences into rates and fractions of time. Pure.
+// seconds of them, and turns their differences into rates and fractions of time.
 #pragma once
 
 #include <cstdint>

@@ -1,6 +1,6 @@
 // ProgressWatch: measures the speed of the local replicas, and follows the progress and bottlenecks
 // of all runs, for `weightmesh status`, the live page and the metrics. It only observes, and never
-// influences a run. Core thread.
+// influences a run. Used only on the event loop's thread.
 //
 // Each daemon writes the Pace of its own replicas into their status, which all daemons receive. So
 // any daemon can describe a whole run.

@@ -2,8 +2,7 @@
 // slow, so the reports of all are compared. Each has two clues:
 //
 // - slow_node votes for the daemon's slowest receiver, by the low half of that node's id. It is 0
-// if
-//   no receiver stands out. A machine with a slow downlink gets most votes.
+//   if no receiver stands out. A machine with a slow downlink gets most votes.
 // - The rate to its fastest receiver. If even that is low, the daemon's own uplink is slow.
 //
 // A daemon that is starved of processor time delays messages, too, and must not pass for a link.

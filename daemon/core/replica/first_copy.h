@@ -1,5 +1,6 @@
 // FirstCopy: one replica's part in giving all *founders*, the replicas that start a run, the same
-// initial weights bit for bit. They may come with different seeds or checkpoints. Core thread.
+// initial weights bit for bit. They may come with different seeds or checkpoints. Used only on the
+// event loop's thread.
 //
 // Only the trainer can touch its tensors. So the daemon gives it *tasks*, and the weights pass
 // through the *arena*, the memory that both share, one segment (slice of the model) at a time.

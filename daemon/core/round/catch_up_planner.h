@@ -2,7 +2,7 @@
 // copies the current weights and state. The weights are pulled segment by segment from many donors,
 // so that none is slowed down. The state, such as the optimizer's, comes from one donor. Donors
 // with the newest weights, and those in the joiner's own site (behind the same uplink), are
-// preferred. Core thread.
+// preferred. Used only on the event loop's thread.
 #pragma once
 
 #include <cstdint>

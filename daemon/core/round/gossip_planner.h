@@ -1,7 +1,7 @@
 // GossipPlanner: plans the gossip rounds of one local replica. In each round the replica pulls
 // every segment (slice of the model) from one or more peers, and mixes it into its own weights. The
 // planner chooses those peers from the run's schedule. It also lets the replica sit out some
-// exchanges if its link is slow. Core thread.
+// exchanges if its link is slow. Used only on the event loop's thread.
 #pragma once
 
 #include <cstdint>

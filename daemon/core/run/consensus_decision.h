@@ -1,7 +1,7 @@
 // Decides who takes part in a consensus, at which step, and how long its callers wait. A
 // *consensus* is an exact average of the replicas' weights, and no vote. Each trainer asks for it
 // by itself, and is then a *caller*. Its daemon calls DecideConsensus again whenever it has news of
-// the others. Pure.
+// the others.
 //
 // Averaging any subset of the replicas preserves the run's mean, so a consensus never needs all of
 // them. The callers wait for the others as long as those are likely to come. Then they *close* the

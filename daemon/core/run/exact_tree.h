@@ -1,7 +1,7 @@
 // Plans the reduction tree by which n replicas compute the exact mean of their weights. It takes
 // 2(n - 1) transfers of each segment (a slice of the model), as a ring all-reduce does. Each
 // replica's daemon plans its own part, and runs it as a series of rounds. In a round a replica
-// *pulls* segments from others and mixes them in: own += alpha * (pulled - own). Pure.
+// *pulls* segments from others and mixes them in: own += alpha * (pulled - own).
 //
 // The replicas are halved again and again: between sites (groups of machines that share an uplink)
 // first, then within each site. Each half has one *holder* of each segment. On the way up, the

@@ -5,8 +5,8 @@
 // A *tag* is a hash of a founder's weights. The founder that sorts first by Precedes is the
 // *winner*. Founders with its tag are *holders*, and the others are *takers*. A taker pulls the
 // model segment by segment, in one or more attempts called *passes*. Takers relay segments to each
-// other, so that no link carries more than one model, and a segment enters each *site* (machines
-// that share an uplink) once.
+// other, so that the holders need not send the model to each of them. A segment enters each *site*
+// (machines that share an uplink) only once, unless pulls fail.
 //
 // A founder reports its weights_tag, their training step (first_step, 0 if untrained), and
 // `copies`, which is true until it begins to train. Replicas are named by their numbers in the

@@ -42,13 +42,15 @@ uint64_t FirstStepOf(const Run& run, uint64_t tag);
 bool AreForeign(const Run& run, uint64_t tag);
 
 // Returns, for each segment of the model, the replica from which the taker `own` pulls it. A *pass*
-// is one attempt to pull all missing segments, counted from 0. In the first pass one taker pulls a
-// segment from a holder, and all others from that taker. So no link carries more than one model,
-// however many takers there are. Later passes fetch what is missing from the holders.
+// is one attempt to pull all missing segments, counted from 0. In the first pass, if takers
+// outnumber holders, one taker pulls a segment from a holder, and all others from that taker. With
+// one site and many segments for each taker, nobody then sends much more than one model. Later
+// passes fetch what is missing from the holders.
 //
 // If `view` groups the replicas into sites (machines that share an uplink), the first passes spare
 // the uplinks. A site with a holder serves itself. Any other site has one taker for each segment
-// that pulls it from outside, and passes it on.
+// that pulls it from outside, and passes it on. So a replica may send the model about twice: once
+// within its site, and once to other sites.
 std::vector<uint32_t> FirstWeightsSources(const FirstWeights& weights, const RoundView& view,
                                           uint32_t own, uint32_t segments, uint32_t pass);
 

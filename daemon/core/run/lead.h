@@ -1,7 +1,7 @@
 // Decides whose weights count when the replicas of a run have different histories, as after a
 // restart or a partition. The daemon asks when a trainer attaches to a run that has started. Only
 // weights that descend from the same initial model may be averaged, and a *lineage* is the id of
-// such a family. Pure.
+// such a family.
 //
 // A *holder* is a reachable replica that takes part in the run and has a lineage. The holder with
 // the highest training step *leads*, and replicas of another lineage give up their weights and join

@@ -1,6 +1,6 @@
 // LinkMeter: measures the rate of one direction of this machine's network link in each gossip
 // round. The daemon adds each finished transfer, and ShareRule uses the rates to decide whether
-// this machine is too slow to take part in every exchange. Pure.
+// this machine is too slow to take part in every exchange.
 //
 // A slow peer keeps a fast link busy for as long as its own. So the mean rate of a round does not
 // show whose link is slow. The peak rate does: it leaves out the transfers that ended last.

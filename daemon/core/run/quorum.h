@@ -1,6 +1,5 @@
 // Counts how much of its run this daemon can still reach, to tell whether it is in the majority
 // after a network partition. A minority keeps training, but its model must not count as the run's.
-// Pure.
 //
 // A replica is *lost* if its daemon is gone and nobody has reported that it ended. Its machine may
 // have died, or may train on behind a partition, and no daemon can tell which. So the replicas that

@@ -1,6 +1,6 @@
 // Lets a replica on a slow link take part in only some gossip exchanges, so that it does not delay
 // the others. The fraction in which it takes part is its *share*, 1 / 2^halvings. These functions
-// measure the link, and apply the shares to a round's schedule. Pure.
+// measure the link, and apply the shares to a round's schedule.
 //
 // In each round the replicas of the round's *view* (its list of participants) pull each segment of
 // the model from each other along a cycle. The cycle skips the replicas that sit out, so it is

@@ -1,6 +1,6 @@
 // Decides whether a gossip round's schedule takes sites into account, and counts the bytes that
 // cross between them. A *site* is a name for machines that share one link to all others. A schedule
-// that *follows* the sites sends each segment of the model into a site only once. Pure.
+// that *follows* the sites sends each segment of the model into a site only once.
 //
 // All daemons must compute the same schedule. So a round follows the sites only if all replicas of
 // its *view* (the round's list of participants) run a release that supports them.

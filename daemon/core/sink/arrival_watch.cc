@@ -1,5 +1,5 @@
-// Detects that few of the weights that a replica pulls from its peers arrive. A failed pull is no
-// error in gossip, but only means less averaging. So without this warning, a *shortfall*, the
+// Detects that too many of a replica's pulls (requests for its peers' weights) fail. A failed pull
+// is no error in gossip, but only means less averaging. So without this warning, a *shortfall*, the
 // replicas could drift apart unnoticed.
 //
 // It counts the pulls by the cause of their failure, over a *span* of several rounds and seconds.

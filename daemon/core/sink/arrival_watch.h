@@ -1,7 +1,9 @@
-// ArrivalWatch: notices that few of the weights that a replica pulls from its peers arrive, and
-// finds the most frequent cause. A failed pull is no error in gossip, but only means less
-// averaging. So without this warning, a *shortfall*, the replicas could drift apart unnoticed. The
-// watch counts the outcomes of pulls, and gives a verdict every few seconds. Core thread.
+// ArrivalWatch: detects that too many of a replica's pulls (requests for its peers' weights) fail,
+// and finds the most frequent cause. A failed pull is no error in gossip, but only means less
+// averaging. So without this warning, a *shortfall*, the replicas could drift apart unnoticed.
+//
+// A shortfall begins when less than 75 % of the pulls in a span of rounds arrive, and ends when 85
+// % do. Used only on the event loop's thread.
 #pragma once
 
 #include <array>

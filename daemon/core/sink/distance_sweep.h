@@ -1,5 +1,6 @@
 // DistanceSweep: measures how far this replica's weights are from the others', while they gossip
-// without training to agree on one model. The result decides when they may stop. Core thread.
+// without training to agree on one model. The result decides when they may stop. Used only on the
+// event loop's thread.
 //
 // In each round the replica pulls every segment (slice of the model) from a random peer, its
 // *source*. Those pulls are a fair sample of all pairs of replicas. The pulls that arrive are not:

@@ -33,8 +33,8 @@ constexpr uint32_t kPullsMin = 4;
 }  // namespace
 
 // The segment with which all replicas begin their pulls in `round`. It varies, so that all segments
-// are exchanged equally often even if only a part of each round arrives. It is floor(frac((round -
-// 1) * golden ratio) * segments), because such steps leave the most even gaps.
+// are exchanged equally often even if only a part of each round arrives. Steps of the golden ratio
+// leave the most even gaps, so it is floor(frac((round - 1) * golden ratio) * segments).
 uint32_t FirstSegmentOf(Round round, uint32_t segments) {
   constexpr uint64_t kGoldenRatio = 0x9e3779b97f4a7c15;               // its fraction, times 2^64
   const uint64_t fraction = (Value(round) - 1) * kGoldenRatio >> 32;  // in units of 2^-32

@@ -1,6 +1,7 @@
 // PullWindow: flow control for one replica's pulls in a gossip round. The replica must *pull*
 // (request) every segment of the model from some peer, its *source*. A *row* is one such pull. The
-// window decides which rows are requested now, and which are queued. Core thread.
+// window decides which rows are requested now, and which are queued. Used only on the event loop's
+// thread.
 //
 // A replica that asks for everything at once overflows the queues of the network. So it keeps one
 // window in bytes over all sources (RateMeter::WindowBytes), and fills it in the order of the

@@ -2,7 +2,7 @@
 // replicas *publish* their weights, and a ReplicaSink *pulls* the segments (slices of the model)
 // from other replicas, its *sources*. The trainer then *mixes* them into its own. The rules say
 // which sources are asked, how long they are awaited, and what happens if one fails. A ReplicaSink
-// has one object of each subclass below. Core thread.
+// has one object of each subclass below. Used only on the event loop's thread.
 //
 // In each round the sink calls Begin, then Choose for each row, and PassesOver and OldestWanted
 // before it asks a source. Landed follows for each pull that arrives. When the trainer asks for the

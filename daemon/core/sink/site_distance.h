@@ -1,7 +1,7 @@
 // SiteDistance: a replica's estimate of the *consensus distance*, the replicas' mean squared
 // distance from their average. It comes from the differences to the peers whose weights the replica
 // pulls in a gossip round. This class is for runs with *sites*, groups of machines that share an
-// uplink. Pure.
+// uplink.
 //
 // There most pulls come from the own site, whose weights may be much closer than the others'. So
 // the own site and the other sites are measured separately, and each counts by its number of

@@ -1,5 +1,5 @@
 // Evictions: the table of machines that operators have banned from the mesh, or admitted again.
-// Every daemon keeps a copy, with one *row* for each such daemon. Pure.
+// Every daemon keeps a copy, with one *row* for each such daemon.
 //
 // Daemons send each other all rows in their regular status messages, and the higher version of a
 // row wins. So all come to the same table in any order of messages. The row of a machine that was

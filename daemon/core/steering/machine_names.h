@@ -1,7 +1,7 @@
 // Finds the machine that an operator means by the name in a command such as `evict`, `admit` or
 // `undrain`, and words the errors if there is none or several. The name may be a host name, an
 // address with or without its port, at least 8 digits of a daemon's id, or the name of a replica
-// there. Pure.
+// there.
 #pragma once
 
 #include <string>

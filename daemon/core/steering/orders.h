@@ -1,7 +1,6 @@
 // Orders: an operator's recent requests to checkpoint or stop a run, or to let a drained daemon
 // accept trainers again (*undrain*). The operator calls any one daemon, and the order must reach
 // all of them. So every daemon keeps this table, and passes it on in its regular status messages.
-// Pure.
 //
 // Orders travel with their ages, so clocks need not agree. An order concerns only what existed when
 // it was given. So it cannot stop a run that has resumed, and a repeated message changes nothing.

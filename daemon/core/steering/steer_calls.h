@@ -1,7 +1,8 @@
 // SteerCalls: serves an operator's gRPC calls to checkpoint or stop a run, to evict a machine from
 // the mesh or admit it again, and to let a drained daemon accept trainers again (*undrain*). It
 // validates the call, and hands the action to Steering, which spreads it to all daemons. It keeps
-// the call open until those have confirmed the action, or the caller's time is over. Core thread.
+// the call open until those have confirmed the action, or the caller's time is over. Used only on
+// the event loop's thread.
 //
 // An action that some daemon or trainer could not carry out is refused as a whole, except for a
 // checkpoint, which is useful even if only one trainer writes it.

@@ -1,5 +1,6 @@
 // SteeredTrainers: passes an operator's *orders* to checkpoint or stop a run to this daemon's
-// trainers, and keeps their answers for the daemon that the operator has called. Core thread.
+// trainers, and keeps their answers for the daemon that the operator has called. Used only on the
+// event loop's thread.
 //
 // A trainer polls shared memory, where it sees only its newest *request*. Requests have rising
 // numbers, called *tickets*. The rules are:

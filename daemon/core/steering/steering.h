@@ -1,5 +1,5 @@
 // Steering: spreads what an operator asks of one daemon to all daemons, and carries out what
-// concerns this one. Core thread.
+// concerns this one. Used only on the event loop's thread.
 //
 // - An *order* asks a run's trainers to checkpoint or stop, or a drained daemon to accept trainers
 //   again (*undrain*).

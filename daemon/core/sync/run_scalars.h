@@ -1,5 +1,5 @@
 // Averages the *scalars* of a run, the named numbers that its trainers report, such as the loss.
-// Each trainer can read the means back without an all-reduce. Core thread.
+// Each trainer can read the means back without an all-reduce. Used only on the event loop's thread.
 //
 // A replica's newest values are part of its status, which the daemons send each other regularly
 // anyway. A new value causes no extra message, so the means lag a little.

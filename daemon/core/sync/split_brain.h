@@ -1,6 +1,6 @@
 // SplitBrain: resolves two training runs that were started separately under the same name. That is
 // usual after daemons have restarted, because each trainer then starts the run again. The daemon
-// calls this when another daemon reports such a run. Core thread.
+// calls this when another daemon reports such a run. Used only on the event loop's thread.
 //
 // The two are never merged. The run with fewer replicas *yields*: its daemons forget it, and its
 // trainers join the other one. Whose weights win is decided then, as at every join

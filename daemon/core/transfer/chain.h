@@ -1,6 +1,6 @@
 // Plans who sends what in a *transfer*, the exact copy of state from one trainer (the *winner*) to
 // the other *members*. The state is divided into numbered *parts*. A member either *wants* a part,
-// already *holds* the same bytes, or ignores it. Pure.
+// already *holds* the same bytes, or ignores it.
 //
 // The members that hold or want a part form a chain, and each one that wants it reads from the one
 // before it. So nobody sends or receives a part twice, and all links work at once. The chain begins

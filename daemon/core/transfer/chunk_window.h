@@ -3,7 +3,7 @@
 // The window *pulls* (requests) each chunk from the previous member, its *source*, into a *slot* of
 // the memory that it shares with the trainer. It gives the trainer the *task* to verify the chunk,
 // and then serves it to the next member, its *reader*. Where the chain begins, the task is to write
-// the chunk instead. Core thread.
+// the chunk instead. Used only on the event loop's thread.
 //
 // Chunks enter and leave in the order of part and offset. That order is the same on all members, so
 // their waits cannot form a cycle. A chunk has one of these states:

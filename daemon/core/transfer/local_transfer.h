@@ -1,7 +1,7 @@
 // LocalTransfer: the state machine of one local trainer in a *transfer*. That copies state exactly
 // from one trainer (the *winner*) to the other *members*, such as the optimizer's state for a
 // replica that joins. The state has numbered *parts*, and only those that differ move, along a
-// chain of the members. A ChunkWindow moves the bytes. Core thread.
+// chain of the members. A ChunkWindow moves the bytes. Used only on the event loop's thread.
 //
 // Each daemon reports the stage of its members to the others. A stage only rises:
 //

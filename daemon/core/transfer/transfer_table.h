@@ -1,7 +1,7 @@
 // TransferTable: the daemon's entry point for *transfers*. A transfer copies bytes exactly from one
 // trainer to others, such as the optimizer's state for a replica that joins. Its trainers are its
 // *members*. It needs no run: the members find each other by a key, which their daemons report in
-// every *sync*, the status message between daemons. Core thread.
+// every *sync*, the status message between daemons. Used only on the event loop's thread.
 //
 // The table keeps a LocalTransfer for each local member, and the last report of each other daemon.
 // proto/transfer.h has the trainer's side.

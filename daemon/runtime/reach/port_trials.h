@@ -1,4 +1,5 @@
-// PortTrials: finds out whether TCP ports answer. Used on the executor's thread.
+// PortTrials: finds out, without blocking, whether any of some TCP ports accepts a connection.
+// Used on the event loop's thread.
 #pragma once
 
 #include <cstddef>
@@ -23,7 +24,7 @@ class PortTrials {
 
   // How long a port may take to answer.
   static constexpr absl::Duration kPatience = absl::Seconds(2);
-  // Calls of Try that wait for an answer at once.
+  // The most calls of Try that may be open at a time. A further one fails at once.
   static constexpr size_t kTrialsMax = 256;
 
   // `executor` must outlive this.

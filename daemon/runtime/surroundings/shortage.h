@@ -1,6 +1,6 @@
 // Finds out which resource limit this process has reached, by trying to get the resource and by
 // asking the kernel. A bare ENOMEM or EAGAIN does not tell the user what to change. So each text
-// here names the limit, and how to raise it with ulimit or systemd. Any thread.
+// here names the limit, and how to raise it with ulimit or systemd. Any thread may use it.
 #pragma once
 
 #include <cstddef>

@@ -1,5 +1,5 @@
 // Lets the kernel detect broken TCP connections to other daemons, instead of gRPC's own pings. Any
-// thread.
+// thread may use it.
 //
 // A packet every few seconds keeps NAT routers from forgetting a connection, and shows when they
 // have. A gRPC ping would wake several threads on both sides, for every peer, and the kernel's

@@ -1,6 +1,6 @@
 // PipeCount: chooses how many parallel gRPC streams (*pipes*), each with its own connection, this
 // daemon uses to fetch weights from one other daemon. The transport reports each segment (slice of
-// the model) that arrives, and opens wanted() pipes. Pure.
+// the model) that arrives, and opens wanted() pipes.
 //
 // One connection may not fill a link: its window is too small for the round trip, or one core
 // cannot encrypt faster. The receiver cannot tell that from a full link. So it measures the rate

@@ -1,5 +1,5 @@
 // Saves processor time while weights arrive over a slow link, by letting gRPC read its sockets less
-// often. Any thread.
+// often. Any thread may use it.
 //
 // gRPC wakes two threads for whatever a socket has, which on a slow link is a packet or two, and it
 // has no setting against that. So the daemon intercepts epoll_wait, and makes gRPC's threads pause

@@ -1,5 +1,5 @@
 // Keeps each of gRPC's writes to a socket below 64 KiB, to save processor time on a rate-limited
-// link. gRPC has no setting for that, so the daemon intercepts sendmsg. Any thread.
+// link. gRPC has no setting for that, so the daemon intercepts sendmsg. Any thread may use it.
 //
 // The kernel joins writes into packets of up to 64 KiB, which normally only the network card
 // splits. A token bucket with the usual burst of 64 KiB cannot pass such a packet whole. So the

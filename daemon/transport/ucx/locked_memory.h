@@ -1,5 +1,5 @@
 // Checks whether this process may lock enough memory for RDMA, which pins all memory that it uses.
-// Any thread.
+// Any thread may use it.
 //
 // The daemon must know that before it starts UCX. If UCX cannot lock its own buffers, it tries
 // again for ever, or starts and then receives nothing.

@@ -1,6 +1,6 @@
 // The daemon runs one UCX worker for RDMA and another for TCP, so that it can fall back from one to
 // the other by itself. A UcxNetwork says which of the two a worker is for. These functions narrow
-// the user's choice of devices and transports to that network. Any thread.
+// the user's choice of devices and transports to that network. Any thread may use it.
 #pragma once
 
 #include <string>

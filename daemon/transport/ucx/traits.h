@@ -1,6 +1,6 @@
 // UcxTraits: the properties that decide whether two UCX workers can work together. Daemons send
 // each other theirs as text before they connect, and use another transport if they do not fit.
-// Pure, any thread.
+// Any thread may call these functions.
 //
 // UCX does not check this itself. A worker that gets a message it cannot take ends its process.
 #pragma once

@@ -1,5 +1,6 @@
 // The daemon's own settings for UCX, which apply unless the user has set the same variables. They
-// avoid hangs and crashes, and let different versions of UCX work together. Pure, any thread.
+// avoid hangs and crashes, and let different versions of UCX work together. Any thread may call
+// these functions.
 #pragma once
 
 #include <cstddef>
