@@ -1,7 +1,6 @@
 // Builds the *frames* that transports send, the fixed binary messages of proto/wire.h, from the
 // daemon's own structs. Weights move by *pulls*: one daemon sends a request for a segment (a slice
-// of the model), and the other one answers. All transports share these functions. Any thread may
-// call these functions.
+// of the model), and the other one answers. All transports share these functions, on any thread.
 //
 // `token` is the secret that the receiver has given this daemon when they connected. A frame may be
 // followed by a *record* of the sender's training step.

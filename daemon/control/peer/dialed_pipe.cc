@@ -126,8 +126,8 @@ class DialedPipe final : public PipeCall,
 
 }  // namespace
 
-// Returns at once, and a failure shows as the pipe's end. MakeOwnerHandle makes the owner's
-// pointer, whose destruction breaks the call off.
+// Returns at once, and a failure shows as the pipe's end. Destroying the result breaks the call
+// off.
 std::shared_ptr<Pipe> DialPipe(const PipeRequest& request, DialedPipeOptions options) {
   const auto call = std::make_shared<DialedPipe>(request.meant_for, std::move(options));
   call->Dial(request);

@@ -30,8 +30,7 @@ class IncidentLog {
   // The run's usual bottleneck: the longest incident of the kind that was the main one for longest.
   Bottleneck Usual() const;
   // Up to kIncidentsListedMax incidents that name a machine, the longest first. Each has held for
-  // at
-  // least 15 s and 2 % of the logged time, or is a stall for which the other machines have waited.
+  // at least 15 s and 2 % of the logged time, or is a stall for which the others have waited.
   std::vector<Incident> List() const;
 
  private:

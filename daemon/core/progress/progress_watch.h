@@ -90,9 +90,8 @@ class ProgressWatch {
   const Steering& steering_;
   const collective::LocalMembers& ddp_members_;
   std::map<AttachId, Meters> meters_;
-  std::map<std::string, History> histories_;  // by run_id
-  absl::Time next_update_at_ =
-      absl::InfinitePast();  // when the paces and histories are next updated
+  std::map<std::string, History> histories_;          // by run_id
+  absl::Time next_update_at_ = absl::InfinitePast();  // of the paces and histories
 };
 
 }  // namespace weightmesh

@@ -2,8 +2,8 @@
 // and finds the most frequent cause. A failed pull is no error in gossip, but only means less
 // averaging. So without this warning, a *shortfall*, the replicas could drift apart unnoticed.
 //
-// A shortfall begins when less than 75 % of the pulls in a span of rounds arrive, and ends when 85
-// % do. Used only on the event loop's thread.
+// A shortfall begins when less than 75 % of the pulls in a span of rounds arrive, and ends when
+// 85 % do. Used only on the event loop's thread.
 #pragma once
 
 #include <array>

@@ -17,11 +17,9 @@
 // own_ is this trainer, and `attach` names a trainer within its daemon. parts_ has the parts with
 // chunks yet to enter, chunks_ the window by position, and tasks_ the chunks with the trainer,
 // oldest first. A chunk's `neighbors` has its source and reader. The source is null for an own
-// chunk, and the reader if there is none, or once it has acknowledged. has_open_pull says that the
-// chunk has an open pull, and unanswered_since since when it has waited for an answer, or
-// InfiniteFuture. dropped_ has the neighbours that have ended. held_ has the reader's requests that
-// await their chunk. LinkPatience is how long a working link may bring nothing, as while other
-// transfers fill it.
+// chunk, and the reader if there is none, or once it has acknowledged. dropped_ has the neighbours
+// that have ended. held_ has the reader's requests that await their chunk. LinkPatience is how long
+// a working link may bring nothing, as while other transfers fill it.
 #include "daemon/core/transfer/chunk_window.h"
 
 #include <algorithm>
@@ -110,8 +108,7 @@ void ChunkWindow::Advance() {
       tasks_.push_back(&chunk);
       context_->Emit(AssignTask{own_.attach, chunk.task});
     } else if (chunk.state >= State::kVerified) {
-      if (chunk.state == State::kVerified)
-        PullOrAcknowledge(position, &chunk);  // the acknowledgement
+      if (chunk.state == State::kVerified) PullOrAcknowledge(position, &chunk);
       Serve(position, &chunk);
     }
   }
@@ -125,7 +122,7 @@ bool ChunkWindow::PullOrAcknowledge(Round position, Chunk* chunk) {
   const TransferMember& source = *chunk->neighbors.source;
   const bool wants_data = chunk->state == State::kMissing;
   LinkStatistics& link = context_->link(source.node);
-  // open_pull_bytes_ counts the open pulls, and WindowBytes is what keeps the link busy.
+  // WindowBytes is what keeps the link busy.
   if (wants_data && open_pull_bytes_ > transfer::kSlotBytes &&
       open_pull_bytes_ >= link.inbound.WindowBytes(context_->LeastRoundTrip(source.node))) {
     chunk->unanswered_since = absl::InfiniteFuture();  // waiting for room is not the source's fault

@@ -83,10 +83,9 @@ class ChunkWindow {
     transfer::Task task;       // its part, offset, size and slot
     ChainNeighbors neighbors;  // the reader is null once it has acknowledged the chunk
     State state;
-    absl::Time
-        unanswered_since;        // since when it waits for its source's answer; else InfiniteFuture
-    bool has_open_pull = false;  // it has an open pull
-    uint32_t sends = 0;          // that are open
+    absl::Time unanswered_since;  // InfiniteFuture unless it waits for its source's answer
+    bool has_open_pull = false;
+    uint32_t sends = 0;  // that are open
     uint32_t wire_bytes() const { return task.bytes + transfer::kChunkChecksumBytes; }
   };
   // An open pull or send.
@@ -123,7 +122,7 @@ class ChunkWindow {
   const TransferMember* lost_source_ = nullptr;
   uint64_t entered_ = 0;          // all chunks so far
   uint64_t arrivals_ = 0;         // those of them that come from a source
-  uint64_t open_pull_bytes_ = 0;  // in open pulls
+  uint64_t open_pull_bytes_ = 0;  // of the data that they ask for
   bool is_paused_ = false;        // until the next Tick, because a pull has brought nothing
 };
 

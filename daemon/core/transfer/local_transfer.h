@@ -67,9 +67,8 @@ class LocalTransfer {
   const transfer::Request request_;
   NodeContext* const context_;
   const absl::Time began_at_ = context_->now();
-  absl::Time trainer_silent_since_ =
-      began_at_;                         // its last report, or when it last had nothing to do
-  absl::Time heartbeat_at_ = began_at_;  // the last one that the trainer was sent
+  absl::Time trainer_silent_since_ = began_at_;  // counts only while it has something to do
+  absl::Time heartbeat_at_ = began_at_;          // the last one that the trainer was sent
   TransferMember own_;
   std::vector<TransferMember> members_;  // from kMet on; the winner is first; they never move
   std::vector<uint64_t> sizes_;          // of the winner's parts; from kCompared on

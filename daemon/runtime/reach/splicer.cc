@@ -7,10 +7,10 @@
 //
 // Join hands a tunnel over from another thread, and Add keeps it in tunnels_. Its `owner` is the
 // daemon that has asked for it. by_owner_ counts each one's tunnels, so that none can use up the
-// limit, and relayed_ counts the relayed ones. rate_limit_ is the rate limit, and read_at the time
-// until which that pauses each end. drop_at is set once one end has ended. due_ lists when to pump
-// which tunnel. A Pipe never blocks: Write queues a *frame* of bytes, Flush sends the queue, and
-// end() has a value once the pipe has ended and all was read.
+// limit, and relayed_ counts the relayed ones. read_at is the time until which the rate limit
+// pauses each end. drop_at is set once one end has ended. due_ lists when to pump which tunnel. A
+// Pipe never blocks: Write queues a *frame* of bytes, Flush sends the queue, and end() has a value
+// once the pipe has ended and all was read.
 #include "daemon/runtime/reach/splicer.h"
 
 #include <system_error>

@@ -68,7 +68,7 @@ class Splicer {
 
   const std::unique_ptr<Executor> executor_;
   std::unique_ptr<Timer> timer_;
-  std::optional<RelayPace> rate_limit_;  // the rate limit of the relayed tunnels
+  std::optional<RelayPace> rate_limit_;  // of all relayed tunnels together
   std::map<uint64_t, Joined> tunnels_;
   std::map<NodeId, size_t> by_owner_;              // the number of tunnels
   size_t relayed_ = 0;                             // likewise
