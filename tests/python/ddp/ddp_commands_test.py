@@ -19,6 +19,7 @@ from torch.distributed.run import get_args_parser
 
 from weightmesh.ddp.differences import Invocation
 from weightmesh.launcher import command_line
+from weightmesh.launcher.request import make_request
 
 TORCHRUN = sys.executable, "-m", "torch.distributed.run"
 
@@ -27,7 +28,7 @@ class Flags(unittest.TestCase):
     def request(self, line, token=TOKEN, **variables):
         with mock.patch("weightmesh.launcher.torchrun_flags.say") as self.said:
             options = command_line.parse(["run", "--ddp", *line.split()], "1")
-            return command_line.make_request(options, {"WEIGHTMESH_TOKEN": token, **variables})
+            return make_request(options, {"WEIGHTMESH_TOKEN": token, **variables})
 
     def test_each_flag_of_torchrun_is_taken_with_at_most_one_line(self):
         for action in get_args_parser()._actions:

@@ -25,11 +25,12 @@ from machine import needs
 from weightmesh.launcher import command_line
 from weightmesh.launcher.environments import trainer_environments
 from weightmesh.launcher.repeats import RepeatFilter
+from weightmesh.launcher.request import make_request
 from weightmesh.launcher.slurm import SlurmTask
 
 
 def request(line, **environment):
-    return command_line.make_request(command_line.parse(line.split(), "1"), environment)
+    return make_request(command_line.parse(line.split(), "1"), environment)
 
 
 class Launches(JobTest):

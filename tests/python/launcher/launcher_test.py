@@ -34,6 +34,7 @@ from launcher.launches import (
 import weightmesh
 from weightmesh import _names
 from weightmesh.launcher import command_line, trainers
+from weightmesh.launcher.request import make_request
 
 TOKEN = "5a" * 32
 FIRST = "--replicas=2", "--address=127.0.0.1", "--port=0"
@@ -368,7 +369,7 @@ class Ends(LauncherTest):
 
 class Requests(unittest.TestCase):
     def request(self, line, **environment):
-        return command_line.make_request(command_line.parse(line.split(), "1"), environment)
+        return make_request(command_line.parse(line.split(), "1"), environment)
 
     def test_wrong_lines_are_explained_without_the_token(self):
         for line, text in (

@@ -20,10 +20,10 @@ import time
 from .._secrets import without_url_secrets
 from ..launcher import addresses, ports
 from ..launcher.addresses import Address
-from ..launcher.command_line import Request
 from ..launcher.folder import PrivateFolder
 from ..launcher.job_token import Token
 from ..launcher.messages import say
+from ..launcher.request import Request
 from . import scheduler
 from .groups import Settings
 from .results import FAILED, Report, render

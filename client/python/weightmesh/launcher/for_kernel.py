@@ -27,6 +27,7 @@ from .main import exit_code_of
 from .messages import JOB_IS_OVER, say
 from .node import Node
 from .programs import Programs
+from .request import Request, make_request
 from .signals import Signals
 from .trainer_monitor import describe_wait
 
@@ -60,7 +61,7 @@ class _KernelLaunch(Launch):
         return 0
 
 
-def _read(line: str) -> command_line.Request:
+def _read(line: str) -> Request:
     """Parses the argument of launch(), which may be a whole `weightmesh run` command."""
     words = shlex.split(re.sub(r"^[\s!]*weightmesh\s+run\s", "", line))
     if words and re.match(r"\w*@", words[0]):  # a bare TOKEN@HOST:PORT
@@ -78,7 +79,7 @@ def _read(line: str) -> command_line.Request:
         options.command = options.command or ["train.py"]  # for the line that it prints
     # Pass on only the token's variable, because a kernel under Slurm is not a task of this job.
     environment = {job_token.VARIABLE: os.environ.pop(job_token.VARIABLE, "")}
-    return command_line.make_request(options, environment)
+    return make_request(options, environment)
 
 
 def _run() -> int:

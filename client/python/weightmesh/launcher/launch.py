@@ -41,7 +41,6 @@ from ..ddp import plan
 from . import ended_job, job_token, file_collisions, ports, slurm, start_over, unused_token
 from .addresses import CONTROL_PORT
 from .children import end_children
-from .command_line import Request
 from .console import Console
 from .ctl import Ctl, DaemonClient
 from .folder import boot_id
@@ -55,6 +54,7 @@ from .node import Node
 from .programs import Programs
 from .progress import describe_losses, describe_survivors, summarize
 from .rendezvous import Rendezvous
+from .request import Request
 from .signals import ENDING, Signals
 from .trainers import Trainers
 from .trainer_monitor import STOPPED, TOO_LATE, TrainerMonitor

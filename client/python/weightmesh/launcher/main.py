@@ -24,6 +24,7 @@ from .job_token import Token
 from .launch import Launch
 from .messages import report_error
 from .programs import Programs
+from .request import Request, make_check_request, make_request
 from .status import show_status, watch_status
 from .trainers import resolve_command
 
@@ -55,7 +56,7 @@ def _start_again_without(token: Token) -> None:
     os.execve(words[0], words, {**os.environ, job_token.VARIABLE: token.digits})
 
 
-def _run(request: command_line.Request) -> int:
+def _run(request: Request) -> int:
     """Does `weightmesh run`, and returns its exit code."""
     if request.ddp is not None and request.socket is not None:
         # A daemon is already running. So this process becomes the agent that starts the ranks.
@@ -77,7 +78,7 @@ def _run(request: command_line.Request) -> int:
     return run_guarded(Launch(request, programs, folder.path).run, folder.remove)
 
 
-def _check(request: command_line.Request) -> int:
+def _check(request: Request) -> int:
     if request.token is not None and request.shows_token:
         _start_again_without(request.token)
     return run_checks(request)
@@ -90,14 +91,14 @@ def _act() -> int:
         _write_token(options.file)
         return 0
     if options.action in ("check", "doctor"):
-        return _check(command_line.make_check_request(options, os.environ))
+        return _check(make_check_request(options, os.environ))
     if options.action == "status":
         show = watch_status if options.watch else show_status
         show(Programs.find().ctl)
         return 0
     if options.action != "run":
         return steering.steer(Programs.find().ctl, options)
-    return _run(command_line.make_request(options, os.environ))
+    return _run(make_request(options, os.environ))
 
 
 def main() -> int:

@@ -24,12 +24,12 @@ from typing import Iterable, Sequence
 from .. import _once
 from .addresses import LOOPBACK, PAGE_PORT, Address, OwnHost, try_port
 from .children import ends_with_parent
-from .command_line import Request
 from .daemon import Daemon
 from .job_link import JobLink
 from .messages import describe_end, say
 from .ports import Hosts
 from .repeats import RepeatFilter
+from .request import Request
 
 _STARTS_MAX = 5  # another launcher may take a port between its choice and the daemon's start
 _RESTART_PAUSE_SECONDS_MAX = 30.0  # the limit of the backoff; a longer life resets it

@@ -18,10 +18,10 @@ from typing import Iterator, NamedTuple
 
 from . import addresses
 from .addresses import CONTROL_PORT, LOOPBACK, Address, try_port
-from .command_line import Request
 from .handshakes import Handshakes
 from .job_token import Token
 from .messages import say
+from .request import Request
 
 # How long to wait for an earlier launch to free the port. A launcher that was killed ends its
 # trainers and its daemon within this time.

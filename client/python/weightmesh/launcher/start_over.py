@@ -22,8 +22,8 @@ import zlib
 from pathlib import Path
 
 from .._job import FIRST_VARIABLE, JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
-from .command_line import Request
 from .messages import say
+from .request import Request
 
 
 def variables(request: Request, is_first: bool) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 A user should be able to replace `torchrun` by `weightmesh run --ddp`, and keep the rest of the
 line. But weightmesh has no rendezvous server: one machine *opens* the job, and the others *join* it
-with --join and a shared secret, the token. So command_line.py passes the options through this
+with --join and a shared secret, the token. So request.py passes the options through this
 module:
 
 - Flags that describe the job, such as --master-addr, become the launcher's own options.

@@ -25,11 +25,11 @@ from typing import Callable, Collection, Mapping, Sequence
 from .. import _trainer_events
 from . import torchrun
 from .children import ends_with_parent, started_at
-from .command_line import Request
 from .console import Console
 from .environments import trainer_environments
 from .messages import JOB_IS_OVER, Stop, describe_end, say
 from .reporter import Reporter
+from .request import Request
 from .signals import WARNING
 
 # These go to the trainer alone instead of its process group, as `kill` would send them. Its data

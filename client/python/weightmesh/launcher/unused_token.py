@@ -16,9 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from .command_line import Request
 from .job_token import Token
 from .join_files import read_private, write_private
+from .request import Request
 
 # Long enough to fix a mistake in the script. Later, the other machines have given up anyway.
 _KEPT_SECONDS = 3600
