@@ -21,11 +21,12 @@ import sys
 from .._notebook import AGAIN, FINISH, LINE_VARIABLE, READY, STOP
 from .._version import VERSION
 from . import command_line, job_token
+from .announcements import join_line
 from .folder import PrivateFolder
 from .launch import Launch
 from .main import exit_code_of
+from .member import Joined
 from .messages import JOB_IS_OVER, say
-from .node import Node
 from .programs import Programs
 from .request import Request, make_request
 from .signals import Signals
@@ -37,11 +38,12 @@ _WATCH_SECONDS = 0.25  # between two checks of the daemon; a request wakes us at
 class _KernelLaunch(Launch):
     """A Launch that waits for the kernel's requests in place of running trainers."""
 
-    def _train(self, node: Node, replicas: int, signals: Signals) -> int:
+    def train(self, joined: Joined, signals: Signals) -> int:
         """Keeps the daemon running, and serves the kernel's requests until it leaves."""
-        job = self._job
+        request, member = self.request, self.member
+        job, node = member.job, joined.node
         reported_failure = ""  # the last failure of another machine that was printed
-        variables = {**self._variables(node, replicas), "WEIGHTMESH_REPLICA_PREFIX": self._machine}
+        variables = {**member.variables(joined), "WEIGHTMESH_REPLICA_PREFIX": member.replica_prefix}
         say(json.dumps(variables), speaker=READY)
         while STOP not in (received := signals.wait(_WATCH_SECONDS)):
             job.poll()
@@ -50,7 +52,7 @@ class _KernelLaunch(Launch):
                 job.update(trainers=0, trainers_finished=1)
                 return JOB_IS_OVER
             if AGAIN in received:
-                say(self._join_line(node) if self._is_first else "still in the job")
+                say(join_line(request, member, node) if request.is_first else "still in the job")
                 say(json.dumps(variables), speaker=READY)
             if job.awaited_failure != reported_failure:
                 reported_failure = job.awaited_failure
