@@ -4,7 +4,7 @@ Under `weightmesh run --ddp` the machines have different weights between backgro
 *average* makes them equal, but stalls all machines while the model crosses the link. Evaluations
 and saves need one. A moving average or a barrier in a logging function does not.
 
-The Averager asks two classes before it averages. AccessPatterns recognizes accesses that recur as a
+Two classes limit how often the machines average. AccessPatterns recognizes accesses that recur as a
 part of the training loop. TimeBudget limits the time for those that need an average anyway.
 """
 

@@ -154,6 +154,11 @@ class AgentClient:
     def request(self, op: Op, key: Key | None = None, value: bytes = b"") -> Reply:
         return self.complete(self.make_request(op, key, value))
 
+    def all_gather(self, key: Key, value: bytes) -> dict[int, bytes]:
+        """Returns the values by rank. Ranks that do not train give none, and are left out."""
+        values = self.values_by_rank(self.request(Op.ALL_GATHER, key, value))
+        return {rank: each for rank, each in values.items() if each}
+
     def values_by_rank(self, reply: Reply) -> dict[int, bytes]:
         """Splits the value of each machine in an all-gather's reply into those of its ranks."""
         readers = {node: Reader(value) for node, value in reply.values.items()}

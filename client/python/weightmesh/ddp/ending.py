@@ -17,7 +17,7 @@ Signals are left to the script, as under torchrun.
 rank's place in the job, and reaches the other machines.
 
 `at_step_barrier` is called before each step. During every vote, also one for an ordinary average,
-the Averager calls `_propose` and then `_on_proposals`. `at_run_end` and `close` come last.
+the Voter calls `_propose` and then `_on_proposals`. `at_run_end` and `close` come last.
 
 `files` observes the checkpoints that the script writes itself, and `files.last` is the newest.
 `loop.is_framework` means transformers or Lightning. `rescue.stands_in()` is true on the lowest
@@ -76,7 +76,7 @@ class Ending:
         alone.rank = agent.local_rank
         self._controller = Controller(alone, replica, _RESCUE_INTERVAL)
         rescue.writes = self._controller.writes
-        averager.propose, averager.on_proposals = self._propose, self._on_proposals
+        averager.voter.propose, averager.voter.on_proposals = self._propose, self._on_proposals
         # An empty SavePlan means "nothing to do". The own plan is set only during a vote.
         self._own_plan = self._agreed_plan = SavePlan()
         self._agreed_step = 0  # at which the agreed plan is due, counted as Passes.step
@@ -106,7 +106,7 @@ class Ending:
         """Waits for a running write. Breaks the reference cycles, to free the memory at once."""
         self._controller.writes.wait()
         self._rescue.writes = None
-        del self._averager.propose, self._averager.on_proposals
+        del self._averager.voter.propose, self._averager.voter.on_proposals
 
     def _decide(self, has_saved: bool) -> None:
         """Asks the Controller for a plan. Proposes it to all ranks, or starts a rescue write alone.
@@ -134,7 +134,7 @@ class Ending:
         operator_wants_checkpoint = controller.events.checkpoint and not controller.events.stop
         if plan.sequel or (plan.write and operator_wants_checkpoint):
             self._own_plan = plan._replace(averages=bool(plan.write))
-            self._averager.hold_vote()
+            self._averager.voter.hold_vote()
             self._own_plan = SavePlan()
         elif plan.write and self._rescue.stands_in() and self._rescue.request_shards():
             controller.write(plan, *self._rescue.prepare_in_background())

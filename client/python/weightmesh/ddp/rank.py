@@ -39,7 +39,7 @@ from ..launcher.messages import say
 from . import differences, guards, internals, join_state, keys, module_sync
 from .access_patterns import Access
 from .agent_client import AgentClient
-from .averaging import STILL_DIFFERENT
+from .voter import STILL_DIFFERENT
 from .collectives import Collectives
 from .daemon_client import Op
 from .errors import Refusal, refuse
@@ -126,7 +126,7 @@ class Rank:
         """
         with self.passes.internal():
             if self.run is not None and key.is_vote:
-                return self.run.averager.on_interrupt(key)
+                return self.run.averager.voter.on_interrupt(key)
             is_joinable = self.run is not None and self.run.replica.config.is_joinable
             value = b""
             if key.purpose == keys.JOIN and is_joinable and self.agent.is_lowest:
@@ -161,7 +161,7 @@ class Rank:
             self.guards.check_outputs(outputs, writes_parameters, watch.updates)
             if writes_parameters:  # otherwise one machine's weights would replace all training
                 self.on_access(Access.COLLECTIVE)
-        if self.run is not None and self.run.averager.is_at_last_step():
+        if self.run is not None and self.run.replica.config.is_at_last_step(self.passes):
             self.on_access(Access.HINT)  # the script may change the model next, to merge adapters
         with self.passes.internal():
             yield self._collectives

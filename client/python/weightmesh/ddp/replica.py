@@ -45,6 +45,7 @@ from .._ranks.process_group import ProcessGroupRanks
 from .._training import Training
 from .machine_shards import MachineShards
 from .models import Models
+from .passes import Passes
 from .reports import log
 from .save_record import Course
 
@@ -66,6 +67,10 @@ class RunConfig(NamedTuple):
     step_offset: int  # the step of the Mesh, minus the steps that this process has counted
     length: int  # the run's last step; 0 if it is unknown
     is_joinable: bool  # a late machine can join, because its loop can be moved to the others' step
+
+    def is_at_last_step(self, passes: Passes) -> bool:
+        """Whether the script has finished the last update of a run whose length is known."""
+        return self.step_offset + passes.step == self.length and not passes.awaits_update
 
 
 def _concerns_script(record: logging.LogRecord) -> bool:

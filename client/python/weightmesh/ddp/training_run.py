@@ -122,7 +122,7 @@ class TrainingRun:
         if new := synced - self._has_common_buffers:
             self._has_common_buffers |= new
             if self._models.broadcast_buffers(only=new):
-                self.averager.broadcast_buffers()
+                self.averager.voter.broadcast_buffers()
 
     def before_update(self) -> None:
         """If the script restores its weights here, it may have undone an average. Repairs that."""
@@ -152,7 +152,7 @@ class TrainingRun:
         self.watch.on_sync_point(self.watch.sample())
         if has_jumped:
             self.averager.on_jump()
-            self.averager.broadcast_buffers()
+            self.averager.voter.broadcast_buffers()
         # A framework has passed the barrier at the start of this step.
         if self._loop.is_framework or self._pass_step_barrier():
             self._sync()

@@ -12,7 +12,7 @@ or the pull of the Lookahead optimizer towards its slow weights. A swap is told 
 - its *residual*, the part that neither Lookahead nor a weight decay explains;
 - its direction. Noise is all residual too, but only a swap leads back to earlier weights.
 
-The caller is the Averager. It builds this rank's Vote, all-gathers the votes, and then calls
+The caller is the Voter. It builds this rank's Vote, all-gathers the votes, and then calls
 `find_obstacle`, or `find_obstacle_of_shards` under FSDP2. An *obstacle* is a reason against the
 average, as text for the user.
 """

@@ -1,0 +1,118 @@
+"""Equalizer: makes the weights and buffers of all ranks equal, once they have voted to average.
+
+Under `weightmesh run --ddp` the machines have different weights between the background syncs of
+`replica`, their Mesh. There are two ways to average them:
+
+- The *live* weights, which are being trained, go through the Mesh.
+- Weights that the script has *swapped* in for a moment, such as an EMA, bypass it.
+
+Afterwards the ranks compare checksums. `votes` has the state of each rank that takes part, and
+`key` identifies that vote. A fast machine may already be beyond `key.step`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+from .._native.transfer import TransferError
+from .._state.values import local_part
+from . import module_sync
+from .agent_client import AgentClient
+from .backups import Backups
+from .keys import Key
+from .models import Models
+from .replica import Replica
+from .votes import Vote, by_shard
+from .weight_sample import WeightSample
+from .weight_watch import WeightWatch
+
+
+class Equalizer:
+    """All ranks call the methods that take a `key` together. `agent` reaches the other ranks."""
+
+    def __init__(self, agent: AgentClient, models: Models, replica: Replica) -> None:
+        self._agent, self._models, self._replica = agent, models, replica
+        self._passes = agent.passes  # counts the script's steps
+        # Under FSDP2 each local rank holds another shard, so only like shards are compared.
+        self.shards = agent.local_world_size if replica.is_sharded else 1
+        trained = [each for each in models.trained() if local_part(each).numel()]
+        # Detects changes of the weights outside the optimizer, by comparing samples.
+        self.watch = WeightWatch(
+            trained, self._passes, bool(models.optimizers()), replica.on_large_edit
+        )
+        self.watch.is_averaged = True  # the run begins with equal weights
+        # Writes an average back after the script has restored weights from before it.
+        self.backups = Backups(self.watch, replica, agent.local_rank)
+        self.averaged_step = self._passes.step  # of the last successful average, or -1
+        self.averaged_ranks = 0  # how many ranks took part in the last average
+        # The step and the digest of swapped weights that all ranks have in common.
+        self._averaged_swap: tuple[int, str | None] | None = None
+
+    @property
+    def has_averaged(self) -> bool:
+        """Whether this step has had an average. The script may have edited the result."""
+        return self.averaged_step == self._passes.step and self.watch.is_averaged
+
+    def has_averaged_swap(self, now: WeightSample) -> bool:
+        """Whether `now` is a sample of swapped weights that this step has averaged already."""
+        return self._averaged_swap == (self._passes.step, now.digest)
+
+    def average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
+        """Averages through the Mesh. Returns whether the checksums agree afterwards."""
+        step, now = self._passes.step, self.watch.sample()
+        self.backups.before_average(now)
+        self.watch.before_average(now)
+        # The Mesh first catches up with the script's step, but only if all machines are at the same
+        # step. A machine that is ahead would wait for the next sync of the others.
+        is_in_step = len({(each.step, each.mesh_step) for each in votes.values()}) == 1
+        if is_in_step and not any(each.has_reset for each in votes.values()):
+            self._replica.advance_to(step)
+        self._replica.average()
+        is_equal = self._verify(key, self._models.broadcast_buffers())
+        self.watch.after_average(key.step)
+        self.averaged_step = step if is_equal and key.step == step else -1
+        self.averaged_ranks = len(votes)
+        return is_equal
+
+    def average_swapped_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
+        """Averages swapped-in weights directly. Returns whether the checksums agree afterwards.
+
+        The Mesh would take the swap and its reversal for two resets, and lose its momentum, so it
+        is bypassed. If the script keeps these weights after all, their plain mean is as good.
+        """
+        agent, parameters = self._agent, self.watch.parameters
+        checksums = by_shard({k: each.checksum for k, each in votes.items()}, self.shards)
+        if any(len(set(each.values())) > 1 for each in checksums):  # all may have loaded one file
+            nodes = sorted({rank // agent.local_world_size for rank in votes})
+            named = {str(k): each.detach() for k, each in enumerate(parameters)}
+            module_sync.average_across_nodes(named, agent, nodes, key, self._replica.is_sharded)
+            self._replica.broadcast_within_machine(parameters)
+        buffers = {**self._models.broadcast_buffers(), **self._models.statistics()}
+        if is_equal := self._verify(key, buffers):
+            self._averaged_swap = key.step, self.watch.sample().digest
+        return is_equal
+
+    def broadcast_buffers(self, key: Key) -> None:
+        """Gives all ranks the buffers of the lowest one, without an average."""
+        self._verify(key, self._models.broadcast_buffers())
+
+    def _verify(self, vote_key: Key, buffers: module_sync.NamedTensors) -> bool:
+        """Returns whether all ranks have equal parameters. Makes their `buffers` equal."""
+        agent, key = self._agent, vote_key.for_checksums()
+        parameters = self.watch.parameters
+        own = module_sync.Fingerprint.of(parameters), module_sync.buffer_checksum(buffers)
+        values = agent.all_gather(key, json.dumps(own).encode())
+        if agent.rank not in values:
+            return False
+        of_parameters, of_buffers = zip(*map(json.loads, values.values()))
+        buffers_by_node = of_buffers[:: agent.local_world_size]  # of each machine's local rank 0
+        if len(set(buffers_by_node)) > 1:
+            with contextlib.suppress(TransferError):  # a machine has died meanwhile
+                module_sync.copy_across_nodes(buffers, agent, len(buffers_by_node), key)
+        if len(set(of_buffers)) > 1:
+            module_sync.assign(buffers, self._replica.from_first_rank(buffers))
+        # Under FSDP2 only the ranks that hold the same shard can be compared.
+        fingerprints = map(module_sync.Fingerprint._make, of_parameters)
+        shards = by_shard(dict(zip(values, fingerprints)), self.shards)
+        return all(alike[min(alike)].matches(each) for alike in shards for each in alike.values())

@@ -1,0 +1,276 @@
+"""Voter: the protocol by which the ranks of a `weightmesh run --ddp` job agree to average.
+
+The machines have different weights between their background syncs. Any rank may request an average
+alone, as rank 0 does before it saves. Its *agent*, which replaces torchrun, interrupts the others
+where they next wait: at the start of a step, or in a collective. Then all run `_take_part`:
+
+1. All ranks all-gather a Vote, which describes the state of their weights. From the votes each rank
+   finds the same *obstacle*, if there is one: a reason against averaging, as text for the user.
+2. Without an obstacle the Equalizer averages, and compares checksums.
+
+An *edit* is a change of the weights outside the optimizer, which `watch` detects. It may be a
+*swap*, which puts other weights in for a moment, such as an EMA. A *jump* is a large edit that
+stays, such as a reset. Weights are *perturbed* if they are edited between a backward pass and its
+update, as by SAM. A *hint* is an access that may not need an average, such as `state_dict()`.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Callable, NamedTuple
+
+from . import module_sync
+from .access_patterns import Access, TimeBudget
+from .agent_client import AgentClient
+from .call_site import CallSite
+from .daemon_client import Op
+from .equalizer import Equalizer
+from .keys import ATTEMPTS_MAX, Key
+from .replica import Replica
+from .reports import AVERAGE, Reports
+from .rescue import Rescue
+from .votes import (
+    AT_DIFFERENT_LINES,
+    HAS_JUMPED,
+    Proposal,
+    Vote,
+    by_shard,
+    find_obstacle,
+    find_obstacle_of_shards,
+)
+
+# Reasons for which an access gets no average.
+STILL_DIFFERENT = "the machines' weights have different checksums after the average"
+TOO_EXPENSIVE = (
+    "the script needs so many averages that they would take over 10 % of the time. Evaluate, "
+    "swap weights or save less often"
+)
+_RANKS_DO_NOT_COME = "the other ranks of this machine have not come. Let them wait in a barrier"
+RANKS_HAVE_GONE_ON = "other ranks have gone on or ended"
+
+# A request is made this often if the checksums differ, as when a machine dies during the average.
+_TRIES_MAX = 3
+# A rank gives up its request after this share of the backend's timeout. Otherwise NCCL's watchdog
+# would abort the local ranks that wait for it.
+_BACKEND_TIMEOUT_SHARE = 0.8
+
+
+class AverageRequest(NamedTuple):
+    """Why this rank wants an average, and at which line of the script."""
+
+    # A hint, an evaluation, a save, a collective into parameters, or the END of the training.
+    access: Access
+    site: CallSite
+    is_budgeted: bool = False  # the average is optional, and counts against the TimeBudget
+
+
+class _Outcome(NamedTuple):
+    """The result of the last vote at this rank's own step."""
+
+    obstacle: str = ""
+    # Some rank has requested the average and is not ending, so it may request another.
+    has_other_requester: bool = False
+
+
+class Voter:
+    """One rank's part in all votes. It lives as long as `replica`, the Mesh that does the syncs."""
+
+    def __init__(
+        self,
+        agent: AgentClient,
+        replica: Replica,
+        equalizer: Equalizer,
+        reports: Reports,
+        rescue: Rescue,
+    ) -> None:
+        self._agent, self._replica, self._equalizer = agent, replica, equalizer
+        self._passes, self._reports, self._rescue = agent.passes, reports, rescue
+        self._budget = TimeBudget()  # limits the time that optional averages take
+        self._outcome = _Outcome()
+        self._peer_has_left_at = -1  # a step at which no further average is possible
+        self._reset_step = -1  # at which the script has replaced weights, until their average
+        self._gave_up_at = -1  # a step at which the other local ranks have not come
+        self._wants_buffers = False
+        self._newest_votes: dict[int, Key] = {}  # the key of the last vote of each step
+        # Votes also carry each rank's Proposal to save or stop. The Ending sets these callbacks.
+        # on_proposals gets the proposals by rank, and the first step that no rank has reached.
+        self.propose: Callable[[], Proposal] = Proposal
+        self.on_proposals: Callable[[dict[int, Proposal], int | None], None] = lambda *_: None
+
+    def known_obstacle(self, request: AverageRequest) -> str:
+        """Returns an obstacle that needs no vote to be found, or ""."""
+        if self._peer_has_left_at == self._passes.step:
+            return RANKS_HAVE_GONE_ON
+        if request.is_budgeted and not self._budget.allows(self._passes.step, time.monotonic()):
+            return TOO_EXPENSIVE
+        return ""
+
+    def request_average(self, request: AverageRequest) -> str:
+        """Repeats the request while its obstacle may pass. Returns the last obstacle, or "".
+
+        The checksums may agree on another try, which is worth its time only for a save or the end.
+        At the end, a rank also retries as long as another rank may still request an average.
+        """
+        failures = 0
+        while obstacle := self._request_once(request):
+            if obstacle in (STILL_DIFFERENT, AT_DIFFERENT_LINES):
+                failures += 1
+            if obstacle == STILL_DIFFERENT:
+                tries_again = failures < _TRIES_MAX and request.access in (Access.SAVE, Access.END)
+            elif obstacle == AT_DIFFERENT_LINES and request.access != Access.END:
+                # The other line may be a hint, from which its rank goes on.
+                tries_again = failures < _TRIES_MAX and request.access != Access.HINT
+            else:  # rank 0 may evaluate its moving average, swap back, and then save
+                tries_again = request.access == Access.END and self._outcome.has_other_requester
+            if not tries_again:
+                break
+        return obstacle
+
+    def hold_vote(self, has_reset: bool = False) -> None:
+        """Makes all ranks exchange their votes, and so their Proposals, without a request.
+
+        `has_reset` says that the script has replaced its weights. If all ranks have, they average.
+        """
+        if has_reset:
+            self._reset_step = self._passes.step
+        self._request_once(None)
+
+    def broadcast_buffers(self) -> None:
+        """Gives all ranks the buffers of the lowest one, without an average."""
+        self._wants_buffers = True
+        self._request_once(None)
+        self._wants_buffers = False
+
+    def on_interrupt(self, key: Key) -> None:
+        """Takes part in the vote that another rank has begun."""
+        self._take_part(key, None)
+
+    def _request_once(self, request: AverageRequest | None) -> str:
+        """Holds one vote, and returns its obstacle. Without a `request` it asks for no average."""
+        agent, step = self._agent, self._passes.step
+        self._outcome = _Outcome(_RANKS_DO_NOT_COME)
+        # Each vote of a step needs a key of its own, so a repeated vote counts as a new attempt.
+        key, newest = Key.of_vote(agent.collective_count, step, 0), self._newest_votes.get(step)
+        if newest is not None and newest >= key:
+            if newest.attempt + 1 == ATTEMPTS_MAX:
+                return TOO_EXPENSIVE
+            key = Key.of_vote(agent.collective_count, step, newest.attempt + 1)
+        message = agent.make_request(Op.AVERAGE, key)
+        # At the end the rank waits as long as the script's own timeout allows.
+        if request is None or request.access != Access.END:
+            timeout_ms = int(_BACKEND_TIMEOUT_SHARE * agent.backend_timeout_ms)
+            if self._gave_up_at == step:  # a second wait would outlast the backend's timeout
+                return _RANKS_DO_NOT_COME
+            message = message._replace(timeout_ms=timeout_ms)
+        # The agent answers with an interrupt once all local ranks wait, and otherwise times out.
+        # `is_waiting` means that an exception has cut an earlier request short, after which the
+        # connection is unusable.
+        if not agent.is_waiting and (reply := agent.send(message)).is_interrupt:
+            self._take_part(reply.key, request)
+        else:
+            self._gave_up_at = step
+        return self._outcome.obstacle
+
+    def _vote(self, key: Key, request: AverageRequest | None) -> Vote:
+        """Describes this rank's weights and wishes for the vote `key`."""
+        watch, obstacle = self._equalizer.watch, ""
+        watch.check_last_update()
+        now = watch.sample()
+        # An obstacle completes the sentence "rank N ...". The flag is set during the forward pass
+        # of FSDP2 and SyncBatchNorm, when no weight may change.
+        if self._passes.is_uninterruptible:
+            obstacle = "waits for a collective within its forward pass. Put a barrier before that"
+        elif not self._replica.fits_model():
+            obstacle = "has moved its model or changed its layers. Call model.eval() before that"
+        elif watch.is_perturbed(now) and request is None:
+            obstacle = "has perturbed its weights within an update"
+        # This rank has since reset the weights that the requester wants to average.
+        elif watch.jump_step > key.step:
+            obstacle = HAS_JUMPED
+        vote = Vote(
+            self._passes.step,
+            edit_at_step=watch.accepted_edit(key.step),
+            last_edit=watch.last_edit,
+            last_move=watch.last_move(),
+            obstacle=obstacle,
+            site=request.site.id if request else None,
+            is_final=request is not None and request.access == Access.END,
+            is_budgeted=request is not None and request.is_budgeted,
+            is_averaged=self._equalizer.has_averaged,
+            mesh_step=self._replica.steps,
+            has_reset=self._reset_step == key.step,
+            wants_buffers=self._wants_buffers,
+            proposal=self.propose(),
+        )
+        # A restored backup is not reported as an edit, because `backups` will repair it.
+        if not watch.has_undone_average(now):
+            vote = vote._replace(edit=watch.edit(now))
+        if (
+            vote.may_be_swapped or self._equalizer.shards > 1
+        ):  # perhaps only another shard shows the swap
+            vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
+        return vote
+
+    def _take_part(self, key: Key, request: AverageRequest | None) -> None:
+        """Exchanges the votes, acts on them, and records the outcome."""
+        step = self._passes.step
+        values = self._agent.all_gather(key, self._vote(key, request).encode())
+        votes = {rank: Vote.decode(each) for rank, each in values.items()}
+        self._newest_votes = {k: x for k, x in self._newest_votes.items() if k >= step}
+        self._newest_votes[key.step] = key
+        obstacle = RANKS_HAVE_GONE_ON
+        if self._agent.rank in votes:  # otherwise the others have voted without this rank
+            # A vote `is_final` if its rank leaves the run afterwards.
+            goes_on = not any(each.is_final for each in votes.values())
+            next_step = max(each.step for each in votes.values()) + 1 if goes_on else None
+            self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
+            obstacle = self._act_on(key, votes, request)
+        # A vote for another step says nothing about this rank's own request. Only the requesters
+        # have a `site`.
+        if key.step == step:
+            are_final = [each.is_final for each in votes.values() if each.site is not None]
+            self._outcome = _Outcome(obstacle, not all(are_final))
+            if any(are_final) and not obstacle:
+                self._peer_has_left_at = step
+
+    def _act_on(self, key: Key, votes: dict[int, Vote], request: AverageRequest | None) -> str:
+        """Averages unless the votes show an obstacle. Returns that obstacle, or ""."""
+        if all(each.site is None for each in votes.values()):  # nobody has requested an average
+            # After a reset on all ranks they average anyway. Otherwise a background sync might
+            # combine one machine's reset with an older update of another.
+            if all(each.has_reset and not each.obstacle for each in votes.values()):
+                self._average_live_weights(key, votes)
+            elif any(each.wants_buffers for each in votes.values()):
+                self._equalizer.broadcast_buffers(key)
+            return RANKS_HAVE_GONE_ON
+        # This step has had its average, and some of the ranks that took part have left since.
+        if (
+            all(each.is_averaged for each in votes.values())
+            and len(votes) < self._equalizer.averaged_ranks
+        ):
+            return RANKS_HAVE_GONE_ON
+        # These compare the ranks' edits, and object if only some ranks have swapped weights in.
+        find = find_obstacle_of_shards if self._replica.is_sharded else find_obstacle
+        if obstacle := find(votes, key.step, key.attempt, self._agent.local_world_size):
+            return obstacle
+        began = time.monotonic()
+        # The weights count as swapped if all ranks that hold some shard have swapped it.
+        swaps = {k: each.may_be_swapped and each.step == key.step for k, each in votes.items()}
+        if any(all(alike.values()) for alike in by_shard(swaps, self._equalizer.shards)):
+            is_equal = self._equalizer.average_swapped_weights(key, votes)
+        else:
+            is_equal = self._average_live_weights(key, votes)
+        if any(each.is_budgeted for each in votes.values()):
+            self._budget.spend(began, time.monotonic())
+        if request is not None:
+            place = f"{AVERAGE} at {request.site}"
+            self._reports.on_wait(place, time.monotonic() - began, self._reports.waited[place])
+        return "" if is_equal else STILL_DIFFERENT
+
+    def _average_live_weights(self, key: Key, votes: dict[int, Vote]) -> bool:
+        is_equal = self._equalizer.average_live_weights(key, votes)
+        self._reset_step = -1
+        # If rank 0 is lost, nobody would save the final model, so the lowest present rank does.
+        if self._replica.config.is_at_last_step(self._passes):
+            self._rescue.stand_in_for_rank_0()
+        return is_equal
