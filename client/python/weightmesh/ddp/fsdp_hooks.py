@@ -35,7 +35,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn import Module
 
 from .._model.sharded_module import sharded_parts
-from . import internals
+from . import internals, step_events
 from .access_patterns import Access
 from .device_meshes import DeviceMeshes
 from .errors import refuse
@@ -193,7 +193,7 @@ class FsdpHooks:
         starts = rank.passes.starts
         if (wrapper := unit.wrapper) is not None:
             wrapper.require_backward_grad_sync = _unit(wrapper.module).syncs_gradients
-            rank.before_forward(wrapper)
+            step_events.before_forward(rank, wrapper)
         # If this pass has begun a step, the local ranks have just waited for each other.
         if self._gathers and rank.passes.starts == starts:
             rank.wait_for_local_ranks()
@@ -201,7 +201,7 @@ class FsdpHooks:
     def _after_forward(self, module: Module, inputs: object, output: object) -> None:
         if module is self._outermost:
             self._outermost, self._rank.passes.is_uninterruptible = None, False
-            self._rank.after_forward(_unit(module).wrapper, output)
+            step_events.after_forward(self._rank, _unit(module).wrapper, output)
 
     def _find_trained_models(self, called: Module) -> None:
         """Adopts each outermost sharded module that has new parameters to train.

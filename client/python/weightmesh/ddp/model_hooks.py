@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .._mesh import Mesh
 from ..integrations._saving import replaced
-from . import access_hooks, internals
+from . import access_hooks, internals, step_events
 from .errors import refuse
 from .group_hooks import spans_machines
 from .imports import after_import
@@ -159,9 +159,11 @@ def _hook_replicate(rank: Rank) -> None:
     def before_forward(ddp: DistributedDataParallel) -> None:
         if (wrapper := vars(ddp).get(_IN_PLACE)) is not None:
             wrapper.require_backward_grad_sync = ddp.require_backward_grad_sync
-            rank.before_forward(wrapper)
+            step_events.before_forward(rank, wrapper)
 
-    after_forward = untraced(lambda ddp, out: rank.after_forward(vars(ddp).get(_IN_PLACE), out))
+    after_forward = untraced(
+        lambda ddp, out: step_events.after_forward(rank, vars(ddp).get(_IN_PLACE), out)
+    )
 
     def pre_forward(inner: Function, ddp: object, /, *arguments: object, **named: object) -> object:
         before_forward(ddp)
@@ -210,7 +212,7 @@ def _hook_passes(rank: Rank) -> None:
         """
         if wrapper not in rank.models:
             return False
-        is_on_all_ranks = rank.before_forward(wrapper)
+        is_on_all_ranks = step_events.before_forward(rank, wrapper)
         if is_on_all_ranks:
             return False
         is_due = wrapper.require_forward_param_sync
@@ -220,7 +222,7 @@ def _hook_passes(rank: Rank) -> None:
     @untraced
     def after_forward(wrapper: DistributedDataParallel, output: object, is_postponed: bool) -> None:
         wrapper.require_forward_param_sync |= is_postponed
-        rank.after_forward(wrapper, output)
+        step_events.after_forward(rank, wrapper, output)
 
     @untraced
     def before_backward() -> set[int] | None:
@@ -248,7 +250,7 @@ def _hook_passes(rank: Rank) -> None:
         for model in passes.open.keys() - passes.hooked:
             passes.on_backward(model)
         # The models whose pass is closed now have averaged their gradients.
-        rank.after_backward(syncing.difference(passes.open))
+        step_events.after_backward(rank, syncing.difference(passes.open))
 
     @around(DistributedDataParallel, "forward")
     def forward(

@@ -17,7 +17,7 @@ import math
 import torch
 from torch.optim import Optimizer
 
-from . import guards, internals
+from . import guards, internals, step_events
 from .errors import refuse
 from .models import parameters_of
 from .patching import Function, around, is_compiling, untraced
@@ -32,7 +32,8 @@ def install(rank: Rank) -> None:
 
 def _hook_optimizers(rank: Rank) -> None:
     module = importlib.import_module("torch.optim.optimizer")
-    before_update, after_update = untraced(rank.before_update), untraced(rank.after_update)
+    before_update = untraced(lambda optimizer: step_events.before_update(rank, optimizer))
+    after_update = untraced(lambda optimizer: step_events.after_update(rank, optimizer))
 
     # The inner optimizer of ZeRO is ignored, because the outer one reports the same update.
     def before_step(optimizer: Optimizer, *unused: object) -> None:
@@ -114,8 +115,8 @@ def _hook_grad_scaler(rank: Rank) -> None:
         """A skipped update runs no hook of the optimizer, but it ends the step all the same."""
         # `awaits_update` is set by the backward pass, and an optimizer step would have cleared it.
         if rank.passes.awaits_update and rank.models.is_trained_by(optimizer):
-            rank.before_update(optimizer)
-            rank.after_update(optimizer)
+            step_events.before_update(rank, optimizer)
+            step_events.after_update(rank, optimizer)
 
     @internals.UNSCALE_GRADIENTS.around
     def unscale(

@@ -1,0 +1,82 @@
+"""Finds the step at which an unchanged script begins to train under `weightmesh run --ddp`.
+
+A script that resumes loads its checkpoint by itself, and does not announce the step. The Trainer of
+transformers or Lightning, the `loop`, knows it. For a script's own loop it comes from `files`,
+which has a record of each checkpoint that the script has saved, or else from the optimizers' state.
+
+A script may train several models in turn, each in a *run*. `agent.plan` has the user's options.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Callable, NamedTuple
+
+from .. import _regime
+from .._model.optimizers import highest_step
+from ..launcher.messages import say
+from . import module_sync
+from .agent_client import AgentClient
+from .loops import Loop
+from .models import Models
+from .save_record import Course
+from .script_files import ScriptFiles
+from .start import ResumePoint
+from .world_ranks import WorldRanks
+
+
+class RunStart(NamedTuple):
+    """Where a run begins."""
+
+    point: ResumePoint  # what this machine has loaded, for a comparison with the others
+    step: int
+    length: int  # the step at which the run ends; 0: unknown
+    course: Course | None  # the state of the sync schedule that was recorded with the checkpoint
+    may_restart: bool  # the user allows restarts, and the script would resume this run after one
+
+
+def find_start(
+    agent: AgentClient,
+    world: Callable[[], WorldRanks],
+    loop: Loop,
+    models: Models,
+    files: ScriptFiles,
+) -> RunStart:
+    """All ranks call it together, and follow the files of the lowest one in the present world()."""
+    point, length = ResumePoint(loop.step()), agent.plan.steps or loop.length()
+    is_first_run, optimizers = not agent.run_count, models.optimizers()
+    if is_first_run and any(each.state for each in optimizers):
+        weights = module_sync.parameter_checksum(models.trained())
+        point = ResumePoint(point.loop_step, True, highest_step(optimizers), weights)
+
+    step, may_restart = point.loop_step, int(os.environ["TORCHELASTIC_MAX_RESTARTS"]) > 0
+    if is_first_run and not loop.is_framework:
+        step = agent.saved_step = world().on_first(lambda: _resumed_step(agent, files, point))
+        # We have restarted a script that cannot resume. Further restarts would not help.
+        if files.info.expected_step and not step:
+            world().on_first(files.keep_unread_checkpoint)
+            may_restart = False
+        if 0 < length <= step:  # --steps must mean the steps that remain
+            length += step
+    course = world().on_first(lambda: files.resumed_course if step and is_first_run else None)
+    # The regime, pretraining or fine-tuning, decides the sync settings.
+    knows_regime = course or os.environ.get(_regime.VARIABLE)
+    if step and is_first_run and not knows_regime and not agent.rank:
+        say(
+            "weightmesh has no record of the checkpoint that the script resumes. If that job "
+            "trains from scratch, give --regime pretraining, with which it learns faster"
+        )
+    # A framework's checkpoint would not bring the script back to a later run than its first.
+    can_resume = is_first_run or not loop.is_framework
+    return RunStart(point, step, length, course, may_restart and can_resume)
+
+
+def _resumed_step(agent: AgentClient, files: ScriptFiles, point: ResumePoint) -> int:
+    """The step from which a script's own loop resumes, or 0.
+
+    Weights without an optimizer's state usually begin a new job.
+    """
+    is_resumed = point.has_optimizer_state or files.info.restart_count > 0
+    # The optimizer's count is the fallback if the script's checkpoint has no record.
+    counted = 0 if agent.plan.steps else point.optimizer_step
+    return (files.resumed_step or counted) if is_resumed else 0
