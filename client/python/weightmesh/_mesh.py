@@ -11,7 +11,8 @@ from typing import Callable, Iterator, Mapping, NamedTuple, Sequence
 
 from ._model.arrays import ArrayWeights
 from ._model.trees import CONTAINERS, flatten
-from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption, ResumeOptions, read_start_over
+from ._checkpoint.resume_options import ResumeOptions, read_start_over
+from ._checkpoint.resumption import ENTRIES_MAX, EnterAgain, Resumption
 from ._checkpoint.saver import SaveReason, Saver
 from ._checkpoint.options import check_checkpoint_options
 from ._help import ARGUMENTS_AND_ATTRIBUTES
