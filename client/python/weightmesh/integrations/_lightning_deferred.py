@@ -4,7 +4,7 @@ A Trainer that joins a running job receives the optimizer state of another machi
 epochs that are over. Their `on_train_epoch_start` hooks may unfreeze layers, add parameter groups
 and change learning rates. The received state fits the optimizer only after those hooks have run.
 
-So lightning.py wraps the optimizer in a Deferred, runs the hooks, and then calls `load`.
+So _lightning_progress.py wraps the optimizer in a Deferred, runs the hooks, and then calls `load`.
 """
 
 from __future__ import annotations

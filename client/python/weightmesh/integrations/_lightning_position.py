@@ -78,14 +78,19 @@ def epochs_ended(position: Position, epoch_batches: float) -> int:
     return position.epoch + 1 if position.batch >= epoch_batches else position.epoch
 
 
-def last_step(trainer: Any, now: Position) -> float:
+def max_epochs(trainer: pl.Trainer) -> int:
+    """-1 means no limit. Lightning replaces a None before the training starts."""
+    return -1 if trainer.max_epochs is None else trainer.max_epochs
+
+
+def last_step(trainer: pl.Trainer, now: Position) -> float:
     """The step at which max_steps or max_epochs ends the training. Infinite if neither does."""
     ends, batches = [math.inf], trainer.num_training_batches
     if trainer.max_steps >= 0:  # it counts in units of global_step
         ends.append(math.ceil(trainer.max_steps * max(now.step, 1) / max(now.global_step, 1)))
-    if trainer.max_epochs >= 0 and not math.isinf(batches):
+    if max_epochs(trainer) >= 0 and not math.isinf(batches):
         epoch_start = now.step - math.ceil(now.batch / now.accumulation)
-        steps_left = (trainer.max_epochs - now.epoch) * math.ceil(batches / now.accumulation)
+        steps_left = (max_epochs(trainer) - now.epoch) * math.ceil(batches / now.accumulation)
         ends.append(epoch_start + steps_left)
     return min(ends)
 
