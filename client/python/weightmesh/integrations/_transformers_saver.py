@@ -21,8 +21,12 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import transformers
+
+from .._checkpoint.entries import Saved
 from ._framework_replica import BEST_NAME, FrameworkReplica
-from ._saving import save_with_transformers
+from ._resume_marker import ResumeMarker
+from ._saving import replaced, save_with_transformers
 from ._shared_folder import Notes, SharedFolder
 
 # The key in TrainerState.stateful_callbacks under which a checkpoint stores what weightmesh needs
@@ -31,11 +35,23 @@ RECORD = "weightmesh"
 
 
 class Saver:
-    """Writes the checkpoints of one training. Create `folder` before `replica`."""
+    """Writes the checkpoints of one training. Create `folder` before `replica`.
 
-    def __init__(self, trainer: Any, folder: SharedFolder, replica: FrameworkReplica) -> None:
+    `marker` is told of each checkpoint, so that an interrupted training can resume from the last.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        folder: SharedFolder,
+        replica: FrameworkReplica,
+        marker: ResumeMarker | None,
+        can_share_folder: bool,
+    ) -> None:
+        self._marker, self._can_share_folder = marker, can_share_folder
         self._trainer, self._folder, self._replica = trainer, folder, replica
         self._args, self._state = trainer.args, trainer.state
+        self.saved_step: int = self._state.global_step  # of the last checkpoint, or the loaded one
         self._sign = 1 if self._args.greater_is_better else -1  # makes a higher score better
         self._trainers_save = trainer._save_checkpoint  # the original, before it is replaced
         folder.begin(replica.steps)
@@ -44,11 +60,32 @@ class Saver:
         self._dropped_run = replica.mesh.dropped_run
 
     def save_checkpoint(self, *arguments: object, **named: object) -> None:
-        """Replaces Trainer._save_checkpoint."""
-        write = functools.partial(self._write, *arguments, **named)
-        self._folder.save("checkpoint", self._replica.version, write, self._follow)
+        """Replaces the Trainer's method, to share the folder and to record each checkpoint."""
+        stop_handler, usual = self._replica.stop_handler, str(self._args.output_dir)
 
-    def save_unshared(self, *arguments: object, **named: object) -> None:
+        def save(folder: str) -> Saved:
+            # Only the newer Trainer lets replicas share a folder. A fallback folder is ours alone.
+            if folder == usual and self._can_share_folder:
+                write = functools.partial(self._write, *arguments, **named)
+                self._folder.save("checkpoint", self._replica.version, write, self._follow)
+            else:
+                with replaced(self._args, output_dir=folder):
+                    self._save_unshared(*arguments, **named)
+            self.saved_step = self._state.global_step
+            path = os.path.join(folder, f"checkpoint-{self.saved_step}")
+            if not os.path.isdir(path) and os.path.isdir(folder):  # another replica's is better
+                path = transformers.trainer_utils.get_last_checkpoint(folder) or path
+            if self._marker is not None:
+                self._marker.note_checkpoint(self.saved_step, path)
+            return Saved.at(self.saved_step, path)
+
+        # The handler adds a fallback to the local disk, and answers the operator's request.
+        if stop_handler.plan.write or stop_handler.is_signalled():
+            stop_handler.save(usual, save)
+        else:
+            self._replica.mesh.report_checkpoint(0, *save(usual))
+
+    def _save_unshared(self, *arguments: object, **named: object) -> None:
         """Saves without coordination, for a folder to which no other replica writes."""
         self._state.stateful_callbacks[RECORD] = self._replica.record()
         save = functools.partial(self._trainers_save, *arguments, **named)
@@ -97,7 +134,7 @@ class Saver:
         state = self._state
         if self._dropped_run is not None and self._args.should_save:
             self._move_dropped_run()
-        self.save_unshared(*arguments, **named)
+        self._save_unshared(*arguments, **named)
         best = state.best_model_checkpoint
         return {
             "step": state.global_step,
