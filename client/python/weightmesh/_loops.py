@@ -20,12 +20,13 @@ from __future__ import annotations
 import contextlib
 import logging
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generator, Iterator
+from typing import TYPE_CHECKING, Generator, Iterator
 
 from ._checkpoint.saver import LoopEnd
 from ._lifecycle.checkpoint_hooks import CheckpointHooks
 from ._model.samples import are_equal
 from ._state.epochs import EpochSchedules
+from ._types import Array
 
 if TYPE_CHECKING:
     from ._mesh import Mesh
@@ -51,7 +52,7 @@ class _StepWatch:
     def __init__(self) -> None:
         self._began_at = monotonic()
         self._iterations = self._training_iterations = 0
-        self._sample: list[Any] | None = None
+        self._sample: list[Array] | None = None
 
     def has_warned(self, mesh: Mesh) -> bool:
         """Call it after each iteration without a step. Returns whether it has logged a warning."""

@@ -16,6 +16,7 @@ from ._model.pieces import Piece, batches, flat
 from ._native import library as _library
 from ._native.outer import Label, OuterRule, Step
 from ._state.values import is_tensor
+from ._types import Array
 
 _log = logging.getLogger("weightmesh")
 
@@ -62,20 +63,23 @@ class OuterOptimizer:
         """The next exchange counts as the first: its average is taken as it is."""
         self.slow, self.velocity = None, []
 
-    def begin(self, weights: Sequence[Any]) -> None:
+    def begin(self, weights: Sequence[Array]) -> None:
         """Starts from these weights, without any velocity."""
         self.slow = [_copy(value) for value in weights]
         self.velocity = [_copy(value) for value in weights]
         for velocity in self.velocity:
             velocity[...] = 0
 
-    def take(self, weights: Sequence[Any]) -> None:
+    def take(self, weights: Sequence[Array]) -> None:
         """Goes on from these weights, which all replicas have agreed on, and keeps the velocity."""
         for slow, value in zip(self.slow or (), weights):
             slow[...] = value
 
     def step(
-        self, weights: Sequence[Any], gaps: Sequence[Any] = (), labels: Sequence[Label] = ()
+        self,
+        weights: Sequence[Array],
+        gaps: Sequence[tuple[int, slice]] = (),
+        labels: Sequence[Label] = (),
     ) -> None:
         """Replaces the averaged `weights` by the result of the outer step, in place.
 
@@ -133,5 +137,5 @@ def _each(name: str, lefts: list[Any], rights: list[Any]) -> Any:
     return list(map(function, lefts, rights))
 
 
-def _copy(value: Any) -> Any:
+def _copy(value: Array) -> Array:
     return value.clone() if hasattr(value, "clone") else value.copy()

@@ -15,9 +15,12 @@ import math
 import re
 import sys
 from pathlib import Path
-from typing import Any, Callable, Iterator, Mapping, NamedTuple
+from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping, NamedTuple
 
 from .._state.values import Simplifier, is_array, is_tensor
+
+if TYPE_CHECKING:
+    import torch
 
 # The share of the free memory that a snapshot may take. It leaves room for another replica on this
 # machine, which may take its snapshot at the same time.
@@ -34,7 +37,7 @@ class Capture(NamedTuple):
     # Maps a tensor or an array to a new one in host memory that is stored instead. If it returns
     # None, the original is stored. This lets a periodic checkpoint hold the model that all
     # replicas share, in place of this replica's own weights.
-    substitute: Callable[[Any], Any] | None = None
+    substitute: Callable[[object], object] | None = None
 
 
 class NoRoom(MemoryError):
@@ -65,7 +68,7 @@ class Capturer(Simplifier):
         return super()._convert(value, path)
 
 
-def check_room(values: Any) -> None:
+def check_room(values: object) -> None:
     """Raises NoRoom if a copy of the tensors in `values` would not fit into host memory.
 
     Catching MemoryError is not enough: Linux grants the allocation and then kills the process.
@@ -78,7 +81,7 @@ def check_room(values: Any) -> None:
         raise NoRoom(f"a copy needs {needed / 1e9:.1f} of the host's {free / 1e9:.1f} free GB")
 
 
-def _fills_gpu_storage(tensor: Any) -> bool:
+def _fills_gpu_storage(tensor: torch.Tensor) -> bool:
     """Whether this is a plain CUDA tensor that spans its whole storage.
 
     A smaller view must be copied first, because torch.save writes the whole storage.
@@ -90,7 +93,7 @@ def _fills_gpu_storage(tensor: Any) -> bool:
     return not tensor.is_quantized and storage.nbytes() == tensor.numel() * tensor.element_size()
 
 
-def _sizes(value: Any) -> Iterator[int]:
+def _sizes(value: object) -> Iterator[int]:
     """The size in bytes of each tensor and array in a nested value."""
     if is_array(value):
         yield value.nbytes

@@ -107,7 +107,7 @@ def whole_checksum(value: Any) -> str | None:
     return checksum(_unpacked(value))
 
 
-def _unpacked(value: Any) -> Any:
+def _unpacked(value: object) -> object:
     """Replaces ScriptObjects and quantized tensors by plain values that can be checksummed."""
     if isinstance(value, torch.ScriptObject):
         return _unpacked(value.__getstate__())

@@ -100,7 +100,7 @@ class FatalCheckpoint(UnfitCheckpoint):
 
 
 def make_entries(
-    weights: Mapping[str, Any], rest: Checkpoint, simplifier: Simplifier
+    weights: Mapping[str, object], rest: Checkpoint, simplifier: Simplifier
 ) -> dict[str, Any]:
     """Builds the entries to store. `simplifier` converts their values to plain data.
 
@@ -178,7 +178,7 @@ def check_for_nan(path: Location, weights: Mapping[str, Any]) -> None:
             has_nan = any(map(_has_nan, tensors_in(Split(local_part(value)).data)))
         else:
             # min() propagates NaN
-            has_nan = is_array(value) and value.size and value.min() != value.min()
+            has_nan = is_array(value) and value.size > 0 and value.min() != value.min()
         if has_nan:
             raise ValueError(
                 f"{name} holds NaN, so the checkpoint {path} is not written, and an earlier one "
@@ -243,5 +243,5 @@ def parsing(path: Location) -> Iterator[None]:
         raise damaged(path, f"{type(error).__name__}: {error}") from error
 
 
-def _shape(value: Any) -> tuple[int, ...] | None:
+def _shape(value: object) -> tuple[int, ...] | None:
     return tuple(value.shape) if hasattr(value, "shape") else None

@@ -220,7 +220,7 @@ class ArrayFile(ZipCheckpoint):
 
         members = {name: entries[name] for name in HEADER if name in entries}
 
-        def add(name: str, array: Any) -> Any:
+        def add(name: str, array: object) -> object:
             """Moves an array into a member of its own, and returns a reference to it."""
             if not is_array(array):
                 return array

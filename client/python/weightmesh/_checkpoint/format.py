@@ -55,6 +55,7 @@ import contextlib
 from typing import Any, Callable, Iterator, Mapping
 
 from .._model_version import ModelVersion
+from .._types import Model
 from .capture import Capture
 from .entries import Checkpoint, FatalCheckpoint, Header, ReplacePolicy, UnfitCheckpoint, Write
 from .files import ArrayFile, ZipCheckpoint
@@ -68,7 +69,7 @@ URL_ADVICE = (
 _DISK_ADVICE = "Its folder must be writable, and have room for two checkpoints"
 
 
-def write_checkpoint(path: LocationLike, model: Any, rest: Checkpoint, since: float) -> bool:
+def write_checkpoint(path: LocationLike, model: Model, rest: Checkpoint, since: float) -> bool:
     """Replaces the checkpoint at `path`. Several processes may do so at once.
 
     `model` is an unwrapped torch.nn.Module, or a mapping from names to NumPy arrays, and `rest` has
@@ -86,7 +87,7 @@ def write_checkpoint(path: LocationLike, model: Any, rest: Checkpoint, since: fl
         return prepare_checkpoint(location, model, rest, Capture())(location, ReplacePolicy(since))
 
 
-def prepare_checkpoint(path: Location, model: Any, rest: Checkpoint, capture: Capture) -> Write:
+def prepare_checkpoint(path: Location, model: Model, rest: Checkpoint, capture: Capture) -> Write:
     """Takes the snapshot for write_checkpoint, and returns the function that writes it.
 
     If `capture` makes copies, the training may continue before that function is called, and this
@@ -118,13 +119,13 @@ def reading(path: Location) -> Iterator[None]:
         raise FatalCheckpoint(f"cannot read the checkpoint {path}: {error}. {URL_ADVICE}") from None
 
 
-def stored_version(path: Location, model: Any) -> ModelVersion | None:
+def stored_version(path: Location, model: Model) -> ModelVersion | None:
     """Reads no tensor. None if no checkpoint is at `path`. Under FSDP2 all ranks call this."""
     version: ModelVersion | None = _storage(model, path).version(path)
     return version
 
 
-def header_reader(model: Any) -> Callable[[Location], Header]:
+def header_reader(model: Model) -> Callable[[Location], Header]:
     """Returns a function that reads the header of a checkpoint for this kind of model.
 
     That function is not a collective call, and any thread may use it. It raises ValueError and
@@ -144,7 +145,7 @@ def find_header(peek: Callable[[Location], Header], path: Location) -> Header | 
         return None
 
 
-def read_checkpoint(path: LocationLike, model: Any) -> Checkpoint | None:
+def read_checkpoint(path: LocationLike, model: Model) -> Checkpoint | None:
     """Loads the weights into `model`, in place. Returns None if nothing is at `path`.
 
     Under FSDP2 all ranks call this. The state's tensors are on the CPU, but DTensors are sharded
@@ -168,7 +169,7 @@ def refuse_shards_at_url(path: Location) -> None:
         )
 
 
-def _storage(model: Any, path: Location) -> Any:
+def _storage(model: Model, path: Location) -> Any:
     """The object that saves and loads this model: an instance of `_kind(model)`."""
     kind = _kind(model)
     if not issubclass(kind, ZipCheckpoint):

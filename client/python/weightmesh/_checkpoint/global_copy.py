@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Callable, Hashable, Iterable
 
 from .._model.weights import Stretch
 from .._state.values import address_of, is_array, local_part
+from .._types import Array
 
 if TYPE_CHECKING:
     import torch
@@ -102,7 +103,7 @@ class GlobalCopy:
         return copy
 
 
-def _memory(value: Any) -> Hashable:
+def _memory(value: Array) -> Hashable:
     """A key that is equal for views of the same elements. None for unsupported layouts."""
     if is_array(value):
         return (address_of(value), value.dtype, value.size) if value.flags.c_contiguous else None

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from typing import Any, Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Callable, Iterator, Mapping
 
 from .._model.entries import added_names, buffers_of, members, memory_of
 from .._model.protocol import ModelWeights
@@ -28,6 +28,9 @@ from .contents import has_own_loader, whole_checksum
 from .entries import MODEL
 from .module import find_unreadable
 
+if TYPE_CHECKING:
+    import torch
+
 _log = logging.getLogger("weightmesh")
 
 # A smaller base is not worth a line in the log.
@@ -35,7 +38,9 @@ _REPORTED_BASE_BYTES_MIN = 10_000_000
 # For each layer, the checksums of its entries when a Mesh first saw it, or None for trained
 # entries. What an earlier Mesh of this process has trained or replaced must not count as the base
 # of a later one.
-_first_seen: weakref.WeakKeyDictionary[Any, dict[str, str | None]] = weakref.WeakKeyDictionary()
+_first_seen: weakref.WeakKeyDictionary[torch.nn.Module, dict[str, str | None]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 class InitialModel:
@@ -97,7 +102,7 @@ class InitialModel:
         }
         return {MODEL: {"base": base}}
 
-    def warn_if_mostly_base(self, state: Mapping[str, Any], is_explicit: bool) -> None:
+    def warn_if_mostly_base(self, state: Mapping[str, object], is_explicit: bool) -> None:
         """Warns once if most of the checkpoint is the base. `is_explicit`: called by Mesh.save."""
         if self._has_weighed_base:
             return
@@ -148,7 +153,7 @@ class InitialModel:
             part.reshard()
         return dict(self._module.state_dict())
 
-    def _drop_changed(self, own: Mapping[str, Any]) -> None:
+    def _drop_changed(self, own: Mapping[str, object]) -> None:
         """Removes from the base all entries whose values have changed since the start."""
 
         def changed() -> set[str]:
@@ -158,7 +163,7 @@ class InitialModel:
         # Under DDP rank 0 may be here alone. Under FSDP2 a change in any shard counts.
         self._kept = changed() if self._is_group else set().union(*self._ranks.on_all(changed))
 
-    def _find_unloaded(self, own: Mapping[str, Any]) -> dict[str, str | None]:
+    def _find_unloaded(self, own: Mapping[str, object]) -> dict[str, str | None]:
         """The checksums of computed entries, which load_state_dict would silently ignore."""
         # The entries that hooks or layers have added, beyond parameters and buffers.
         added = added_names(self._module, own)
@@ -172,7 +177,9 @@ class InitialModel:
         }
 
 
-def _entries_of_parameters(module: Any, own: Mapping[str, Any]) -> Iterator[tuple[Any, ...]]:
+def _entries_of_parameters(
+    module: torch.nn.Module, own: Mapping[str, object]
+) -> Iterator[tuple[str, torch.nn.Module, str, torch.Tensor]]:
     """Yields (entry name, layer, name within the layer, parameter) for the parameters' entries.
 
     An entry such as "weight.absmax" belongs to the parameter "weight". Wrappers rename entries, so
@@ -196,7 +203,7 @@ def _entries_of_parameters(module: Any, own: Mapping[str, Any]) -> Iterator[tupl
             yield name, layer, leaf + suffix, parameter
 
 
-def _bytes(value: Any) -> int:
+def _bytes(value: object) -> int:
     """The size of the tensors in a nested value. Tied tensors count once."""
     distinct = {memory_of(each) or id(each): each for each in tensors_in(value)}
     return sum(each.numel() * each.element_size() for each in distinct.values())

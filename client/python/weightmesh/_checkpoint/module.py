@@ -21,7 +21,7 @@ import pickle
 import threading
 import types
 import zipfile
-from typing import IO, Any, Mapping, cast
+from typing import IO, Any, Hashable, Mapping, cast
 
 import torch
 
@@ -126,13 +126,13 @@ class ModuleFile(ZipCheckpoint):
             raise foreign(path, "it holds objects that could run code") from error
 
 
-def find_unreadable(values: Mapping[str, Any], own: Any = ()) -> set[str]:
+def find_unreadable(values: Mapping[str, object], own: object = ()) -> set[str]:
     """Returns the names of the values whose tensors could be saved, but not loaded safely.
 
     It does a trial save and load of the smallest tensor of each unusual type. `own` is the model's
     state_dict, whose tensor subclasses are allowed.
     """
-    kinds: dict[Any, list[tuple[str, Any]]] = {}
+    kinds: dict[Hashable, list[tuple[str, torch.Tensor]]] = {}
     for name, value in values.items():
         for tensor in (each.detach() for each in tensors_in(value)):
             kind = type(tensor), tensor.layout, tensor.is_quantized
@@ -150,7 +150,7 @@ def find_unreadable(values: Mapping[str, Any], own: Any = ()) -> set[str]:
     return unreadable
 
 
-def _load(file: IO[bytes], own: Any) -> Any:
+def _load(file: IO[bytes], own: object) -> Any:
     """torch.load that allows only plain tensors, and the Tensor subclasses found in `own`."""
     kinds = {type(tensor) for tensor in tensors_in(own)} - {torch.Tensor}
     if tuple(map(int, torch.__version__.split(".")[:2])) >= _SAFE_LOAD_FROM:
@@ -205,7 +205,7 @@ class _Placeholder:
 class _OutlineUnpickler(pickle.Unpickler):
     """Reads the header of a torch.save file. It imports nothing, and skips all tensors."""
 
-    def find_class(self, module: str, name: str) -> Any:
+    def find_class(self, module: str, name: str) -> object:
         is_dictionary = (module, name) == ("collections", "OrderedDict")
         return collections.OrderedDict if is_dictionary else _Placeholder
 
@@ -218,7 +218,7 @@ class _TensorUnpickler(pickle.Unpickler):
 
     allowed = _TENSOR_PARTS
 
-    def find_class(self, module: str, name: str) -> Any:
+    def find_class(self, module: str, name: str) -> object:
         is_dtype = module == "torch" and isinstance(vars(torch).get(name), torch.dtype)
         if not is_dtype and (module, name) not in self.allowed:
             raise pickle.UnpicklingError(f"{module}.{name} is no part of a tensor")

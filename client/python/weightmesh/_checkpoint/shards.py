@@ -236,7 +236,7 @@ class _DataReader(FileSystemReader):
 class _MetadataUnpickler(pickle.Unpickler):
     """Imports only the records that describe a folder's tensors."""
 
-    def find_class(self, module: str, name: str) -> Any:
+    def find_class(self, module: str, name: str) -> object:
         if module == Metadata.__module__ and "." not in name:
             found = super().find_class(module, name)
             if isinstance(found, type) and found.__module__ == module:
@@ -256,20 +256,24 @@ class _MetadataUnpickler(pickle.Unpickler):
         raise pickle.UnpicklingError(f"its metadata holds {module}.{name}, which could run code")
 
 
-def _describe_tensor(name: str, tensor: Any) -> Any:
+def _describe_tensor(name: str, tensor: object) -> object:
     """Describes a tensor for the manifest.
 
     For a DTensor, "cut" is the sharded dimension or None.
     """
     if not isinstance(tensor, torch.Tensor):
         return tensor
-    about: dict[str, Any] = {"name": name, "shape": list(tensor.shape), "dtype": str(tensor.dtype)}
+    about: dict[str, object] = {
+        "name": name,
+        "shape": list(tensor.shape),
+        "dtype": str(tensor.dtype),
+    }
     if isinstance(tensor, dtensor.DTensor):
         about["cut"] = getattr(tensor.placements[0], "dim", None)
     return ["tensor", about]
 
 
-def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
+def _write_manifest(folder: Path, manifest: dict[str, object]) -> None:
     text = json.dumps(manifest).encode()
     with open(folder / _MANIFEST, "wb") as file:
         file.write(b"%d\n%s" % (zlib.crc32(text), text))

@@ -26,7 +26,7 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from .._checkpoint.capture import NoRoom
 from .._checkpoint.election import Election
@@ -39,6 +39,7 @@ from .._model.protocol import ModelWeights
 from .._model_version import ModelVersion
 from .._native.saving import SavePlan, Sequel, WriteKind
 from .._trainer_events import publish_save
+from .._types import Model
 from .controller import Controller
 from .writes import Save
 
@@ -222,6 +223,6 @@ def _raise(error: Exception, *unused: object) -> NoReturn:
     raise error
 
 
-def _shapes_of(model: Any) -> list[tuple[Any, ...]]:
+def _shapes_of(model: Model) -> list[tuple[object, ...]]:
     named = model.named_parameters() if hasattr(model, "named_parameters") else model.items()
     return [(name, value.shape, value.dtype) for name, value in named]

@@ -52,7 +52,7 @@ def members(module: torch.nn.Module, prefix: str = "") -> Iterator[tuple[str, to
             yield from members(child, f"{prefix}{name}.")
 
 
-def added_names(module: torch.nn.Module, entries: Mapping[str, Any]) -> list[str]:
+def added_names(module: torch.nn.Module, entries: Mapping[str, object]) -> list[str]:
     """The entries that hooks or layers have added, and that PyTorch itself does not load."""
     known = set()
     for prefix, part in members(module):
@@ -69,7 +69,9 @@ def added_names(module: torch.nn.Module, entries: Mapping[str, Any]) -> list[str
     ]
 
 
-def hidden_parameters(module: torch.nn.Module, entries: Mapping[str, Any]) -> dict[str, Any]:
+def hidden_parameters(
+    module: torch.nn.Module, entries: Mapping[str, object]
+) -> dict[str, torch.Tensor]:
     """The trained parameters that are missing from the state_dict `entries`, under any name."""
     shown = set(map(memory_of, entries.values())) - {None}
     return {
@@ -96,7 +98,7 @@ def memory_of(value: object) -> tuple[torch.device, int, int] | None:
     return part.device, part.data_ptr(), part.numel()
 
 
-def with_versions(weights: Mapping[str, Any], module: torch.nn.Module) -> Mapping[str, Any]:
+def with_versions(weights: Mapping[str, object], module: torch.nn.Module) -> Mapping[str, object]:
     """Adds the state_dict's `_metadata`. Without their versions, some layers expect old keys."""
     result = collections.OrderedDict(weights)
     vars(result)["_metadata"] = getattr(module.state_dict(), "_metadata", None)
@@ -125,9 +127,11 @@ def _load(module: torch.nn.Module, weights: Mapping[str, Any], doubtful: list[st
     return _differing([name for name in doubtful if name in refused], module.state_dict(), weights)
 
 
-def _differing(names: list[str], own: Mapping[str, Any], saved: Mapping[str, Any]) -> list[str]:
+def _differing(
+    names: list[str], own: Mapping[str, object], saved: Mapping[str, object]
+) -> list[str]:
     return [x for x in names if x in saved and checksum(own.get(x)) != checksum(saved[x])]
 
 
-def _host_copy(value: Any) -> Any:
+def _host_copy(value: object) -> object:
     return value.detach().to("cpu", copy=True) if torch.is_tensor(value) else copy.copy(value)

@@ -69,13 +69,13 @@ class GroupWeights(ModuleWeights):
                 views += views_of(permuted(tensor.data, value), begin, end)
         self._ranks.broadcast(views)
 
-    def _all_but_parameters(self) -> tuple[Any, Any]:
+    def _all_but_parameters(self) -> tuple[object, dict[str, list[Any]]]:
         """The state_dict without parameters, as plain data and notes on where it had functions."""
         parameters = dict(self.model.named_parameters())
         rest = Split({k: x for k, x in self.model.state_dict().items() if k not in parameters})
         return rest.data, rest.notes
 
-    def _take_rest(self, data: Any, notes: Any) -> None:
+    def _take_rest(self, data: object, notes: dict[str, list[Any]]) -> None:
         """On the other ranks: loads rank 0's result of `_all_but_parameters`."""
         if self.ranks.rank > 0:
             own = dict(self.model.state_dict())

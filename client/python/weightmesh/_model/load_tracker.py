@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import functools
 from collections import OrderedDict, deque
-from typing import Any, Sequence
+from typing import TYPE_CHECKING, Any, Sequence
 
 import torch
 
 from .weights import Load
+
+if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
 
 # A load that also came before this many earlier syncs is part of the training loop, as when a
 # teacher is refreshed in each step. Load.is_habit reports that.
@@ -29,7 +32,8 @@ class LoadTracker:
         self._tensors: set[int] | None = None  # the ids of the tensors given to `add`
         # The ids of the modules that were loaded before each of the last syncs.
         self._earlier: deque[frozenset[int]] = deque([frozenset()], _HABIT_EXCHANGES)
-        self._registered: list[tuple[Any, Any]] = []  # each module's hook dict, and our handle
+        # Each module's hook dict, and our handle.
+        self._registered: list[tuple[Any, RemovableHandle]] = []
 
     def __call__(self, module: torch.nn.Module, *unused: object) -> None:
         self._modules[id(module)] = module
@@ -74,7 +78,7 @@ class LoadTracker:
                 del hooks.__reduce_ex__
 
 
-def _reduce_to_others(hooks: Any, protocol: int) -> tuple[Any, ...]:
+def _reduce_to_others(hooks: Any, protocol: int) -> tuple[object, ...]:
     """`__reduce_ex__` for a hook dict, which pickles all hooks except ours."""
     others = [item for item in hooks.items() if not isinstance(item[1], LoadTracker)]
     return OrderedDict, (), None, None, iter(others)

@@ -8,7 +8,7 @@ recognized as such a master if it keeps rounding to its parameter while the para
 from __future__ import annotations
 
 import weakref
-from typing import Any, Callable
+from typing import Callable, Hashable
 
 import torch
 
@@ -25,11 +25,12 @@ class MasterSearch:
         # A function from a parameter to its master, like Mesh's argument `master_weights`.
         self.found: Callable[[torch.Tensor], torch.Tensor | None] | None = None
         # The names of state entries that the replica which sent us its state knows as masters.
-        self.of_donor: set[Any] = set()
-        self._first: dict[tuple[int, Any], torch.Tensor] = {}  # the first sample of each parameter
+        self.of_donor: set[Hashable] = set()
+        # The first sample of each parameter.
+        self._first: dict[tuple[int, Hashable], torch.Tensor] = {}
 
     def may_be_master(
-        self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor, name: Any
+        self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor, name: Hashable
     ) -> bool:
         """Whether the entry `name` of the parameter's optimizer state rounds to the parameter.
 
@@ -50,7 +51,7 @@ class MasterSearch:
 
 
 def _master(
-    optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: Any
+    optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: Hashable
 ) -> torch.Tensor | None:
     """That state entry, if its dtype and shape are those of a master for this parameter."""
     value = getattr(optimizer, "state", {}).get(parameter, {}).get(name)

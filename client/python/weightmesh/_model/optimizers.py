@@ -28,6 +28,7 @@ import torch
 
 from .._advice import ABOUT_MESH_CALLS
 from .._state.values import local_part
+from .._types import Stateful, StateKey
 from . import step_calls
 from .masters import MasterSearch
 from .shadows import Shadows
@@ -65,14 +66,16 @@ class Optimizers:
             weakref.WeakValueDictionary()
         )
         # Optimizers that are known to be of other models, keyed by id and number of groups.
-        self._others: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
+        self._others: weakref.WeakValueDictionary[tuple[int, int], torch.optim.Optimizer] = (
+            weakref.WeakValueDictionary()
+        )
         self.idle_steps = 0  # since the last one in which an optimizer has shown an update
         self._search_after = _IDLE_STEPS_MIN
         # All optimizers that the last search found, also those of other models.
         self._of_process: list[weakref.ref[torch.optim.Optimizer]] = []
         self._searches_copies = not has_masters
         self.masters = MasterSearch()
-        self.state_parts: Mapping[Any, Any] = {}  # the objects in Mesh's `state`
+        self.state_parts: Mapping[StateKey, Stateful] = {}  # the objects in Mesh's `state`
         self._master_ids: set[int] = set()
         self.are_several = False  # there are optimizers with different parameters
         self._versions: dict[TrackedOptimizer, int] = {}  # of their parameters, in the last step
@@ -96,7 +99,7 @@ class Optimizers:
         if self.are_several and self.tracked[-1].steps <= _ALTERNATION_STEPS:
             self._detect_alternation()
 
-    def note_call(self, optimizer: Any, is_wrapper: bool) -> None:
+    def note_call(self, optimizer: torch.optim.Optimizer, is_wrapper: bool) -> None:
         """The listener for step_calls.py: some optimizer of this process has stepped."""
         if not self._is_tracked(optimizer):
             key = id(optimizer), len(vars(optimizer).get("param_groups", ()))
@@ -235,11 +238,11 @@ class Optimizers:
                 extra=ABOUT_MESH_CALLS,
             )
 
-    def _is_tracked(self, optimizer: Any) -> bool:
+    def _is_tracked(self, optimizer: torch.optim.Optimizer) -> bool:
         known = self._by_id.get(id(optimizer))
         return known is not None and known.optimizer() is optimizer
 
-    def _track(self, optimizer: Any) -> None:
+    def _track(self, optimizer: torch.optim.Optimizer) -> None:
         self._by_id[id(optimizer)] = new = TrackedOptimizer(optimizer)
         self.tracked.append(new)
 
@@ -281,7 +284,7 @@ def _parameters(optimizer: torch.optim.Optimizer) -> Iterable[torch.Tensor]:
     return (value for group in vars(optimizer).get("param_groups", ()) for value in group["params"])
 
 
-def _state(optimizer: torch.optim.Optimizer) -> dict[Any, Any]:
+def _state(optimizer: torch.optim.Optimizer) -> dict[torch.Tensor, Any]:
     """`optimizer.state`, without the None that ZeroRedundancyOptimizer has for other ranks."""
     return {key: x for key, x in getattr(optimizer, "state", {}).items() if x is not None}
 
@@ -297,7 +300,7 @@ def _is_moment(name: object) -> bool:
     return any(part in str(name) for part in _MOMENTS)
 
 
-def _is_like(value: Any, parameter: Any) -> bool:
+def _is_like(value: Any, parameter: object) -> bool:
     """Whether `value` is a floating-point tensor with the shape of the parameter."""
     is_float = isinstance(value, torch.Tensor) and value.is_floating_point()
     return is_float and isinstance(parameter, torch.Tensor) and value.shape == parameter.shape

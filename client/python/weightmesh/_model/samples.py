@@ -1,13 +1,15 @@
 """Cheaply detects that a script has changed the weights, by sampling each tensor.
 
 The caller takes a sample at two moments, and compares them. Unlike autograd's version counters,
-this also sees writes through `.data` or NumPy. Values are typed as Any, because they may be PyTorch
-tensors or NumPy arrays, and either library may be missing.
+this also sees writes through `.data` or NumPy. The samples of tensors are tensors, and those of
+arrays are arrays. Either library may be missing.
 """
 
 from __future__ import annotations
 
-from typing import Any, Sequence
+from typing import Any, Hashable, Sequence
+
+from .._types import Array
 
 # Taken from the middle of each tensor. An update or a load changes nearly all elements, so a few
 # are enough.
@@ -17,9 +19,9 @@ _ELEMENTS = 32
 class Samples:
     """Views into NumPy arrays or PyTorch tensors. They are valid while those keep their memory."""
 
-    def __init__(self, values: Sequence[Any]) -> None:
+    def __init__(self, values: Sequence[Array]) -> None:
         # Group the views by dtype and device, so that one operator can copy each group.
-        kinds: dict[Any, dict[int, Any]] = {}
+        kinds: dict[Hashable, dict[int, Any]] = {}
         for k, value in enumerate(values):
             kind = value.dtype, getattr(value, "device", None)
             kinds.setdefault(kind, {})[k] = _middle(value)
@@ -41,7 +43,7 @@ class Samples:
         return [torch.cat(views, out=views[0].new_empty(0)) for views in self._views]
 
 
-def are_equal(first: Sequence[Any], second: Sequence[Any]) -> bool:
+def are_equal(first: Sequence[Array], second: Sequence[Array]) -> bool:
     """Compares two results of `take`."""
     return [each.tolist() for each in first] == [each.tolist() for each in second]
 

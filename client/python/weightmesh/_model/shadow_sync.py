@@ -85,7 +85,7 @@ def _means(
     return {name: sums[name].div_(counts[name]) for name in differing}
 
 
-def _encode(shadow: Shadow, shadows: Shadows) -> list[Any]:
+def _encode(shadow: Shadow, shadows: Shadows) -> list[object]:
     """Returns [parameter index, scale, int8 difference from that parameter]."""
     parameter = shadows.parameters[shadow.parameter or 0]
     difference = _on_host(shadow.tensor).reshape(-1) - _on_host(parameter).reshape(-1)
@@ -93,7 +93,7 @@ def _encode(shadow: Shadow, shadows: Shadows) -> list[Any]:
     return [shadow.parameter, scale, difference.div_(scale or 1).round_().to(torch.int8)]
 
 
-def _decode(code: Any, shadow: Shadow, shadows: Shadows) -> torch.Tensor | None:
+def _decode(code: list[Any] | None, shadow: Shadow, shadows: Shadows) -> torch.Tensor | None:
     """The inverse of `_encode`. None if the sender has no matching shadow."""
     if code is None or not 0 <= code[0] < len(shadows.parameters):
         return None

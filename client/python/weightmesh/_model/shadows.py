@@ -15,12 +15,13 @@ this rank's shard of a DTensor. A *plain* tensor is dense, and has memory of its
 from __future__ import annotations
 
 import collections
-from typing import Any, Dict, Iterable, Iterator, Mapping, NamedTuple, Tuple
+from typing import Dict, Hashable, Iterable, Iterator, Mapping, NamedTuple, Tuple
 
 import torch
 
 from .._state.encoding import is_plain_tensor
 from .._state.values import local_part
+from .._types import StateKey, Stateful
 
 _SAMPLES = 1024  # elements per tensor; the cosine of unrelated samples is then about 0.03
 # A copy points roughly the same way as its parameter, and has a similar norm. A moment does
@@ -35,12 +36,12 @@ _STRAYED_RATIO_MIN = 2
 _FIRST_MOMENTS = "exp_avg", "momentum_buffer"
 _INDEX_END = 2**31  # a larger dict key is an id(), which differs between processes
 
-_Path = Tuple[Any, ...]  # the keys and indices that lead to a value in the nested state
+_Path = Tuple[Hashable, ...]  # the keys and indices that lead to a value in the nested state
 
 
 class Shadow(NamedTuple):
     tensor: torch.Tensor  # this rank's shard of it
-    part: Any  # the key in `state` of the object that holds it
+    part: StateKey  # the key in `state` of the object that holds it
     # The index of its parameter. None for a *companion*: a tensor that belongs with the shadows of
     # its family without being a copy, such as an EMA's count of updates.
     parameter: int | None
@@ -54,7 +55,10 @@ class Shadows(Dict[str, Shadow]):
     """
 
     def __init__(
-        self, parts: Mapping[Any, Any], module: torch.nn.Module, optimizers: Iterable[Any] = ()
+        self,
+        parts: Mapping[StateKey, Stateful],
+        module: torch.nn.Module,
+        optimizers: Iterable[torch.optim.Optimizer] = (),
     ) -> None:
         """`optimizers` are searched too, whether or not they are among the `parts`."""
         self.parameters = [local_part(each).detach() for each in module.parameters()]
@@ -75,7 +79,7 @@ class Shadows(Dict[str, Shadow]):
         for family in families.values():
             self._add(family)
 
-    def take(self, values: Mapping[str, Any]) -> None:
+    def take(self, values: Mapping[str, object]) -> None:
         """Writes new values into the shadows. Unknown names and wrong shapes are ignored."""
         written = collections.defaultdict(list)
         for name in values.keys() & self.keys():
@@ -83,11 +87,11 @@ class Shadows(Dict[str, Shadow]):
             if torch.is_tensor(value) and value.shape == target.shape:
                 with torch.inference_mode(target.is_inference()):
                     written[self[name].part].append(target.copy_(value))
-        for name in written.keys() & self._parts.keys():  # a state_dict may have returned copies
-            part = self._parts[name]
+        for key in written.keys() & self._parts.keys():  # a state_dict may have returned copies
+            part = self._parts[key]
             present = {x.data_ptr() for _, x, _ in _leaves(part.state_dict(), (), False)}
-            if any(each.data_ptr() not in present for each in written[name]):
-                part.load_state_dict(self._states[name])
+            if any(each.data_ptr() not in present for each in written[key]):
+                part.load_state_dict(self._states[key])
 
     def _add(self, family: list[tuple[_Path, torch.Tensor, bool]]) -> None:
         """Adds a family of tensors if most of its elements look like copies.
@@ -128,7 +132,7 @@ class Shadows(Dict[str, Shadow]):
 
 
 def _leaves(
-    value: Any, path: _Path, is_trained: bool
+    value: object, path: _Path, is_trained: bool
 ) -> Iterator[tuple[_Path, torch.Tensor, bool]]:
     """Yields (path, tensor, whether it is within an optimizer's state) for a nested value."""
     if torch.is_tensor(value) and is_plain_tensor(local_part(value)):

@@ -82,7 +82,7 @@ class TrackedOptimizer:
         """The sum of some parameters' versions. A stateless optimizer leaves no other trace."""
         return sum(x._version for _, options in self._read_groups() for x in _watched(options))
 
-    def take_decays(self, unobserved_steps: int) -> list[tuple[list[Any], float]]:
+    def take_decays(self, unobserved_steps: int) -> list[tuple[list[torch.Tensor], float]]:
         """Returns (parameters, their relative decay) since the last call. It may sync a GPU.
 
         `unobserved_steps` is the number of steps since then if no optimizer showed an update in any

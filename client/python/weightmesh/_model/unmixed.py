@@ -131,7 +131,7 @@ def list_names(names: Sequence[str]) -> str:
     return ", ".join(sorted(names)[:_NAMES_SHOWN]) + more
 
 
-def _extra_states(module: torch.nn.Module) -> dict[str, Any]:
+def _extra_states(module: torch.nn.Module) -> dict[str, object]:
     return {
         f"{path}.{EXTRA}".lstrip("."): part.get_extra_state()
         for path, part in module.named_modules()

@@ -85,7 +85,7 @@ class Kind(enum.IntEnum):
     MEASURED = 11  # timings, after each of the last three
 
 
-def _struct(name: str, *groups: tuple[str, Any]) -> Any:
+def _struct(name: str, *groups: tuple[str, type]) -> Any:
     """Defines a C struct. Each group has field names, separated by spaces, and their type."""
     return type(name, (_library.Sized,), {"__doc__": name, "_fields_": _library.fields(*groups)})
 

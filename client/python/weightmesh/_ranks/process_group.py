@@ -212,14 +212,14 @@ def _portable(error: BaseException | None) -> Exception | None:
     return copy
 
 
-def _pickle_without_tensors(value: Any, tensors: list[torch.Tensor]) -> bytes:
+def _pickle_without_tensors(value: object, tensors: list[torch.Tensor]) -> bytes:
     """Pickles only the shapes and dtypes of tensors, and appends the tensors to `tensors`.
 
     Pickling their data would need several copies of it on each rank.
     """
 
     class Pickler(pickle.Pickler):
-        def persistent_id(self, item: Any) -> Any:
+        def persistent_id(self, item: object) -> object:
             if type(item) is not torch.Tensor or item.layout != torch.strided or item.is_quantized:
                 return None
             tensors.append(item.detach().cpu())

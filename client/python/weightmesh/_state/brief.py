@@ -15,12 +15,16 @@ which the joiner rebuilds them. *Synced weights* are those that the joiner recei
 
 from __future__ import annotations
 
-from typing import Any, Callable, Container, Iterator
+from typing import TYPE_CHECKING, Any, Callable, Container, Hashable, Iterator
 
 import torch
 
 from .encoding import decode, encode, is_plain_tensor
 from .values import local_part, torch_dtype
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from typing_extensions import TypeGuard
 
 _STAND_IN = ".stand-in"  # a stand-in is a dict with only this key
 _FIRST, _SECOND, _LARGEST_SECOND = "exp_avg", "exp_avg_sq", "max_exp_avg_sq"  # Adam's keys
@@ -37,7 +41,7 @@ class Shortener:
     def __init__(self, find_weight: Callable[[torch.Tensor], int | None], is_brief: bool) -> None:
         self._find_weight, self._is_brief = find_weight, is_brief
 
-    def shorten(self, data: Any, notes: Container[str], path: str = "") -> Any:
+    def shorten(self, data: object, notes: Container[str], path: str = "") -> object:
         """Returns `data` with stand-ins, leaving the original unchanged.
 
         `data` is a nested state of plain values. `path` is the position of `data` within the whole
@@ -59,7 +63,9 @@ class Shortener:
         return data
 
 
-def fill_up(data: Any, weight: Callable[[int], torch.Tensor], device_mesh: Any = None) -> Any:
+def fill_up(
+    data: object, weight: Callable[[int], torch.Tensor], device_mesh: DeviceMesh | None = None
+) -> object:
     """The joiner's side, which rebuilds the tensors. weight(k) returns synced weight k.
 
     `device_mesh` is PyTorch's DeviceMesh, for tensors that are sharded.
@@ -80,7 +86,7 @@ def fill_up(data: Any, weight: Callable[[int], torch.Tensor], device_mesh: Any =
     return decode(outline, {"attached": make}, device_mesh)
 
 
-def keys_of_weights(data: Any) -> Iterator[Any]:
+def keys_of_weights(data: object) -> Iterator[Hashable]:
     """Yields the dict keys, at any depth, whose values are stand-ins for synced weights."""
     if isinstance(data, (list, tuple)):
         for item in data:
@@ -94,7 +100,7 @@ def keys_of_weights(data: Any) -> Iterator[Any]:
             yield from keys_of_weights(item)
 
 
-def _stand_in(tensor: torch.Tensor, kind: str, *details: Any) -> dict[str, Any]:
+def _stand_in(tensor: torch.Tensor, kind: str, *details: object) -> dict[str, list[object]]:
     """The stand-in [outline, kind, *details]. The outline keeps the dtype, shape and sharding.
 
     `kind` is "weight" with the weight's index, "zeros", or "product" with the two factors.
@@ -103,7 +109,7 @@ def _stand_in(tensor: torch.Tensor, kind: str, *details: Any) -> dict[str, Any]:
     return {_STAND_IN: [outline, kind, *details]}
 
 
-def _brief_moments(state: dict[Any, Any]) -> dict[str, Any]:
+def _brief_moments(state: dict[str, Any]) -> dict[str, dict[str, list[object]]]:
     """The stand-ins for one parameter's moments. Empty unless they are Adam's, and finite."""
     names = [_SECOND, _LARGEST_SECOND] if _LARGEST_SECOND in state else [_SECOND]
     moments: list[Any] = [state.get(name) for name in (_FIRST, *names)]
@@ -162,7 +168,7 @@ def _at_least_float32(moment: torch.Tensor) -> torch.dtype:
     return torch.promote_types(moment.dtype, torch.float32)
 
 
-def _is_dense(value: Any) -> bool:
+def _is_dense(value: object) -> TypeGuard[torch.Tensor]:
     """Whether it holds real numbers of at least 16 bits, in ordinary memory."""
     own = local_part(value)
     is_real = torch.is_tensor(own) and own.is_floating_point() and own.element_size() > 1

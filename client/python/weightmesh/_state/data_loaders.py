@@ -23,9 +23,10 @@ import logging
 import re
 import reprlib
 import weakref
-from typing import TYPE_CHECKING, Any, Mapping
+from typing import TYPE_CHECKING, Mapping
 
 from .._ranks.ranks import Ranks
+from .._types import StateKey, Stateful
 
 if TYPE_CHECKING:
     from .._checkpoint.lease import UrlLock
@@ -53,7 +54,7 @@ class DataLoaders:
     generator or a permutation.
     """
 
-    def __init__(self, parts: Mapping[Any, Any]) -> None:
+    def __init__(self, parts: Mapping[StateKey, Stateful]) -> None:
         # Optimizers, modules and schedulers have these attributes, and are never loaders.
         others = "param_groups", "named_parameters", "last_epoch"
         self._parts = {
@@ -61,12 +62,12 @@ class DataLoaders:
             for name, part in parts.items()
             if not any(hasattr(part, attribute) for attribute in others)
         }
-        self._positioned: set[Any] = set()  # these have read data, or loaded a position
+        self._positioned: set[StateKey] = set()  # these have read data, or loaded a position
         self._lock: FolderLock | UrlLock | None = None
         self._owns_file = True  # the loaders in the checkpoint are ours to continue
         self._ranks = 1  # the number of processes that form this replica
-        self._fresh: dict[Any, Any] = {}  # the states before a shared file was loaded
-        self._first: dict[Any, Any] = {}  # the states before any file was loaded
+        self._fresh: dict[StateKey, object] = {}  # the states before a shared file was loaded
+        self._first: dict[StateKey, object] = {}  # the states before any file was loaded
 
     def claim(self, lock: FolderLock | UrlLock, ranks: Ranks) -> None:
         """Decides whether this replica continues the loaders that a checkpoint has stored.
@@ -108,7 +109,7 @@ class DataLoaders:
         for name, state in self._first.items():
             self._parts[name].load_state_dict(copy.deepcopy(state))
 
-    def before_resume(self, states: Mapping[Any, Any]) -> None:
+    def before_resume(self, states: Mapping[StateKey, object]) -> None:
         """Saves the states that `before_join` restores, if `states` come from a shared file."""
         if _SHARED not in states:
             return
@@ -131,7 +132,7 @@ class DataLoaders:
         self._first.clear()
         self._positioned.update(self._parts)
 
-    def keeps_own(self, name: Any, state: object, is_from_peer: bool) -> bool:
+    def keeps_own(self, name: StateKey, state: object, is_from_peer: bool) -> bool:
         """Whether the object `name` must not load `state`. Warns if loading may repeat batches."""
         if name not in self._parts:
             return False
@@ -160,7 +161,7 @@ class DataLoaders:
             )
         return False
 
-    def _is_loader(self, name: Any, state: object) -> bool:
+    def _is_loader(self, name: StateKey, state: object) -> bool:
         """Guesses whether `name` reads data: it iterates, or its name or class says so."""
         part = self._parts[name]
         names = f"{name} {type(part).__name__}"

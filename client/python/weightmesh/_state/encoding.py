@@ -14,10 +14,12 @@ import itertools
 from typing import TYPE_CHECKING, Any, Callable, Mapping
 
 from .._native import library as _library
+from .._types import Array
 from .values import Simplifier, is_array, is_tensor, make, torch_dtype, unfit
 
 if TYPE_CHECKING:
     import torch
+    from torch.distributed.device_mesh import DeviceMesh
 
 # The largest tensor that is written into the JSON itself. Such JSON must fit into the *blob*, the
 # small record that the daemon keeps for machines that join. A number takes roughly 8 characters or
@@ -30,7 +32,7 @@ class NeedsTransfer(ValueError):
     """A tensor or an array cannot be written into the JSON, and needs a bulk transfer."""
 
 
-def to_outline(value: Any, finish: Callable[[str, Any], Any], name: str = "") -> Any:
+def to_outline(value: object, finish: Callable[[str, Any], object], name: str = "") -> object:
     """Encodes a value that a Simplifier (values.py) has made plain.
 
     finish(dotted name, node) is called for each nested value, in the order in which Simplifier
@@ -49,7 +51,7 @@ def to_outline(value: Any, finish: Callable[[str, Any], Any], name: str = "") ->
     return finish(name, value)
 
 
-def encode(value: object, path: str, attach: Callable[[Any], Any] | None = None) -> Any:
+def encode(value: object, path: str, attach: Callable[[Array], object] | None = None) -> object:
     """Encodes any supported value. Otherwise raises a TypeError that names it by `path`.
 
     attach(array) takes over each tensor or array, and returns its reference for the JSON. Without
@@ -59,7 +61,7 @@ def encode(value: object, path: str, attach: Callable[[Any], Any] | None = None)
     # numbers the nested values, and its `types` has the original type of each changed one.
     simplifier, numbers = Simplifier(uses_torch=None), itertools.count()
 
-    def of_array(array: Any) -> Any:
+    def of_array(array: Any) -> list[object]:
         """A DTensor or a sparse tensor becomes a node with the nodes of its dense parts."""
         if hasattr(array, "placements"):  # a DTensor
             # For each dimension of the device mesh: the sharded dimension, or None if replicated.
@@ -72,7 +74,7 @@ def encode(value: object, path: str, attach: Callable[[Any], Any] | None = None)
             raise unfit(f"a part of {path}", "tensor without ordinary memory")
         return _inline(array) if attach is None else ["attached", attach(array)]
 
-    def finish(_name: str, node: Any) -> Any:
+    def finish(_name: str, node: object) -> object:
         """Encodes an array, and records the value's original type if the Simplifier changed it."""
         if is_tensor(node) or is_array(node):
             node = of_array(node)
@@ -82,7 +84,11 @@ def encode(value: object, path: str, attach: Callable[[Any], Any] | None = None)
     return to_outline(simplifier.simplify(value, path), finish)
 
 
-def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any = None) -> Any:
+def decode(
+    node: object,
+    fetch: Mapping[str, Callable[[Any], object]] | None = None,
+    device_mesh: DeviceMesh | None = None,
+) -> Any:
     """The inverse of `encode` and `to_outline`.
 
     `fetch` maps each type that is stored by reference to a function that resolves the reference.
@@ -91,7 +97,7 @@ def decode(node: Any, fetch: Mapping[str, Any] | None = None, device_mesh: Any =
     if not isinstance(node, list):
         return node
 
-    def inner(item: Any) -> Any:
+    def inner(item: object) -> Any:
         return decode(item, fetch, device_mesh)
 
     kind, content, *details = node
@@ -142,7 +148,7 @@ def is_plain_tensor(tensor: torch.Tensor) -> bool:
     return bool(tensor.data_ptr() or not tensor.numel())  # a wrapper subclass has no address
 
 
-def _with_type(node: Any, kind: str, *details: Any) -> list[Any]:
+def _with_type(node: Any, kind: str, *details: object) -> list[object]:
     """Tags a node with its original type. "made" is the general form; the others predate it."""
     # These short forms stay, because older releases and checkpoints use them.
     if kind in ("Counter", "set", "tuple"):
@@ -157,7 +163,7 @@ def _with_type(node: Any, kind: str, *details: Any) -> list[Any]:
     return ["made", node, kind, *details]
 
 
-def _inline(array: Any) -> list[Any]:
+def _inline(array: Array) -> list[object]:
     """Writes a small tensor or array as a JSON list, or raises NeedsTransfer."""
     if is_tensor(array):
         if 0 < array.numel() <= _INLINE_NUMBERS_MAX and not array.is_complex():

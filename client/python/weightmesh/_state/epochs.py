@@ -28,6 +28,7 @@ import logging
 import warnings
 from typing import Any, Collection, Mapping, NamedTuple
 
+from .._types import StateKey
 from .schedules import Schedule, copy_containers, get_rates, set_rates, unwrap
 
 _log = logging.getLogger("weightmesh")
@@ -37,7 +38,7 @@ class _Snapshot(NamedTuple):
     """A scheduler's state, with the learning rates of its optimizer."""
 
     last_epoch: int
-    state: Any
+    state: object
     rates: list[float]
 
 
@@ -48,7 +49,9 @@ class EpochSchedules:
     Its `moves` is positive if the scheduler steps with the optimizer, and negative if it does not.
     """
 
-    def __init__(self, parts: Mapping[Any, Any], schedules: Mapping[Any, Schedule]) -> None:
+    def __init__(
+        self, parts: Mapping[StateKey, object], schedules: Mapping[StateKey, Schedule]
+    ) -> None:
         inner = {name: unwrap(part) for name, part in parts.items()}
         needed = "last_epoch", "step", "optimizer", "state_dict"
         # All schedulers, by their key in `state`.
@@ -58,18 +61,19 @@ class EpochSchedules:
             if all(hasattr(part, attribute) for attribute in needed)
         }
         self._schedules = schedules  # leaves out those like ReduceLROnPlateau
-        self._followers: list[Any] = []  # whose `last_epoch` was equal to the present epoch
+        self._followers: list[StateKey] = []  # whose `last_epoch` was equal to the present epoch
         # For undoing repeated steps:
-        self._loaded: dict[Any, _Snapshot] = {}  # as loaded; kept until a loop trains
+        self._loaded: dict[StateKey, _Snapshot] = {}  # as loaded; kept until a loop trains
         self._is_resumed = False  # they were loaded from a file, not from a peer
-        self._repeated: dict[Any, int] | None = None  # how often each has stepped at past stops
+        # How often each has stepped at past stops.
+        self._repeated: dict[StateKey, int] | None = None
         self._has_earlier_stop = False  # one of those stops lies before the present step
-        self._expected: dict[Any, int] = {}  # `last_epoch` after our last correction
-        self._warned: set[Any] = set()
+        self._expected: dict[StateKey, int] = {}  # `last_epoch` after our last correction
+        self._warned: set[StateKey] = set()
         # For a run that has gone back:
         self._passed = 0  # the last stop for which the schedulers have stepped
-        self._moved: list[Any] = []  # in the loaded state: the schedulers that step at stops
-        self._held: dict[Any, _Snapshot] = {}  # kept until the run is at `_passed` again
+        self._moved: list[StateKey] = []  # in the loaded state: the schedulers that step at stops
+        self._held: dict[StateKey, _Snapshot] = {}  # kept until the run is at `_passed` again
 
     def counts(self) -> tuple[int, ...]:
         """The `last_epoch` of each scheduler."""
@@ -79,22 +83,24 @@ class EpochSchedules:
         """Whether any scheduler may step per epoch instead of per optimizer step."""
         return not all(map(self._counts_steps, self._all))
 
-    def followers(self) -> list[Any]:
+    def followers(self) -> list[StateKey]:
         """The names of the schedulers that step once in each epoch of Mesh.epochs."""
         return [name for name in self._followers if self._schedules[name].moves < 0]
 
-    def dump(self) -> dict[str, Any]:
+    def dump(self) -> dict[str, object]:
         """What a checkpoint must store for `note_load`, besides the schedulers' own states."""
         # While states are held, exactly those schedulers are ahead of the run.
         moved = list(self._held) or [name for name in self._all if not self._counts_steps(name)]
-        dump: dict[str, Any] = {}
+        dump: dict[str, object] = {}
         if followers := self.followers():
             dump["epochs"] = followers
         if self._passed and moved:
             dump["passed"] = [self._passed, moved]
         return dump
 
-    def note_load(self, names: Collection[Any], dump: dict[str, Any], is_from_peer: bool) -> None:
+    def note_load(
+        self, names: Collection[StateKey], dump: dict[str, Any], is_from_peer: bool
+    ) -> None:
         """The parts with these `names` have loaded state, which came with this `dump`."""
         self._loaded = {name: self._snapshot(name) for name in self._all if name in names}
         self._passed, self._moved = dump.get("passed", (0, []))
@@ -178,15 +184,15 @@ class EpochSchedules:
         """Training has resumed, so later scheduler steps are real ones."""
         self._loaded, self._repeated, self._is_resumed = {}, None, False
 
-    def _counts_steps(self, name: Any) -> bool:
+    def _counts_steps(self, name: StateKey) -> bool:
         """Whether the scheduler is known to step with each optimizer step."""
         return name in self._schedules and self._schedules[name].moves > 0
 
-    def _snapshot(self, name: Any) -> _Snapshot:
+    def _snapshot(self, name: StateKey) -> _Snapshot:
         part = self._all[name]
         return _Snapshot(part.last_epoch, copy_containers(part.state_dict()), get_rates(part))
 
-    def _restore(self, name: Any, snapshot: _Snapshot) -> None:
+    def _restore(self, name: StateKey, snapshot: _Snapshot) -> None:
         self._all[name].load_state_dict(copy_containers(snapshot.state))
         set_rates(self._all[name], snapshot.rates)
 
@@ -196,7 +202,7 @@ class EpochSchedules:
             if self._all[name].last_epoch != snapshot.last_epoch:
                 self._restore(name, snapshot)
 
-    def _move(self, targets: Mapping[Any, int]) -> None:
+    def _move(self, targets: Mapping[StateKey, int]) -> None:
         """Sets each scheduler's `last_epoch` to its target.
 
         A scheduler cannot step backwards, so it is restored and stepped forwards. Several may share

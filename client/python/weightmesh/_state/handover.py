@@ -288,7 +288,7 @@ class Handover:
             new = self._copy(transfer_id, replicas, len(new), {_NAMES: new}).get(_NAMES, new)
         common.update(new)
 
-    def broadcast(self, transfer_id: int, replicas: int, priority: int, value: list[Any]) -> Any:
+    def broadcast(self, transfer_id: int, replicas: int, priority: int, value: list[object]) -> Any:
         """Returns the `value` of the replica with the top priority. Only process 0 calls it."""
         packed = Packed({_NAMES: value})
         transfer = Transfer(meeting=transfer_id, replicas=replicas, rank=priority)

@@ -11,8 +11,9 @@ values are what its schedulers make of those by the checkpoint's step.
 
 from __future__ import annotations
 
-from typing import Any, Hashable, Iterator, Mapping
+from typing import Any, Iterator, Mapping
 
+from .._types import StateKey
 from .hyperparameters import Hyperparameters, is_close, step_count
 
 # Settings that training never changes, so that their saved values equal the old initial ones.
@@ -26,7 +27,7 @@ _Dict = Mapping[str, Any]  # one parameter group, or the state_dict of one sched
 
 
 def find_edits(
-    old_initial: Hyperparameters, new_initial: Hyperparameters, replaced: list[Hashable]
+    old_initial: Hyperparameters, new_initial: Hyperparameters, replaced: list[StateKey]
 ) -> Iterator[str]:
     """The names of the edited settings. `replaced` names the schedulers with a new class."""
     pairs = [*zip(old_initial.groups, new_initial.groups)]

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import math
 import warnings
-from typing import Any, Hashable, Mapping, NamedTuple
+from typing import TYPE_CHECKING, Any, Mapping, NamedTuple
 
+from .._types import StateKey
 from .objects import CodeRestorer, Split
 from .schedules import copy_containers, get_rates
 from .values import is_tensor
+
+if TYPE_CHECKING:
+    import torch
 
 # Keys of a parameter group that never count as edits. The flags choose an implementation, and the
 # loaded tensors are on the device that the saved one needs.
@@ -24,21 +28,21 @@ class Hyperparameters(NamedTuple):
     """The settings of one optimizer and its schedulers, as plain data."""
 
     groups: list[dict[str, Any]]  # the parameter groups, without their parameters
-    schedulers: dict[Hashable, dict[str, Any]]  # their state_dicts, by their names in `state`
+    schedulers: dict[StateKey, dict[str, Any]]  # their state_dicts, by their names in `state`
 
 
 class ScheduledOptimizer:
     """One optimizer, and the schedulers that act on it."""
 
-    def __init__(self, optimizer: Any) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer = optimizer
-        self.schedulers: dict[Hashable, Any] = {}  # by their names in `state`
+        self.schedulers: dict[StateKey, Any] = {}  # by their names in `state`
 
     def class_name(self) -> str:
         """The optimizer's class, without a wrapper such as that of accelerate."""
         return type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__
 
-    def scheduler_class_names(self) -> dict[Hashable, str]:
+    def scheduler_class_names(self) -> dict[StateKey, str]:
         return {name: _scheduler_class_name(each) for name, each in self.schedulers.items()}
 
     def fits(self, groups: list[dict[str, Any]]) -> bool:
@@ -78,7 +82,7 @@ class ScheduledOptimizer:
                     group[key] = _with_tensors(value, group.get(key))
 
     def replay(
-        self, first: Hyperparameters, counts: Mapping[Hashable, int | None]
+        self, first: Hyperparameters, counts: Mapping[StateKey, int | None]
     ) -> Hyperparameters:
         """Resets the schedulers to `first`, steps them to `counts`, and returns the result."""
         self.write(first)
@@ -99,7 +103,7 @@ class ScheduledOptimizer:
         groups, states = self.read()
         return Hyperparameters(groups, {name: states[name] for name in counts})
 
-    def refresh_last_lr(self, names: list[Hashable]) -> None:
+    def refresh_last_lr(self, names: list[StateKey]) -> None:
         """Makes get_last_lr() of these schedulers return the optimizer's present rates."""
         for name in names:
             if hasattr(self.schedulers[name], "_last_lr"):
@@ -130,7 +134,7 @@ def step_count(state: object) -> int | None:
     return int(state["last_epoch"]) if "last_epoch" in state else None
 
 
-def is_close(first: Any, second: Any) -> bool:
+def is_close(first: object, second: object) -> bool:
     """Compares nested values, with a tolerance for floats. Two NaNs count as the same."""
     if isinstance(first, Mapping) and isinstance(second, Mapping):
         return first.keys() == second.keys() and all(is_close(first[k], second[k]) for k in first)
@@ -150,7 +154,7 @@ def _scheduler_class_name(scheduler: object) -> str:
     return type(scheduler).__name__ + (f"({inner})" if inner else "")
 
 
-def _without(values: Mapping[str, Any], keys: tuple[str, ...]) -> dict[str, Any]:
+def _without(values: Mapping[str, object], keys: tuple[str, ...]) -> dict[str, object]:
     return {key: value for key, value in values.items() if key not in keys}
 
 

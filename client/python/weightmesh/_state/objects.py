@@ -27,7 +27,7 @@ import enum
 import functools
 import inspect
 import sys
-from typing import Any, Mapping
+from typing import Any, Hashable, Iterable, Mapping
 
 from .values import is_array, is_tensor
 
@@ -48,13 +48,13 @@ class Split:
     are.
     """
 
-    def __init__(self, value: Any, keeps_tensors: bool = False) -> None:
+    def __init__(self, value: object, keeps_tensors: bool = False) -> None:
         self.notes: dict[str, list[Any]] = {}
-        self.code: dict[str, Any] = {}
+        self.code: dict[str, object] = {}
         self._keeps_tensors = keeps_tensors
         self.data = self._visit(value, "")
 
-    def _note(self, path: str, kind: str, code: Any, *details: Any) -> None:
+    def _note(self, path: str, kind: str, code: object, *details: object) -> None:
         self.notes[path] = [kind, _name(code), *details]
         self.code[path] = code
 
@@ -82,7 +82,7 @@ class Split:
         items = [self._visit(item, item_path) for item, item_path in _items(value, path)]
         return _like(value, base, items)
 
-    def _visit_mapping(self, mapping: Mapping[Any, Any], path: str) -> Any:
+    def _visit_mapping(self, mapping: Mapping[Hashable, object], path: str) -> object:
         """Returns a plain dict. Entries whose value is a function are left out, as "gaps"."""
         base = next((each for each in _MAPPINGS if isinstance(mapping, each)), dict)
         if type(mapping) is collections.defaultdict:
@@ -102,7 +102,7 @@ class Split:
                 self.notes.setdefault(path + _GAPS, ["gaps", ""]).append([position, key])
         return data
 
-    def _visit_tensor(self, tensor: Any, path: str) -> Any:
+    def _visit_tensor(self, tensor: Any, path: str) -> object:
         """Replaces a Tensor subclass by plain tensors, if it can be rebuilt. DTensors stay."""
         torch, kind = sys.modules["torch"], type(tensor)
         if kind in (torch.Tensor, torch.nn.Parameter) or hasattr(tensor, "placements"):
@@ -122,11 +122,11 @@ class Split:
 class CodeRestorer:
     """Undoes a Split with the code in `own`, this process's version of the same state_dict."""
 
-    def __init__(self, own: Any, keeps_tensors: bool = False) -> None:
+    def __init__(self, own: object, keeps_tensors: bool = False) -> None:
         split = Split(own, keeps_tensors)
         self.has_code = bool(split.code)
-        self._by_name: dict[tuple[str, str], Any] = {}  # a cache, by kind and qualified name
-        self._by_kind: dict[str, dict[str, Any]] = {}  # our own code, by kind and path
+        self._by_name: dict[tuple[str, str], object] = {}  # a cache, by kind and qualified name
+        self._by_kind: dict[str, dict[str, object]] = {}  # our own code, by kind and path
         for path, code in split.code.items():
             kind = split.notes[path][0]
             self._by_kind.setdefault(kind, {})[path] = code
@@ -149,7 +149,7 @@ class CodeRestorer:
                 lacking.append(_describe(path, later.notes[path]))
         return lacking
 
-    def join(self, data: Any, notes: Mapping[str, Any] | None, path: str = "") -> Any:
+    def join(self, data: Any, notes: Mapping[str, list[Any]] | None, path: str = "") -> Any:
         """Returns `data` with its code put back. Callable objects get their saved attributes."""
         notes = self._own_notes if notes is None else notes
         if not notes:
@@ -179,7 +179,7 @@ class CodeRestorer:
                 self.faults.append(_describe(path, notes[path]))
             return data
 
-    def _find(self, path: str, kind: str, name: str) -> Any:
+    def _find(self, path: str, kind: str, name: str) -> object:
         """Looks up code by its name, among our own value's code and the loaded data classes.
 
         It never imports anything, so a name in a file or from a peer cannot select arbitrary code.
@@ -188,7 +188,7 @@ class CodeRestorer:
         if path in own and _name(own[path]) == name:
             return own[path]
         if (kind, name) not in self._by_name:
-            others: list[Any] = [type(None), *_FACTORIES] if kind == "defaultdict" else []
+            others: list[type] = [type(None), *_FACTORIES] if kind == "defaultdict" else []
             if kind in ("named tuple", "enum"):
                 others = _subclasses(enum.Enum if kind == "enum" else tuple)
             elif kind in ("tensor", "wrapper"):
@@ -198,7 +198,7 @@ class CodeRestorer:
         return self._by_name.get((kind, name), own.get(path))  # the script may have renamed it
 
 
-def _make(data: Any, kind: str, code: Any, *details: Any) -> Any:
+def _make(data: Any, kind: str, code: Any, *details: Any) -> object:
     """Rebuilds one value from its data and its note. Raises if they do not fit `code`."""
     if code is None:
         raise LookupError(kind)
@@ -235,7 +235,7 @@ def _has_attributes(value: object) -> bool:
     return hasattr(value, "__dict__") and not is_code
 
 
-def _attributes(value: Any) -> dict[str, Any]:
+def _attributes(value: object) -> dict[str, object]:
     """Those attributes of a callable object or a tensor that are plain data."""
     attributes = vars(value) if _has_attributes(value) else {}
     return {name: item for name, item in attributes.items() if _is_data(item)}
@@ -252,14 +252,14 @@ def _is_data(value: Any) -> bool:
     return type(value) in _SCALARS or _name(type(value)) in of_torch
 
 
-def _items(collection: Any, path: str) -> list[tuple[Any, str]]:
+def _items(collection: Iterable[object], path: str) -> list[tuple[object, str]]:
     """Pairs of item and path. A set's order differs between processes, so its paths use values."""
     if isinstance(collection, _SETS):
         return [(item, f"{path}[{Split(item).data!r}]") for item in collection]
     return [(item, f"{path}[{k}]") for k, item in enumerate(collection)]
 
 
-def _like(collection: Any, base: Any, items: list[Any]) -> Any:
+def _like(collection: Any, base: type, items: list[object]) -> object:
     """A collection of type `base` with these items. A deque keeps its `maxlen`."""
     return base(items, collection.maxlen) if base is collections.deque else base(items)
 
@@ -274,7 +274,7 @@ def _name(code: Any) -> str:
     return f"{module}.{named.__qualname__}"
 
 
-def _identity(code: Any) -> Any:
+def _identity(code: object) -> object:
     """A key that is equal for equivalent code, even if state_dict() creates it in each call."""
     if isinstance(code, functools.partial):
         arguments = *code.args, *code.keywords.values()
@@ -282,7 +282,7 @@ def _identity(code: Any) -> Any:
     return getattr(code, "__code__", None) or (code is not None and _name(code))
 
 
-def _subclasses(base: type) -> list[Any]:
+def _subclasses(base: type) -> list[type]:
     """`base` and all classes below it that this process has defined."""
     kinds = [base]
     for kind in kinds:  # the list grows meanwhile
@@ -290,6 +290,6 @@ def _subclasses(base: type) -> list[Any]:
     return kinds
 
 
-def _describe(path: str, note: list[Any]) -> str:
+def _describe(path: str, note: list[object]) -> str:
     kind, name, *_ = note
     return f"{path} ({kind} {name})"

@@ -26,17 +26,20 @@ from .values import is_array, is_tensor, local_part, tensors_in
 
 if TYPE_CHECKING:
     import torch
+    from typing_extensions import TypeGuard
 
 _TYPES = "types of parameters"  # the key of that note
 
 
-def is_optimizer(part: Any, state: Any) -> bool:
+def is_optimizer(part: object, state: Any) -> bool:
     """Whether `part` is an optimizer, and `state` has the usual form of its state_dict."""
     has_form = isinstance(state, dict) and "param_groups" in state
     return has_form and isinstance(state.get("state"), dict) and _has_groups(part)
 
 
-def note_types(optimizer: torch.optim.Optimizer, state: Mapping[str, Any]) -> dict[str, Any]:
+def note_types(
+    optimizer: torch.optim.Optimizer, state: Mapping[str, Any]
+) -> dict[str, dict[int, str]]:
     """Returns notes with the dtype of each parameter whose state has a different dtype.
 
     With it, `load_optimizer` can tell whether that difference is still intended.
@@ -76,7 +79,7 @@ def load_optimizer(
 
 
 @contextlib.contextmanager
-def keeping_tensors(part: Any) -> Iterator[None]:
+def keeping_tensors(part: object) -> Iterator[None]:
     """Surrounds a load. Afterwards the optimizers in `part` use their old tensors again.
 
     The new values are copied into them, because a CUDA graph or a compiled step has their
@@ -97,7 +100,7 @@ def keeping_tensors(part: Any) -> Iterator[None]:
         _refill(old, [optimizer.param_groups, optimizer.state], protected)
 
 
-def _has_groups(part: Any) -> bool:
+def _has_groups(part: object) -> TypeGuard[torch.optim.Optimizer]:
     """Whether it is a torch.optim.Optimizer with the usual `param_groups` and `state`."""
     is_one = "torch" in sys.modules and isinstance(part, sys.modules["torch"].optim.Optimizer)
     return is_one and hasattr(part, "param_groups") and isinstance(getattr(part, "state", 0), dict)
@@ -105,7 +108,7 @@ def _has_groups(part: Any) -> bool:
 
 def _numbered(
     optimizer: torch.optim.Optimizer, state: Mapping[str, Any]
-) -> Iterator[tuple[Any, Any]]:
+) -> Iterator[tuple[int, torch.Tensor]]:
     """Yields (key in state["state"], parameter) for each parameter that has state."""
     for saved, group in zip(state["param_groups"], optimizer.param_groups):
         for number, parameter in zip(saved.get("params", ()), group["params"]):
@@ -124,7 +127,7 @@ def _has_code(value: Any, data: Any) -> bool:
     return False
 
 
-def _plain(value: Any, hides: bool = False) -> Any:
+def _plain(value: object, hides: bool = False) -> object:
     """Copies the containers as plain ones, because PyTorch fails to rebuild a named tuple.
 
     It also fails on NumPy arrays and on subclasses of str. With `hides` these become None, and
@@ -139,7 +142,7 @@ def _plain(value: Any, hides: bool = False) -> Any:
     return None if hides and (is_array(value) or is_str_subclass) else value
 
 
-def _exact(loaded: Any, saved: Any, keeps_types: bool) -> Any:
+def _exact(loaded: Any, saved: Any, keeps_types: bool) -> object:
     """Restores the `saved` dtypes and containers in the state that PyTorch has `loaded`.
 
     It keeps the devices, and anything that the optimizer has converted on purpose.
@@ -194,13 +197,13 @@ def _fits(old: torch.Tensor, new: torch.Tensor) -> bool:
     return 0 not in old.stride()  # the elements of an expanded tensor share their memory
 
 
-def _are_parallel(first: Any, second: Any) -> bool:
+def _are_parallel(first: object, second: object) -> bool:
     """Whether both are sequences of the same length."""
     kinds = list, tuple, collections.deque
     return isinstance(first, kinds) and isinstance(second, kinds) and len(first) == len(second)
 
 
-def _with_items(sequence: Any, items: list[Any]) -> Any:
+def _with_items(sequence: Any, items: list[object]) -> object:
     """Gives a sequence these items: in place if it is mutable, and otherwise as a new tuple."""
     if all(old is new for old, new in zip(sequence, items)):
         return sequence

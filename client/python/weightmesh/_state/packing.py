@@ -22,15 +22,17 @@ import math
 import mmap
 import struct
 import zlib
-from typing import TYPE_CHECKING, Any, Container, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Container, Iterator, Mapping, Sequence
 
 from .._native.transfer import Parts, Pieces
+from .._types import Array
 from .encoding import decode, encode
 from .objects import Split
 from .values import address_of, is_tensor, local_part, torch_dtype
 
 if TYPE_CHECKING:
     import torch
+    from torch.distributed.device_mesh import DeviceMesh
 
 # The name under which Mesh's `state` is sent. It has part 0 to itself, so that a receiver can skip
 # it.
@@ -49,9 +51,10 @@ class Packed:
     Tensors are read during the transfer. Those named in `may_change` are copied now instead.
     """
 
-    def __init__(self, values: Mapping[str, Any], may_change: Container[str] = ()) -> None:
+    def __init__(self, values: Mapping[str, object], may_change: Container[str] = ()) -> None:
         self._names = list(values)
-        self._parts: list[list[Any]] = [[] for _ in range(PARTS)]  # each has JSON texts and arrays
+        # Each has JSON texts and arrays.
+        self._parts: list[list[memoryview | Array]] = [[] for _ in range(PARTS)]
         self._readers: dict[int, _Reader] = {}  # for each part that the winner sends
         for name in sorted(values):
             self._parts[_part_of(name)] += _pack(name, values[name], name in may_change)
@@ -69,7 +72,7 @@ class Packed:
         sizes = [sum(map(_size, part)) for part in self._parts]
         return Parts(sizes, self._pieces, sink)
 
-    def received(self, device_mesh: Any = None) -> dict[str, Any]:
+    def received(self, device_mesh: DeviceMesh | None = None) -> dict[str, Any]:
         """After a successful transfer, returns the winner's values in the parts that differed.
 
         A name that the winner lacks has the value None. Tensors are on the CPU.
@@ -97,18 +100,18 @@ class _Reader:
     """
 
     def __init__(self, size: int) -> None:
-        self._texts: list[Any] = []
-        self._arrays: list[Any] = []
+        self._texts: list[object] = []
+        self._arrays: list[Array] = []
         self.pieces = _read(size, self._texts, self._arrays)
 
-    def values(self, device_mesh: Any) -> list[Any]:
+    def values(self, device_mesh: DeviceMesh | None) -> list[Any]:
         """The received pairs [name, value]. Call it when the transfer has filled all pieces."""
         list(self.pieces)  # runs the generator to its end
         arrays = iter(self._arrays)
         return [decode(x, {"attached": lambda _: next(arrays)}, device_mesh) for x in self._texts]
 
 
-def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
+def _read(left: int, texts: list[object], arrays: list[Array]) -> Pieces:
     """Yields the buffers for a part of `left` bytes, and appends its content to the two lists.
 
     The caller fills each buffer before it asks for the next, whose size depends on that content.
@@ -134,7 +137,7 @@ def _read(left: int, texts: list[Any], arrays: list[Any]) -> Pieces:
             yield _memory(arrays[-1])
 
 
-def _attached(node: Any) -> Iterator[Any]:
+def _attached(node: object) -> Iterator[list[Any]]:
     """Yields `[is_tensor, dtype, shape]` for each array that a JSON text refers to, in order."""
     if not isinstance(node, list):
         return
@@ -145,7 +148,7 @@ def _attached(node: Any) -> Iterator[Any]:
         yield from _attached(item)
 
 
-def _new_tensor(shape: list[int], dtype: torch.dtype) -> torch.Tensor:
+def _new_tensor(shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
     """A CPU tensor on huge pages. With small pages, the page faults cost more than the copy."""
     import torch
 
@@ -156,9 +159,9 @@ def _new_tensor(shape: list[int], dtype: torch.dtype) -> torch.Tensor:
     return tensor
 
 
-def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
+def _empty(for_torch: bool, name: str, shape: list[int]) -> Array:
     """An uninitialized tensor or NumPy array. `name` is its dtype, as the sender gave it."""
-    array: Any
+    array: Array
     if for_torch:
         array = _new_tensor(shape, torch_dtype(name))
     else:
@@ -166,7 +169,7 @@ def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
 
         array = numpy.empty(shape, name)
     # Allow only numbers and strings. The bytes of an array of objects would be taken for pointers.
-    is_unsafe = array.is_quantized if for_torch else array.dtype.kind not in "biufcSU"
+    is_unsafe = array.is_quantized if is_tensor(array) else array.dtype.kind not in "biufcSU"
     if is_unsafe:
         raise ValueError(f"another replica has sent an array of type {name}")
     return array
@@ -175,7 +178,7 @@ def _empty(for_torch: bool, name: str, shape: list[int]) -> Any:
 def fingerprint(value: object, samples: int) -> int:
     """A cheap hash that detects changes. It reads about `samples` elements of each array."""
 
-    def attach(array: Any) -> list[Any]:
+    def attach(array: Array) -> list[int]:
         stride = (math.prod(array.shape) // samples) | 1  # odd, and so never 0
         sample = _dense(array.reshape(-1)[::stride])
         return [*array.shape, zlib.crc32(_memory(sample))]
@@ -189,7 +192,7 @@ def checksum(value: object) -> str | None:
     Checkpoints store it, so its definition must not change.
     """
 
-    def attach(array: Any) -> list[Any]:
+    def attach(array: Array) -> list[object]:
         dense = _dense(array)
         return [str(array.dtype), *array.shape, zlib.crc32(_memory(dense))]
 
@@ -202,15 +205,13 @@ def checksum(value: object) -> str | None:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _pack(name: str, value: object, may_change: bool) -> list[Any]:
+def _pack(name: str, value: object, may_change: bool) -> list[memoryview | Array]:
     """The items of one value within its part: its length and JSON text, and then its arrays."""
     arrays = []
 
-    def attach(array: Any) -> list[Any]:
-        if may_change and is_tensor(array):
-            array = _new_tensor(array.shape, array.dtype).copy_(array.detach())
-        elif may_change:
-            array = array.copy()
+    def attach(array: Array) -> list[object]:
+        if may_change:
+            array = _host_copy(array)
         arrays.append(array)
         dtype = str(array.dtype).rpartition(".")[2]  # without "torch."
         return [is_tensor(array), dtype, list(array.shape)]
@@ -219,21 +220,27 @@ def _pack(name: str, value: object, may_change: bool) -> list[Any]:
     return [memoryview(_LENGTH.pack(len(text)) + text), *arrays]
 
 
+def _host_copy(array: Array) -> Array:
+    if is_tensor(array):
+        return _new_tensor(array.shape, array.dtype).copy_(array.detach())
+    return array.copy()
+
+
 def _part_of(name: str) -> int:
     return 0 if name == STATE else 1 + zlib.crc32(name.encode()) % (PARTS - 1)
 
 
-def _size(item: Any) -> int:
+def _size(item: memoryview | Array) -> int:
     """The size in bytes of a tensor, an array or a memoryview."""
     return int(item.numel() * item.element_size() if is_tensor(item) else item.nbytes)
 
 
-def _dense(array: Any) -> Any:
+def _dense(array: Array) -> Array:
     """The tensor or array in contiguous CPU memory. It is copied only if necessary."""
     return array.cpu().resolve_conj().contiguous() if is_tensor(array) else array.ravel()
 
 
-def _memory(dense: Any) -> memoryview:
+def _memory(dense: Array) -> memoryview:
     """The bytes of a contiguous CPU array, without a copy. The caller keeps the array alive."""
     if not _size(dense):
         return memoryview(bytearray())

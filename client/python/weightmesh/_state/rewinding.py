@@ -8,7 +8,9 @@ stepped forwards to the target. schedules.py creates a Rewinder for each schedul
 from __future__ import annotations
 
 import warnings
-from typing import Any, Callable
+from typing import Callable
+
+from .._types import Scheduler
 
 # A rewind takes a new snapshot this many steps before its target. Later rewinds are then cheap, but
 # cannot go back further than that.
@@ -21,7 +23,7 @@ class Rewinder:
     take() makes a snapshot, and returns a function that restores the scheduler from it.
     """
 
-    def __init__(self, scheduler: Any, take: Callable[[], Callable[[], None]]) -> None:
+    def __init__(self, scheduler: Scheduler, take: Callable[[], Callable[[], None]]) -> None:
         self._scheduler, self._take = scheduler, take
         self._earliest = scheduler.last_epoch  # the step of the snapshot, despite PyTorch's name
         self._restore = take()

@@ -14,12 +14,17 @@ from __future__ import annotations
 
 import logging
 import weakref
-from typing import Any, Hashable, Mapping, TypedDict
+from typing import TYPE_CHECKING, Any, Mapping, TypedDict
 
+from .._types import StateKey
 from .hyperparameter_merge import find_edits, guess_old_initial, merge
 from .hyperparameters import Hyperparameters, ScheduledOptimizer, has_new_function, step_count
 from .schedules import unwrap
 from .values import tensors_in
+
+if TYPE_CHECKING:
+    import torch
+    from typing_extensions import TypeGuard
 
 _log = logging.getLogger("weightmesh")
 
@@ -33,9 +38,9 @@ class _Initial(TypedDict):
     """The initial settings of one optimizer, as a checkpoint stores them."""
 
     kind: str  # the optimizer's class
-    kinds: dict[Hashable, str]  # the classes of its schedulers
+    kinds: dict[StateKey, str]  # the classes of its schedulers
     groups: list[dict[str, Any]]  # this and the next are the fields of Hyperparameters
-    schedulers: dict[Hashable, dict[str, Any]]
+    schedulers: dict[StateKey, dict[str, Any]]
 
 
 # For each optimizer: its checkpoint and schedulers, and its settings when a Mesh first saw it. A
@@ -51,18 +56,18 @@ class Settings:
     `checkpoint` is the argument of Mesh. It only identifies the job within this process.
     """
 
-    def __init__(self, parts: Mapping[Hashable, object], checkpoint: object) -> None:
+    def __init__(self, parts: Mapping[StateKey, object], checkpoint: object) -> None:
         self._optimizers = [
             _OptimizerSettings(name, each, _record_initial(each, str(checkpoint)))
             for name, each in _find_optimizers(parts)
         ]
 
-    def for_checkpoint(self) -> dict[str, dict[Hashable, _Initial]]:
+    def for_checkpoint(self) -> dict[str, dict[StateKey, _Initial]]:
         """The addition to a checkpoint's state: the settings as the script built them."""
         initial = {each.name: each.initial for each in self._optimizers}
         return {_SETTINGS: initial} if initial else {}
 
-    def replaced(self, dicts: Mapping[Hashable, Any]) -> list[Hashable]:
+    def replaced(self, dicts: Mapping[StateKey, Any]) -> list[StateKey]:
         """The schedulers whose class has changed, and which so must not load the saved `dicts`.
 
         Raises ValueError if the class of an optimizer has changed.
@@ -71,7 +76,7 @@ class Settings:
         known = [each for each in self._optimizers if each.name in stored]
         return [name for each in known for name in each.replaced(stored[each.name])]
 
-    def follow_edits(self, dicts: Mapping[Hashable, Any]) -> None:
+    def follow_edits(self, dicts: Mapping[StateKey, Any]) -> None:
         """Applies the edits after `dicts` were loaded. Raises ValueError for an impossible edit."""
         for each in self._optimizers:
             if each.name in dicts:
@@ -81,10 +86,10 @@ class Settings:
 class _OptimizerSettings:
     """Applies the edits to one optimizer and its schedulers. `name` is their key in `state`."""
 
-    def __init__(self, name: Hashable, target: ScheduledOptimizer, initial: _Initial) -> None:
+    def __init__(self, name: StateKey, target: ScheduledOptimizer, initial: _Initial) -> None:
         self.name, self._target, self.initial = name, target, initial
 
-    def replaced(self, stored: _Initial) -> list[Hashable]:
+    def replaced(self, stored: _Initial) -> list[StateKey]:
         """The schedulers whose class differs from that in the checkpoint's `stored` settings."""
         if stored["kind"] != self.initial["kind"]:
             old, new = stored["kind"], self.initial["kind"]
@@ -92,7 +97,7 @@ class _OptimizerSettings:
         kinds = self.initial["kinds"]
         return [name for name in kinds if stored["kinds"].get(name, kinds[name]) != kinds[name]]
 
-    def follow_edits(self, stored: _Initial | None, dicts: Mapping[Hashable, Any]) -> None:
+    def follow_edits(self, stored: _Initial | None, dicts: Mapping[StateKey, Any]) -> None:
         """Finds the edits, and applies them to the optimizer and schedulers that loaded `dicts`.
 
         `stored` is None for a file of release 0.5 or older.
@@ -136,9 +141,9 @@ class _OptimizerSettings:
     def _replay_counts(
         self,
         new_initial: Hyperparameters,
-        dicts: Mapping[Hashable, object],
-        replaced: list[Hashable],
-    ) -> dict[Hashable, int | None]:
+        dicts: Mapping[StateKey, object],
+        replaced: list[StateKey],
+    ) -> dict[StateKey, int | None]:
         """How often to step each scheduler in a replay. None: it cannot be replayed."""
         counts = {name: step_count(dicts[name]) for name in new_initial.schedulers}
         # A replaced scheduler is replayed for as many steps as its predecessor has taken.
@@ -177,11 +182,11 @@ class _OptimizerSettings:
         )
 
 
-def _find_optimizers(parts: Mapping[Hashable, object]) -> list[tuple[Hashable, ScheduledOptimizer]]:
+def _find_optimizers(parts: Mapping[StateKey, object]) -> list[tuple[StateKey, ScheduledOptimizer]]:
     """Each optimizer with its name, or with its first scheduler's if it is not among the parts."""
-    found: list[tuple[Hashable, ScheduledOptimizer]] = []
+    found: list[tuple[StateKey, ScheduledOptimizer]] = []
 
-    def find_or_add(name: Hashable, optimizer: Any) -> ScheduledOptimizer:
+    def find_or_add(name: StateKey, optimizer: torch.optim.Optimizer) -> ScheduledOptimizer:
         for _, each in found:
             # A wrapper has the parameter groups of its optimizer.
             if each.optimizer.param_groups is optimizer.param_groups:
@@ -218,7 +223,7 @@ def _record_initial(target: ScheduledOptimizer, checkpoint: str) -> _Initial:
     return initial
 
 
-def _has_groups(part: object) -> bool:
+def _has_groups(part: object) -> TypeGuard[torch.optim.Optimizer]:
     """Whether the object has parameter groups, as an optimizer does."""
     groups = getattr(part, "param_groups", None)
     return isinstance(groups, list) and all(isinstance(each, dict) for each in groups)

@@ -22,16 +22,20 @@ import copy
 import itertools
 import pathlib
 import sys
-from typing import TYPE_CHECKING, Any, Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Callable, Hashable, Iterable, Iterator, Mapping
+
+from .._types import Array
 
 if TYPE_CHECKING:
     import torch
+    from numpy.typing import NDArray
+    from typing_extensions import TypeIs
 
 # The NumPy dtypes, as in `dtype.str`, that every supported PyTorch has too.
 _TENSOR_TYPES = {"|b1", "|u1", "|i1", "<i2", "<i4", "<i8", "<f2", "<f4", "<f8", "<c8", "<c16"}
 
 # Rebuilds a value from its plain form, for the names in `types` that need neither library.
-_MAKERS: dict[str, Callable[..., Any]] = {
+_MAKERS: dict[str, Callable[..., object]] = {
     "Counter": collections.Counter,
     "OrderedDict": collections.OrderedDict,
     "deque": collections.deque,
@@ -46,17 +50,17 @@ _MAKERS: dict[str, Callable[..., Any]] = {
 }
 
 
-def is_tensor(value: object) -> bool:
+def is_tensor(value: object) -> TypeIs[torch.Tensor]:
     """isinstance(value, torch.Tensor), without importing PyTorch."""
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
-def is_array(value: object) -> bool:
+def is_array(value: object) -> TypeIs[NDArray[Any]]:
     """isinstance(value, numpy.ndarray), without importing NumPy."""
     return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
 
 
-def address_of(array: Any) -> int:
+def address_of(array: Array) -> int:
     """The address of the first element of a tensor or a NumPy array."""
     return int(array.data_ptr() if is_tensor(array) else array.__array_interface__["data"][0])
 
@@ -66,7 +70,7 @@ def local_part(tensor: Any) -> Any:
     return getattr(tensor, "_local_tensor", tensor)
 
 
-def tensors_in(value: object) -> Iterator[Any]:
+def tensors_in(value: object) -> Iterator[torch.Tensor]:
     """Yields the tensors in nested mappings and sequences."""
     if is_tensor(value):
         yield value
@@ -87,11 +91,11 @@ class Simplifier:
         self.types: dict[int, tuple[Any, ...]] = {}
         self._uses_torch = uses_torch
         self._copies = copies
-        self._copied: dict[int, Any] = {}  # for deepcopy, which keeps tied weights tied
+        self._copied: dict[int, object] = {}  # for deepcopy, which keeps tied weights tied
         self._numbers = itertools.count()  # numbers the values, for the keys of `types`
         self._on_cpu: dict[tuple[object, ...], torch.Tensor] = {}  # keeps tied weights tied
 
-    def simplify(self, value: Any, path: str) -> Any:
+    def simplify(self, value: object, path: str) -> Any:
         """Returns the plain form. Raises a TypeError that names an unsupported value by its `path`.
 
         Functions in dicts are dropped, because objects.py restores them.
@@ -137,10 +141,10 @@ class Simplifier:
             return self._convert_numpy(value.__array__(), path)
         raise unfit(path, type(value).__name__)
 
-    def _simplify_all(self, items: Iterable[Any], path: str) -> tuple[Any, ...]:
+    def _simplify_all(self, items: Iterable[object], path: str) -> tuple[object, ...]:
         return tuple(self.simplify(item, f"{path}[{k}]") for k, item in enumerate(items))
 
-    def _convert_mapping(self, mapping: Mapping[Any, Any], path: str) -> tuple[Any, ...]:
+    def _convert_mapping(self, mapping: Mapping[Hashable, object], path: str) -> tuple[object, ...]:
         plain = {}
         for key, item in mapping.items():
             if not callable(item):
@@ -154,7 +158,7 @@ class Simplifier:
                 return plain, kind.__name__
         return (plain,)
 
-    def _convert_collection(self, collection: Any, path: str) -> tuple[Any, ...]:
+    def _convert_collection(self, collection: Iterable[object], path: str) -> tuple[object, ...]:
         """A list, a deque or a tuple with tensors becomes a list, and all else a tuple."""
         items = self._simplify_all(collection, path)
         if isinstance(collection, list):
@@ -169,7 +173,7 @@ class Simplifier:
             return (items,)
         return items, "set" if isinstance(collection, set) else "frozenset"
 
-    def _convert_numpy(self, value: Any, path: str) -> tuple[Any, ...]:
+    def _convert_numpy(self, value: Any, path: str) -> tuple[object, ...]:
         """A scalar becomes a Python value. For PyTorch an array becomes a tensor, or a tuple."""
         dtype = value.dtype
         # Whether Python has a type for its elements: strings, and numbers of up to 64 bits.
@@ -203,11 +207,11 @@ class Simplifier:
         return self._on_cpu[key]
 
 
-def restore(values: list[Any], types: Mapping[int, tuple[Any, ...]]) -> list[Any]:
+def restore(values: list[object], types: Mapping[int, tuple[Any, ...]]) -> list[Any]:
     """The inverse of Simplifier. `values` are the results of all its calls, in their order."""
     numbers = itertools.count()
 
-    def visit(value: Any) -> Any:
+    def visit(value: object) -> object:
         if isinstance(value, dict):
             value = {visit(key): visit(item) for key, item in value.items()}
         elif isinstance(value, (list, tuple)):
@@ -228,7 +232,7 @@ def torch_dtype(name: str) -> torch.dtype:
     return dtype
 
 
-def make(plain: Any, kind: str, *details: Any) -> Any:
+def make(plain: Any, kind: str, *details: Any) -> object:
     """Rebuilds one value from its plain form and its entry in `types`."""
     if kind in _MAKERS:
         return _MAKERS[kind](plain, *details)
@@ -245,7 +249,7 @@ def make(plain: Any, kind: str, *details: Any) -> Any:
         return plain.numpy() if is_tensor(plain) else numpy.array(plain, dtype).reshape(shape)
     import torch
 
-    makers: dict[str, Callable[[Any], Any]] = {
+    makers: dict[str, Callable[[Any], object]] = {
         "torch.Tensor": torch.from_numpy,
         "torch.Size": torch.Size,
         "torch.device": torch.device,

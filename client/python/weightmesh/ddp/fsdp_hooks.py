@@ -119,7 +119,13 @@ class FsdpHooks:
         after_forward = untraced(self._after_forward)
 
         @internals.FSDP_INIT.around
-        def init(inner: Function, state: object, modules: Any, *rest: Any, **named: Any) -> None:
+        def init(
+            inner: Function,
+            state: object,
+            modules: Sequence[Module],
+            *rest: object,
+            **named: object,
+        ) -> None:
             inner(state, modules, *rest, **named)
             self._modules.update(dict.fromkeys(modules, dist.group.WORLD))
             # Makes the next forward pass search for trained models.
@@ -142,7 +148,9 @@ class FsdpHooks:
         names = "set_gradient_divide_factor", "set_reduce_scatter_divide_factor"  # new and old
 
         @around(FSDPModule, next(each for each in names if hasattr(FSDPModule, each)))
-        def set_factor(inner: Function, module: Module, factor: float | None, **named: Any) -> None:
+        def set_factor(
+            inner: Function, module: Module, factor: float | None, **named: object
+        ) -> None:
             """Gradients are summed over fewer ranks, so their divisor must shrink likewise."""
             inner(module, factor and factor / _unit(module).shrink_factor, **named)
 
@@ -254,7 +262,9 @@ class FsdpHooks:
             return not is_compiling() and rank.is_in_script() and not rank.passes.open
 
         @around(DTensor, "redistribute")  # full_tensor calls it, too
-        def redistribute(inner: Function, value: DTensor, /, *rest: Any, **named: Any) -> object:
+        def redistribute(
+            inner: Function, value: DTensor, /, *rest: object, **named: object
+        ) -> object:
             # The shape is a cheap first test of whether `value` is a trained parameter. A hint
             # causes an average, unless the script's line runs every few steps.
             if is_between_passes() and rank.run is not None and value.shape in rank.trained_sizes:

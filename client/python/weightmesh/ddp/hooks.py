@@ -14,12 +14,16 @@ import functools
 import os
 import signal
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 import torch
 
 from . import internals
 from .imports import after_import
 from .patching import around
+
+if TYPE_CHECKING:
+    from torch.distributed.launcher.api import LaunchConfig
 
 _TORCHRUN = "torch.distributed.launcher.api"
 _RELEASE_MIN = 1, 13
@@ -83,7 +87,11 @@ def _hook_torchrun(folder: str, launcher: ModuleType) -> None:
 
     @around(launcher, "launch_agent")
     def launch_agent(
-        inner: object, config: object, entrypoint: object, args: list[object], **unused: object
+        inner: object,
+        config: LaunchConfig,
+        entrypoint: object,
+        args: list[object],
+        **unused: object,
     ) -> dict[int, object]:
         while is_copy:
             signal.pause()

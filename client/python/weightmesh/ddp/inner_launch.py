@@ -14,7 +14,10 @@ import socket
 import sys
 from multiprocessing import reduction
 from multiprocessing.connection import Connection
-from typing import Any, Mapping, NamedTuple, Sequence
+from typing import TYPE_CHECKING, Mapping, NamedTuple, Sequence
+
+if TYPE_CHECKING:
+    from torch.distributed.launcher.api import LaunchConfig
 
 _STANDARD_STREAMS = [0, 1, 2]
 _LOCAL_RANK_MACRO = "${local_rank}"  # torchrun replaces this in the workers' arguments
@@ -57,7 +60,7 @@ class Handover(Exception):
 
 
 def hand_over(
-    hub: Connection, config: Any, entrypoint: object, arguments: Sequence[object]
+    hub: Connection, config: LaunchConfig, entrypoint: object, arguments: Sequence[object]
 ) -> None:
     """Runs in the command, in place of torchrun's `launch_agent`, whose arguments it takes.
 

@@ -21,14 +21,18 @@ import re
 import struct
 import sys
 import traceback
-from typing import Any, Callable, ContextManager
+from typing import TYPE_CHECKING, Any, Callable, ContextManager
 
 from torch.optim import Optimizer
 
 from .._ranks.ranks import Ranks
+from .._types import Stateful
 from ..integrations import _lightning_position as positions
 from ..integrations._saving import replaced, save_with_lightning, save_with_transformers
 from .call_site import CallSite
+
+if TYPE_CHECKING:
+    from transformers.trainer_callback import ExportableState
 
 # The attribute of a Trainer that holds its ResumeMarker. That keeps a small file, which names the
 # checkpoint from which the next start resumes. resume_hooks.py sets the attribute.
@@ -103,11 +107,11 @@ def _noting_for_resume(trainer: _Trainer, is_last: bool) -> ContextManager[None]
     return replaced(marker, is_active=is_last) if marker else contextlib.nullcontext()
 
 
-def _rates(optimizers: list[Optimizer]) -> list[Any]:
+def _rates(optimizers: list[Optimizer]) -> list[object]:
     return [group.get("lr") for each in optimizers for group in each.param_groups]
 
 
-def _set_rates(optimizers: list[Optimizer], rates: list[Any]) -> None:
+def _set_rates(optimizers: list[Optimizer], rates: list[object]) -> None:
     for group, rate in zip((group for each in optimizers for group in each.param_groups), rates):
         group["lr"] = rate
 
@@ -152,7 +156,7 @@ class _Transformers(Loop):
         is_loss = own[:1] == ["_maybe_log_save_evaluate"] and "nested_gather" in str(site.functions)
         return struct.pack("f", self._trainer.current_flos) if is_loss else b""
 
-    def _stateful(self) -> list[Any]:
+    def _stateful(self) -> list[ExportableState]:
         """The callbacks that have a state of their own, such as that of early stopping."""
         kind = sys.modules["transformers.trainer_callback"].ExportableState
         return [each for each in self._trainer.callback_handler.callbacks if isinstance(each, kind)]
@@ -243,7 +247,7 @@ class _Lightning(Loop):
             save_with_lightning(trainer, ranks, path)
         return path
 
-    def _parts(self) -> dict[Any, Any]:
+    def _parts(self) -> dict[str | int, Stateful]:
         """The callbacks by their keys, and the learning rate schedulers by their numbers."""
         schedulers = enumerate(each.scheduler for each in self._trainer.lr_scheduler_configs)
         return {**{each.state_key: each for each in self._trainer.callbacks}, **dict(schedulers)}
@@ -255,7 +259,7 @@ class _Lightning(Loop):
     def join_at_start(self, join: Callable[[], Position]) -> None:
         trainer, strategy = self._trainer, self._trainer.strategy
 
-        def move(*arguments: Any) -> None:
+        def move(*arguments: object) -> None:
             """Runs once, in place of the strategy's hook before the first batch."""
             del strategy.on_train_batch_start
             position, states, rates = join()

@@ -179,7 +179,9 @@ def _hook_sync_batch_norm(rank: Rank) -> None:
     """Keeps SyncBatchNorm's collectives within the machine, so that no layer waits for the link."""
 
     @untraced
-    def forward_within_machine(inner: Function, layer: Any, batch: torch.Tensor) -> object:
+    def forward_within_machine(
+        inner: Function, layer: torch.nn.SyncBatchNorm, batch: torch.Tensor
+    ) -> object:
         """Swaps the group only for this call, because a layer with ours could not be copied."""
         if not spans_machines(layer.process_group):
             return inner(layer, batch)

@@ -22,7 +22,7 @@ import functools
 import os
 import sys
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -35,6 +35,9 @@ from ..launcher.messages import say
 from .loops import RESUME_MARKER
 from .patching import Function, around, by_name
 from .rank import Rank
+
+if TYPE_CHECKING:
+    import lightning.pytorch as pl
 
 
 class _JobResumeMarker(ResumeMarker):
@@ -78,7 +81,7 @@ class _JobResumeMarker(ResumeMarker):
 
 def install_in_transformers(rank: Rank, module: ModuleType) -> None:
     @around(module.Trainer, "train")
-    def train(inner: Function, trainer: Any, *arguments: object, **named: Any) -> object:
+    def train(inner: Function, trainer: Any, *arguments: object, **named: object) -> object:
         """Chooses the checkpoint to resume from, unless the script has named one."""
         given = by_name(inner, (trainer, *arguments), named)
         # A run in one process, or a trial of a hyperparameter search, is left alone.
@@ -169,7 +172,7 @@ def install_in_lightning(rank: Rank, module: ModuleType) -> None:
         return result
 
     @around(module.Trainer, "save_checkpoint")
-    def save(inner: Function, trainer: Any, *arguments: object, **named: object) -> None:
+    def save(inner: Function, trainer: pl.Trainer, *arguments: object, **named: object) -> None:
         inner(trainer, *arguments, **named)
         given = by_name(inner, (trainer, *arguments), named)
         marker = getattr(trainer, RESUME_MARKER, None)
@@ -185,7 +188,7 @@ def _note_sigterm(inner: Function, *arguments: object) -> None:
         inner(*arguments)
 
 
-def _restore_and_scale(trainer: Any, connector: Any, rates: list[float]) -> None:
+def _restore_and_scale(trainer: pl.Trainer, connector: Any, rates: list[float]) -> None:
     """Runs once in place of `restore_training_state`, and then applies the change of the rates."""
     del connector.restore_training_state
     rates, marker = rates or first_rates(trainer.optimizers), getattr(trainer, RESUME_MARKER, None)

@@ -22,6 +22,8 @@ from .patching import Function, around, by_name
 from .rank import Rank
 
 if TYPE_CHECKING:
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
     from .fsdp_hooks import FsdpHooks
 
 _USE_FSDP2 = (
@@ -72,7 +74,9 @@ def _hook_zero(rank: Rank, module: ModuleType) -> None:
     """Each machine shards a whole optimizer among its own ranks."""
 
     @around(module.ZeroRedundancyOptimizer, "__init__")
-    def make(inner: Function, optimizer: Any, /, *arguments: object, **named: object) -> None:
+    def make(
+        inner: Function, optimizer: ZeroRedundancyOptimizer, /, *arguments: object, **named: object
+    ) -> None:
         internals.check((internals.ZERO_BROADCAST,))
         given = by_name(inner, (optimizer, *arguments), named)
         if given.get("overlap_with_ddp"):
@@ -83,7 +87,7 @@ def _hook_zero(rank: Rank, module: ModuleType) -> None:
         rank.models.optimizer_shards.add(optimizer.optim)  # its steps must not be counted again
 
     @around(module.ZeroRedundancyOptimizer, "consolidate_state_dict")
-    def consolidate(inner: Function, optimizer: Any, to: int = 0) -> None:
+    def consolidate(inner: Function, optimizer: ZeroRedundancyOptimizer, to: int = 0) -> None:
         """`to` is a global rank, so each machine consolidates on the matching local rank."""
         inner(optimizer, to % optimizer.world_size)
 

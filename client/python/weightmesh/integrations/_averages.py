@@ -42,12 +42,12 @@ class Average(ChangingState):
         self._local = [prefix + pattern for pattern in local for prefix in ("", "module.")]
 
     @staticmethod
-    def fits(callback: Any) -> bool:
+    def fits(callback: object) -> bool:
         """Whether this is one of the two supported callbacks."""
         average = getattr(callback, "_average_model", None)
         return isinstance(average, torch.nn.Module) and hasattr(callback, "_latest_update_epoch")
 
-    def get_extra_state(self) -> dict[str, Any]:
+    def get_extra_state(self) -> dict[str, object]:
         callback = self._callback
         counts = {name: getattr(callback, name) for name in _COUNTS if hasattr(callback, name)}
         if getattr(callback, "n_averaged", None) is not None:
@@ -98,7 +98,7 @@ def warn_of_copies(callbacks: Iterable[object], model: torch.nn.Module) -> list[
     return without_copy
 
 
-def _tensors_in(value: Any, depth: int) -> Iterator[torch.Tensor]:
+def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:
     """Yields the dense tensors within `depth` levels of containers and attributes."""
     if isinstance(value, torch.Tensor):
         if value.layout == torch.strided:

@@ -115,7 +115,7 @@ class _Reordered(IterableDataset):  # type: ignore[type-arg]
         # Not by assignment, because __setattr__ forwards to the stream.
         vars(self).update(_source=source, _random=random.Random(seed), _passes=passes)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         seed = self._random.random()
         for number in range(self._passes):
             draws = random.Random(seed)  # the same in each pass, so each item gets exactly one
@@ -129,14 +129,14 @@ class _Reordered(IterableDataset):  # type: ignore[type-arg]
             raise AttributeError(name)
         return getattr(self._source, name)
 
-    def __setattr__(self, name: str, value: Any) -> None:
+    def __setattr__(self, name: str, value: object) -> None:
         setattr(self._source, name, value)
 
 
 class _Shuffled(_Reordered):
     """The batches of a sampler in random order. Each batch keeps its content."""
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[object]:
         try:
             len(self._source)
         except TypeError:  # it may be endless

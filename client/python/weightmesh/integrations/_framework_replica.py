@@ -32,8 +32,9 @@ from .. import _once
 from .._job import JOB_START_OVER_VARIABLE, START_OVER_VARIABLE
 from .._mesh import Mesh
 from .._model_version import ModelVersion
-from .._native.replica import Request
+from .._native.replica import Replica, Request
 from .._ranks.ranks import Ranks
+from .._training import Training
 from ._averages import warn_of_copies
 from ._data_order import give_own_order
 from ._stop_handler import StopHandler
@@ -77,7 +78,7 @@ class ResumedMesh(Mesh):
         self._starts_quantized = version is not None and version.is_quantized
         super().__init__(model, **arguments)
         # Mesh's private parts: the version that was loaded, and the state of the training.
-        resumed, training = cast(Any, self._resumed), cast(Any, self._training)
+        resumed, training = cast(Any, self._resumed), cast(Training, self._training)
         is_foreign = training.has_dropped_checkpoint and resumed.run_id != self.run_id
         # The name of the dropped run, or None.
         self.dropped_run: str | None = resumed.run_id if is_foreign else None
@@ -87,7 +88,7 @@ class ResumedMesh(Mesh):
         """Nothing is left to do: ResumeMarker has started over before the framework loaded."""
         return ""
 
-    def _start(self, *arguments: Any) -> None:
+    def _start(self, *arguments: object) -> None:
         """Mesh calls this to enter the run. It gets the record as if from its own checkpoint."""
         # The record describes the checkpoint's step, and does not fit any other.
         self._record = self._given_record if self.steps == self._given_step else None
@@ -98,7 +99,7 @@ class ResumedMesh(Mesh):
     def record(self) -> Record:
         """What the framework must store in its checkpoint, for the constructor's `record`."""
         # The course is the sync schedule. It has a state only if syncs are several steps apart.
-        course = cast(Any, self._training).course
+        course = cast(Training, self._training).course
         record = course.record() if course.has_local_steps else {"step": self.steps}
         version = self.version()
         # Release 0.6 cannot read the last field, `is_quantized`, so it is stored only if it is set.
@@ -108,23 +109,23 @@ class ResumedMesh(Mesh):
     def show_loss(self, loss: float) -> None:
         """Shows the loss to operators. Unlike `report`, it does not feed the sync schedule."""
         with contextlib.suppress(ValueError):  # the script has used up all report names
-            cast(Any, self._replica).report("loss", loss)
+            cast(Replica, self._replica).report("loss", loss)
 
     def poll_request(self) -> Request:
         """The open request of an operator, as from `weightmesh checkpoint` or `stop`."""
-        request: Request = cast(Any, self._replica).poll_request()
+        request: Request = cast(Replica, self._replica).poll_request()
         return request
 
     def report_checkpoint(
         self, ticket: int, step: int, path: str, error: str | None = None
     ) -> None:
         """Tells the daemon of a checkpoint. `ticket` names the request that it answers, or 0."""
-        cast(Any, self._replica).report_checkpoint(ticket, step, path, error)
+        cast(Replica, self._replica).report_checkpoint(ticket, step, path, error)
 
     def version(self) -> ModelVersion:
         """Which run and step this process's weights are from, and whether all agree on them."""
-        version: ModelVersion = cast(Any, self._training).version_tracker.version()
-        is_quantized = not version.is_agreed and cast(Any, self._replica).is_quantized()
+        version: ModelVersion = cast(Training, self._training).version_tracker.version()
+        is_quantized = not version.is_agreed and cast(Replica, self._replica).is_quantized()
         return version._replace(is_quantized=is_quantized)
 
 
@@ -140,7 +141,7 @@ class FrameworkReplica:
         self,
         model: torch.nn.Module,
         settings: Settings,
-        state: Mapping[str, Any],
+        state: Mapping[str, object],
         start: tuple[int, Record | None],
         ranks: Ranks,
         callbacks: Iterable[object],
@@ -304,7 +305,7 @@ def _record_for(start_step: int | None, step: int, record: Record | None) -> Rec
     return record
 
 
-def check_options(options: Mapping[str, Any]) -> None:
+def check_options(options: Mapping[str, object]) -> None:
     """Raises TypeError for arguments of Mesh that a MeshCallback does not support."""
     if not isinstance(options.get("start_over") or "", str):
         raise TypeError('start_over must be a name, such as "second-try": it holds once for each')

@@ -23,12 +23,12 @@ class Deferred:
 
     def __init__(self, name: str, part: Any, is_tuner: bool) -> None:
         self._name, self._part, self._is_tuner = name, part, is_tuner
-        self._waiting: Any = None  # the state that has arrived, and is not loaded yet
+        self._waiting: object = None  # the state that has arrived, and is not loaded yet
 
-    def state_dict(self) -> Any:
+    def state_dict(self) -> object:
         return self._part.state_dict() if self._waiting is None else self._waiting
 
-    def load_state_dict(self, state: Any) -> None:
+    def load_state_dict(self, state: object) -> None:
         self._waiting = state
 
     @property

@@ -50,7 +50,7 @@ def use_resume_marker(
         folder = str(trainer.default_root_dir)
         name = f"{run_id} {os.path.basename(sys.argv[0] if sys.argv else '')}"
 
-    def resume_start(checkpoint_path: Any = None, *arguments: Any, **named: Any) -> None:
+    def resume_start(checkpoint_path: object = None, *arguments: object, **named: object) -> None:
         del connector.resume_start
         marker = make(folder, name)
         if marker and start_over:

@@ -70,7 +70,11 @@ class SharedSaver:
         self._folder.save(os.path.basename(path), self._version(), write_without_notes)
 
     def _save(
-        self, name: str, method: Callable[..., None], trainer: pl.Trainer, metrics: Any
+        self,
+        name: str,
+        method: Callable[..., None],
+        trainer: pl.Trainer,
+        metrics: dict[str, torch.Tensor],
     ) -> None:
         """Runs the original `method`, or takes over the notes of the replica that has run it."""
         saver = self._saver
@@ -100,7 +104,7 @@ class SharedSaver:
             saver._last_checkpoint_saved = saver._last_checkpoint_saved or saver.last_model_path
 
 
-def forget_checkpoints(saver: Any) -> None:
+def forget_checkpoints(saver: pl.callbacks.ModelCheckpoint) -> None:
     """Resets a ModelCheckpoint, so that it neither compares with its old files nor deletes them."""
     saver.best_k_models, saver.best_model_score, saver.current_score = {}, None, None
     saver.best_model_path = saver.kth_best_model_path = saver.last_model_path = ""
@@ -116,7 +120,7 @@ def move_aside(path: str, known: os.stat_result, subfolder: str) -> None:
             os.renames(path, os.path.join(folder, subfolder, name))
 
 
-def _convert(value: Any, score: Callable[[Any], Any], path: Callable[[str], str]) -> Any:
+def _convert(value: object, score: Callable[[Any], object], path: Callable[[str], str]) -> object:
     """Converts the scores and paths in an attribute, to or from their form in the notes.
 
     In the notes, scores are floats instead of tensors. Paths are relative, because another machine

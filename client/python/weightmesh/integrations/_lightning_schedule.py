@@ -10,10 +10,13 @@ recognize them. Lightning has no method for this, so the functions here repeat i
 from __future__ import annotations
 
 import math
-from typing import Any, Iterable
+from typing import TYPE_CHECKING, Any, Iterable
 
 from ._framework_replica import NO_STOP, next_multiple
 from ._lightning_position import Position
+
+if TYPE_CHECKING:
+    import lightning.pytorch as pl
 
 
 def next_stop(trainer: Any, now: Position, save_intervals: Iterable[int]) -> int:
@@ -35,7 +38,7 @@ def next_stop(trainer: Any, now: Position, save_intervals: Iterable[int]) -> int
     return now.step + min(steps)
 
 
-def validates_after(trainer: Any, now: Position) -> bool:
+def validates_after(trainer: pl.Trainer, now: Position) -> bool:
     """Whether a validation follows the step that has led to `now`."""
     if trainer.check_val_every_n_epoch is None:
         validates = divides(trainer.val_check_batch, now.total_batch)

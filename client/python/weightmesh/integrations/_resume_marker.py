@@ -69,7 +69,7 @@ class ResumeMarker:
         self._has_resumed = False
         self.is_active = False  # the training was interrupted, and has not finished anyway
 
-    def start_over(self, request: str, patterns: Sequence[str], given: Any) -> Any:
+    def start_over(self, request: str, patterns: Sequence[str], given: object) -> object:
         """Removes the markers, and moves the checkpoints that match `patterns` to a subfolder.
 
         That happens once for each start-over name `request`. Returns the checkpoint that the script
