@@ -205,9 +205,8 @@ class Voter:
         # A restored backup is not reported as an edit, because `backups` will repair it.
         if not watch.has_undone_average(now):
             vote = vote._replace(edit=watch.edit(now))
-        if (
-            vote.may_be_swapped or self._equalizer.shards > 1
-        ):  # perhaps only another shard shows the swap
+        # Perhaps only another shard shows the swap.
+        if vote.may_be_swapped or self._equalizer.shards > 1:
             vote = vote._replace(checksum=module_sync.parameter_checksum(watch.parameters))
         return vote
 

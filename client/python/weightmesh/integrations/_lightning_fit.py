@@ -204,9 +204,8 @@ class Fit:
 
     def _next_stop(self, now: Position) -> int:
         """The next step at which Lightning validates, saves or ends an epoch. It is not skipped."""
-        return next_stop(
-            self._trainer, now, [each._every_n_train_steps for each in self._checkpoints.savers]
-        )
+        save_intervals = [each._every_n_train_steps for each in self._checkpoints.savers]
+        return next_stop(self._trainer, now, save_intervals)
 
     def _needs_average(self) -> bool:
         """Whether Lightning validates or saves right after this step, and so needs an average."""
