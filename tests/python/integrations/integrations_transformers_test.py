@@ -114,6 +114,7 @@ class Transformers(FrameworkTest, Endings):
             callbacks=[MeshCallback(**self.options(replica, **dict(options))), watch, *callbacks],
         )
         trainer.remove_callback(transformers.PrinterCallback)
+        trainer.teacher = more.get("teacher")  # a second model, as in distillation or DPO
         if latecomer:
             latecomer.before_start(replica)
         with ending_in(more.get("ends")) as end:
@@ -319,7 +320,7 @@ class Transformers(FrameworkTest, Endings):
                 self.parts = model, optimizer, model.state_dict()
 
         with self.assertLogs("weightmesh") as logged:
-            self.scripted(ScriptedMesh(), BY_EPOCH, callbacks=[Reader(), Ema()])
+            self.scripted(ScriptedMesh(), BY_EPOCH, callbacks=[Reader(), Ema()], teacher=Model())
         self.assertEqual(["callback Ema keeps a copy" in line for line in logged.output], [True])
 
     @needs_hooks

@@ -105,9 +105,14 @@ def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:
             yield value
     elif isinstance(value, torch.nn.Module):
         yield from _tensors_in([*value.parameters(), *value.buffers()], 1)
-    elif depth:
+    elif depth and not _is_trainer(value):
         if not isinstance(value, (Mapping, list, tuple)):
             value = getattr(value, "__dict__", ())
         items = value.values() if isinstance(value, Mapping) else value
         for item in itertools.islice(items, _ITEMS_MAX):
             yield from _tensors_in(item, depth - 1)
+
+
+def _is_trainer(value: object) -> bool:
+    """A callback may refer to its Trainer, whose teacher or reference model is not its own copy."""
+    return any(each.__name__ == "Trainer" for each in type(value).__mro__)
