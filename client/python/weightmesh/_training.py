@@ -86,7 +86,7 @@ class Training:
 
     def enter(self, step: int, record: Saved | None, knows_step: bool, resumption) -> None:
         """`record`: of the course, from the checkpoint of `step`. `knows_step`: the script has told
-        the step or named a checkpoint, so 0 means a new model. Raises what Resumption.meet does."""
+        the step or named a checkpoint, so 0 means a new model. Raises as `resolve_start` does."""
         self.course.drive(Kind.RESUME, record=record, step=step)
         taken = 0 if knows_step else self._steps_taken()
         options, pretrained, entry = self._replica.options, None, self.course
