@@ -29,31 +29,31 @@ class ChaosTest(DemoTest):
     def train(self, line):
         shutil.rmtree(self.work)
         demo = self.start(f"--nodes 8 --rounds {ROUNDS} --output json --no-baselines {line}")
-        output, told = self.finish(demo)
-        return json.loads(output), told
+        output, log = self.finish(demo)
+        return json.loads(output), log
 
     def ucx_may_abort(self):
         found = re.search(r"UCX version=(\d+)\.(\d+)", (self.work / "daemon-0.log").read_text())
         return (int(found[1]), int(found[2])) < (1, 14)
 
-    def assert_all_came_back(self, report, told):
+    def assert_all_came_back(self, report, log):
         counts = report["chaos"]
         gone = counts["trainers_killed"] + counts["daemons_killed"] + counts["drains"]
-        self.assertTrue(gone and counts["trainers_paused"] + counts["daemons_paused"], told)
-        self.assertTrue(counts["daemons_aborted"] == 0 or self.ucx_may_abort(), told)
+        self.assertTrue(gone and counts["trainers_paused"] + counts["daemons_paused"], log)
+        self.assertTrue(counts["daemons_aborted"] == 0 or self.ucx_may_abort(), log)
         # An abort adds a return, unless the node was leaving or coming anyway.
         extra_returns = counts["joins"] + counts["rejoins"] - gone
-        self.assertIn(extra_returns, range(counts["daemons_aborted"] + 1), told)
-        self.assertFalse([one for one in report["replicas"] if one["alone"] or one["away"]], told)
-        self.assertIn("takes part again, after", told)
-        self.assertIn("daemon 0: daemon ", told)
+        self.assertIn(extra_returns, range(counts["daemons_aborted"] + 1), log)
+        self.assertFalse([one for one in report["replicas"] if one["alone"] or one["away"]], log)
+        self.assertIn("takes part again, after", log)
+        self.assertIn("daemon 0: daemon ", log)
 
     def test_all_come_back_and_reach_the_usual_accuracy(self):
         points_lost = {"mean_accuracy": 0, "mean_model_accuracy": 0}
         for seed in TRAINING_SEEDS:
             quiet, _ = self.train(f"--seed {seed}")
-            report, told = self.train(f"--seed {seed} --chaos {SEED} --pace-ms {PACE_MS}")
-            self.assert_all_came_back(report, told)
+            report, log = self.train(f"--seed {seed} --chaos {SEED} --pace-ms {PACE_MS}")
+            self.assert_all_came_back(report, log)
             for key in points_lost:
                 print(f"{key}: {report[key]:.2%} with chaos, {quiet[key]:.2%} without")
                 points_lost[key] += 100 * (quiet[key] - report[key]) / len(TRAINING_SEEDS)

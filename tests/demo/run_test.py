@@ -40,7 +40,7 @@ class RunTest(DemoTest):
 
     def start_until(self, line, pattern):
         demo = self.start(line)
-        if not any(re.search(pattern, told) for told in iter(demo.stdout.readline, "")):
+        if not any(re.search(pattern, printed) for printed in iter(demo.stdout.readline, "")):
             self.fail(demo.stderr.read())
         return demo
 

@@ -72,7 +72,7 @@ class TableTest(unittest.TestCase):
             (answer(9, "LEFT"), ("left", False, True, False)),
         ]:
             track.mark(change) if isinstance(change, str) else track.update(0, change)
-            seen = track.state, track.is_active, track.counts, track.is_missing
+            seen = track.state, track.is_active, track.is_counted, track.is_missing
             self.assertEqual(seen, expected)
 
     def test_progress_is_the_least_share_or_with_joins_the_newest_round(self):

@@ -28,7 +28,7 @@ class DaemonTest(Scenario):
         trainers = self.train(daemons, SEGMENT_KIB)
         self.average(trainers, rounds=1)
         for daemon in daemons:
-            daemon.ask("links", BY_RDMA)
+            daemon.wait_for_ctl("links", BY_RDMA)
         self.cable.reset()
         # The first of the rounds may have begun before the counting.
         self.average(trainers, rounds=5)
@@ -76,7 +76,7 @@ class DaemonTest(Scenario):
     def test_the_device_that_the_doctor_advises_works_with_and_without_its_port(self) -> None:
         without = self.daemon(self.machines[0], None, "--device eth0")
         without.wait_for("serves at")
-        without.ask("doctor", r"--device[^\n]* rxe0:1")
+        without.wait_for_ctl("doctor", r"--device[^\n]* rxe0:1")
         self.stop([without])
         first = self.daemon(self.machines[0], None, "--device rxe0:1 --device eth0")
         self.average_by_rdma([first, self.daemon(self.machines[1], first, "--device rxe0")])
@@ -87,14 +87,14 @@ class DaemonTest(Scenario):
         trainers = self.train(daemons)
         self.average(trainers)
         for daemon in daemons:
-            daemon.ask("links", BY_TCP + r"[^\n]*rdma: ")
+            daemon.wait_for_ctl("links", BY_TCP + r"[^\n]*rdma: ")
         self.cable.reset()
         for daemon in daemons:
-            daemon.ask("links", BY_RDMA)
+            daemon.wait_for_ctl("links", BY_RDMA)
         self.average(trainers)
         self.cable.lose_rdma()
         for daemon in daemons:
-            daemon.ask("links", BY_TCP + r"[^\n]*rdma: ")
+            daemon.wait_for_ctl("links", BY_TCP + r"[^\n]*rdma: ")
         self.average(trainers)
         self.stop(trainers)
         self.stop(daemons)
@@ -105,7 +105,7 @@ class DaemonTest(Scenario):
         trainers = self.train(daemons)
         for daemon in daemons:
             daemon.wait_for("is cut")
-            daemon.ask("links", "nothing has come yet; tried: rc_verbs over rxe0:1")
+            daemon.wait_for_ctl("links", "nothing has come yet; tried: rc_verbs over rxe0:1")
         for trainer in trainers:
             trainer.wait_for("averaged 0")
             self.assertNotRegex(trainer.output(), "averaged [1-9]")
@@ -115,8 +115,8 @@ class DaemonTest(Scenario):
         second = self.daemon(self.machines[1], first, ucx=NEW, locked_kib=8192)
         trainers = self.train([first, second])
         self.average(trainers)
-        first.ask("links", BY_TCP + r"[^\n]*locked memory is 64 KiB[^\n]*ulimit -l")
-        second.ask("links", BY_TCP + r"[^\n]*locked memory is 8 MiB[^\n]*ulimit -l")
+        first.wait_for_ctl("links", BY_TCP + r"[^\n]*locked memory is 64 KiB[^\n]*ulimit -l")
+        second.wait_for_ctl("links", BY_TCP + r"[^\n]*locked memory is 8 MiB[^\n]*ulimit -l")
         self.stop(trainers)
         self.stop([first, second])
 
@@ -126,7 +126,7 @@ class DaemonTest(Scenario):
         daemons = [first, self.daemon(self.machines[1], first)]
         self.stop(self.average_by_rdma(daemons))
         self.average(self.train(daemons, 4 * SEGMENT_KIB))
-        first.ask("links", BY_TCP + r"[^\n]*locked memory is 138 MiB[^\n]*MiB for the snapshots")
+        first.wait_for_ctl("links", BY_TCP + r"[^\n]*locked memory is 138 MiB[^\n]*MiB for the snapshots")
 
     def test_with_rdma_alone_too_little_locked_memory_ends_the_start(self) -> None:
         daemon = self.daemon(self.machines[0], None, "--paths rdma", locked_kib=8192)

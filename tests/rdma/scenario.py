@@ -94,7 +94,7 @@ class Daemon(Process):
             f"{f'--seed {seed.address}' if seed else ''}",
         )
 
-    def ask(self, command: str, pattern: str) -> str:
+    def wait_for_ctl(self, command: str, pattern: str) -> str:
         """Repeats a command of weightmeshctl until its output matches, and returns that."""
         outputs = [""]
 

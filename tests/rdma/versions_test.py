@@ -17,7 +17,7 @@ class VersionsTest(Scenario):
         trainers = self.train([old, new], segment_kib=1024)
         self.average(trainers)
         for daemon in (old, new):
-            daemon.ask("links", r"tcp +eth0")
+            daemon.wait_for_ctl("links", r"tcp +eth0")
         self.stop(trainers)
         self.stop([old, new])
 
@@ -26,7 +26,7 @@ class VersionsTest(Scenario):
         new = self.daemon(self.machines[0], old, ucx=NEW, ip="127.0.0.1")
         trainers = self.train([old, new])
         self.average(trainers)
-        old.ask("links", r"stream[^\n]*UCX 1\.13 here and 1\.22")
+        old.wait_for_ctl("links", r"stream[^\n]*UCX 1\.13 here and 1\.22")
         self.stop(trainers)
         self.stop([old, new])
 
@@ -48,6 +48,6 @@ class VersionsTest(Scenario):
         old = self.daemon(self.machines[1], new, "--device far", ucx=OLD, ip=far)
         trainers = self.train([new, old])
         self.average(trainers)
-        new.ask("links", r"tcp +eth0")
+        new.wait_for_ctl("links", r"tcp +eth0")
         self.stop(trainers)
         self.stop([new, old])

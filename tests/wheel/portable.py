@@ -80,12 +80,12 @@ class Portable(unittest.TestCase):
         self.assertEqual((ended.returncode, ended.stderr), (0, ""))
 
     def test_the_library_cannot_clash_with_pytorch(self):
-        told = subprocess.check_output(["readelf", "--dynamic", LIBRARY], text=True)
-        needed = set(re.findall(r"NEEDED.*\[lib(.*)\.so", told))
+        listing = subprocess.check_output(["readelf", "--dynamic", LIBRARY], text=True)
+        needed = set(re.findall(r"NEEDED.*\[lib(.*)\.so", listing))
         self.assertEqual(needed - {"m", "dl", "pthread", "rt"}, {"c"})
-        self.assertNotRegex(told, "RPATH|RUNPATH")
-        told = subprocess.check_output(["nm", "--dynamic", "--defined-only", LIBRARY], text=True)
-        self.assertEqual(set(re.findall(r" [^A] (.[^_\n]*)", told)), {"weightmesh"})
+        self.assertNotRegex(listing, "RPATH|RUNPATH")
+        listing = subprocess.check_output(["nm", "--dynamic", "--defined-only", LIBRARY], text=True)
+        self.assertEqual(set(re.findall(r" [^A] (.[^_\n]*)", listing)), {"weightmesh"})
 
     def test_the_library_has_machine_code_from_the_v100_on(self):
         image, machine_code = LIBRARY.read_bytes(), 2

@@ -11,7 +11,7 @@ each node's Presence:
 
 In the last rounds there are no strikes, and all nodes are brought back.
 
-The demo calls `look` after each poll of the daemons, and reads `presence`, `paused` and `counts`. A
+The demo calls `update` after each poll of the daemons, and reads `presence`, `paused` and `counts`. A
 node's `k` is its number. `mesh` has the polled figures: `round` is the run's progress, and
 `newest_round` the highest round of any replica. A replica's `mark` replaces its state in the table
 on the screen, and `is_active` says that its daemon has reported since then that it trains.
@@ -32,7 +32,7 @@ from .track import MeshTrack
 
 _ROUNDS_BEFORE = 5  # the run trains undisturbed until this round
 _STRIKE_SECONDS = 1
-_PATIENCE_SECONDS = 90  # a replica that needs longer to leave or to come back hangs
+_TIMEOUT_SECONDS = 90  # a replica that needs longer to leave or to come back hangs
 
 
 class Chaos:
@@ -56,7 +56,7 @@ class Chaos:
         self._has_begun = False
         self._now = self._begun_at = self._strike_due = 0.0
 
-    def look(self, now: float, answers: Mapping[int, Any]) -> None:
+    def update(self, now: float, answers: Mapping[int, Any]) -> None:
         """Follows the faults under way, and strikes when that is due. Call it after each update.
 
         `answers` has the statistics of each daemon that has answered, by its number.
@@ -98,14 +98,14 @@ class Chaos:
         self.counts[fault.value] += 1
         if fault is Fault.KILL_TRAINER:
             node.trainer.kill()
-            self._move(k, Presence.AWAY, "trainer killed", f"trainer {k} killed")
+            self._set_presence(k, Presence.AWAY, "trainer killed", f"trainer {k} killed")
         elif fault is Fault.KILL_DAEMON:
             node.daemon.kill()
             text = f"daemon {k} killed; its trainer trains on alone"
-            self._move(k, Presence.AWAY, "daemon killed", text)
+            self._set_presence(k, Presence.AWAY, "daemon killed", text)
         elif fault is Fault.DRAIN:
             node.drain()
-            self._move(k, Presence.LEAVING, "draining", f"daemon {k} drains")
+            self._set_presence(k, Presence.LEAVING, "draining", f"daemon {k} drains")
         else:  # one of the two pauses
             child = node.daemon if fault is Fault.PAUSE_DAEMON else node.trainer
             child.send(signal.SIGSTOP)
@@ -121,7 +121,7 @@ class Chaos:
         self._has_new_trainer[node.k] = needs_trainer
         who = node.daemon.name if needs_daemon else node.trainer.name
         who += " and its trainer" if needs_daemon and needs_trainer else ""
-        self._move(node.k, Presence.COMING, "joining", f"{who} started again")
+        self._set_presence(node.k, Presence.COMING, "joining", f"{who} started again")
         if needs_daemon:
             self._cluster.start_daemon(node)
         if needs_trainer:
@@ -141,12 +141,12 @@ class Chaos:
                     self._mesh.replicas[k].mark("")
         elif presence is Presence.LEAVING:
             if node.daemon.is_running or node.trainer.is_running:
-                self._wait_for(node, "did not leave")
+                self._check_timeout(node, "did not leave")
             else:
                 text = f"daemon {k} has drained, and its trainer has left"
-                self._move(k, Presence.AWAY, "drained", text)
+                self._set_presence(k, Presence.AWAY, "drained", text)
         elif presence is Presence.COMING:
-            self._await_return(node)
+            self._check_return(node)
 
     def _lose_daemon(self, node: Node) -> None:
         """A bug of older UCX releases has aborted the daemon. That counts as one more fault."""
@@ -156,28 +156,28 @@ class Chaos:
         if self.presence[node.k] is Presence.COMING and self._has_new_trainer[node.k]:
             node.trainer.kill()  # it may have given up looking for a daemon
         text = f"daemon {node.k} was aborted by UCX (openucx/ucx#8175)"
-        self._move(node.k, Presence.AWAY, "daemon aborted", text)
+        self._set_presence(node.k, Presence.AWAY, "daemon aborted", text)
 
-    def _await_return(self, node: Node) -> None:
+    def _check_return(self, node: Node) -> None:
         """Decides whether a node that was started again trains, has come too late, or hangs."""
         k = node.k
         is_active, is_new = self._mesh.replicas[k].is_active, self._has_new_trainer[k]
         if not is_active and node.trainer.is_running:
-            self._wait_for(node, "was started again, and did not train")
+            self._check_timeout(node, "was started again, and did not train")
         elif self._cluster.came_too_late(node) or not (is_active or is_new):
             # The second case is an old trainer that has finished alone, before it could rejoin.
-            self._move(k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over")
+            self._set_presence(k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over")
         else:  # it trains, or its new trainer has already trained to the end
             self.counts["joins" if is_new else "rejoins"] += 1
             text = f"replica {k} takes part again, after {self._now - self._since[k]:.1f} s"
-            self._move(k, Presence.HERE, "", text)
+            self._set_presence(k, Presence.HERE, "", text)
 
-    def _wait_for(self, node: Node, complaint: str) -> None:
+    def _check_timeout(self, node: Node, complaint: str) -> None:
         """Raises Failure if the node has been in its present state for too long."""
-        if self._now >= self._since[node.k] + _PATIENCE_SECONDS:
-            raise node.failure(f"{complaint} within {_PATIENCE_SECONDS} s")
+        if self._now >= self._since[node.k] + _TIMEOUT_SECONDS:
+            raise node.failure(f"{complaint} within {_TIMEOUT_SECONDS} s")
 
-    def _move(self, k: int, presence: Presence, mark: str, text: str) -> None:
+    def _set_presence(self, k: int, presence: Presence, mark: str, text: str) -> None:
         """Changes a node's presence, shows `mark` as its state in the table, and prints `text`."""
         self.presence[k] = presence
         self._since[k] = self._now

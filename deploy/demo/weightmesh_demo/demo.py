@@ -113,7 +113,7 @@ class Demo:
             self._mesh.update(now, answers)
             self._kill_when_due()
             if self._chaos:
-                self._chaos.look(now, answers)
+                self._chaos.update(now, answers)
             is_over = is_over and not self._is_pausing()  # that strike may have paused a daemon
             self._screen.show(self._mesh, now, is_over)
             steps = sum(replica.steps for replica in self._mesh.replicas)

@@ -66,7 +66,7 @@ def _figures(layout: str, replicas: Sequence[ReplicaTrack], distances: Sequence[
 
 def _figures_of_all(layout: str, mesh: MeshTrack) -> str:
     """The figures of the whole run. A replica that does not train has no meaningful distance."""
-    distances = [each.consensus_distance for each in mesh.replicas if each.counts]
+    distances = [each.consensus_distance for each in mesh.replicas if each.is_counted]
     return _figures(layout, mesh.replicas, distances)
 
 

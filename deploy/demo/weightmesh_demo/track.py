@@ -62,7 +62,7 @@ class ReplicaTrack:
         return bool(self._mark) or self._reported in ("joining", "draining", "dead")
 
     @property
-    def counts(self) -> bool:
+    def is_counted(self) -> bool:
         """Whether its rounds count for the progress of the run."""
         return not self._mark and self._reported in ("training", "left")
 
@@ -158,7 +158,7 @@ class MeshTrack:
         reached = [
             replica.steps * self.rounds_total // rounds
             for replica, rounds in zip(self.replicas, self._rounds)
-            if replica.counts
+            if replica.is_counted
         ]
         progress = self.newest_round if self._replicas_join else min(reached, default=0)
         return min(progress, self.rounds_total)

@@ -18,10 +18,10 @@ from .cluster import RUN_ID, Node
 ANSWER_SECONDS = 0.5  # a paused daemon must not hold up the demo's table for longer
 
 
-def _ask(nodes: Sequence[Node], path: str, seconds: float) -> dict[int, Any]:
+def _get_json(nodes: Sequence[Node], path: str, seconds: float) -> dict[int, Any]:
     """Returns the JSON of the daemons that answer within `seconds`, by their nodes' numbers."""
     end = time.monotonic() + seconds
-    asked, answers = {}, {}
+    pending, answers = {}, {}
     with contextlib.ExitStack() as stack:
         # Send all requests first, so that the daemons work on them at the same time.
         for node in (each for each in nodes if each.daemon.is_running):
@@ -29,8 +29,8 @@ def _ask(nodes: Sequence[Node], path: str, seconds: float) -> dict[int, Any]:
             stack.callback(connection.close)
             with contextlib.suppress(OSError):
                 connection.request("GET", path)
-                asked[node.k] = connection
-        for k, connection in asked.items():
+                pending[node.k] = connection
+        for k, connection in pending.items():
             # A timeout of 0 would make the socket non-blocking.
             connection.sock.settimeout(max(end - time.monotonic(), 0.001))
             with contextlib.suppress(OSError, HTTPException, ValueError):
@@ -42,12 +42,12 @@ def _ask(nodes: Sequence[Node], path: str, seconds: float) -> dict[int, Any]:
 
 def statistics(nodes: Sequence[Node], seconds: float) -> dict[int, Any]:
     """The message Stats of mesh.proto, from each daemon that answers and knows the run."""
-    return _ask(nodes, f"/api/stats?run={RUN_ID}", seconds)
+    return _get_json(nodes, f"/api/stats?run={RUN_ID}", seconds)
 
 
 def new_events(node: Node) -> list[str]:
     """The texts of its daemon's events since the last call."""
-    answer = _ask([node], f"/api/events?after={node.events_read}", ANSWER_SECONDS).get(node.k)
+    answer = _get_json([node], f"/api/events?after={node.events_read}", ANSWER_SECONDS).get(node.k)
     if answer is None:
         return []
     node.events_read = int(answer["last_sequence"])

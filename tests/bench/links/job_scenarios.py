@@ -62,10 +62,10 @@ class SiteMachines(Machines):
 
     def _fix_neighbours(self) -> None:
         """Adds static ARP entries, because all namespaces share one table of 1024 learnt ones."""
-        cards = [f"02:00:00:00:00:{k:02x}" for k in range(self.count)]
-        lines = [f"neigh add {address(k)} lladdr {card} dev wire" for k, card in enumerate(cards)]
-        for name, card in zip(self._names, cards):
-            batch = "\n".join([f"link set wire address {card}", *lines])
+        macs = [f"02:00:00:00:00:{k:02x}" for k in range(self.count)]
+        lines = [f"neigh add {address(k)} lladdr {mac} dev wire" for k, mac in enumerate(macs)]
+        for name, mac in zip(self._names, macs):
+            batch = "\n".join([f"link set wire address {mac}", *lines])
             subprocess.run(["ip", "-n", name, "-batch", "-"], input=batch.encode(), check=True)
 
 
@@ -149,14 +149,14 @@ class Job:
             raise RuntimeError(f"only {mean['arrived']:.0%} of the segments arrived")
         step, save = mean["seconds"] / self.steps, mean.get("save_seconds", 0)
         start = max(each["began_at"] for each in results) - launched_at
-        beyond = mean["sent"] - self.steps * self.megabytes * 10**6
+        overhead_bytes = mean["sent"] - self.steps * self.megabytes * 10**6
         figures = {
             "round": (step / gloo, "", f"a round against gloo: {step:.2f} against {gloo:.2f} s"),
             "save": (save / gloo, "", f"`save` against gloo: {save:.2f} against {gloo:.2f} s"),
             "sent": (mean.get("save_sent", 0) / self.megabytes / 1e6, "models", "sent in `save`"),
             "processor": (1e9 * mean["processor"] / mean["sent"], "s", "a gigabyte each way"),
             "share": (100 * mean["processor"] / mean["seconds"], "%", "a daemon's share of a core"),
-            "traffic": (beyond / mean["seconds"] / 1000, "kB/s", "sent beside the weights"),
+            "traffic": (overhead_bytes / mean["seconds"] / 1000, "kB/s", "sent beside the weights"),
             "memory": (mean["memory"], "MiB", "a daemon's private memory"),
             "start": (start, "s", "from the launch until all trainers have entered the run"),
             "deaths": (errors.count(" is dead: "), "", "reports that a living daemon is dead"),
@@ -170,17 +170,17 @@ class Job:
 
     def _launches(self, machines: SiteMachines) -> Iterator[list[object]]:
         launcher = [sys.executable, "-B", "-m", "weightmesh", "run"]
-        told = subprocess.check_output([*launcher, "--help"], env={"PYTHONPATH": sys.path[0]})
+        usage = subprocess.check_output([*launcher, "--help"], env={"PYTHONPATH": sys.path[0]})
         trainer = [_HERE / "measured_trainer.py", self.megabytes, self.steps, self.pause_seconds]
         trainer += [self.settling_steps]
         saves = [machines.folder / "model"] if {"save", "sent"} & self.rows.keys() else []
         for k, site in enumerate(machines.site_of):
             role = [f"--join={address(0)}" if k else f"--replicas={machines.count}"]
-            role += [f"--site=site{site}"] if self.uplink_mbit and b"--site" in told else []
+            role += [f"--site=site{site}"] if self.uplink_mbit and b"--site" in usage else []
             yield [*launcher, *role, *trainer, *saves]
 
 
-def _size(count: int, start_bar: float | None) -> Iterator[Job]:
+def _jobs_of_size(count: int, start_bar: float | None) -> Iterator[Job]:
     """Yields three jobs of `count` machines: idle from the start, idle later, and busy."""
     quiet = {"start": start_bar, "deaths": 0, "share": 1.0 if count > 4 else None, "memory": None}
     yield Job(f"job-{count}-quiet", (count,), 0.02, quiet, steps=6, pause_seconds=5)
@@ -197,7 +197,7 @@ JOBS = (
     Job("job-unshaped", (2,), 100, {"processor": 3.5}, steps=10),
     Job("job-sites", (8, 8), 2, {"round": 0.7, "save": 2.5}, mbit=1000, uplink_mbit=20),
     Job("job-32", (32,), 4, {"sent": 2.2, "start": None}, mbit=20, steps=1),
-    *_size(4, None),
-    *_size(16, None),
-    *_size(64, 120),
+    *_jobs_of_size(4, None),
+    *_jobs_of_size(16, None),
+    *_jobs_of_size(64, 120),
 )

@@ -53,7 +53,7 @@ class Large:
             outputs = outputs_of(machines, list(self._launches(machines)), build)
         results = list(map(json.loads, outputs))
         mean = {k: statistics.mean(x[k] for x in results[: self.founders]) for k in results[0]}
-        return mean, results[-1]["entry"]
+        return mean, results[-1]["start_seconds"]
 
     def describe(self) -> str:
         millions, count = self.load.weights() / 1e6, self.founders + self.load.has_joiner
@@ -64,12 +64,12 @@ class Large:
         to_ns, each = 1e9 * mean["local_steps"] / weights, "for a weight and exchange"
         link = 32e-6 * weights / self.mbit
         figures = {
-            "threads": (mean["threads"] * to_ns, "ns", f"the library's threads, {each}"),
-            "daemon": (mean["daemon"] * to_ns, "ns", f"the daemon's processor time, {each}"),
-            "slowdown": (mean["clock"] / self.load.step_seconds, "", "a step against one alone"),
-            "memory": (mean["bytes"] / weights, "bytes", "peak of trainer and daemon for a weight"),
+            "threads": (mean["threads_cpu_seconds"] * to_ns, "ns", f"the library's threads, {each}"),
+            "daemon": (mean["daemon_cpu_seconds"] * to_ns, "ns", f"the daemon's processor time, {each}"),
+            "slowdown": (mean["wall_seconds"] / self.load.step_seconds, "", "a step against one alone"),
+            "memory": (mean["peak_bytes"] / weights, "bytes", "peak of trainer and daemon for a weight"),
             "local-steps": (mean["local_steps"], "steps", "from one exchange to the next"),
-            "consensus": (mean["consensus"], "s", "a global average"),
+            "consensus": (mean["consensus_seconds"], "s", "a global average"),
             "time": (join / link, "models", f"to the first step: {join:.1f} against {link:.1f} s"),
         }
         what, rows = self.describe(), []

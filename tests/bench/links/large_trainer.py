@@ -22,7 +22,7 @@ import numpy
 from resident import daemon_of
 
 _FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # typical sizes of a weight and of its change in one step
-_STRETCH = 1 << 17  # noise is added in slices of this many weights
+_SLICE_WEIGHTS = 1 << 17  # noise is added in slices of this many weights
 _HEADER_BYTES = 66  # of Ethernet, IPv4 and TCP
 _LONG_RUN = 10**6  # the run's stated length; only its first steps are taken
 
@@ -60,10 +60,10 @@ class Meter:
     def totals(self) -> dict[str, float]:
         ticks = (self._daemon / "stat").read_text().rpartition(")")[2].split()[11:13]
         return {
-            "clock": time.monotonic(),
-            "threads": time.process_time() - time.thread_time(),
-            "daemon": sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"),
-            "sent": int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text()),
+            "wall_seconds": time.monotonic(),
+            "threads_cpu_seconds": time.process_time() - time.thread_time(),
+            "daemon_cpu_seconds": sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"),
+            "sent_bytes": int(Path("/sys/class/net/wire/statistics/tx_bytes").read_text()),
         }
 
 
@@ -71,13 +71,13 @@ def _connections() -> dict[str, Any]:
     """Returns, for each TCP connection, the bytes sent (with headers) and received."""
     counts = {}
     for line in subprocess.check_output(["ss", "-HOitn"], text=True).splitlines():
-        told = {name: int(value) for name, value in re.findall(r"(\w+):(\d+)", line)}
-        sent = told.get("bytes_sent", 0) + _HEADER_BYTES * told.get("segs_out", 0)
-        counts[" ".join(line.split()[3:5])] = numpy.array([sent, told.get("bytes_received", 0)])
+        fields = {name: int(value) for name, value in re.findall(r"(\w+):(\d+)", line)}
+        sent = fields.get("bytes_sent", 0) + _HEADER_BYTES * fields.get("segs_out", 0)
+        counts[" ".join(line.split()[3:5])] = numpy.array([sent, fields.get("bytes_received", 0)])
     return counts
 
 
-def _call_bytes(before: dict[str, Any], peers: int) -> int:
+def _control_bytes(before: dict[str, Any], peers: int) -> int:
     """Returns the bytes of control traffic sent since `before`.
 
     The two busiest connections per peer carry the weight updates, so they are left out.
@@ -100,14 +100,14 @@ def _with_adam(arrays: list[Any], has_moments: bool) -> tuple[Any, dict[str, Any
 
 def _steps(mesh: Any, arrays: list[Any], load: Workload) -> Iterator[int]:
     """Yields the number of each step, and then takes it."""
-    dice = numpy.random.default_rng(mesh.seed)
-    noise = _STEP_SIZE * dice.standard_normal(4 * _STRETCH, numpy.float32)
-    parts = [x.reshape(-1)[k : k + _STRETCH] for x in arrays for k in range(0, x.size, _STRETCH)]
+    random = numpy.random.default_rng(mesh.seed)
+    noise = _STEP_SIZE * random.standard_normal(4 * _SLICE_WEIGHTS, numpy.float32)
+    parts = [x.reshape(-1)[k : k + _SLICE_WEIGHTS] for x in arrays for k in range(0, x.size, _SLICE_WEIGHTS)]
     for step in mesh.until(_LONG_RUN):
         yield step
         end = time.monotonic() + load.step_seconds
         for part in parts:
-            part += noise[dice.integers(3 * _STRETCH) :][: part.size]
+            part += noise[random.integers(3 * _SLICE_WEIGHTS) :][: part.size]
         time.sleep(max(end - time.monotonic(), 0))
         mesh.step()
 
@@ -127,7 +127,7 @@ def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Pa
             connections = _connections()
         steps += 1
     used = {name: now - before[name] for name, now in meter.totals().items()}
-    used["call_bytes"] = _call_bytes(connections or {}, mesh.replicas() - 1)
+    used["control_bytes"] = _control_bytes(connections or {}, mesh.replicas() - 1)
     return {name: each / max(steps, 1) for name, each in used.items()}
 
 
@@ -141,8 +141,8 @@ def _train_until_joined(steps: Iterator[int], joins: bool, joined: Path) -> None
 def main(joins: bool, begun: Path, load: Workload) -> None:
     import weightmesh  # large_scenarios.py imports this file before it knows the checkout
 
-    dice = numpy.random.default_rng(0)
-    arrays = [dice.standard_normal(shape, numpy.float32) for shape in load.shapes()]
+    random = numpy.random.default_rng(0)
+    arrays = [random.standard_normal(shape, numpy.float32) for shape in load.shapes()]
     for array in arrays:
         array *= _FIRST_SIZE
     named = {f"tensor{k}": array for k, array in enumerate(arrays)}
@@ -153,13 +153,13 @@ def main(joins: bool, begun: Path, load: Workload) -> None:
     # sync would use 32 bits.
     step = 0 if load.joins_last else None
     with weightmesh.Mesh(model, local_steps="auto", state=state, start_step=step) as mesh:
-        figures = {"entry": time.monotonic() - began, **_train(mesh, arrays, load, meter, begun)}
+        figures = {"start_seconds": time.monotonic() - began, **_train(mesh, arrays, load, meter, begun)}
         figures["local_steps"], began = mesh.local_steps, time.monotonic()
         if load.joins_last:
             _train_until_joined(_steps(mesh, arrays, load), joins, begun.with_name("joined"))
         elif not mesh.consensus():
             raise RuntimeError("the replicas have not agreed")
-        figures.update(consensus=time.monotonic() - began, bytes=meter.peak_bytes() - own_bytes)
+        figures.update(consensus_seconds=time.monotonic() - began, peak_bytes=meter.peak_bytes() - own_bytes)
     print(json.dumps(figures))
 
 

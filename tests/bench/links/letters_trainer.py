@@ -26,8 +26,8 @@ _CONTEXT, _STEPS, _BATCH, _RATE, _TESTED = 8, 3000, 32, 0.004, 20_000
 _STREAMING = {"local_steps": 30, "fragments": 10, "wire": "mod4", "peers": 2, "segments": 32}
 
 
-def _loss(model: nn.Module, text: Any, count: int, chance: torch.Generator) -> Any:
-    begins = torch.randint(len(text) - _CONTEXT, (count, 1), generator=chance)
+def _loss(model: nn.Module, text: Any, count: int, generator: torch.Generator) -> Any:
+    begins = torch.randint(len(text) - _CONTEXT, (count, 1), generator=generator)
     letters = text[begins + torch.arange(_CONTEXT + 1)].long()
     return nn.functional.cross_entropy(model(letters[:, :-1]), letters[:, -1])
 
@@ -43,12 +43,12 @@ def main(seed: int) -> None:
         nn.Linear(2048, char_gpt.SYMBOLS),
     )
     optimizer = torch.optim.AdamW(model.parameters(), _RATE, (0.9, 0.99), weight_decay=0.1)
-    chance = torch.Generator().manual_seed(seed)
+    generator = torch.Generator().manual_seed(seed)
     with weightmesh.Mesh(model, **_STREAMING) as mesh:
         for step in range(_STEPS):
             optimizer.param_groups[0]["lr"] = _RATE * char_gpt.learning_rate(step / _STEPS)
             optimizer.zero_grad()
-            _loss(model, learn, _BATCH, chance).backward()
+            _loss(model, learn, _BATCH, generator).backward()
             optimizer.step()
             mesh.step()
         if not mesh.consensus():

@@ -34,8 +34,8 @@ class Sizing(Large):
 
     def measure(self, build: Path) -> list[Row]:
         mean, join = self.run(build)
-        traffic = 3600e-9 * mean["sent"] / mean["clock"]
-        measured = mean["local_steps"], mean["bytes"] / 1e6, join, traffic
+        traffic = 3600e-9 * mean["sent_bytes"] / mean["wall_seconds"]
+        measured = mean["local_steps"], mean["peak_bytes"] / 1e6, join, traffic
         millions = self.load.weights() / 1e6
         calculated = calculate(millions, self.load.step_seconds, self.mbit, self.founders)
         rows = []

@@ -49,7 +49,7 @@ def gpt2(layers, width, words):
     return torch.nn.ParameterList(torch.ones(shape) for shape in shapes)
 
 
-def memory(name):
+def memory_bytes(name):
     return 1024 * int(re.search(rf"{name}:\s*(\d+)", Path("/proc/self/status").read_text())[1])
 
 
@@ -59,10 +59,10 @@ def measuring(found, what):
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")
-    before, began = memory("VmRSS"), time.perf_counter()
+    before, began = memory_bytes("VmRSS"), time.perf_counter()
     yield
-    seconds, peak = time.perf_counter() - began, memory("VmHWM")
-    found.setdefault(what, []).append((seconds, peak - before, peak - memory("VmRSS")))
+    seconds, peak = time.perf_counter() - began, memory_bytes("VmHWM")
+    found.setdefault(what, []).append((seconds, peak - before, peak - memory_bytes("VmRSS")))
 
 
 def save_plainly(model, optimizer, path):
@@ -72,7 +72,7 @@ def save_plainly(model, optimizer, path):
         os.fsync(file.fileno())
 
 
-def keep_company(replicas, model):
+def run_peer(replicas, model):
     """Runs the second replica, which steps until the first has left."""
     with replicas.mesh(model, "peer", **AUTO) as mesh:
         for _ in range(3):
@@ -88,7 +88,7 @@ def measure_writes(replicas, size, path, found):
     optimizer = torch.optim.AdamW(model)
     clock = replicas.enterContext(mock.patch("weightmesh._lifecycle.writes.monotonic", Clock()))
     threads = replicas.enterContext(ThreadPoolExecutor())
-    peer = threads.submit(keep_company, replicas, gpt2(*size))
+    peer = threads.submit(run_peer, replicas, gpt2(*size))
     with replicas.mesh(model, "r", **AUTO, checkpoint=path, state={"adam": optimizer}) as mesh:
         for value in model:
             value.grad = torch.ones_like(value)

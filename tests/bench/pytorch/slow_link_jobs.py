@@ -24,7 +24,7 @@ from slow_link_task import Task, Workload
 _TRAINER = Path(__file__).resolve().with_name("slow_link_trainer.py")
 START_SECONDS_MAX = 300
 # What a healthy job prints. Every other line counts as a warning.
-_NEWS = re.compile(
+_HARMLESS = re.compile(
     r"^\s*$|starts when it has|shows the mesh|to ask the daemon|waits for its|summary: "
     r"|waits until all (replicas|founders)|--join |on each other machine|Trying for"
     r"|training begins|training goes on from|saved the model of"
@@ -85,7 +85,7 @@ class Scenario:
 def warnings_of(network: Network) -> Iterator[str]:
     for file in sorted(network.folder.glob("errors-*")):
         for line in file.read_text().splitlines():
-            if not _NEWS.search(line):
+            if not _HARMLESS.search(line):
                 yield f"machine {file.name.split('-')[1]}: {line}\n"
 
 

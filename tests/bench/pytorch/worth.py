@@ -95,12 +95,12 @@ class Runner:
         with torch.no_grad():
             tested = task.draw(data[1], task.tested, torch.Generator().manual_seed(5))
             loss = float(task.loss(model, *tested))
-        told = f"{run}: {loss:.4f}"
+        summary = f"{run}: {loss:.4f}"
         if seen:
             local_steps, bits = zip(*seen)
-            told += f", {statistics.median(local_steps):.0f} local steps"
-            told += f", {max(bits):.3f} bits a weight and step on the busiest link"
-        print(told, file=sys.stderr)
+            summary += f", {statistics.median(local_steps):.0f} local steps"
+            summary += f", {max(bits):.3f} bits a weight and step on the busiest link"
+        print(summary, file=sys.stderr)
         return loss
 
 

@@ -52,9 +52,9 @@ def _classes_loss(model: Any, inputs: Any, labels: Any) -> Any:
     return nn.functional.cross_entropy(model(inputs), labels)
 
 
-def _draw_rows(rows: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
+def _draw_rows(rows: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
     inputs, labels = rows
-    chosen = torch.randperm(len(labels), generator=chance)[:count]
+    chosen = torch.randperm(len(labels), generator=rng)[:count]
     return inputs[chosen], labels[chosen]
 
 
@@ -68,8 +68,8 @@ def _letters() -> nn.Module:
     )
 
 
-def _draw_letters(text: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
-    begins = torch.randint(len(text) - CONTEXT, (count, 1), generator=chance)
+def _draw_letters(text: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
+    begins = torch.randint(len(text) - CONTEXT, (count, 1), generator=rng)
     letters = text[begins + torch.arange(CONTEXT + 1)].long()
     return letters[:, :-1], letters[:, -1]
 
@@ -85,8 +85,8 @@ class _Recurrent(nn.Module):
         return self.head(self.lstm(self.embedding(letters))[0]).transpose(1, 2)
 
 
-def _draw_stretches(text: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
-    begins = torch.randint(len(text) - STRETCH, (count, 1), generator=chance)
+def _draw_stretches(text: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
+    begins = torch.randint(len(text) - STRETCH, (count, 1), generator=rng)
     symbols = text[begins + torch.arange(STRETCH + 1)].long()
     return symbols[:, :-1], symbols[:, 1:]
 
@@ -129,11 +129,11 @@ def _tastes() -> tuple[Any, Any]:
     return factors, factors
 
 
-def _draw_clicks(factors: Any, count: int, chance: torch.Generator) -> tuple[Any, Any]:
+def _draw_clicks(factors: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
     """Users and items follow Zipf's law, and the popular ones are spread over the table."""
-    pairs = (USERS ** torch.rand(count, 2, generator=chance)).long() * 7919 % USERS
+    pairs = (USERS ** torch.rand(count, 2, generator=rng)).long() * 7919 % USERS
     liking = (factors[0, pairs[:, 0]] * factors[1, pairs[:, 1]]).sum(1).sigmoid()
-    return pairs, torch.bernoulli(liking, generator=chance).long()
+    return pairs, torch.bernoulli(liking, generator=rng).long()
 
 
 def _lora() -> Any:
@@ -171,13 +171,13 @@ def _digits() -> tuple[Any, Any]:
 
     pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
     large = nn.functional.interpolate(pixels.float().view(-1, 1, 8, 8) / 8 - 1, 24, mode="bilinear")
-    framed, chance = nn.functional.pad(large, [5] * 4, value=-1), torch.Generator().manual_seed(0)
+    framed, rng = nn.functional.pad(large, [5] * 4, value=-1), torch.Generator().manual_seed(0)
     parts = []
-    for rows in torch.randperm(len(labels), generator=chance).split(1400):
+    for rows in torch.randperm(len(labels), generator=rng).split(1400):
         chosen = rows.repeat(3)
-        corners = torch.randint(3, (len(chosen), 2), generator=chance).tolist()
+        corners = torch.randint(3, (len(chosen), 2), generator=rng).tolist()
         cuts = [framed[k, :, y : y + 32, x : x + 32] for k, (y, x) in zip(chosen, corners)]
-        noisy = torch.stack(cuts) + 0.1 * torch.randn(len(cuts), 1, 32, 32, generator=chance)
+        noisy = torch.stack(cuts) + 0.1 * torch.randn(len(cuts), 1, 32, 32, generator=rng)
         parts.append((noisy.expand(-1, 3, -1, -1), labels[chosen]))
     return parts[0], parts[1]
 
@@ -206,14 +206,14 @@ def _source_lines() -> tuple[Any, Any]:
     """The first 16 tokens of long lines in Python's library. The label is their package."""
     import transformers
 
-    chance, label_of = random.Random(0), {}
+    rng, label_of = random.Random(0), {}
     for label, package in enumerate(PACKAGES):
         files = pathlib.Path(sysconfig.get_path("stdlib"), package).rglob("*.py")
         lines = {line.strip() for file in files for line in file.read_text().splitlines()}
         long_lines = sorted(line for line in lines if len(line) >= 40)
-        chance.shuffle(long_lines)
+        rng.shuffle(long_lines)
         label_of.update((line, label) for line in long_lines[:1200])
-    shuffled = chance.sample(sorted(label_of), len(label_of))
+    shuffled = rng.sample(sorted(label_of), len(label_of))
     tokenize = transformers.AutoTokenizer.from_pretrained(MINILM)
     cut = tokenize(shuffled, max_length=16, truncation=True, padding="max_length")
     tokens, labels = torch.tensor(cut.input_ids), torch.tensor([label_of[x] for x in shuffled])

@@ -82,7 +82,7 @@ def make_optimizer(model: torch.nn.Module, run: Run, task: Task) -> torch.optim.
 
 def train(run: Run, folder: Path) -> None:
     """Writes model.pt, and its local steps and the bits on its link into seen-NUMBER."""
-    task, own = TASKS[run.task], int(os.environ.get("WEIGHTMESH_LOCAL_REPLICA", 0))
+    task, rank = TASKS[run.task], int(os.environ.get("WEIGHTMESH_LOCAL_REPLICA", 0))
     learn, _ = torch.load(folder / "data.pt")
     torch.manual_seed(run.seed)
     model = task.model().train()
@@ -95,11 +95,11 @@ def train(run: Run, folder: Path) -> None:
     if run.method in MESHES:
         state = {"optimizer": optimizer, "schedule": schedule}
         mesh = weightmesh.Mesh(model, state=state, start_step=0, **options_of(run, parameters))
-        share = slice(own, None, run.replicas)
-    torch.manual_seed(1000 * run.seed + own)  # for dropout
+        share = slice(rank, None, run.replicas)
+    torch.manual_seed(1000 * run.seed + rank)  # for dropout
     for step in mesh.until(run.steps) if mesh else range(run.steps):
-        chance = torch.Generator().manual_seed(10**6 * run.seed + step)
-        inputs, labels = task.draw(learn, run.batch, chance)
+        rng = torch.Generator().manual_seed(10**6 * run.seed + step)
+        inputs, labels = task.draw(learn, run.batch, rng)
         optimizer.zero_grad()
         task.loss(model, inputs[share], labels[share]).backward()
         if task.clips:
@@ -109,7 +109,7 @@ def train(run: Run, folder: Path) -> None:
         if mesh:
             local_steps.append(mesh.local_steps)
             time.sleep(SECONDS_WITH_KILLS if run.kill_every else 0)
-            if own == run.replicas - 1 and is_killed(run, step):
+            if rank == run.replicas - 1 and is_killed(run, step):
                 os.kill(os.getpid(), signal.SIGKILL)
             mesh.step()
     if mesh is None:
@@ -117,7 +117,7 @@ def train(run: Run, folder: Path) -> None:
         return
     totals = mesh._replica.look()
     bits = 8 * max(totals.bytes_sent, totals.bytes_received) / parameters / run.steps
-    (folder / f"seen-{own}").write_text(json.dumps([statistics.median(local_steps or [0]), bits]))
+    (folder / f"seen-{rank}").write_text(json.dumps([statistics.median(local_steps or [0]), bits]))
     if not mesh.save(folder / "model.pt"):
         sys.exit("the replicas did not agree")
 

@@ -42,7 +42,7 @@ class Machine:
         self.has_daemon = False
         test.addCleanup(self.kill_trainer)
 
-    def start(self, seed, may_end):
+    def start(self, seed, stop_after_step):
         """Starts the daemon and the trainer, unless they already run."""
 
         def after_step(mesh, done):
@@ -50,7 +50,7 @@ class Machine:
                 self.step.value = mesh.steps
             elif mesh.replicas() < 3:
                 time.sleep(0.02)  # stands for a real step, beside which a restart is short
-            if may_end.value and mesh.steps > may_end.value:
+            if stop_after_step.value and mesh.steps > stop_after_step.value:
                 mesh.request_stop()
 
         if not self.has_daemon:
@@ -131,14 +131,14 @@ class ChaosTest(DaemonTest):
         """Trains through `faults` to at least `steps_min`. Returns the last checkpoints."""
         addresses = [self.reserve_address() for _ in range(MACHINES)]
         machines = [Machine(self, f"m{k}", own, addresses) for k, own in enumerate(addresses)]
-        chance, may_end = random.Random(seed), FORK.RawValue("q")
-        for k, fault in enumerate([None, *chance.sample(faults, len(faults))]):
+        rng, stop_after_step = random.Random(seed), FORK.RawValue("q")
+        for k, fault in enumerate([None, *rng.sample(faults, len(faults))]):
             if fault is not None:
-                fault(chance.sample(machines, MACHINES))
-            for machine in chance.sample(machines, MACHINES):
-                machine.start(chance.getrandbits(31), may_end)
-            self.wait_for_step(machines, 300 + 200 * k + chance.randrange(100))
-        may_end.value = steps_min - chaos_trainer.CHECKPOINT_STEPS
+                fault(rng.sample(machines, MACHINES))
+            for machine in rng.sample(machines, MACHINES):
+                machine.start(rng.getrandbits(31), stop_after_step)
+            self.wait_for_step(machines, 300 + 200 * k + rng.randrange(100))
+        stop_after_step.value = steps_min - chaos_trainer.CHECKPOINT_STEPS
         for machine in machines:
             machine.trainer.join(SECONDS_MAX)
             self.assertEqual(machine.trainer.exitcode, 0)

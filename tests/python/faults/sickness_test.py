@@ -50,8 +50,8 @@ class Sickness(MeshTest):
         return "\n".join(logged.output)
 
     def test_nan_is_replaced_in_the_weights_and_in_the_optimizer(self):
-        said = self.train_with(lambda model: model.weight.grad[3].fill_(math.nan), torch.optim.Adam)
-        self.assertEqual(said.count("replica r2 held NaN"), 1)
+        log = self.train_with(lambda model: model.weight.grad[3].fill_(math.nan), torch.optim.Adam)
+        self.assertEqual(log.count("replica r2 held NaN"), 1)
 
     def test_a_jump_reaches_no_other_replica(self):
         def with_momentum(parameters, lr):
@@ -64,12 +64,12 @@ class Sickness(MeshTest):
         for wire in ("fp32", "int8"):
             for name, accident in accidents.items():
                 with self.subTest(wire=wire, accident=name):
-                    said = self.train_with(accident, with_momentum, wire=wire, run_id=name + wire)
-                    self.assertIn("replica r2 jumped", said)
-                    self.assertNotRegex(said, "replica r[01] jumped")
+                    log = self.train_with(accident, with_momentum, wire=wire, run_id=name + wire)
+                    self.assertIn("replica r2 jumped", log)
+                    self.assertNotRegex(log, "replica r[01] jumped")
 
     def test_async_keeps_out_the_last_snapshot_of_a_replica_that_has_jumped(self):
-        turn = threading.Barrier(2, timeout=SECONDS_MAX)
+        barrier = threading.Barrier(2, timeout=SECONDS_MAX)
 
         def work(mesh, model):
             def train(steps):
@@ -80,14 +80,14 @@ class Sickness(MeshTest):
 
             for _ in range(20):
                 train(1)
-                turn.wait()
+                barrier.wait()
             if mesh.replica_name == "r1":
                 model.weight.data += 1e6
                 train(1)
-            turn.wait()
+            barrier.wait()
             if mesh.replica_name == "r0":
                 train(10)
-            turn.wait()
+            barrier.wait()
             return float(model.weight.data.abs().max())
 
         models = [torch.nn.Linear(40, 40, bias=False) for _ in range(2)]
@@ -143,8 +143,8 @@ class Sickness(MeshTest):
 
         for run_id, options in enumerate([{}, {"wire": "bf16"}, {"peers": 2}]):
             with self.subTest(options):
-                means, said = self.train_with_rates(rate_of, run_id=str(run_id), **options)
-                self.assertIn("replica r2 jumped", said)
+                means, log = self.train_with_rates(rate_of, run_id=str(run_id), **options)
+                self.assertIn("replica r2 jumped", log)
                 self.assertAlmostEqual(sum(means) / 3, 1, delta=0.1)
 
     def test_a_replica_that_jumps_in_every_step_stays_out(self):

@@ -32,7 +32,7 @@ import weightmesh
 
 FORK = multiprocessing.get_context("fork")
 WIRES = "fp32", "bf16", "int8", "mod8", "mod4"
-RHYTHMS = [
+SYNC_MODES = [
     {"mode": "lockstep"},
     {"mode": "overlap"},
     {"mode": "async"},
@@ -41,9 +41,9 @@ RHYTHMS = [
     {"local_steps": "auto", "fragments": 3},
 ]
 # If a replica has one of these roles, all replicas save at each multiple of EPOCH_STEPS.
-CALLERS = ["saves_once_more", "saves_by_the_clock", "skips_a_save", "joins_between_saves"]
+EPOCH_ROLES = ["saves_once_more", "saves_by_the_clock", "skips_a_save", "joins_between_saves"]
 EPOCH_STEPS = 20
-# Scripts with CALLERS and local steps use this outer optimizer, which doubles the progress.
+# Scripts with EPOCH_ROLES and local steps use this outer optimizer, which doubles the progress.
 DOUBLING = {"outer_rate": 1, "outer_momentum": 0.5, "local_steps_from": 0}
 # Each role is a method of Replica. The number of roles has no common factor with the numbers of
 # rhythms and wires, so consecutive seeds reach all pairs.
@@ -61,7 +61,7 @@ ROLES = [
     "joins_with_its_lone_file",
     "leaves",
     "dies",
-    *CALLERS,
+    *EPOCH_ROLES,
 ]
 JOINERS = "joins_with_another_jobs_file", "joins_between_saves"
 ABSENCE_STEPS = 60  # the least number of steps that the run takes while a replica is away
@@ -77,24 +77,24 @@ class Script:
 
     @classmethod
     def draw(cls, seed):
-        dice = random.Random(seed)
-        rhythm, wire = RHYTHMS[seed % len(RHYTHMS)], WIRES[seed % len(WIRES)]
-        schedule = dice.choice(["hash_cycle", "hash_cycle", "exponential", "derangement"])
+        rng = random.Random(seed)
+        sync_mode, wire = SYNC_MODES[seed % len(SYNC_MODES)], WIRES[seed % len(WIRES)]
+        schedule = rng.choice(["hash_cycle", "hash_cycle", "exponential", "derangement"])
         names = [ROLES[seed % len(ROLES)]]
-        kin = [name for name in ROLES if (name in CALLERS) == (names[0] in CALLERS)]
-        names += dice.sample(kin, dice.random() < 0.25)
+        compatible = [name for name in ROLES if (name in EPOCH_ROLES) == (names[0] in EPOCH_ROLES)]
+        names += rng.sample(compatible, rng.random() < 0.25)
         # The steady replicas must remain the majority that counts as the run. So they outnumber the
         # replicas that come back or miss a save, and are at least as many as the other rivals.
-        words = "for_a_while", "until_the_end", "lone", "sleeps", "gives_up", *CALLERS
+        words = "for_a_while", "until_the_end", "lone", "sleeps", "gives_up", *EPOCH_ROLES
         rivals = set(names) - {"pauses", "leaves", "dies", "joins_with_another_jobs_file"}
-        least = max(sum(name in rivals for name in names), 1)
-        least += any(word in name for name in names for word in words)
-        names += ["trains"] * dice.randint(least, max(least, 2) + (dice.random() < 0.2))
-        if kin == CALLERS and "local_steps" in rhythm:
-            rhythm = {**rhythm, **DOUBLING}
-        dice.shuffle(names)
-        options = {**rhythm, "wire": wire, "schedule": schedule, "segments": 4}
-        return cls(seed, options, dice.random() < 0.4, [(n, dice.randint(5, 20)) for n in names])
+        steady_min = max(sum(name in rivals for name in names), 1)
+        steady_min += any(word in name for name in names for word in words)
+        names += ["trains"] * rng.randint(steady_min, max(steady_min, 2) + (rng.random() < 0.2))
+        if compatible == EPOCH_ROLES and "local_steps" in sync_mode:
+            sync_mode = {**sync_mode, **DOUBLING}
+        rng.shuffle(names)
+        options = {**sync_mode, "wire": wire, "schedule": schedule, "segments": 4}
+        return cls(seed, options, rng.random() < 0.4, [(n, rng.randint(5, 20)) for n in names])
 
     def playing(self, *names):
         return [k for k, (name, _) in enumerate(self.roles) if name in names]
@@ -139,15 +139,15 @@ class Replica:
     # --- roles ---
 
     def trains(self):
-        if self.stage.script.playing(*CALLERS):
+        if self.stage.script.playing(*EPOCH_ROLES):
             return self.trains_epochs()
-        self.ends_turn()
+        self.allow_stop()
         while not self.stage.stop.value or self.mesh.steps < self.stage.stop.value:
             self.step(self.stage.stop.value or 10**9)
         self.save()
 
     def saves_early(self):
-        self.ends_turn(after=ABSENCE_STEPS)
+        self.allow_stop(after=ABSENCE_STEPS)
         self.save()
 
     def gives_up_a_consensus(self):
@@ -162,13 +162,13 @@ class Replica:
 
     def evaluates_and_saves(self):
         self.stage.await_steps(ABSENCE_STEPS)
-        self.ends_turn()
+        self.allow_stop()
         self.stage.await_last_step()
         self.save()
 
     def sleeps_past_the_end(self, steps=2 * ABSENCE_STEPS):
         self.stage.await_steps(steps)
-        self.ends_turn()
+        self.allow_stop()
         self.stage.await_end()
         self.train(self.stage.stop.value, gain=0.1, pause=0)
         self.save()
@@ -180,7 +180,7 @@ class Replica:
     def loses_daemon_and_saves_first(self):
         self.runs_ahead_alone()
         self.save()
-        self.ends_turn(after=ABSENCE_STEPS)
+        self.allow_stop(after=ABSENCE_STEPS)
         self.stage.await_end()
 
     def loses_daemon_for_a_while(self):
@@ -190,7 +190,7 @@ class Replica:
 
     def loses_daemon_until_the_end(self):
         self.runs_ahead_alone()
-        self.ends_turn(after=ABSENCE_STEPS)
+        self.allow_stop(after=ABSENCE_STEPS)
         self.stage.await_end()
         self.stage.start_daemon(self.k)
         while self.mesh.status != "training":
@@ -218,12 +218,12 @@ class Replica:
 
     def leaves(self):
         self.mesh.leave()
-        self.ends_turn(after=ABSENCE_STEPS)
+        self.allow_stop(after=ABSENCE_STEPS)
         self.stage.await_end()
         self.save()
 
     def dies(self):
-        self.ends_turn()
+        self.allow_stop()
         os._exit(0)
 
     def saves_once_more(self):
@@ -247,7 +247,7 @@ class Replica:
         for epoch in itertools.count(first):
             stop, due = epoch * EPOCH_STEPS, time.monotonic() + seconds
             if epoch == first + 2:
-                self.stage.needed[self.k] = (self.stage.run_step() // EPOCH_STEPS + 4) * EPOCH_STEPS
+                self.stage.earliest_stops[self.k] = (self.stage.run_step() // EPOCH_STEPS + 4) * EPOCH_STEPS
             for _ in self.mesh.until(stop):
                 self.take_step()
                 if time.monotonic() > due:
@@ -280,7 +280,7 @@ class Replica:
         self.report.steps += 1
         done = self.mesh.step()
         self.stage.steps[self.k] = self.mesh.steps
-        self.look()
+        self.record_progress()
         return done
 
     def train(self, stop, **options):
@@ -298,18 +298,18 @@ class Replica:
             pass
         self.trains()
 
-    def ends_turn(self, after=0):
-        self.stage.needed[self.k] = max(self.stage.run_step(), 20) + after + 30
+    def allow_stop(self, after=0):
+        self.stage.earliest_stops[self.k] = max(self.stage.run_step(), 20) + after + 30
 
     def save(self, stop=None):
         self.report.agreed = self.mesh.save(self.stage.folder / "model.pt")
         weights = hash(tuple(self.model.weight[0].tolist()))
         self.report.saves.append((stop, self.report.agreed, self.mesh.steps, weights))
-        self.look()
+        self.record_progress()
         if weightmesh.is_writer(self.stage.folder / "out"):
             (self.stage.folder / "out/progress").write_text(repr(self.report.progress))
 
-    def look(self):
+    def record_progress(self):
         """Records the current progress, and its largest fall so far."""
         self.report.progress = self.model.weight.mean().item()
         self._best = max(self._best, self.report.progress)
@@ -323,7 +323,7 @@ class Stage:
         count = len(script.roles)
         self.script, self.folder, self.daemons = script, folder, []
         self.steps = FORK.RawArray("l", count)
-        self.needed = FORK.RawArray("l", count)  # the run must go on to these steps; 0: unknown
+        self.earliest_stops = FORK.RawArray("l", count)  # the run must go on to these steps; 0: unknown
         self.stop = FORK.RawValue("l")  # the run's last step; 0: unknown
         self._has_ended = FORK.RawValue("l")
         self._steady = script.playing("trains")
@@ -341,8 +341,8 @@ class Stage:
         end = time.monotonic() + _SECONDS_MAX
         while None in (codes := [trainer.exitcode for trainer in trainers]) and not any(codes):
             assert time.monotonic() < end, f"it hangs at the steps {self.steps[:]}: {codes}"
-            if all(self.needed) and not self.stop.value:
-                self.stop.value = max(self.needed)
+            if all(self.earliest_stops) and not self.stop.value:
+                self.stop.value = max(self.earliest_stops)
             self._has_ended.value = all(k in late or code == 0 for k, code in enumerate(codes))
             time.sleep(0.05)
         assert not any(codes), f"the trainers have ended with {codes}"

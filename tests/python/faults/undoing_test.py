@@ -20,7 +20,7 @@ import unittest
 
 import torch
 
-from faults.undoing_script import CALLERS, ROLES, Script, import_all, start
+from faults.undoing_script import EPOCH_ROLES, ROLES, Script, import_all, start
 
 # A script mostly sleeps, so several can run at once.
 SCRIPTS_AT_ONCE = int(os.environ.get("WEIGHTMESH_UNDOING_JOBS", 4))
@@ -44,7 +44,7 @@ def judge_saves(script, steady, reports):
 
 def judge(script, folder, reports):
     steady = [reports[k] for k in script.playing("trains")]
-    if script.playing(*CALLERS):
+    if script.playing(*EPOCH_ROLES):
         judge_saves(script, steady, reports)
     share = sum(report.steps for report in steady) / len(script.roles)
     least = min(report.progress for report in steady)

@@ -45,7 +45,7 @@ class WhoseModel(MeshTest):
     def files(self):
         return {path.name: numpy.load(path)["model.w"][0] for path in self.folder.iterdir()}
 
-    def found(self, *names):
+    def start_from(self, *names):
         """Starts a run from the named files. Returns the set of (step, weight, state)."""
 
         def resume(name):
@@ -58,12 +58,12 @@ class WhoseModel(MeshTest):
 
     def test_a_file_of_another_run_begins_a_new_one(self):
         self.write("b", "last week", 2000)
-        self.assertEqual(self.found("a", "b"), {(2000, 2000, 2000)})
+        self.assertEqual(self.start_from("a", "b"), {(2000, 2000, 2000)})
 
     def test_a_founder_with_a_file_of_the_run_itself_goes_first(self):
         self.write("a", "last week", 2000)
         self.write("c", self.id(), 100)
-        self.assertEqual(self.found("a", "b", "c"), {(100, 100, 100)})
+        self.assertEqual(self.start_from("a", "b", "c"), {(100, 100, 100)})
 
     def test_a_joiner_takes_the_runs_model_and_keeps_its_old_file(self):
         self.write("b", "old", 2**24)

@@ -43,7 +43,7 @@ _SHARES = {
 def add_refused_training(script):
     """Adds a whole training step that cannot be correct without real DDP."""
     form = script.choose("refused", *_CAUSES)
-    script.refusal, script.launches = _CAUSES[form], [1]
+    script.refusal, script.stop_epochs = _CAUSES[form], [1]
     model = "net" if "without a wrapper" in form else "DistributedDataParallel(net)"
     script.add("model", "torch.manual_seed(0)", "net = Net(depth=world)", f"model = {model}")
     trained = "[net.tally, *net.head.parameters()]" if form in _SHARES else "net.parameters()"
@@ -60,7 +60,7 @@ def add_refused_training(script):
             "loss = loss + (features @ torch.cat(negatives).T).logsumexp(1).mean()",
         )
     elif form == "different checkpoints":
-        script.launches = [2, 3]
+        script.stop_epochs = [2, 3]
         script.add("after_epoch", save_checkpoint('f"epoch-{epoch}.pt"'))
         # The ranks agree on the weights and the epoch. Only Adam's state tells the difference.
         load = load_checkpoint('"epoch-0.pt" if machine == 1 else "epoch-1.pt"')

@@ -57,7 +57,7 @@ def _add_header(script):
     script.add(
         "header",
         f"# This is the script of seed {script.seed}. Run it in an empty subfolder:",
-        *(f"#   weightmesh run {options} ../train.py {each}" for each in script.launches),
+        *(f"#   weightmesh run {options} ../train.py {each}" for each in script.stop_epochs),
         "# It has these patterns:",
         *sorted(f"#   {topic}: {option}" for topic, option in script.patterns),
     )

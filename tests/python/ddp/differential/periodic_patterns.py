@@ -209,7 +209,7 @@ def add_resume(script):
     form = script.choose("resume", plain, may_distribute and "distributed", chance=0.2)
     if not form:
         return
-    script.launches = [RESUME_EPOCH, EPOCHS]
+    script.stop_epochs = [RESUME_EPOCH, EPOCHS]
     if form == "distributed":
         script.add(
             "imports",

@@ -87,7 +87,7 @@ class Runner(contextlib.ExitStack):
             shutil.copy(HERE / name, folder)
         (folder / "train.py").write_text(script.source())
         faults = {}
-        for epochs in script.launches:
+        for epochs in script.stop_epochs:
             for kind, explanation in self._compare(script, folder, epochs, reference_only):
                 faults.setdefault(kind, explanation)
             if faults:
@@ -105,7 +105,7 @@ class Runner(contextlib.ExitStack):
         if faults or reference_only:
             return [(f"{kind} in the reference", explanation) for kind, explanation in faults]
         job = self._run_launcher(script, folder / "weightmesh", command)
-        if script.refusal and epochs == script.launches[-1]:
+        if script.refusal and epochs == script.stop_epochs[-1]:
             return checks.check_refused(script, job, reference)
         check = checks.check_stops if script.has("outcome", "stops") else checks.check_right
         return check(script, job, reference)

@@ -93,7 +93,7 @@ class Script:
         self.offered = set()  # also those that were not chosen
         self.machines, self.ranks = 2, 1
         self.is_in_place = self.has_dtensors = False  # whether FSDP2 or `replicate` applies
-        self.launches = [EPOCHS]  # the argument of each launch, which is its last epoch
+        self.stop_epochs = [EPOCHS]  # the argument of each launch, which is its last epoch
         self.passes = 1  # backward passes outside no_sync, for each batch
         self.refusal = None  # the cause for which the last launch must be refused
         self._slots = collections.defaultdict(list)
@@ -122,7 +122,7 @@ class Script:
     def launcher_options(self):
         options = ["--ddp", f"--local={self.machines}", f"--nproc-per-node={self.ranks}"]
         if self.has("known length"):
-            options.append(f"--steps={self.launches[0] * EPOCH_BATCHES * self.passes}")
+            options.append(f"--steps={self.stop_epochs[0] * EPOCH_BATCHES * self.passes}")
         return options
 
     def source(self):
