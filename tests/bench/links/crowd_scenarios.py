@@ -42,16 +42,16 @@ class Crowd:
             errors = "".join(path.read_text() for path in machines.folder.glob("errors-*"))
         results = list(map(json.loads, outputs))
         mean = {key: statistics.mean(each[key] for each in results) for key in results[0]}
-        control_kb_per_s = mean["control_bytes"] / mean["wall_seconds"] / 1000
+        kb_per_s = mean["control_bytes"] / mean["wall_seconds"] / 1000
         # The trainer finds its daemon's pid by a connection that it closes at once. The warning
         # that this causes does not count.
         warnings = errors.count("weightmeshd: warning") - errors.count("closed its attach socket")
-        figures = [
+        figures = [  # each is (name, figure, unit, bar, detail)
             ("start", mean["start_seconds"], "s", None, "in `Mesh()`"),
             ("local-steps", mean["local_steps"], "steps", None, "from one exchange to the next"),
             ("consensus", mean["consensus_seconds"], "s", None, "a global average"),
             ("warnings", warnings, "", 0, "with false deaths"),
-            ("control", control_kb_per_s, "kB/s", None, "a daemon's calls and answers, with all headers"),
+            ("control", kb_per_s, "kB/s", None, "a daemon's calls and answers, with all headers"),
         ]
         what = f'"auto", {self.count} machines, {_MBIT} Mbit/s'
         return [

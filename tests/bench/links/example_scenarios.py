@@ -20,7 +20,10 @@ from job_scenarios import SiteMachines, outputs_of
 from machines import address
 from rows import Row
 
-_COUNT, _MBIT, _PACE_MS, _SEEDS = 16, 1, 100, (1, 2)
+_COUNT = 16
+_MBIT = 1
+_PACE_MS = 100
+_SEEDS = 1, 2
 
 
 @dataclass(frozen=True)
@@ -44,12 +47,12 @@ class LetterTrainer:
         detail = f"{seconds:.1f} s with the consensus; {local_steps:.0f} local steps in the end"
         return [Row(self.name, what, 100 * accuracy, "more", None, detail, unit="%")]
 
-    def _train(self, build: Path, seed: int) -> list[Any]:
+    def _train(self, build: Path, seed: int) -> list[dict[str, Any]]:
         launcher = sys.executable, "-B", "-m", "weightmesh", "run"
         roles = [f"--replicas={_COUNT}", *[f"--join={address(0)}"] * (_COUNT - 1)]
         trainer = [build.resolve() / "bin/letter_trainer", "--local-steps=auto", "--consensus=1e-6"]
         trainer += [f"--optimizer={self.optimizer}", f"--pace-ms={_PACE_MS}", f"--seed={seed}"]
-        with SiteMachines([_COUNT], _MBIT, 0) as machines:
+        with SiteMachines([_COUNT], _MBIT, uplink_mbit=0) as machines:
             files = [machines.folder / f"result-{k}" for k in range(_COUNT)]
             commands = [
                 [*launcher, role, *trainer, f"--result={file}"] for role, file in zip(roles, files)

@@ -118,8 +118,8 @@ class Job:
     """One job. `rows` selects the figures to report (see `measure`), and gives the bar of each."""
 
     name: str
-    sites: tuple[int, ...]
-    megabytes: float
+    sites: tuple[int, ...]  # the number of machines at each site
+    megabytes: float  # the model's size
     rows: Mapping[str, float | None] = field(hash=False)
     mbit: int = 0  # each machine's link rate; 0: no limit
     uplink_mbit: int = 0
@@ -147,10 +147,12 @@ class Job:
         mean = {key: statistics.mean(each[key] for each in results) for key in results[0]}
         if mean["arrived"] < 0.99:
             raise RuntimeError(f"only {mean['arrived']:.0%} of the segments arrived")
-        step, save = mean["seconds"] / self.steps, mean.get("save_seconds", 0)
+        # Like `gloo`, these three are in seconds.
+        step = mean["seconds"] / self.steps
+        save = mean.get("save_seconds", 0)
         start = max(each["began_at"] for each in results) - launched_at
         overhead_bytes = mean["sent"] - self.steps * self.megabytes * 10**6
-        figures = {
+        figures = {  # each is (figure, unit, detail)
             "round": (step / gloo, "", f"a round against gloo: {step:.2f} against {gloo:.2f} s"),
             "save": (save / gloo, "", f"`save` against gloo: {save:.2f} against {gloo:.2f} s"),
             "sent": (mean.get("save_sent", 0) / self.megabytes / 1e6, "models", "sent in `save`"),
@@ -176,28 +178,52 @@ class Job:
         saves = [machines.folder / "model"] if {"save", "sent"} & self.rows.keys() else []
         for k, site in enumerate(machines.site_of):
             role = [f"--join={address(0)}" if k else f"--replicas={machines.count}"]
-            role += [f"--site=site{site}"] if self.uplink_mbit and b"--site" in usage else []
+            if self.uplink_mbit and b"--site" in usage:  # an older checkout may lack the option
+                role.append(f"--site=site{site}")
             yield [*launcher, *role, *trainer, *saves]
 
 
 def _jobs_of_size(count: int, start_bar: float | None) -> Iterator[Job]:
     """Yields three jobs of `count` machines: idle from the start, idle later, and busy."""
     quiet = {"start": start_bar, "deaths": 0, "share": 1.0 if count > 4 else None, "memory": None}
-    yield Job(f"job-{count}-quiet", (count,), 0.02, quiet, steps=6, pause_seconds=5)
+    yield Job(
+        f"job-{count}-quiet", sites=(count,), megabytes=0.02, rows=quiet, steps=6, pause_seconds=5
+    )
     settled = {"share": quiet["share"], "traffic": None, "memory": None}
     name = f"job-{count}-settled"
-    yield Job(name, (count,), 0.02, settled, steps=6, pause_seconds=5, settling_steps=count)
+    yield Job(
+        name,
+        sites=(count,),
+        megabytes=0.02,
+        rows=settled,
+        steps=6,
+        pause_seconds=5,
+        settling_steps=count,
+    )
     busy: dict[str, float | None] = {"round": None, "save": None, "sent": 2.2}
-    yield Job(f"job-{count}-busy", (count,), 4, busy, mbit=20, steps=3)
+    yield Job(f"job-{count}-busy", sites=(count,), megabytes=4, rows=busy, mbit=20, steps=3)
 
 
 JOBS = (
-    Job("job-200mbit", (8,), 16.8, {"round": 0.7, "processor": 9, "sent": 2.2}, mbit=200),
-    Job("job-1gbit", (4,), 100, {"round": 1.0}, mbit=1000),
-    Job("job-unshaped", (2,), 100, {"processor": 3.5}, steps=10),
-    Job("job-sites", (8, 8), 2, {"round": 0.7, "save": 2.5}, mbit=1000, uplink_mbit=20),
-    Job("job-32", (32,), 4, {"sent": 2.2, "start": None}, mbit=20, steps=1),
-    *_jobs_of_size(4, None),
-    *_jobs_of_size(16, None),
-    *_jobs_of_size(64, 120),
+    Job(
+        "job-200mbit",
+        sites=(8,),
+        megabytes=16.8,
+        rows={"round": 0.7, "processor": 9, "sent": 2.2},
+        mbit=200,
+    ),
+    Job("job-1gbit", sites=(4,), megabytes=100, rows={"round": 1.0}, mbit=1000),
+    Job("job-unshaped", sites=(2,), megabytes=100, rows={"processor": 3.5}, steps=10),
+    Job(
+        "job-sites",
+        sites=(8, 8),
+        megabytes=2,
+        rows={"round": 0.7, "save": 2.5},
+        mbit=1000,
+        uplink_mbit=20,
+    ),
+    Job("job-32", sites=(32,), megabytes=4, rows={"sent": 2.2, "start": None}, mbit=20, steps=1),
+    *_jobs_of_size(4, start_bar=None),
+    *_jobs_of_size(16, start_bar=None),
+    *_jobs_of_size(64, start_bar=120),
 )

@@ -31,19 +31,20 @@ class Join:
     def measure(self, build: Path) -> list[Row]:
         launcher = sys.executable, "-B", "-m", "weightmesh", "run"
         trainer = Path(__file__).resolve().with_name("joining_trainer.py")
-        with SiteMachines((2,), MBIT, 0) as machines:
+        with SiteMachines((2,), MBIT, uplink_mbit=0) as machines:
             commands = [
                 (*launcher, option, trainer, role, machines.folder / "ready", self.local_steps)
                 for option, role in (("--replicas=1", "donor"), (f"--join={address(0)}", "joiner"))
             ]
             found = json.loads(outputs_of(machines, commands, build)[1])
-        seconds, link = found["seconds"], 8 * found["bytes"] / MBIT / 1e6
+        seconds = found["seconds"]
+        link_seconds = 8 * found["bytes"] / MBIT / 1e6
         what = "a join by the launcher, 1.5 GB at 1 Gbit/s"
-        time = f"against the bytes over the link: {seconds:.1f} against {link:.1f} s"
+        time = f"against the bytes over the link: {seconds:.1f} against {link_seconds:.1f} s"
         memory = "the joiner's peak beyond model, state and arena"
         memory += ", and the outer step's buffers" if self.local_steps else ""
         return [
-            Row(f"{self.name}-time", what, seconds / link, "less", 1.25, time),
+            Row(f"{self.name}-time", what, seconds / link_seconds, "less", 1.25, time),
             Row(f"{self.name}-memory", what, found["memory"] / 1e6, "less", 256, memory, unit="MB"),
         ]
 

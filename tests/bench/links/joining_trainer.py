@@ -59,7 +59,8 @@ def join(model, optimizer, options, ready):
     while not ready.exists():
         time.sleep(0.1)
     daemon = daemon_of(os.environ["WEIGHTMESH_SOCKET"])
-    samples, has_joined = [memory(daemon)], threading.Event()
+    samples = [memory(daemon)]
+    has_joined = threading.Event()
 
     def sample():
         while not has_joined.wait(0.02):
@@ -76,14 +77,16 @@ def join(model, optimizer, options, ready):
     due = {"exp_avg": 0.0 if is_brief else 0.1, "exp_avg_sq": 0.001}
     if not all(each[name].allclose(torch.tensor(due[name])) for each in states for name in due):
         raise RuntimeError("the optimizer's state has not arrived")
-    size = 4 * LAYERS * WIDTH**2
-    outer = size if options["local_steps"] else 0  # the outer optimizer's buffers
-    beyond = max(samples) - samples[0] - 2 * size - outer
-    print(json.dumps({"seconds": seconds, "bytes": 3 * size, "memory": beyond}))
+    model_bytes = 4 * LAYERS * WIDTH**2
+    moments_bytes = 2 * model_bytes
+    outer_bytes = model_bytes if options["local_steps"] else 0  # the outer optimizer's buffers
+    extra_bytes = max(samples) - samples[0] - moments_bytes - outer_bytes
+    figures = {"seconds": seconds, "bytes": model_bytes + moments_bytes, "memory": extra_bytes}
+    print(json.dumps(figures))
 
 
 def main(role, ready, local_steps):
-    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, False) for _ in range(LAYERS)))
+    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
     optimizer = torch.optim.AdamW(model.parameters())
     options = {"state": {"optimizer": optimizer}, "local_steps": local_steps or None}
     (donate if role == "donor" else join)(model, optimizer, options, Path(ready))

@@ -23,6 +23,7 @@ from machines import Machines, address
 from rows import Row
 
 _QUEUE_MS = 100
+_FP32_MEGABITS = 32e-6  # the size of one weight
 # A command prefix that waits until a file exists, and then runs the rest of the command.
 _AFTER_FILE = "sh", "-c", 'until [ -e "$0" ]; do sleep 0.2; done; exec "$@"'
 
@@ -47,32 +48,50 @@ class Large:
     def needs(self) -> tuple[str, ...]:
         return ("networks", "module:torch") if self.load.has_joiner else ("networks",)
 
+    @property
+    def _machine_count(self) -> int:
+        return self.founders + 1 if self.load.has_joiner else self.founders
+
     def run(self, build: Path) -> tuple[dict[str, float], float]:
-        """Returns the means of the founders' figures, and the last machine's seconds to enter."""
-        with _BurstMachines(self.founders + self.load.has_joiner, self.mbit, _QUEUE_MS) as machines:
+        """Returns the means of the founders' figures, and the last machine's seconds in `Mesh()`.
+
+        The wall-clock and CPU seconds and the bytes sent are per step.
+        """
+        with _BurstMachines(self._machine_count, self.mbit, _QUEUE_MS) as machines:
             outputs = outputs_of(machines, list(self._launches(machines)), build)
         results = list(map(json.loads, outputs))
-        mean = {k: statistics.mean(x[k] for x in results[: self.founders]) for k in results[0]}
+        founders = results[: self.founders]
+        mean = {key: statistics.mean(each[key] for each in founders) for key in results[0]}
         return mean, results[-1]["start_seconds"]
 
     def describe(self) -> str:
-        millions, count = self.load.weights() / 1e6, self.founders + self.load.has_joiner
-        return f'"auto", {millions:.0f}M weights, {count} machines, {self.mbit} Mbit/s'
+        millions = self.load.weights() / 1e6
+        return (
+            f'"auto", {millions:.0f}M weights, {self._machine_count} machines, {self.mbit} Mbit/s'
+        )
 
     def measure(self, build: Path) -> list[Row]:
-        (mean, join), weights = self.run(build), self.load.weights()
-        to_ns, each = 1e9 * mean["local_steps"] / weights, "for a weight and exchange"
-        link = 32e-6 * weights / self.mbit
-        figures = {
-            "threads": (mean["threads_cpu_seconds"] * to_ns, "ns", f"the library's threads, {each}"),
-            "daemon": (mean["daemon_cpu_seconds"] * to_ns, "ns", f"the daemon's processor time, {each}"),
-            "slowdown": (mean["wall_seconds"] / self.load.step_seconds, "", "a step against one alone"),
-            "memory": (mean["peak_bytes"] / weights, "bytes", "peak of trainer and daemon for a weight"),
+        mean, join_seconds = self.run(build)
+        weights = self.load.weights()
+        # Converts seconds per step into nanoseconds per weight and exchange.
+        to_ns = 1e9 * mean["local_steps"] / weights
+        threads_ns = mean["threads_cpu_seconds"] * to_ns
+        daemon_ns = mean["daemon_cpu_seconds"] * to_ns
+        slowdown = mean["wall_seconds"] / self.load.step_seconds
+        bytes_per_weight = mean["peak_bytes"] / weights
+        transfer_seconds = _FP32_MEGABITS * weights / self.mbit  # of one model over the link
+        join_detail = f"to the first step: {join_seconds:.1f} against {transfer_seconds:.1f} s"
+        figures = {  # each is (figure, unit, detail)
+            "threads": (threads_ns, "ns", "the library's threads, for a weight and exchange"),
+            "daemon": (daemon_ns, "ns", "the daemon's processor time, for a weight and exchange"),
+            "slowdown": (slowdown, "", "a step against one alone"),
+            "memory": (bytes_per_weight, "bytes", "peak of trainer and daemon for a weight"),
             "local-steps": (mean["local_steps"], "steps", "from one exchange to the next"),
             "consensus": (mean["consensus_seconds"], "s", "a global average"),
-            "time": (join / link, "models", f"to the first step: {join:.1f} against {link:.1f} s"),
+            "time": (join_seconds / transfer_seconds, "models", join_detail),
         }
-        what, rows = self.describe(), []
+        what = self.describe()
+        rows = []
         for name, bar in self.rows.items():
             figure, unit, detail = figures[name]
             rows.append(Row(f"{self.name}-{name}", what, figure, "less", bar, detail, unit=unit))
@@ -81,10 +100,11 @@ class Large:
     def _launches(self, machines: Machines) -> Iterator[list[object]]:
         launcher = sys.executable, "-B", "-m", "weightmesh", "run"
         trainer = Path(__file__).resolve().with_name("large_trainer.py")
-        begun = machines.folder / "begun"
+        begun = machines.folder / "begun"  # a founder creates it when the joiner should start
         for k in range(machines.count):
             option = f"--join={address(0)}" if k else f"--replicas={self.founders}"
-            wait, role = ((), "founder") if k < self.founders else ((*_AFTER_FILE, begun), "joiner")
+            role = "founder" if k < self.founders else "joiner"
+            wait = (*_AFTER_FILE, begun) if role == "joiner" else ()
             yield [*wait, *launcher, option, trainer, role, begun, json.dumps(self.load)]
 
 

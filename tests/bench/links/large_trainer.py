@@ -16,10 +16,15 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any, Iterator, NamedTuple
+from typing import TYPE_CHECKING, Iterator, NamedTuple
 
 import numpy
 from resident import daemon_of
+
+if TYPE_CHECKING:
+    import torch
+
+    import weightmesh
 
 _FIRST_SIZE, _STEP_SIZE = 0.02, 0.001  # typical sizes of a weight and of its change in one step
 _SLICE_WEIGHTS = 1 << 17  # noise is added in slices of this many weights
@@ -32,7 +37,7 @@ class Workload(NamedTuple):
 
     layers: int
     width: int
-    words: int
+    words: int  # the size of the vocabulary
     step_seconds: float
     steps: int
     has_joiner: bool = False  # then AdamW is in the state
@@ -58,6 +63,7 @@ class Meter:
         return sum(1024 * int(text.partition("VmHWM:")[2].split()[0]) for text in texts)
 
     def totals(self) -> dict[str, float]:
+        # The fields utime and stime.
         ticks = (self._daemon / "stat").read_text().rpartition(")")[2].split()[11:13]
         return {
             "wall_seconds": time.monotonic(),
@@ -67,7 +73,7 @@ class Meter:
         }
 
 
-def _connections() -> dict[str, Any]:
+def _connections() -> dict[str, numpy.ndarray]:
     """Returns, for each TCP connection, the bytes sent (with headers) and received."""
     counts = {}
     for line in subprocess.check_output(["ss", "-HOitn"], text=True).splitlines():
@@ -77,7 +83,7 @@ def _connections() -> dict[str, Any]:
     return counts
 
 
-def _control_bytes(before: dict[str, Any], peers: int) -> int:
+def _control_bytes(before: dict[str, numpy.ndarray], peers: int) -> int:
     """Returns the bytes of control traffic sent since `before`.
 
     The two busiest connections per peer carry the weight updates, so they are left out.
@@ -86,23 +92,31 @@ def _control_bytes(before: dict[str, Any], peers: int) -> int:
     return sum(int(sent) for sent, _ in sorted(moved, key=sum)[: -2 * peers])
 
 
-def _with_adam(arrays: list[Any], has_moments: bool) -> tuple[Any, dict[str, Any]]:
+def _with_adam(
+    arrays: list[numpy.ndarray], has_moments: bool
+) -> tuple[torch.nn.Module, dict[str, torch.optim.Optimizer]]:
+    """Returns a model that shares the memory of `arrays`, and the `state` for its Mesh."""
     import torch
 
     model = torch.nn.ParameterList(map(torch.from_numpy, arrays))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-9)
-    for parameter in model if has_moments else ():
-        parameter.grad = torch.randn_like(parameter)
-        optimizer.step()
-        parameter.grad = None
+    if has_moments:
+        for parameter in model:
+            parameter.grad = torch.randn_like(parameter)
+            optimizer.step()
+            parameter.grad = None
     return model, {"optimizer": optimizer}
 
 
-def _steps(mesh: Any, arrays: list[Any], load: Workload) -> Iterator[int]:
+def _steps(mesh: weightmesh.Mesh, arrays: list[numpy.ndarray], load: Workload) -> Iterator[int]:
     """Yields the number of each step, and then takes it."""
     random = numpy.random.default_rng(mesh.seed)
     noise = _STEP_SIZE * random.standard_normal(4 * _SLICE_WEIGHTS, numpy.float32)
-    parts = [x.reshape(-1)[k : k + _SLICE_WEIGHTS] for x in arrays for k in range(0, x.size, _SLICE_WEIGHTS)]
+    parts = [
+        x.reshape(-1)[k : k + _SLICE_WEIGHTS]
+        for x in arrays
+        for k in range(0, x.size, _SLICE_WEIGHTS)
+    ]
     for step in mesh.until(_LONG_RUN):
         yield step
         end = time.monotonic() + load.step_seconds
@@ -112,17 +126,22 @@ def _steps(mesh: Any, arrays: list[Any], load: Workload) -> Iterator[int]:
         mesh.step()
 
 
-def _train(mesh: Any, arrays: list[Any], load: Workload, meter: Meter, begun: Path) -> Any:
+def _train(
+    mesh: weightmesh.Mesh, arrays: list[numpy.ndarray], load: Workload, meter: Meter, begun: Path
+) -> dict[str, float]:
     """Trains, and returns the resource use per step in the second half of the steps."""
-    before, steps = meter.totals(), 0
+    joiner_start_step = load.steps if load.joins_last else load.steps // 10
+    before = meter.totals()
+    steps = 0
     connections = None
     for step in _steps(mesh, arrays, load):
-        if step >= (load.steps if load.joins_last else load.steps // 10):
+        if step >= joiner_start_step:
             begun.touch()
         if step >= load.steps:
             break
         if step <= load.steps // 2:
-            before, steps = meter.totals(), 0
+            before = meter.totals()
+            steps = 0
         if step >= load.steps // 2 and connections is None:
             connections = _connections()
         steps += 1
@@ -146,20 +165,24 @@ def main(joins: bool, begun: Path, load: Workload) -> None:
     for array in arrays:
         array *= _FIRST_SIZE
     named = {f"tensor{k}": array for k, array in enumerate(arrays)}
-    model, state = _with_adam(arrays, not joins) if load.has_joiner else (named, None)
+    model, state = _with_adam(arrays, has_moments=not joins) if load.has_joiner else (named, None)
     meter = Meter()
-    own_bytes, began = meter.peak_bytes(), time.monotonic()
+    own_bytes = meter.peak_bytes()
+    began = time.monotonic()
     # Without an explicit step, AdamW's moments would make the model look trained, and its first
     # sync would use 32 bits.
     step = 0 if load.joins_last else None
     with weightmesh.Mesh(model, local_steps="auto", state=state, start_step=step) as mesh:
-        figures = {"start_seconds": time.monotonic() - began, **_train(mesh, arrays, load, meter, begun)}
-        figures["local_steps"], began = mesh.local_steps, time.monotonic()
+        figures = {"start_seconds": time.monotonic() - began}
+        figures.update(_train(mesh, arrays, load, meter, begun))
+        figures["local_steps"] = mesh.local_steps
+        began = time.monotonic()
         if load.joins_last:
             _train_until_joined(_steps(mesh, arrays, load), joins, begun.with_name("joined"))
         elif not mesh.consensus():
             raise RuntimeError("the replicas have not agreed")
-        figures.update(consensus_seconds=time.monotonic() - began, peak_bytes=meter.peak_bytes() - own_bytes)
+        figures["consensus_seconds"] = time.monotonic() - began
+        figures["peak_bytes"] = meter.peak_bytes() - own_bytes
     print(json.dumps(figures))
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
@@ -20,13 +19,19 @@ sys.path.append(str(Path(__file__).resolve().parents[3] / "client/python/example
 
 import char_gpt
 
-_CONTEXT, _STEPS, _BATCH, _RATE, _TESTED = 8, 3000, 32, 0.004, 20_000
+_CONTEXT = 8
+_STEPS = 3000
+_BATCH = 32
+_RATE = 0.004
+_TESTED = 20_000  # the number of examples in the test
 # A share is at least one segment (slice of the model) per round. By default so small a model would
 # have only two segments, so 32 are asked for.
 _STREAMING = {"local_steps": 30, "fragments": 10, "wire": "mod4", "peers": 2, "segments": 32}
 
 
-def _loss(model: nn.Module, text: Any, count: int, generator: torch.Generator) -> Any:
+def _loss(
+    model: nn.Module, text: torch.Tensor, count: int, generator: torch.Generator
+) -> torch.Tensor:
     begins = torch.randint(len(text) - _CONTEXT, (count, 1), generator=generator)
     letters = text[begins + torch.arange(_CONTEXT + 1)].long()
     return nn.functional.cross_entropy(model(letters[:, :-1]), letters[:, -1])

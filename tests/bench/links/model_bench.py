@@ -214,10 +214,22 @@ SCENARIOS: tuple[AnyScenario, ...] = (
     StreamOnLoopback("stream-loopback"),
     DeadPath("dead-path"),
     HiddenTransfer("fragments-100mb", megabytes=100, step_seconds=0.1, steps=300),
-    HiddenTransfer("fragments-500mb", 500, 0.5, steps=90, options=AUTO),
-    HiddenTransfer("fragments-auto-100mb", 100, 0.1, steps=600, options=AUTO, bar=1.08),
-    HiddenTransfer("fragments-auto-1gb", 1000, 0.5, steps=120, options=AUTO, replicas=2, mbit=0),
-    StreamingMemory("fragments-auto-memory", 100, options=AUTO, replicas=4, mbit=100, bar=8),
+    HiddenTransfer("fragments-500mb", megabytes=500, step_seconds=0.5, steps=90, options=AUTO),
+    HiddenTransfer(
+        "fragments-auto-100mb", megabytes=100, step_seconds=0.1, steps=600, options=AUTO, bar=1.08
+    ),
+    HiddenTransfer(
+        "fragments-auto-1gb",
+        megabytes=1000,
+        step_seconds=0.5,
+        steps=120,
+        options=AUTO,
+        replicas=2,
+        mbit=0,
+    ),
+    StreamingMemory(
+        "fragments-auto-memory", megabytes=100, options=AUTO, replicas=4, mbit=100, bar=8
+    ),
     StreamingMemory("fragments-memory-100mb", megabytes=100),
     StreamingMemory("fragments-memory-1gb", megabytes=1000),
     *JOBS,

@@ -15,13 +15,20 @@ import statistics
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Callable, Sequence
+from typing import Callable, Sequence
 
 from job_scenarios import SiteMachines, all_reduce_seconds, outputs_of
 from machines import CHECKOUT, Machines, address
 from rows import Row
 
-_COUNT, _MBIT, _SLOW_MBIT, _SLOWEST_MBIT = 8, 100, 10, 2
+_COUNT = 8
+_MBIT = 100
+_SLOW_MBIT = 10
+_SLOWEST_MBIT = 2
+# For the scenarios that time a round.
+_ROUND_MEGABYTES = 2
+_ROUND_STEPS = 64
+_SETTLING_STEPS = 18  # the trainer leaves out two more
 _WHAT = f"{_COUNT} machines at {_MBIT} Mbit/s by the launcher, one at {_SLOW_MBIT}"
 _TRAINER = Path(__file__).resolve().with_name("measured_trainer.py")
 
@@ -37,16 +44,28 @@ def _launch(machines: Machines, build: Path, words: Callable[[int], Sequence[obj
     return outputs_of(machines, commands, build)
 
 
+def _trainer_words(
+    megabytes: int, steps: int, pause_seconds: float = 0, settling_steps: int = 0
+) -> list[object]:
+    """The arguments of measured_trainer.py."""
+    return [megabytes, steps, pause_seconds, settling_steps]
+
+
 def _mean_of_fast(build: Path, has_slow: bool, key: str, *words: object) -> float:
     """Runs measured_trainer.py, and averages its figure `key` over the fast machines."""
-    with SiteMachines([_COUNT], _MBIT, 0) as machines:
+    with SiteMachines([_COUNT], _MBIT, uplink_mbit=0) as machines:
         if has_slow:
             _slow_down(machines)
         outputs = _launch(machines, build, lambda _: [_TRAINER, *words])
-    results: list[Any] = [json.loads(output) for output in outputs]
+    results: list[dict[str, float]] = [json.loads(output) for output in outputs]
     if (arrived := min(each["arrived"] for each in results)) < 0.99:
         raise RuntimeError(f"only {arrived:.0%} of the segments arrived")
     return float(statistics.mean(each[key] for each in results[:-1]))
+
+
+def _round_seconds(build: Path, has_slow: bool) -> float:
+    words = _trainer_words(_ROUND_MEGABYTES, _ROUND_STEPS, settling_steps=_SETTLING_STEPS)
+    return _mean_of_fast(build, has_slow, "seconds", *words) / _ROUND_STEPS
 
 
 @dataclass(frozen=True)
@@ -58,14 +77,11 @@ class SlowRound:
     needs = ("networks", "module:torch")
 
     def measure(self, build: Path) -> list[Row]:
-        megabytes, steps, settling = 2, 64, 18  # the trainer leaves out two more
-        equal, slow = (
-            _mean_of_fast(build, has_slow, "seconds", megabytes, steps, 0, settling) / steps
-            for has_slow in (False, True)
-        )
-        with SiteMachines([_COUNT], _MBIT, 0) as machines:
+        equal = _round_seconds(build, has_slow=False)
+        slow = _round_seconds(build, has_slow=True)
+        with SiteMachines([_COUNT], _MBIT, uplink_mbit=0) as machines:
             _slow_down(machines)
-            gloo = all_reduce_seconds(machines, build, megabytes, steps=3)
+            gloo = all_reduce_seconds(machines, build, _ROUND_MEGABYTES, steps=3)
         rows = []
         for name, against, other, bar in (
             ("slow", "none slow", equal, 1.3),
@@ -85,9 +101,9 @@ class EqualRound:
     needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
-        megabytes, steps = 2, 64
-        seconds = _mean_of_fast(build, False, "seconds", megabytes, steps, 0, 18) / steps
-        what, figure = f"{_COUNT} machines at {_MBIT} Mbit/s", seconds / (8 * megabytes / _MBIT)
+        seconds = _round_seconds(build, has_slow=False)
+        what = f"{_COUNT} machines at {_MBIT} Mbit/s"
+        figure = seconds / (8 * _ROUND_MEGABYTES / _MBIT)
         detail = f"a round takes {seconds:.3f} s"
         return [Row(self.name, what, figure, "less", None, detail, "one model on the link")]
 
@@ -101,8 +117,9 @@ class SlowLocalSteps:
     needs = ("networks",)
 
     def measure(self, build: Path) -> list[Row]:
+        words = _trainer_words(megabytes=20, steps=2500, pause_seconds=0.02)
         equal, slow = (
-            _mean_of_fast(build, has_slow, "local_steps", 20, 2500, 0.02, 0, "--auto")
+            _mean_of_fast(build, has_slow, "local_steps", *words, "--auto")
             for has_slow in (False, True)
         )
         detail = f"the others' local steps: {slow:.0f} against {equal:.0f}"
@@ -125,7 +142,7 @@ class SlowLoss:
     def _loss(self, build: Path, count: int) -> float:
         script = CHECKOUT / "client/python/examples/char_gpt.py"
         words = [f"WORLD_SIZE={count}", sys.executable, script, "--local-steps=auto"]
-        with SiteMachines([count], _MBIT, 0) as machines:
+        with SiteMachines([count], _MBIT, uplink_mbit=0) as machines:
             if count == _COUNT:
                 _slow_down(machines)
             outputs = _launch(machines, build, lambda k: ["env", f"RANK={k}", *words])
@@ -148,7 +165,7 @@ class LongAlone:
 
     def _loss(self, build: Path, count: int) -> float:
         script = _TRAINER.with_name("letters_trainer.py")
-        with SiteMachines([count], _MBIT, 0) as machines:
+        with SiteMachines([count], _MBIT, uplink_mbit=0) as machines:
             if count == _COUNT:
                 machines.set_rates(_COUNT - 1, _SLOWEST_MBIT, _SLOWEST_MBIT)
             return float(_launch(machines, build, lambda k: [script, k])[0])

@@ -33,14 +33,15 @@ class Sizing(Large):
     """Each row is the relative error of a formula."""
 
     def measure(self, build: Path) -> list[Row]:
-        mean, join = self.run(build)
-        traffic = 3600e-9 * mean["sent_bytes"] / mean["wall_seconds"]
-        measured = mean["local_steps"], mean["peak_bytes"] / 1e6, join, traffic
+        mean, join_seconds = self.run(build)
+        gb_per_hour = 3600e-9 * mean["sent_bytes"] / mean["wall_seconds"]
+        measured = mean["local_steps"], mean["peak_bytes"] / 1e6, join_seconds, gb_per_hour
         millions = self.load.weights() / 1e6
         calculated = calculate(millions, self.load.step_seconds, self.mbit, self.founders)
         rows = []
         for (name, bar), real, guess in zip(self.rows.items(), measured, calculated):
-            error, detail = abs(guess / real - 1), f"{guess:.1f} calculated, {real:.1f} measured"
+            error = abs(guess / real - 1)
+            detail = f"{guess:.1f} calculated, {real:.1f} measured"
             rows.append(Row(f"{self.name}-{name}", self.describe(), error, "less", bar, detail))
         return rows
 
@@ -51,7 +52,13 @@ def _sizing(load: Workload, machines: int, mbit: int) -> Sizing:
 
 
 SIZINGS = (
-    _sizing(Workload(12, 768, 50257, step_seconds=1, steps=70), machines=3, mbit=40),
-    _sizing(Workload(6, 512, 16000, step_seconds=0.5, steps=130), machines=4, mbit=10),
-    _sizing(Workload(4, 384, 8000, step_seconds=0.25, steps=240), machines=8, mbit=5),
+    _sizing(
+        Workload(layers=12, width=768, words=50257, step_seconds=1, steps=70), machines=3, mbit=40
+    ),
+    _sizing(
+        Workload(layers=6, width=512, words=16000, step_seconds=0.5, steps=130), machines=4, mbit=10
+    ),
+    _sizing(
+        Workload(layers=4, width=384, words=8000, step_seconds=0.25, steps=240), machines=8, mbit=5
+    ),
 )

@@ -56,7 +56,7 @@ def _processor_seconds(daemons: Certified) -> float:
     ticks = 0
     for process in daemons.processes.values():
         fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
+        ticks += int(fields[11]) + int(fields[12])  # utime and stime
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
@@ -72,6 +72,7 @@ def _traffic(
     """Measures the rate and CPU cost of a run. An earlier run opens the connections."""
 
     def totals() -> tuple[float, float]:
+        """The bytes that both daemons have received, and the seconds that those took."""
         links = [link for k in range(2) for link in daemons.links(k)]
         if {link["transport"] for link in links} != {transport}:
             raise RuntimeError(f"the links do not take the path {transport}: {links}")
@@ -79,12 +80,17 @@ def _traffic(
         rates = [link["goodput_bytes_per_second"] for link in links]
         return sum(received), sum(each / rate for each, rate in zip(received, rates))
 
-    _train(machines, "first", megabytes, 1)
-    (bytes_before, busy_before), used_before = totals(), _processor_seconds(daemons)
+    _train(machines, "first", megabytes, rounds=1)
+    bytes_before, busy_before = totals()
+    cpu_before = _processor_seconds(daemons)
     _train(machines, "second", megabytes, rounds)
-    (bytes_after, busy_after), used = totals(), _processor_seconds(daemons) - used_before
-    moved = bytes_after - bytes_before
-    return _Traffic(8e-6 * moved / (busy_after - busy_before), 1e9 * used / moved)
+    bytes_after, busy_after = totals()
+    cpu_seconds = _processor_seconds(daemons) - cpu_before
+    moved_bytes = bytes_after - bytes_before
+    return _Traffic(
+        mbit=8e-6 * moved_bytes / (busy_after - busy_before),
+        processor_seconds_a_gigabyte=1e9 * cpu_seconds / moved_bytes,
+    )
 
 
 @dataclass(frozen=True)
@@ -100,8 +106,11 @@ class StreamOverLink:
     needs = FAR_NEEDS
 
     def measure(self, build: Path) -> list[Row]:
-        far = self.round_trip_ms > 0
-        with FarMachines(1000, self.round_trip_ms, 0) if far else Machines(2, 1000) as machines:
+        if self.round_trip_ms > 0:
+            network = FarMachines(mbit=1000, round_trip_ms=self.round_trip_ms, loss_percent=0)
+        else:
+            network = Machines(2, mbit=1000)
+        with network as machines:
             plain_mbit = iperf_mbit(machines)
             daemons = Certified(machines, build=build)
             for k in range(2):
@@ -180,7 +189,7 @@ class StreamOnLoopback:
         return [speed, cost]
 
     def _measure(self, build: Path, transport: str, *flags: str) -> _Traffic:
-        with Machines(2, 0) as machines:
+        with Machines(2, mbit=0) as machines:
             daemons = Certified(machines, build=build)
             for k in range(2):
                 daemons.start_on_loopback(k, *flags)

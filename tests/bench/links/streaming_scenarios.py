@@ -54,7 +54,9 @@ class PretendedTraining:
         time.sleep(max(end - time.monotonic(), 0))
 
 
-def _mesh(machines: Machines, k: int, weights: Any, options: dict[str, Any]) -> weightmesh.Mesh:
+def _mesh(
+    machines: Machines, k: int, weights: numpy.ndarray, options: dict[str, Any]
+) -> weightmesh.Mesh:
     import weightmesh  # from the checkout that the command line names
 
     return weightmesh.Mesh(
@@ -109,13 +111,17 @@ class HiddenTransfer:
         ]
 
     def _train_alone(self, k: int) -> float:
-        training, steps, began = PretendedTraining(self.megabytes, k), 6, time.monotonic()
+        training = PretendedTraining(self.megabytes, k)
+        steps = 6
+        began = time.monotonic()
         for _ in range(steps):
             training.step(self.step_seconds)
         return (time.monotonic() - began) / steps
 
     def _train(self, machines: Machines, k: int) -> tuple[float, float, int]:
-        training, due, arrived = PretendedTraining(self.megabytes, k), 0, 0
+        """Returns the seconds per step, the share of segments that arrived, and the local steps."""
+        training = PretendedTraining(self.megabytes, k)
+        due = arrived = 0
         with _mesh(machines, k, training.weights, self.options) as mesh:
             began = time.monotonic()
             for _ in range(self.steps):
@@ -159,12 +165,15 @@ class StreamingMemory:
         ]
 
     def _train(self, machines: Machines, k: int) -> tuple[int, int]:
+        """Returns the bytes beyond the model after the last step, and at the peak."""
         import weightmesh  # noqa: F401  (its modules are no memory of a run)
 
         training = PretendedTraining(self.megabytes, k)
         training.weights += k
-        daemon, before = daemon_of(machines.socket(k)), resident_bytes(None)
-        samples, is_done = [0], threading.Event()
+        daemon = daemon_of(machines.socket(k))
+        before = resident_bytes(daemon=None)
+        samples = [0]
+        is_done = threading.Event()
 
         def watch() -> None:
             while not is_done.wait(0.01):

@@ -22,6 +22,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 from unittest import mock
 
 import torch
@@ -32,6 +33,8 @@ from meshes import Clock, MeshTest  # noqa: E402
 from rows import Row  # noqa: E402
 
 AUTO = {"local_steps": "auto", "bandwidth_mbit": 1e-9, "replicas_min": 2, "start_step": 0}
+GPT2_SIZE = {"layers": 12, "width": 768, "words": 50257}
+SMOKE_SIZE = {"layers": 1, "width": 32, "words": 100}
 # The name of a row, what it measures, its bar, and the baseline of a time.
 ROWS = (
     ("checkpoint-stall", "the stall of a timed checkpoint", 1.5, "one copy of the state"),
@@ -40,6 +43,12 @@ ROWS = (
     ("checkpoint-save-memory", "mesh.save", 2, ""),
     ("checkpoint-resume-memory", "a resume, beyond what stays", None, ""),
 )
+
+
+class Measurement(NamedTuple):
+    seconds: float
+    peak_above_start_bytes: int
+    peak_above_end_bytes: int
 
 
 def gpt2(layers, width, words):
@@ -55,14 +64,17 @@ def memory_bytes(name):
 
 @contextlib.contextmanager
 def measuring(found, what):
-    """Notes the seconds, and how far the peak of the memory lies above its start and its end."""
+    """Appends a Measurement of the block to found[what]."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
-    Path("/proc/self/clear_refs").write_text("5")
-    before, began = memory_bytes("VmRSS"), time.perf_counter()
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    before = memory_bytes("VmRSS")
+    began = time.perf_counter()
     yield
-    seconds, peak = time.perf_counter() - began, memory_bytes("VmHWM")
-    found.setdefault(what, []).append((seconds, peak - before, peak - memory_bytes("VmRSS")))
+    seconds = time.perf_counter() - began
+    peak = memory_bytes("VmHWM")
+    after = memory_bytes("VmRSS")
+    found.setdefault(what, []).append(Measurement(seconds, peak - before, peak - after))
 
 
 def save_plainly(model, optimizer, path):
@@ -84,11 +96,11 @@ def run_peer(replicas, model):
 
 def measure_writes(replicas, size, path, found):
     """Measures each kind of save and its baseline, and adds the results to `found`."""
-    model = gpt2(*size)
+    model = gpt2(**size)
     optimizer = torch.optim.AdamW(model)
     clock = replicas.enterContext(mock.patch("weightmesh._lifecycle.writes.monotonic", Clock()))
     threads = replicas.enterContext(ThreadPoolExecutor())
-    peer = threads.submit(run_peer, replicas, gpt2(*size))
+    peer = threads.submit(run_peer, replicas, gpt2(**size))
     with replicas.mesh(model, "r", **AUTO, checkpoint=path, state={"adam": optimizer}) as mesh:
         for value in model:
             value.grad = torch.ones_like(value)
@@ -128,7 +140,7 @@ def measure(size, found):
         replicas.setUp()
         path = replicas.new_folder() / "run.pt"
         measure_writes(replicas, size, path, found)
-        model = gpt2(*size)
+        model = gpt2(**size)
         options = {"run_id": "next", "resume": path, "state": {"adam": torch.optim.AdamW(model)}}
         with measuring(found, "a resume, beyond what stays"):
             mesh = replicas.mesh(model, "r", local_steps="auto", **options)
@@ -138,13 +150,14 @@ def measure(size, found):
 
 
 def rows(size, turns):
-    found, weights = {}, sum(map(torch.numel, gpt2(*size)))
+    found = {}
+    weights = sum(map(torch.numel, gpt2(**size)))
     for _ in range(turns):
         measure(size, found)
     for name, what, bar, against in ROWS:
         seconds, above_start, above_end = zip(*found[what])
         if against:
-            own, plain = min(seconds), min(found[against])[0]
+            own, plain = min(seconds), min(found[against]).seconds
             detail = f"{own:.2f} s; {against}: {plain:.2f} s"
             yield Row(name, what, own / plain, "less", bar, detail, against)
         else:
@@ -164,7 +177,8 @@ def main():
         return
     logging.getLogger("weightmesh").setLevel(logging.ERROR)
     torch.set_num_threads(1)
-    size, turns = ((1, 32, 100), 1) if options.smoke else ((12, 768, 50257), options.turns)
+    size = SMOKE_SIZE if options.smoke else GPT2_SIZE
+    turns = 1 if options.smoke else options.turns
     with open(options.json, "a") as file:
         for row in rows(size, turns):
             if row.name.startswith(options.only):

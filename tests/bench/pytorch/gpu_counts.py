@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from pathlib import Path
-from typing import Any, Iterator
+from typing import TYPE_CHECKING, Iterator
 
 import torch
 
@@ -29,7 +29,12 @@ import gpus  # noqa: E402
 from meshes import SECONDS_MAX, MeshTest, in_threads  # noqa: E402
 from rows import Row  # noqa: E402
 
-FIRST_STEPS, STEPS = (6, 6)  # the first ones bring the global model to the GPU, and are not counted
+if TYPE_CHECKING:
+    from weightmesh import Mesh
+    from weightmesh._native.library import Totals
+
+FIRST_STEPS = 6  # they bring the global model to the GPU, and are not counted
+STEPS = 6
 RUN_STEPS = 80  # so short a run has 2 local steps, however slow the kernels of the double are
 STEP_SECONDS = 10
 WAITS_MAX = 6
@@ -52,7 +57,7 @@ def gpt2(width: int, dtype: torch.dtype, device: str) -> torch.nn.Module:
     return torch.nn.ParameterList((torch.rand(x) + 1).to(device, dtype) for x in shapes)
 
 
-def await_exchanges(mesh: Any) -> None:
+def await_exchanges(mesh: Mesh) -> None:
     """Waits until this process's threads are idle and the count of updates stays the same."""
     updates, seconds = -1, 0.0
     while updates != mesh._replica.look().updates or time.process_time() > seconds + 0.01:
@@ -61,10 +66,12 @@ def await_exchanges(mesh: Any) -> None:
 
 
 def rows(name: str, width: int) -> Iterator[Row]:
-    replicas, together = MeshTest(), threading.Barrier(2, timeout=10 * SECONDS_MAX)
+    replicas = MeshTest()
+    together = threading.Barrier(2, timeout=10 * SECONDS_MAX)
 
-    def work(mesh: Any, model: Any) -> tuple[list[Any], Any]:
-        optimizer, counts = (torch.optim.SGD(model.parameters(), lr=0.01, foreach=True), [])
+    def work(mesh: Mesh, model: torch.nn.ParameterList) -> tuple[list[gpus.AllWork], Totals]:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, foreach=True)
+        counts = []
         for value in model:
             value.grad = torch.rand_like(value)
         for _ in mesh.until(FIRST_STEPS + STEPS, total=RUN_STEPS):
@@ -84,8 +91,9 @@ def rows(name: str, width: int) -> Iterator[Row]:
     models = [gpt2(width, dtype, device) for device in ("cuda", "cpu")]
     parameters = sum(value.numel() for value in models[0].parameters())
 
-    def train(k: int) -> tuple[list[Any], Any]:
-        options = {"local_steps": "auto", "start_step": 0, "global_memory": (memory, None)[k]}
+    def train(k: int) -> tuple[list[gpus.AllWork], Totals]:
+        global_memory = memory if k == 0 else None
+        options = {"local_steps": "auto", "start_step": 0, "global_memory": global_memory}
         with replicas.mesh(models[k], f"r{k}", replicas_min=2, **options) as mesh:
             return work(mesh, models[k])
 
@@ -99,7 +107,7 @@ def rows(name: str, width: int) -> Iterator[Row]:
     detail = f"{min(waits)} to {max(waits)}; {operators:.0f} operators of PyTorch"
     what = "waits for the GPU in a step"
     yield Row(
-        f"global-waits-{name}", what, sum(waits) / STEPS, "less", WAITS_MAX, detail, "", "waits"
+        f"global-waits-{name}", what, sum(waits) / STEPS, "less", WAITS_MAX, detail, unit="waits"
     )
     detail = f"{parameters:,} parameters, {totals.local_steps} local steps, {totals.bits} bits"
     crossed = sum(each.bus_bytes for each in counts) / STEPS / parameters

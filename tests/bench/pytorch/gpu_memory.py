@@ -17,7 +17,8 @@ import tempfile
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[3]
-STEPS, WIDTH = 3, 1000
+STEPS = 3
+WIDTH = 1000  # so each layer has a million weights
 CASES = [(kind, dtype) for kind in ("DDP", "FSDP2") for dtype in ("bfloat16", "float32")]
 
 
@@ -31,15 +32,19 @@ def train(layers: int) -> None:
     def measure(kind: str, dtype: torch.dtype) -> list[int]:
         """Returns the bytes at the peak, and between two steps."""
         torch.manual_seed(0)
-        parts = [torch.nn.Linear(WIDTH, WIDTH, False, "cuda", dtype) for _ in range(layers)]
+        parts = [
+            torch.nn.Linear(WIDTH, WIDTH, bias=False, device="cuda", dtype=dtype)
+            for _ in range(layers)
+        ]
         torch.manual_seed(1 + dist.get_rank())
         for each in parts:
             each.weight.data *= 3**0.5  # This keeps the size of the activations.
         model: torch.nn.Module = torch.nn.Sequential(*parts)
         if kind == "DDP":
             model = torch.nn.parallel.DistributedDataParallel(model)
-        for each in [*parts, model] if kind == "FSDP2" else ():
-            fully_shard(each)
+        elif kind == "FSDP2":
+            for each in [*parts, model]:
+                fully_shard(each)
         optimizer = torch.optim.SGD(model.parameters(), 0.01, foreach=False)
         for step in range(STEPS):
             optimizer.zero_grad()
@@ -87,4 +92,8 @@ def main(layers: int) -> None:
 
 
 if __name__ == "__main__":
-    (train if "RANK" in os.environ else main)(int(sys.argv[1]) if sys.argv[1:] else 100)
+    million_weights = int(sys.argv[1]) if sys.argv[1:] else 100
+    if "RANK" in os.environ:
+        train(layers=million_weights)
+    else:
+        main(layers=million_weights)

@@ -61,12 +61,15 @@ def measure(device, elements, dtype, settings):
 
 def rows(name, elements, turns, case):
     pairs = [[measure(k, elements, *case) for k in ("cpu", "cuda")] for _ in range(turns)]
-    on_cpu, by_copies = (min(seconds for seconds, _ in side) for side in zip(*pairs))
+    cpu_runs, gpu_runs = zip(*pairs)
+    on_cpu = min(seconds for seconds, _ in cpu_runs)
+    by_copies = min(seconds for seconds, _ in gpu_runs)
     where = "the driver's double" if gpus.IS_DOUBLE else torch.cuda.get_device_name()
     detail = f"{1000 * by_copies:.1f} ms on {where}, {1000 * on_cpu:.1f} ms on the CPU"
     yield Row(name, "a step", by_copies / on_cpu, "less", None, detail, "a model on the CPU")
-    what, crossed = "over the bus, for a parameter and step", pairs[0][1][1] / elements
-    yield Row(f"{name}-bus", what, crossed, "less", None, what, unit="bytes")
+    what = "over the bus, for a parameter and step"
+    _, bus_bytes = gpu_runs[0]
+    yield Row(f"{name}-bus", what, bus_bytes / elements, "less", None, what, unit="bytes")
 
 
 def main():
@@ -77,11 +80,12 @@ def main():
     options = parser.parse_args()
     logging.getLogger("weightmesh").setLevel(logging.ERROR)
     torch.set_num_threads(1)
-    size = (8000, 1) if options.smoke else (8_000_000, 3)
+    elements = 8000 if options.smoke else 8_000_000
+    turns = 1 if options.smoke else 3
     with open(options.json, "a") as file:
         for name, case in CASES.items():
             if f"host-copies-{name}-bus".startswith(options.only):
-                for row in rows(f"host-copies-{name}", *size, case):
+                for row in rows(f"host-copies-{name}", elements, turns, case):
                     print(row.as_text(), flush=True)
                     print(row.as_json(), file=file)
 

@@ -61,7 +61,10 @@ def _use_torchft(
     lighthouse = None if rank else LighthouseServer(f"{address(0)}:{LIGHTHOUSE_PORT}", _MACHINES)
     manager = torchft_manager(model, rank, _MACHINES, address(0))
     fragments = [model[k::_FRAGMENTS] for k in range(_FRAGMENTS)]
-    outer = [torch.optim.SGD(each.parameters(), 0.7, 0.8, nesterov=True) for each in fragments]
+    outer = [
+        torch.optim.SGD(each.parameters(), lr=0.7, momentum=0.8, nesterov=True)
+        for each in fragments
+    ]
     delay = _LOCAL_STEPS // _FRAGMENTS - 1
     diloco = DiLoCo(manager, fragments, optimizer, outer, _LOCAL_STEPS, fragment_sync_delay=delay)
     return lighthouse, diloco.__enter__()
@@ -75,10 +78,12 @@ def _train(method: str, rank: int, folder: str) -> None:
     import weightmesh  # it needs the library, which the rivals of slow_link.py do without
 
     __import__("torchft.local_sgd")  # imported first, so that it is not measured
-    training = PretendedTraining(100, rank)
+    training = PretendedTraining(megabytes=100, replica=rank)
     model = torch.nn.ParameterList(map(torch.from_numpy, training.weights))
     optimizer = torch.optim.AdamW(model.parameters())
-    before, peak, mesh, daemon = resident_bytes(None), 0, None, None
+    before = resident_bytes(daemon=None)
+    peak = 0
+    mesh = daemon = None
     if method == "torchft":
         _kept = _use_torchft(model, optimizer, rank)
     else:
@@ -92,7 +97,7 @@ def _train(method: str, rank: int, folder: str) -> None:
             socket_path=path,
         )
         daemon = daemon_of(path)
-    for steps in _FIRST_STEPS, _STEPS[method]:
+    for steps in _FIRST_STEPS, _STEPS[method]:  # only the second pass is timed
         began, sent = time.monotonic(), _sent_bytes()
         for _ in range(steps):
             training.step(_STEP_SECONDS)

@@ -120,7 +120,8 @@ class Race:
             sent = sum(map(network.sent_bytes, ranks)) / len(ranks)
             results = [torch.load(network.folder / f"result-{k}") for k in ranks]
         mean = torch.stack([each["weights"] for each in results]).mean(0)
-        first, seconds = results[0], results[0]["seconds"]
+        first = results[0]
+        seconds = first["seconds"]
         return {
             "loss": task.test_loss(mean),
             "steps": first["steps"],
@@ -164,7 +165,10 @@ class Race:
         os.setsid()  # Linux shares the cores among sessions, and each launcher has one, too
         _keep_freed_memory()
         os.environ["GLOO_SOCKET_IFNAME"] = "wire"
-        self._use_diloco(rank) if self._method == "diloco" else self._use_ddp(rank)
+        if self._method == "diloco":
+            self._use_diloco(rank)
+        else:
+            self._use_ddp(rank)
         self._barrier.wait()
         real_began, waited = time.monotonic(), _core_wait_seconds()
         began = self._clock(0)
@@ -200,11 +204,12 @@ class Race:
         """Returns the time in seconds. With `link_clock` it is computed from steps and bytes."""
         if not self._settings.link_clock:
             return time.monotonic()
-        sent = int(Path("/proc/self/net/dev").read_text().partition("wire:")[2].split()[8])
-        computing = steps * self._workload.step_seconds
-        return (self._settings.batches - 1) * computing + max(
-            computing, 8e-6 * sent / self._task.mbit
-        )
+        counters = Path("/proc/self/net/dev").read_text().partition("wire:")[2].split()
+        sent_bytes = int(counters[8])
+        link_seconds = 8e-6 * sent_bytes / self._task.mbit
+        batch_seconds = steps * self._workload.step_seconds  # for one batch of each step
+        # The exchange overlaps only with the last batch of a step.
+        return (self._settings.batches - 1) * batch_seconds + max(batch_seconds, link_seconds)
 
     def _common_progress(self, step: int, seconds: float) -> float:
         """Returns the fraction of the time that has passed, equal on all ranks for one step.

@@ -58,13 +58,16 @@ class Unchanged(Scenario):
 
         A lone machine gets no launcher.
         """
-        task, count = Task(workload), workload.machines
+        task = Task(workload)
+        count = workload.machines
         with Network([task.mbit] * count, round_trip_ms=self.round_trip_ms) as network:
             commands = []
             for k in range(count):
                 role = f"--join={address(0)}" if k else f"--nnodes={count}"
-                launcher = ["-m", "weightmesh", "run", "--address=wire", "--ddp", role]
-                launcher = [*launcher, f"--nproc-per-node={self.ranks}"] * (count > 1)
+                launcher = []
+                if count > 1:
+                    launcher += ["-m", "weightmesh", "run", "--address=wire", "--ddp", role]
+                    launcher.append(f"--nproc-per-node={self.ranks}")
                 arguments = self.script, json.dumps(asdict(workload)), network.folder
                 commands.append([sys.executable, "-B", *launcher, _SCRIPT, *arguments])
             try:
@@ -72,7 +75,8 @@ class Unchanged(Scenario):
                     network, commands, BUILD, START_SECONDS_MAX + 4 * workload.seconds
                 )
             finally:
-                sys.stderr.writelines(warnings := list(warnings_of(network)))
+                warnings = list(warnings_of(network))
+                sys.stderr.writelines(warnings)
             figures = [json.loads(each.splitlines()[-1]) for each in outputs]
             report = {name: statistics.mean(each[name] for each in figures) for name in figures[0]}
             if self.script != "trainer":

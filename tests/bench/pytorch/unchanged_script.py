@@ -23,12 +23,16 @@ import torch.distributed as dist
 from slow_link_task import RATE, Task, Workload, schedule, sleep_until
 
 _LOGGED_STEPS = 10
+# When the first layer began each pass. The sleep counts from there, so that it hides no sync.
+_passes: list[float] = []
 
 
 def loop(task: Task, folder: Path, is_sharded: bool = False) -> dict[str, float]:
-    workload, waits = task.workload, []
+    workload = task.workload
+    waits = []
     dist.init_process_group("gloo")
-    module, task.workload = task.model, replace(workload, machines=dist.get_world_size())
+    module = task.model
+    task.workload = replace(workload, machines=dist.get_world_size())
     if is_sharded:
         from torch.distributed.fsdp import fully_shard
 
@@ -63,14 +67,16 @@ def trainer(task: Task, folder: Path) -> dict[str, float]:
             super().__init__()
             self.layers = task.model
 
-        def forward(self, input_ids: Any, labels: Any, **counts: Any) -> dict[str, torch.Tensor]:
+        def forward(
+            self, input_ids: torch.Tensor, labels: torch.Tensor, **counts: Any
+        ) -> dict[str, torch.Tensor]:
             sums = torch.nn.functional.cross_entropy(
                 self.layers(input_ids), labels, reduction="sum"
             )
             return {"loss": sums / counts["num_items_in_batch"]}
 
     class Pause(transformers.TrainerCallback):
-        def on_optimizer_step(self, *unused: Any, **unused_too: Any) -> None:
+        def on_optimizer_step(self, *unused: object, **unused_too: object) -> None:
             sleep_until(_passes[-1] + task.workload.step_seconds)
 
     arguments = transformers.TrainingArguments(
@@ -82,13 +88,10 @@ def trainer(task: Task, folder: Path) -> dict[str, float]:
         ddp_find_unused_parameters=False,
         disable_tqdm=True,
     )
-    rows: Any = [{"input_ids": x[:-1], "labels": x[-1]} for x in task.draw(0, batches=100)]
+    rows = [{"input_ids": x[:-1], "labels": x[-1]} for x in task.draw(0, batches=100)]
     transformers.Trainer(Model(), arguments, train_dataset=rows, callbacks=[Pause()]).train()
     return {"seconds": time.monotonic() - _passes[0]}
 
-
-# When the first layer began each pass. The sleep counts from there, so that it hides no sync.
-_passes: list[float] = []
 
 if __name__ == "__main__":
     name, fields, path = sys.argv[1:]

@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any, Iterable
+from typing import Iterable
 
 HERE = Path(__file__).resolve().parent
 CHECKOUT = HERE.parents[2]
@@ -43,13 +43,12 @@ class Runner:
     """Trains with the package and the release build of `checkout`."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        self._seeds, self._kept = options.seeds, options.results
+        self._seeds = options.seeds
+        self._kept = options.results  # a file with one [name of a run, loss] per line, or None
         self._checkout = options.checkout.resolve()
         self._known: dict[str, float] = {}
-        for line in (
-            self._kept.read_text().splitlines() if self._kept and self._kept.exists() else ()
-        ):
-            self._known.update([json.loads(line)])
+        if self._kept and self._kept.exists():
+            self._known.update(map(json.loads, self._kept.read_text().splitlines()))
 
     def loss(self, run: Run) -> float:
         """The mean over the seeds."""
@@ -65,7 +64,8 @@ class Runner:
         return self._known[name]
 
     def _train(self, run: Run) -> float:
-        task, build = TASKS[run.task], self._checkout / "build/release"
+        task = TASKS[run.task]
+        build = self._checkout / "build/release"
         environment = {
             **os.environ,
             "OMP_NUM_THREADS": "1",
@@ -75,14 +75,18 @@ class Runner:
             "WEIGHTMESH_LIBRARY": str(build / "lib/libweightmesh.so"),
             "WEIGHTMESH_PROGRAMS": str(build / "bin"),
         }
-        launcher = ["-m", "weightmesh", "run", f"--local={run.replicas}"]
-        launcher += [f"--max-restarts={run.steps}"] * bool(run.kill_every)
-        data, model = task.data(), task.model().eval()
+        launcher = []
+        if run.method in MESHES:
+            launcher += ["-m", "weightmesh", "run", f"--local={run.replicas}"]
+            if run.kill_every:
+                launcher.append(f"--max-restarts={run.steps}")
+        data = task.data()
+        model = task.model().eval()
         with tempfile.TemporaryDirectory(prefix="weightmesh-") as name:
             folder = Path(name)
             torch.save(data, folder / "data.pt")
             (folder / "run.json").write_text(json.dumps(run))
-            command = [*launcher * (run.method in MESHES), str(HERE / "worth_trainer.py"), name]
+            command = [*launcher, str(HERE / "worth_trainer.py"), name]
             subprocess.run(
                 [sys.executable, "-B", *command],
                 env=environment,
@@ -110,9 +114,11 @@ def usual_run(name: str) -> Run:
     return Run(name, "single", 1, task.batch, task.steps, task.rate, seed=0)
 
 
-def print_row(cells: Iterable[Any], is_head: bool = False) -> None:
+def print_row(cells: Iterable[object], is_head: bool = False) -> None:
     texts = [f"{cell:.3f}" if isinstance(cell, float) else str(cell) for cell in cells]
-    print("\n" * is_head + "| " + " | ".join(texts) + " |", flush=True)
+    if is_head:
+        print()
+    print("| " + " | ".join(texts) + " |", flush=True)
     if is_head:
         print("|---" * len(texts) + "|")
 
@@ -130,7 +136,10 @@ def print_losses(runner: Runner, options: argparse.Namespace) -> None:
 
 
 def speedup_of(loss: float, alone: list[float]) -> float:
-    """`alone` has the losses after 1, 2, 4, ... times the steps. Between them it is linear."""
+    """How many times as long one machine must train to reach `loss`.
+
+    `alone` has its losses after 1, 2, 4, ... times as long. The exponent is interpolated linearly.
+    """
     k = min(sum(loss < each for each in alone[1:]), len(alone) - 2)
     part = (alone[k] - loss) / (alone[k] - alone[k + 1])
     return math.pow(2, k + part)
@@ -156,12 +165,15 @@ def with_local_steps(ddp: Run, count: int, local_steps: int) -> Run:
 
 
 def print_speedups(runner: Runner, options: argparse.Namespace) -> None:
-    rows, ddp = {}, ONE_MACHINE
+    rows = {}
+    ddp = ONE_MACHINE
     for count in options.replicas:
         ddp = tuned(runner, ddp._replace(batch=count * ONE_MACHINE.batch))
         runs = [ddp, *(with_local_steps(ddp, count, each) for each in LOCAL_STEPS)]
         rows[count] = list(map(runner.loss, runs))
-    best, alone = min(map(min, rows.values())), [tuned(runner, ONE_MACHINE, accumulates=True)]
+    best = min(map(min, rows.values()))
+    # Double one machine's training until it reaches the best loss of the table, or LONGER_MAX.
+    alone = [tuned(runner, ONE_MACHINE, accumulates=True)]
     while len(alone) < 2 or (runner.loss(alone[-1]) > best and 2 ** len(alone) <= LONGER_MAX):
         alone.append(tuned(runner, alone[-1]._replace(batch=2 * alone[-1].batch), accumulates=True))
     curve = list(map(runner.loss, alone))

@@ -7,11 +7,11 @@ import pathlib
 import random
 import re
 import sysconfig
-from typing import Any, Callable, NamedTuple
+from typing import Callable, NamedTuple, Tuple, Union
 
 import char_gpt
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 CONTEXT = 8  # letters from which the model `letters` guesses the next
 STRETCH = 24  # symbols in an example of `lstm` and `lora`
@@ -22,20 +22,23 @@ DISTILGPT2 = "distilbert/distilgpt2"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PACKAGES = "asyncio", "email", "http", "importlib", "logging", "multiprocessing", "unittest", "xml"
 
+Rows = Tuple[Tensor, Tensor]  # inputs and their labels
+Data = Union[Tensor, Rows]
+
 
 class Task(NamedTuple):
     """`data` makes tensors to learn from and to test on. `draw` takes a batch from one of them."""
 
     model: Callable[[], nn.Module]
-    data: Callable[[], tuple[Any, Any]]
-    draw: Callable[[Any, int, torch.Generator], tuple[Any, Any]]
-    loss: Callable[[Any, Any, Any], Any]
+    data: Callable[[], tuple[Data, Data]]
+    draw: Callable[[Data, int, torch.Generator], tuple[Tensor, Tensor]]  # gives inputs and labels
+    loss: Callable[[nn.Module, Tensor, Tensor], Tensor]
     steps: int
     batch: int  # of all replicas together
-    rate: float
-    tested: int
+    rate: float  # the peak learning rate
+    tested: int  # the number of examples in the test
     is_pretrained: bool = False
-    clips: bool = True
+    clips: bool = True  # whether the gradients' norm is clipped
 
     def rate_share(self, step: int, steps: int) -> float:
         if not self.is_pretrained:
@@ -43,16 +46,16 @@ class Task(NamedTuple):
         return min((step + 1) / (0.1 * steps), (steps - step) / (0.9 * steps))
 
 
-def _texts() -> tuple[Any, Any]:
+def _texts() -> tuple[Tensor, Tensor]:
     learn, test = char_gpt.read_texts()
     return learn, test
 
 
-def _classes_loss(model: Any, inputs: Any, labels: Any) -> Any:
+def _classes_loss(model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
     return nn.functional.cross_entropy(model(inputs), labels)
 
 
-def _draw_rows(rows: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
+def _draw_rows(rows: Rows, count: int, rng: torch.Generator) -> tuple[Tensor, Tensor]:
     inputs, labels = rows
     chosen = torch.randperm(len(labels), generator=rng)[:count]
     return inputs[chosen], labels[chosen]
@@ -68,7 +71,7 @@ def _letters() -> nn.Module:
     )
 
 
-def _draw_letters(text: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
+def _draw_letters(text: Tensor, count: int, rng: torch.Generator) -> tuple[Tensor, Tensor]:
     begins = torch.randint(len(text) - CONTEXT, (count, 1), generator=rng)
     letters = text[begins + torch.arange(CONTEXT + 1)].long()
     return letters[:, :-1], letters[:, -1]
@@ -81,17 +84,17 @@ class _Recurrent(nn.Module):
         self.lstm = nn.LSTM(32, 128, batch_first=True)
         self.head = nn.Linear(128, char_gpt.SYMBOLS)
 
-    def forward(self, letters: Any) -> Any:
+    def forward(self, letters: Tensor) -> Tensor:
         return self.head(self.lstm(self.embedding(letters))[0]).transpose(1, 2)
 
 
-def _draw_stretches(text: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
+def _draw_stretches(text: Tensor, count: int, rng: torch.Generator) -> tuple[Tensor, Tensor]:
     begins = torch.randint(len(text) - STRETCH, (count, 1), generator=rng)
     symbols = text[begins + torch.arange(STRETCH + 1)].long()
     return symbols[:, :-1], symbols[:, 1:]
 
 
-def _words_gpt(width: int = WORDS_WIDTH, words: int = WORDS) -> Any:
+def _words_gpt(width: int = WORDS_WIDTH, words: int = WORDS) -> nn.Module:
     """By default 5.1 million weights, and matrices of several tiles of a global model."""
     model = char_gpt.GPT(width, layers=2, heads=max(width // 64, 2))
     model.letters = nn.Embedding(words, width)
@@ -101,7 +104,7 @@ def _words_gpt(width: int = WORDS_WIDTH, words: int = WORDS) -> Any:
     return model
 
 
-def _words() -> tuple[Any, Any]:
+def _words() -> tuple[Tensor, Tensor]:
     """Words, signs and indented line breaks. 0 stands for all the rare ones."""
     word = re.compile(rb"[A-Z]?[a-z]+|[A-Z]+|\n *|\S")
     texts = [word.findall(each.numpy().tobytes()) for each in _texts()]
@@ -118,25 +121,25 @@ class _Recommender(nn.Module):
         for table in self.users, self.items:
             nn.init.normal_(table.weight, std=0.05)
 
-    def forward(self, pairs: Any) -> Any:
+    def forward(self, pairs: Tensor) -> Tensor:
         score = (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(1)
         return torch.stack([torch.zeros_like(score), score], 1)
 
 
-def _tastes() -> tuple[Any, Any]:
+def _tastes() -> tuple[Tensor, Tensor]:
     """The hidden factors of users and items. Each batch is new, so the test can share them."""
     factors = torch.randn(2, USERS, 8, generator=torch.Generator().manual_seed(0))
     return factors, factors
 
 
-def _draw_clicks(factors: Any, count: int, rng: torch.Generator) -> tuple[Any, Any]:
+def _draw_clicks(factors: Tensor, count: int, rng: torch.Generator) -> tuple[Tensor, Tensor]:
     """Users and items follow Zipf's law, and the popular ones are spread over the table."""
     pairs = (USERS ** torch.rand(count, 2, generator=rng)).long() * 7919 % USERS
     liking = (factors[0, pairs[:, 0]] * factors[1, pairs[:, 1]]).sum(1).sigmoid()
     return pairs, torch.bernoulli(liking, generator=rng).long()
 
 
-def _lora() -> Any:
+def _lora() -> nn.Module:
     import peft
     import transformers
 
@@ -146,7 +149,7 @@ def _lora() -> Any:
     return peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=32, fan_in_fan_out=True))
 
 
-def _tokens() -> tuple[Any, Any]:
+def _tokens() -> tuple[Tensor, Tensor]:
     import transformers
 
     tokenizer = transformers.AutoTokenizer.from_pretrained(DISTILGPT2, model_max_length=10**9)
@@ -155,23 +158,24 @@ def _tokens() -> tuple[Any, Any]:
     return learn, test
 
 
-def _tokens_loss(model: Any, inputs: Any, labels: Any) -> Any:
+def _tokens_loss(model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
     return nn.functional.cross_entropy(model(inputs).logits.flatten(0, 1), labels.flatten())
 
 
-def _resnet() -> Any:
+def _resnet() -> nn.Module:
     import timm
 
     return timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=10)
 
 
-def _digits() -> tuple[Any, Any]:
+def _digits() -> tuple[Rows, Rows]:
     """scikit-learn's digits at 32 x 32, each three times with another shift and noise."""
     from sklearn.datasets import load_digits
 
     pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
     large = nn.functional.interpolate(pixels.float().view(-1, 1, 8, 8) / 8 - 1, 24, mode="bilinear")
-    framed, rng = nn.functional.pad(large, [5] * 4, value=-1), torch.Generator().manual_seed(0)
+    framed = nn.functional.pad(large, [5] * 4, value=-1)
+    rng = torch.Generator().manual_seed(0)
     parts = []
     for rows in torch.randperm(len(labels), generator=rng).split(1400):
         chosen = rows.repeat(3)
@@ -196,17 +200,18 @@ class _MiniLM(nn.Module):
         )
         self.head = nn.Linear(self.encoder.config.hidden_size, len(PACKAGES))
 
-    def forward(self, tokens: Any) -> Any:
+    def forward(self, tokens: Tensor) -> Tensor:
         present = tokens != 0
         states = self.encoder(tokens, attention_mask=present).last_hidden_state
         return self.head((states * present[..., None]).sum(1) / present.sum(1, keepdim=True))
 
 
-def _source_lines() -> tuple[Any, Any]:
+def _source_lines() -> tuple[Rows, Rows]:
     """The first 16 tokens of long lines in Python's library. The label is their package."""
     import transformers
 
-    rng, label_of = random.Random(0), {}
+    rng = random.Random(0)
+    label_of = {}
     for label, package in enumerate(PACKAGES):
         files = pathlib.Path(sysconfig.get_path("stdlib"), package).rglob("*.py")
         lines = {line.strip() for file in files for line in file.read_text().splitlines()}
@@ -220,20 +225,90 @@ def _source_lines() -> tuple[Any, Any]:
     return (tokens[768:], labels[768:]), (tokens[:768], labels[:768])
 
 
-_GPT = char_gpt.GPT, _texts, char_gpt.draw_batch, nn.Module.__call__
+def _gpt_task(
+    model: Callable[[], nn.Module], data: Callable[[], tuple[Data, Data]], **recipe: float
+) -> Task:
+    """A task for a char_gpt.GPT, whose forward pass returns the loss."""
+    return Task(model, data, draw=char_gpt.draw_batch, loss=nn.Module.__call__, **recipe)
+
+
 TASKS = {
     "letters": Task(
-        _letters, _texts, _draw_letters, _classes_loss, 1000, 256, 0.04, 20_000, clips=False
+        _letters,
+        _texts,
+        _draw_letters,
+        _classes_loss,
+        steps=1000,
+        batch=256,
+        rate=0.04,
+        tested=20_000,
+        clips=False,
     ),
-    "gpt": Task(*_GPT, steps=960, batch=48, rate=0.005, tested=1000),
-    "words": Task(_words_gpt, _words, *_GPT[2:], steps=480, batch=8, rate=0.0015, tested=256),
-    "narrow": Task(lambda: _words_gpt(64), _words, *_GPT[2:], 2000, 16, 0.005, 256),
-    "tokens": Task(lambda: _words_gpt(32, TOKENS), _tokens, *_GPT[2:], 400, 4, 0.005, 64),
+    "gpt": _gpt_task(char_gpt.GPT, _texts, steps=960, batch=48, rate=0.005, tested=1000),
+    "words": _gpt_task(_words_gpt, _words, steps=480, batch=8, rate=0.0015, tested=256),
+    "narrow": _gpt_task(
+        lambda: _words_gpt(width=64), _words, steps=2000, batch=16, rate=0.005, tested=256
+    ),
+    "tokens": _gpt_task(
+        lambda: _words_gpt(width=32, words=TOKENS),
+        _tokens,
+        steps=400,
+        batch=4,
+        rate=0.005,
+        tested=64,
+    ),
     "recommender": Task(
-        _Recommender, _tastes, _draw_clicks, _classes_loss, 800, 1024, 0.02, 100_000, clips=False
+        _Recommender,
+        _tastes,
+        _draw_clicks,
+        _classes_loss,
+        steps=800,
+        batch=1024,
+        rate=0.02,
+        tested=100_000,
+        clips=False,
     ),
-    "lstm": Task(_Recurrent, _texts, _draw_stretches, _classes_loss, 800, 32, 0.02, 2000),
-    "lora": Task(_lora, _tokens, _draw_stretches, _tokens_loss, 80, 4, 2e-3, 128, True),
-    "resnet18": Task(_resnet, _digits, _draw_rows, _classes_loss, 60, 64, 3e-3, 1191, True),
-    "minilm": Task(_MiniLM, _source_lines, _draw_rows, _classes_loss, 90, 32, 2e-4, 768, True),
+    "lstm": Task(
+        _Recurrent,
+        _texts,
+        _draw_stretches,
+        _classes_loss,
+        steps=800,
+        batch=32,
+        rate=0.02,
+        tested=2000,
+    ),
+    "lora": Task(
+        _lora,
+        _tokens,
+        _draw_stretches,
+        _tokens_loss,
+        steps=80,
+        batch=4,
+        rate=2e-3,
+        tested=128,
+        is_pretrained=True,
+    ),
+    "resnet18": Task(
+        _resnet,
+        _digits,
+        _draw_rows,
+        _classes_loss,
+        steps=60,
+        batch=64,
+        rate=3e-3,
+        tested=1191,
+        is_pretrained=True,
+    ),
+    "minilm": Task(
+        _MiniLM,
+        _source_lines,
+        _draw_rows,
+        _classes_loss,
+        steps=90,
+        batch=32,
+        rate=2e-4,
+        tested=768,
+        is_pretrained=True,
+    ),
 }

@@ -57,8 +57,10 @@ class MuonWithAdamW(torch.optim.AdamW):
         tables = {x.weight for x in model.modules() if isinstance(x, torch.nn.Embedding)}
         hidden = dict.fromkeys(x for x in model.parameters() if x.dim() == 2 and x not in tables)
         rest = [x for x in model.parameters() if x not in hidden]
-        super().__init__(rest, rate, (0.9, 0.99), 1e-8, 0.1, fused=True)
-        self._muon = torch.optim.Muon(list(hidden), rate, 0.1, adjust_lr_fn="match_rms_adamw")
+        super().__init__(rest, rate, betas=(0.9, 0.99), eps=1e-8, weight_decay=0.1, fused=True)
+        self._muon = torch.optim.Muon(
+            list(hidden), rate, weight_decay=0.1, adjust_lr_fn="match_rms_adamw"
+        )
         self.register_step_post_hook(self._step_muon)
 
     def _step_muon(self, *unused: object) -> None:
@@ -77,19 +79,24 @@ def make_optimizer(model: torch.nn.Module, run: Run, task: Task) -> torch.optim.
         return torch.optim.Adam(model.parameters(), run.rate, fused=True)
     if task.is_pretrained:
         return torch.optim.AdamW(model.parameters(), run.rate, fused=True)
-    return torch.optim.AdamW(model.parameters(), run.rate, (0.9, 0.99), 1e-8, 0.1, fused=True)
+    return torch.optim.AdamW(
+        model.parameters(), run.rate, betas=(0.9, 0.99), eps=1e-8, weight_decay=0.1, fused=True
+    )
 
 
 def train(run: Run, folder: Path) -> None:
     """Writes model.pt, and its local steps and the bits on its link into seen-NUMBER."""
-    task, rank = TASKS[run.task], int(os.environ.get("WEIGHTMESH_LOCAL_REPLICA", 0))
+    task = TASKS[run.task]
+    rank = int(os.environ.get("WEIGHTMESH_LOCAL_REPLICA", 0))
     learn, _ = torch.load(folder / "data.pt")
     torch.manual_seed(run.seed)
     model = task.model().train()
     optimizer = make_optimizer(model, run, task)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda k: task.rate_share(k, run.steps))
-    mesh, share = None, slice(None)
-    local_steps: list[int] = []
+    mesh = None
+    share = slice(None)  # this trainer's part of each batch
+    local_steps: list[int] = []  # one entry for each step
+    # Replace the package's clock by one that advances GPU_SECONDS in each step.
     vars(course)["monotonic"] = lambda: GPU_SECONDS * len(local_steps)
     parameters = sum(each.numel() for each in model.parameters() if each.requires_grad)
     if run.method in MESHES:
