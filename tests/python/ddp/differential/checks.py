@@ -4,6 +4,11 @@ The run under DDP is the `reference`. Each rank records *events*, and an event's
 kind, source line and batch. A script expects one of three outcomes, which check_right,
 check_refused and check_stops verify. Each check yields (kind of fault, explanation).
 
+`job.events[rank]` lists a rank's events. An event has either a "value", or a description of the
+model: the three parts below, and checksums of its "parameters", "buffers" and the optimizer's
+"moments". Its "ema" is the checksum of a moving average that is swapped in, and its "file" has just
+been saved or loaded. Both may be None.
+
 Trained weights depend on timing, so the model (task.py) has parts with predictable values:
 - `tally` has an entry per rank and *window* of batches, which only that training raises.
 - `probe` is 1, and changes only when the script sets weights by hand. A *reset* makes it 2.
@@ -83,7 +88,7 @@ def _allowed_missed_averages(script, job):
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
     # The other ranks reach their swap first.
     swaps_alone |= reads_alone and script.has("swap on all ranks")
-    allowed = {
+    allowed = {  # by the words with which a warning gives its reason
         "swapped in": swaps_alone or script.has("no barrier before a reset"),
         "already replaced": script.has("no barrier before a reset"),
         "of the time": is_frequent or script.has("swap on all ranks"),
@@ -125,7 +130,9 @@ def check_stops(script, job, reference):
         yield "no model", f"{RESCUE_FILE} is missing"
         return
     common = reference.events[0][: min(map(len, job.events))]
-    for last in [each for each in common if each["kind"] == "training"][-1:]:
+    trained = [each for each in common if each["kind"] == "training"]
+    if trained:
+        last = trained[-1]
         saved = {**last, **job.files[RESCUE_FILE], "kind": RESCUE_FILE}
         yield from _check_weights(script, saved, last)
 
@@ -198,8 +205,9 @@ def _check_weights(script, event, expected):
         return
     wanted = expected["probe"][0]
     is_reset = wanted != 1
+    tolerance = _RESET_TOLERANCE if is_reset else 0
     for probe in event["probe"]:
-        if not abs(probe - wanted) <= _RESET_TOLERANCE * is_reset:
+        if not abs(probe - wanted) <= tolerance:  # NaN fails, too
             kind = "reset" if is_reset else "leak"
             yield kind, f"{_name(event)} has the probe {probe}, not {wanted}"
     if event["kind"] not in ("training", "checkpoint") and event.get("is_averaged", True):

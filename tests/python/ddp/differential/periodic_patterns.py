@@ -5,6 +5,9 @@ The differential test runs generated torchrun scripts under real DDP and under `
 choose patterns at random, and add their source text to the named slots of a Script. A *swap* puts
 the moving average (EMA) into the model for a while. In a *bad batch*, one rank's gradient is not
 finite. The calls of `record` write what the test later compares.
+
+`choose`, `add` and `join` ignore false arguments, so `flag and "text"` is an optional one. `when`
+puts code under an `if`, unless its condition is false.
 """
 
 from . import sharding_patterns
@@ -113,13 +116,15 @@ def add_evaluation(script):
         return
     is_alone = ranks == "rank 0"
     # Recording the number of ranks as a pattern makes CI's scripts cover each number.
-    script.choose(f"ranks per machine for evaluation on {ranks}", script.ranks)
+    script.force(f"ranks per machine for evaluation on {ranks}", script.ranks)
     # Under torchrun, too, a wrapper that broadcasts buffers would wait for the other ranks.
-    wrapper = not (is_alone and script.has("buffers", "broadcast")) and "model"
+    wrapper = None if is_alone and script.has("buffers", "broadcast") else "model"
     callee = script.choose(f"callee on {ranks}", wrapper, "net")
     backup, swap, restore, ema = _choose_swap(script, f"swap on {ranks}")
-    start, places = [backup, swap], ["before the backup", "before the swap", "after the swap"]
-    start.insert(places.index(script.choose("eval()", *places)) if swap else 0, f"{callee}.eval()")
+    places = ["before the backup", "before the swap", "after the swap"]
+    eval_position = places.index(script.choose("eval()", *places)) if swap else 0
+    start = [backup, swap]
+    start.insert(eval_position, f"{callee}.eval()")
     text = when(
         is_alone and "rank == 0",
         *start,

@@ -41,11 +41,12 @@ def _sum_of(tensors, measure):
     terms = []
     for value in tensors:
         ranks = [RANK]
-        if hasattr(value, "placements"):
+        if hasattr(value, "placements"):  # a DTensor
             mesh, part = value.device_mesh, value.detach().to_local()
             if value.placements[-1].is_shard():
                 ranks = next(x for x in mesh.mesh.view(-1, mesh.size(-1)).tolist() if RANK in x)
-            first = ranks.index(RANK) * -(-len(value) // len(ranks))
+            shard_rows = (len(value) + len(ranks) - 1) // len(ranks)
+            first = ranks.index(RANK) * shard_rows
             value = part.new_zeros(value.shape)
             value[first : first + len(part)] = part
         terms.append([ranks, measure(value)])

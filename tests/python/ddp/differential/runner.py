@@ -49,7 +49,8 @@ class Job:
             return f"the last lines and batches that the ranks have recorded are {places}"
         causes = re.findall(rf"(?:{checks.REFUSAL}|\w+(?:Error|Exception)): .*", self.output)
         cause = causes[0] if causes else " ".join(self.output.splitlines()[-3:])
-        return f"the job ends with {self.code}" + f": {cause}" * bool(self.code)
+        ending = f"the job ends with {self.code}"
+        return f"{ending}: {cause}" if self.code else ending
 
 
 class Runner(contextlib.ExitStack):
@@ -57,7 +58,8 @@ class Runner(contextlib.ExitStack):
 
     def __init__(self, checkout=CHECKOUT, keep=None, seconds=PATIENCE_SECONDS):
         super().__init__()
-        self.keep, self._seconds = keep or BUILD / "differential", seconds
+        self.keep = keep or BUILD / "differential"
+        self._seconds = seconds
         self._folder = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
         inherited = {k: v for k, v in os.environ.items() if not _FOREIGN_VARIABLES.search(k)}
         inherited.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
@@ -69,7 +71,7 @@ class Runner(contextlib.ExitStack):
             "TMPDIR": str(self._folder),
             "WEIGHTMESH_PROGRAMS": str(BUILD / "bin"),
         }
-        modules = ["gpus"] * (os.environ.get("DEVICE") == "cuda")
+        modules = ["gpus"] if os.environ.get("DEVICE") == "cuda" else []
         of_server = {**inherited, "PYTHONPATH": str(HERE.parents[1])}
         self._python = start_fork_server(self.enter_context, self._folder, of_server, modules)
 
@@ -150,9 +152,8 @@ class Runner(contextlib.ExitStack):
         reader_code, text = self._execute(folder, reader, [{}], PATIENCE_SECONDS)
         (folder / "files.txt").write_text(text)
         files = json.loads(text.splitlines()[-1]) if reader_code == 0 else {}
-        return Job(
-            code, output, _add_shards(events), dict(zip(files, *_add_shards([[*files.values()]])))
-        )
+        (descriptions,) = _add_shards([list(files.values())])  # as the events of a single rank
+        return Job(code, output, _add_shards(events), dict(zip(files, descriptions)))
 
     def _execute(self, folder, command, variables, seconds):
         """Runs a process for each set of variables. Returns the exit code or None, and the text."""
@@ -169,11 +170,13 @@ class Runner(contextlib.ExitStack):
 def _add_shards(events):
     """Sums the parts that the ranks have recorded of sharded tensors.
 
+    Such a field is {"terms": [[the ranks that hold a tensor, this rank's part], ...]}.
     Events are matched across ranks by line and occurrence. One that lacks a rank's part is dropped.
     """
     keyed = []
     for own in events:
-        counts, places = collections.defaultdict(itertools.count), (x.get("line") for x in own)
+        counts = collections.defaultdict(itertools.count)
+        places = (x.get("line") for x in own)
         keyed.append({(line, next(counts[line])): each for line, each in zip(places, own)})
 
     def total(key, name, value):

@@ -12,7 +12,8 @@ import random
 import re
 import textwrap
 
-EPOCHS, EPOCH_BATCHES = 4, 12
+EPOCHS = 4
+EPOCH_BATCHES = 12
 RESUME_EPOCH = 2
 
 # A line with only <name> is a slot.
@@ -82,6 +83,7 @@ def indent(text):
 
 
 def join(*blocks):
+    """Dedents and joins blocks of code. False ones, as from `flag and "code"`, are left out."""
     return "\n".join(textwrap.dedent(each).strip() for each in blocks if each)
 
 
@@ -91,9 +93,12 @@ class Script:
         self.random = random.Random(seed)
         self.patterns = set()  # pairs of a topic and the chosen option
         self.offered = set()  # also those that were not chosen
-        self.machines, self.ranks = 2, 1
-        self.is_in_place = self.has_dtensors = False  # whether FSDP2 or `replicate` applies
-        self.stop_epochs = [EPOCHS]  # the argument of each launch, which is its last epoch
+        self.machines = 2
+        self.ranks = 1  # of each machine
+        self.is_in_place = False  # FSDP2 or `replicate` changes the model, without a wrapper
+        self.has_dtensors = False
+        # The script is launched once for each entry, in one folder, and gets it as `last_epoch`.
+        self.stop_epochs = [EPOCHS]
         self.passes = 1  # backward passes outside no_sync, for each batch
         self.refusal = None  # the cause for which the last launch must be refused
         self._slots = collections.defaultdict(list)
@@ -107,6 +112,10 @@ class Script:
         option = self.random.choice(options)
         self.patterns.add((topic, option))
         return option
+
+    def force(self, topic, option):
+        """Records a pattern that has no alternative. Like `choose`, it draws random numbers."""
+        self.choose(topic, option)
 
     def maybe(self, topic, chance):
         return bool(self.choose(topic, "yes", chance=chance))

@@ -11,6 +11,7 @@ from .script import indent, join
 _WORLD = "dist.init_device_mesh(DEVICE, (world,))"
 _HYBRID = 'dist.init_device_mesh(DEVICE, (world // {0}, {0}), mesh_dim_names=("copies", "shards"))'
 _FULLY_SHARD = "from torch.distributed.fsdp import fully_shard"
+_APPLY = "for part in net.body[0], net:\n    {function}(part, mesh=mesh{options})"
 _NO_SYNC = """
 @contextlib.contextmanager
 def no_sync():
@@ -32,27 +33,25 @@ GATHERS = {
 
 def choose_layout(script):
     in_place = ["FSDP2"] * 3 + ["HSDP"] * 2 + ["replicate with FSDP", "replicate"]
-    layout = script.choose("layout", "ZeRO", *in_place * HAS_FSDP2)
+    layouts = ["ZeRO", *in_place] if HAS_FSDP2 else ["ZeRO"]
+    layout = script.choose("layout", *layouts)
     script.is_in_place = layout != "ZeRO"
     script.has_dtensors = layout not in ("ZeRO", "replicate")
 
 
 def add_model(script, arguments):
     """Adds the model. It also defines `make_net`, because such a model cannot be deep-copied."""
-    mesh, calls = _WORLD, "for part in net.body[0], net:\n    {}(part, mesh=mesh{})"
+    mesh = _HYBRID.format(script.ranks) if script.has("layout", "HSDP") else _WORLD
     if script.has("layout", "replicate"):
         imports = "from torch.distributed._composable.replicate import replicate"
         calls = "replicate(net)"
     elif script.has("layout", "replicate with FSDP"):
         imports = "from torch.distributed._composable.replicate_with_fsdp import replicate"
-        calls = calls.format("replicate", "")
+        calls = _APPLY.format(function="replicate", options="")
     else:
         option = script.choose("reshard_after_forward", "None", "True", "False")
-        imports, calls = (
-            _FULLY_SHARD,
-            calls.format("fully_shard", f", reshard_after_forward={option}"),
-        )
-        mesh = _HYBRID.format(script.ranks) if script.has("layout", "HSDP") else mesh
+        imports = _FULLY_SHARD
+        calls = _APPLY.format(function="fully_shard", options=f", reshard_after_forward={option}")
     script.add(
         "imports",
         imports,

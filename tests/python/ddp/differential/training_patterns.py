@@ -5,6 +5,8 @@ The differential test runs generated torchrun scripts under real DDP and under `
 accumulation or a GradScaler. `script.choose` and `script.maybe` pick patterns at random and
 remember them, and `script.add` puts code into a named slot of the script's outline. The calls of
 `record` write what the test later compares.
+
+`choose`, `add` and `join` ignore false arguments, so `flag and "text"` is an optional one.
 """
 
 from . import sharding_patterns
@@ -34,19 +36,21 @@ STEP_OPTIMIZERS = "for optimizer in optimizers:\n    optimizer.step()"
 
 
 def add_model(script):
-    arguments = ["batch_norm=True"] * script.maybe("BatchNorm", 0.25)
+    arguments = ["batch_norm=True"] if script.maybe("BatchNorm", 0.25) else []
     if center := script.choose("buffer", "fixed", "moving", chance=0.3):
         arguments.append(f"center_rate={0.1 if center == 'moving' else 0.0}")
     if script.is_in_place:
-        script.choose("buffers", arguments and "own")
+        if arguments:  # each of them adds a buffer
+            script.force("buffers", "own")
         sharding_patterns.add_model(script, arguments)
         return
     buffers = arguments and script.choose("buffers", "broadcast", "broadcast", "own")
+    ddp_options = ", broadcast_buffers=False" if buffers == "own" else ""
     script.add(
         "model",
         f"torch.manual_seed({script.choose('initial seed', '0', 'rank')})",
         f"net = Net({', '.join(arguments)})",
-        f"model = DistributedDataParallel(net{', broadcast_buffers=False' * (buffers == 'own')})",
+        f"model = DistributedDataParallel(net{ddp_options})",
     )
 
 
@@ -74,7 +78,7 @@ def add_optimizers(script):
 
 def choose_bad_batch(script):
     """Returns the batch in which one rank's gradient is not finite, or None."""
-    scalers = ["GradScaler", "GradScaler, counting updates"] * HAS_CPU_SCALER
+    scalers = ["GradScaler", "GradScaler, counting updates"] if HAS_CPU_SCALER else []
     if script.choose("bad batch", "continue", *scalers, chance=0.3):
         return script.random.randrange(EPOCHS * EPOCH_BATCHES)
     return None
@@ -83,6 +87,7 @@ def choose_bad_batch(script):
 def add_step(script, bad_batch):
     _add_pace(script)
     if script.maybe("skipped batches", 0.2):
+        # The bad batch is never among the skipped ones.
         remainder = ((bad_batch or 0) + script.random.randint(1, 6)) % 7
         script.add("skip", when(f"batch % 7 == {remainder}", "continue"))
     _add_passes_without_gradients(script)
@@ -107,7 +112,8 @@ def _add_passes_without_gradients(script):
     if callee := script.choose("pass without gradients", "model", "net", chance=0.2):
         # The wrapper may broadcast buffers, so all ranks must call it together.
         is_alone = callee == "net" and not script.is_in_place
-        script.add("setup", f"coin = random.Random({script.seed}{' + rank' * is_alone})")
+        seed = f"{script.seed} + rank" if is_alone else script.seed
+        script.add("setup", f"coin = random.Random({seed})")
         call = f"with torch.no_grad():\n    {callee}(inputs)"
         script.add(
             "before_forward", when("coin.random() < 0.5", call, sharding_patterns.reshard(script))
@@ -126,7 +132,8 @@ def _add_backward(script, bad_batch):
             "scaler.scale(loss).backward()" if _has_scaler(script) else "loss.backward()",
         )
 
-    text, is_plain = backward("loss_of(model, inputs, batch)"), not script.has_dtensors
+    text = backward("loss_of(model, inputs, batch)")
+    is_plain = not script.has_dtensors
     if form := script.choose("accumulation", "no_sync", "plain", chance=0.3):
         text = backward("loss_of(model, part, batch) / 2")
         if form == "no_sync":
@@ -225,9 +232,8 @@ def add_reset(script):
     epoch = script.random.choice([1, 3])
     # Without a barrier, faster machines reset their weights while rank 0 still needs the old ones.
     reads_alone = script.has("evaluation", "rank 0") or script.has("periodic save")
-    barrier = (
-        reads_alone and not script.maybe("no barrier before a reset", 0.5) and "dist.barrier()"
-    )
+    has_barrier = reads_alone and not script.maybe("no barrier before a reset", 0.5)
+    barrier = "dist.barrier()" if has_barrier else ""
     reset = "torch.manual_seed(7)\nnet.reset_parameters()"
     if form == "rollback":
         keep = 'best = copy.deepcopy(net.state_dict())\nbest["probe"].fill_(2)'
