@@ -79,9 +79,11 @@ class _Reader:
         text = self.text(name).lower()
         if text in ("yes", "true", "on", "1"):
             return True
-        if text not in ("no", "false", "off", "0", ""):
+        if text in ("no", "false", "off", "0"):
+            return False
+        if text:
             sys.exit(f"The setting {name} is {text!r}; give yes or no")
-        return default and not text  # no value gives the default
+        return default
 
     def definitions(self) -> list[str]:
         """NAME=VALUE for each setting cmake.define.NAME."""
@@ -92,7 +94,8 @@ class _Reader:
 def read(given: Given) -> Settings:
     """Ends the process if a setting is unknown, or cannot be followed."""
     reader = _Reader(given)
-    finished, build_type = reader.text("build"), reader.text("cmake.build-type") or "Release"
+    finished = reader.text("build")
+    build_type = reader.text("cmake.build-type") or "Release"
     options = [f"-D{each}" for each in reader.definitions() + reader.items("cmake.define")]
     if build_type != "Release":
         options.append(f"-DCMAKE_BUILD_TYPE={build_type}")
@@ -114,10 +117,10 @@ def read(given: Given) -> Settings:
         build_folder=reader.text("build-dir"),
         build_type=build_type,
         build_tag=reader.text("wheel.build-tag"),
-        strips=reader.flag("install.strip", build_type in ("Release", "MinSizeRel")),
+        strips=reader.flag("install.strip", default=build_type in ("Release", "MinSizeRel")),
         rebuilds_on_import=reader.flag("editable.rebuild"),
     )
-    is_strict = reader.flag("strict-config", True)
+    is_strict = reader.flag("strict-config", default=True)
     if is_strict and (unknown := sorted(reader.unread.keys() - _WITHOUT_EFFECT)):
         sys.exit(
             f"weightmesh's build has no setting {', '.join(unknown)}. If that is meant for another "

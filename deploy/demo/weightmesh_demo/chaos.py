@@ -11,8 +11,8 @@ each node's Presence:
 
 In the last rounds there are no strikes, and all nodes are brought back.
 
-The demo calls `update` after each poll of the daemons, and reads `presence`, `paused` and `counts`. A
-node's `k` is its number. `mesh` has the polled figures: `round` is the run's progress, and
+The demo calls `update` after each poll of the daemons, and reads `presence`, `paused` and `counts`.
+A node's `k` is its number. `mesh` has the polled figures: `round` is the run's progress, and
 `newest_round` the highest round of any replica. A replica's `mark` replaces its state in the table
 on the screen, and `is_active` says that its daemon has reported since then that it trains.
 """
@@ -57,7 +57,7 @@ class Chaos:
         self._now = self._begun_at = self._strike_due = 0.0
 
     def update(self, now: float, answers: Mapping[int, Any]) -> None:
-        """Follows the faults under way, and strikes when that is due. Call it after each update.
+        """Follows the faults under way, and strikes when that is due. Call it after each poll.
 
         `answers` has the statistics of each daemon that has answered, by its number.
         """
@@ -161,12 +161,16 @@ class Chaos:
     def _check_return(self, node: Node) -> None:
         """Decides whether a node that was started again trains, has come too late, or hangs."""
         k = node.k
-        is_active, is_new = self._mesh.replicas[k].is_active, self._has_new_trainer[k]
+        is_active = self._mesh.replicas[k].is_active
+        is_new = self._has_new_trainer[k]
+        is_old_and_alone = not is_new and not is_active
         if not is_active and node.trainer.is_running:
             self._check_timeout(node, "was started again, and did not train")
-        elif self._cluster.came_too_late(node) or not (is_active or is_new):
+        elif self._cluster.came_too_late(node) or is_old_and_alone:
             # The second case is an old trainer that has finished alone, before it could rejoin.
-            self._set_presence(k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over")
+            self._set_presence(
+                k, Presence.AWAY, "too late", f"replica {k} came too late: the run is over"
+            )
         else:  # it trains, or its new trainer has already trained to the end
             self.counts["joins" if is_new else "rejoins"] += 1
             text = f"replica {k} takes part again, after {self._now - self._since[k]:.1f} s"

@@ -219,8 +219,9 @@ def _normalize(words: Sequence[str]) -> list[str]:
         name, _, value = word.lower().partition("=")
         if name in _SWITCHES and value in ("true", "on", "yes", "1"):
             plain.append(name)
-        # A switch that is turned off is left out. All other words pass unchanged.
-        elif name not in _SWITCHES or value not in ("false", "off", "no", "0"):
+        elif name in _SWITCHES and value in ("false", "off", "no", "0"):
+            pass  # a switch that is turned off is left out
+        else:
             plain.append(word)
         if name in named:
             raise UsageError(f"{name} is given twice")
