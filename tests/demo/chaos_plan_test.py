@@ -5,6 +5,7 @@ The plan must be reproducible, and leave enough nodes to train. No process runs 
 """
 
 import collections
+import itertools
 import unittest
 
 import demos  # noqa: F401
@@ -27,13 +28,13 @@ def history(seed, count):
 
 class ChaosPlanTest(unittest.TestCase):
     def test_a_seed_gives_the_strikes_of_earlier_releases(self):
-        first = [strike[:2] for strike, _ in history(1, 8)][:3]
+        first = [strike[:2] for strike, _ in history(seed=1, count=8)][:3]
         self.assertEqual(first, [(4, Fault.PAUSE_TRAINER), (3, Fault.DRAIN), (7, Fault.DRAIN)])
-        self.assertEqual(list(history(1, 8)), list(history(1, 8)))
-        self.assertNotEqual(list(history(1, 8)), list(history(2, 8)))
+        self.assertEqual(list(history(seed=1, count=8)), list(history(seed=1, count=8)))
+        self.assertNotEqual(list(history(seed=1, count=8)), list(history(seed=2, count=8)))
 
     def test_everything_happens_to_everyone(self):
-        nodes, faults, pauses = zip(*(strike for strike, _ in history(1, 8)))
+        nodes, faults, pauses = zip(*(strike for strike, _ in history(seed=1, count=8)))
         self.assertEqual(set(nodes), set(range(8)))
         self.assertGreater(min(map(collections.Counter(faults).get, [*Fault, None])), STRIKES / 20)
         self.assertTrue(0 <= min(pauses) < max(pauses) < 1.5)
@@ -43,8 +44,12 @@ class ChaosPlanTest(unittest.TestCase):
             states = [nodes for _, nodes in history(7, count)]
             self.assertEqual({nodes[0] for nodes in states}, {HERE})
             self.assertEqual(max(count - nodes.count(HERE) for nodes in states), missing_max)
-            for life in zip(*states):  # three may be overdue at once, and a strike brings back one
-                self.assertNotIn("a" * (6 + 3 + 1), "".join(" a"[at is AWAY] for at in life))
+            # Three may be overdue at once, and a strike brings back one.
+            away_strikes_max = 6 + 3
+            for life in zip(*states):
+                for presence, streak in itertools.groupby(life):
+                    if presence is AWAY:
+                        self.assertLessEqual(len(list(streak)), away_strikes_max)
 
     def test_nodes_that_come_leave_or_are_paused_are_spared(self):
         three, four, eight = (ChaosPlan(3, count) for count in (3, 4, 8))

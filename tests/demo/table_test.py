@@ -61,7 +61,7 @@ class TableTest(unittest.TestCase):
 
     def test_states_and_marks(self):
         track = ReplicaTrack()
-        for change, expected in [  # state, is_active, counts, is_missing
+        for change, expected in [  # state, is_active, is_counted, is_missing
             ({"replicas": []}, ("starting", False, False, False)),
             (answer(9), ("training", True, True, False)),
             ("joining", ("joining", False, False, True)),
@@ -71,12 +71,18 @@ class TableTest(unittest.TestCase):
             (answer(9, "DRAINING"), ("draining", False, False, True)),
             (answer(9, "LEFT"), ("left", False, True, False)),
         ]:
-            track.mark(change) if isinstance(change, str) else track.update(0, change)
+            if isinstance(change, str):
+                track.mark(change)
+            else:
+                track.update(0, change)
             seen = track.state, track.is_active, track.is_counted, track.is_missing
             self.assertEqual(seen, expected)
 
     def test_progress_is_the_least_share_or_with_joins_the_newest_round(self):
-        for mesh, reached in (MeshTrack([90, 30]), 45), (MeshTrack([90, 90], True), 60):
+        for mesh, reached in (
+            (MeshTrack([90, 30]), 45),
+            (MeshTrack([90, 90], replicas_join=True), 60),
+        ):
             self.assertRegex(draw_table(mesh, 0)[0], r"^\[\.{30}\] round 0 of 90   starting$")
             mesh.update(0, {0: answer(60), 1: answer(15)})
             self.assertRegex(draw_line(mesh, 9), f"^round {reached} of 90 .* under way$")

@@ -37,6 +37,11 @@ def old_driver():
     return mock.patch.object(devices, "_find_obstacle", lambda _: "the driver is too old")
 
 
+def _source_of_copy(name, arguments):
+    """The operators are copy_(target, source) and _to_copy(source)."""
+    return arguments[1] if name == "copy_" else arguments[0]
+
+
 class Work(TorchDispatchMode):
     """Counts what this thread asks of PyTorch: operators but for views, the bytes that cross the
     bus, and how often the host waits for a GPU."""
@@ -44,14 +49,19 @@ class Work(TorchDispatchMode):
     operators = to_host = to_gpu = waits = 0
 
     def __torch_dispatch__(self, operator, types, arguments=(), named=None):
-        result, name = operator(*arguments, **(named or {})), operator.overloadpacket.__name__
-        self.operators += not operator.is_view
+        result = operator(*arguments, **(named or {}))
+        name = operator.overloadpacket.__name__
+        if not operator.is_view:
+            self.operators += 1
         if name in ("copy_", "_to_copy"):
-            source = arguments[name == "copy_"]
-            self.to_host += source.nbytes * (source.is_cuda > result.is_cuda)
-            self.to_gpu += source.nbytes * (source.is_cuda < result.is_cuda)
-            self.waits += source.is_cuda > result.is_cuda
-        self.waits += name in ("_local_scalar_dense", "nonzero") and arguments[0].is_cuda
+            source = _source_of_copy(name, arguments)
+            if source.is_cuda and not result.is_cuda:
+                self.to_host += source.nbytes
+                self.waits += 1
+            elif result.is_cuda and not source.is_cuda:
+                self.to_gpu += source.nbytes
+        if name in ("_local_scalar_dense", "nonzero") and arguments[0].is_cuda:
+            self.waits += 1
         return result
 
 
@@ -80,10 +90,15 @@ class AllWork(TorchDispatchMode):
 
     def __torch_dispatch__(self, operator, types, arguments=(), named=None):
         """The mock does these operators without the driver, so they are counted here."""
-        result, name = operator(*arguments, **(named or {})), operator.overloadpacket.__name__
-        self.operators += not operator.is_view
-        if name in ("copy_", "_to_copy") and arguments[name == "copy_"].is_cuda != result.is_cuda:
+        result = operator(*arguments, **(named or {}))
+        name = operator.overloadpacket.__name__
+        if not operator.is_view:
+            self.operators += 1
+        if name in ("copy_", "_to_copy"):
+            source = _source_of_copy(name, arguments)
+            if source.is_cuda != result.is_cuda:
+                self.waits += 1
+                self.bus_bytes += source.nbytes
+        if name in ("nonzero", "equal", "masked_select") and arguments[0].is_cuda:
             self.waits += 1
-            self.bus_bytes += arguments[name == "copy_"].nbytes
-        self.waits += name in ("nonzero", "equal", "masked_select") and arguments[0].is_cuda
         return result

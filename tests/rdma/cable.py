@@ -13,6 +13,16 @@ from collections import Counter
 from typing import Callable
 
 ROCE_PORT = 4791
+ETHER_TYPE_VLAN = 0x8100
+ETHER_TYPE_IPV4 = 0x0800
+ETHER_TYPE_IPV6 = 0x86DD
+# The sizes of a frame's parts.
+ETHERNET_BYTES = 14
+IPV6_BYTES = 40
+UDP_BYTES = 8
+TRANSPORT_BYTES = 12  # InfiniBand's base transport header, which begins with the operation code
+ACKNOWLEDGE_BYTES = 4  # a further header in all read responses but the middle ones
+CHECKSUM_BYTES = 4
 # Operation codes of a reliable connection, from InfiniBand's specification.
 READ_REQUEST = 12
 READ_MIDDLE = 14
@@ -25,22 +35,27 @@ def kind_and_payload(frame: bytes) -> tuple[str, int]:
     The kind is "tcp", "read request", "read response", "other rdma" or "other".
     """
     (ether_type,) = struct.unpack_from("!H", frame, 12)
-    if ether_type == 0x8100:  # a VLAN's tag
-        return kind_and_payload(frame[:12] + frame[16:])
-    if ether_type == 0x0800:
-        protocol, packet = frame[23], frame[14 + 4 * (frame[14] & 15) :]
-    elif ether_type == 0x86DD:
-        protocol, packet = frame[20], frame[54:]
+    if ether_type == ETHER_TYPE_VLAN:
+        return kind_and_payload(frame[:12] + frame[16:])  # without the tag
+    ip = frame[ETHERNET_BYTES:]
+    if ether_type == ETHER_TYPE_IPV4:
+        protocol = ip[9]
+        header_words = ip[0] & 15
+        packet = ip[4 * header_words :]
+    elif ether_type == ETHER_TYPE_IPV6:
+        protocol = ip[6]
+        packet = ip[IPV6_BYTES:]
     else:
         return "other", 0
     if protocol == socket.IPPROTO_TCP:
-        return "tcp", len(packet) - 4 * (packet[12] >> 4)
+        header_words = packet[12] >> 4
+        return "tcp", len(packet) - 4 * header_words
     if protocol != socket.IPPROTO_UDP or struct.unpack_from("!H", packet, 2)[0] != ROCE_PORT:
         return "other", 0
-    operation = packet[8]
-    payload = len(packet) - 8 - 12 - 4  # the headers of UDP and the transport, and a checksum
+    operation = packet[UDP_BYTES]
+    payload = len(packet) - UDP_BYTES - TRANSPORT_BYTES - CHECKSUM_BYTES
     if operation in READ_RESPONSES:
-        return "read response", payload - (0 if operation == READ_MIDDLE else 4)
+        return "read response", payload - (0 if operation == READ_MIDDLE else ACKNOWLEDGE_BYTES)
     return "read request" if operation == READ_REQUEST else "other rdma", payload
 
 

@@ -20,7 +20,7 @@ BY_TCP = r"tcp +eth0"
 
 class DaemonTest(Scenario):
     def mesh(self, options: str = "", versions: tuple[str, str] = (OLD, OLD)) -> list[Daemon]:
-        first = self.daemon(self.machines[0], None, options, ucx=versions[0])
+        first = self.daemon(self.machines[0], options=options, ucx=versions[0])
         return [first, self.daemon(self.machines[1], first, options, ucx=versions[1])]
 
     def average_by_rdma(self, daemons: list[Daemon]) -> list[Process]:
@@ -74,11 +74,11 @@ class DaemonTest(Scenario):
         self.stop(daemons)
 
     def test_the_device_that_the_doctor_advises_works_with_and_without_its_port(self) -> None:
-        without = self.daemon(self.machines[0], None, "--device eth0")
+        without = self.daemon(self.machines[0], options="--device eth0")
         without.wait_for("serves at")
         without.wait_for_ctl("doctor", r"--device[^\n]* rxe0:1")
         self.stop([without])
-        first = self.daemon(self.machines[0], None, "--device rxe0:1 --device eth0")
+        first = self.daemon(self.machines[0], options="--device rxe0:1 --device eth0")
         self.average_by_rdma([first, self.daemon(self.machines[1], first, "--device rxe0")])
 
     def test_a_dead_path_gives_way_to_tcp_and_is_taken_again(self) -> None:
@@ -126,9 +126,11 @@ class DaemonTest(Scenario):
         daemons = [first, self.daemon(self.machines[1], first)]
         self.stop(self.average_by_rdma(daemons))
         self.average(self.train(daemons, 4 * SEGMENT_KIB))
-        first.wait_for_ctl("links", BY_TCP + r"[^\n]*locked memory is 138 MiB[^\n]*MiB for the snapshots")
+        first.wait_for_ctl(
+            "links", BY_TCP + r"[^\n]*locked memory is 138 MiB[^\n]*MiB for the snapshots"
+        )
 
     def test_with_rdma_alone_too_little_locked_memory_ends_the_start(self) -> None:
-        daemon = self.daemon(self.machines[0], None, "--paths rdma", locked_kib=8192)
+        daemon = self.daemon(self.machines[0], options="--paths rdma", locked_kib=8192)
         self.assertEqual(daemon.wait(), 1)
         self.assertRegex(daemon.output(), "locked memory is 8 MiB.*128 MiB.*ulimit -l")

@@ -11,7 +11,7 @@ from scenario import NEW, OLD, Scenario
 
 class VersionsTest(Scenario):
     def test_both_releases_exchange_over_tcp(self) -> None:
-        old = self.daemon(self.machines[0], None, "--device eth0", ucx=OLD)
+        old = self.daemon(self.machines[0], options="--device eth0", ucx=OLD)
         new = self.daemon(self.machines[1], old, "--device eth0", ucx=NEW)
         # Larger than any segment of UCX.
         trainers = self.train([old, new], segment_kib=1024)
@@ -44,7 +44,7 @@ class VersionsTest(Scenario):
             f"ip route add {far} nexthop via 192.0.2.2 nexthop via 192.0.2.3",
             undo=f"ip route del {far}",
         )
-        new = self.daemon(self.machines[0], None, "--device eth0", ucx=NEW)
+        new = self.daemon(self.machines[0], options="--device eth0", ucx=NEW)
         old = self.daemon(self.machines[1], new, "--device far", ucx=OLD, ip=far)
         trainers = self.train([new, old])
         self.average(trainers)

@@ -14,6 +14,7 @@ import functools
 import os
 import pathlib
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -145,7 +146,7 @@ def replace_the_first(user):
     for launch in (late, *others):
         pids = launch.descendants()
         launch.process.terminate()
-        assert launch.wait() == 143 and not any(map(lives, pids)), str(launch)
+        assert launch.wait() == 128 + signal.SIGTERM and not any(map(lives, pids)), str(launch)
     assert not [file for folder in user.temporary for file in folder.iterdir()]
 
 
@@ -173,4 +174,6 @@ def main(wheels, *suites):
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:]) if sys.argv[1:] else sys.exit(__doc__)
+    if not sys.argv[1:]:
+        sys.exit(__doc__)
+    main(*sys.argv[1:])

@@ -88,7 +88,8 @@ class Portable(unittest.TestCase):
         self.assertEqual(set(re.findall(r" [^A] (.[^_\n]*)", listing)), {"weightmesh"})
 
     def test_the_library_has_machine_code_from_the_v100_on(self):
-        image, machine_code = LIBRARY.read_bytes(), 2
+        image = LIBRARY.read_bytes()
+        machine_code = 2  # the kind of such an entry
         entry = image.index(b"\x50\xed\x55\xba\x01\x00\x10\x00") + 16  # the header of a CUDA fatbin
         end = entry + struct.unpack_from("<Q", image, entry - 8)[0]
         found = set()

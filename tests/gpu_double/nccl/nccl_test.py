@@ -17,7 +17,8 @@ FORK = multiprocessing.get_context("fork")
 DEADLINE_SECONDS = 60
 # The exit code with which the mock ends a process that misuses it.
 STRICT_EXIT = 88
-REMOTE_ERROR, NOT_READY = 6, 600
+REMOTE_ERROR = 6  # ncclRemoteError
+NOT_READY = 600  # cudaErrorNotReady
 SUM, PRODUCT, MAX, MIN, AVERAGE = range(5)
 FORMATS = "bBiIqQefdH"  # the `struct` format of each NCCL data type; bfloat16 is given as its bits
 INT32, FLOAT32, BFLOAT16 = 2, 7, 9
@@ -48,7 +49,11 @@ class Buffer:
 
 
 def start(comm, function, values, *options, dtype=FLOAT32, outputs=None, stream=None):
-    """Queues a collective, and returns its output buffer."""
+    """Queues a collective, and returns its output buffer.
+
+    `options` are the reduction and then the root, as far as nccl<function> takes them. `outputs`
+    is the number of values in the result, if that differs from the input.
+    """
     outputs = outputs or len(values)
     source, target = Buffer(values, dtype), Buffer([0] * outputs, dtype)
     arguments = source.address, target.address, c_size_t(min(len(values), outputs)), dtype
@@ -86,7 +91,8 @@ class Nccl(unittest.TestCase):
 
     def test_results_of_collectives(self):
         def work(comm, rank):
-            own, same = [rank, 10 + rank, 20 + rank], self.assertEqual
+            own = [rank, 10 + rank, 20 + rank]
+            same = self.assertEqual
             same(call(comm, "Broadcast", own, 2), [2, 12, 22])
             same(call(comm, "Reduce", own, SUM, 1), [3, 33, 63] if rank == 1 else [0, 0, 0])
             same(call(comm, "ReduceScatter", own, AVERAGE, outputs=1), [10 * rank + 1])

@@ -3,7 +3,10 @@
 with_ptx.py calls `translate`, and links the result into the mock CUDA driver in place of
 kernels.cc. Each register becomes a 64-bit `Word` (see ptx_machine.h), and each instruction a C++
 statement. Below, a `kind` is a PTX type such as "f32", and a `value` the matching C++ type. Only
-the instructions that the kernels use are known; any other raises an error.
+the instructions that the kernels use are known; any other raises an error. Two translations:
+
+    add.s32 %r1, %r2, 4;    becomes    _r1 = int32_t(int32_t(_r2) + int32_t(4));
+    @%p1 bra DONE;          becomes    if (_p1) { goto DONE; }
 """
 
 from __future__ import annotations
@@ -76,6 +79,7 @@ CONTROLS = {"bra": "goto {0};", "ret": "return;", "bar.sync": "AwaitFibers();", 
 # Modifiers that need no code: hints, vector widths, and the rounding that the host uses anyway.
 IGNORED = {"uni", "cs", "nc", "volatile", "v2", "v4", "rn"}
 SPECIAL = {"%tid.x": "threadIdx.x", "%ctaid.x": "blockIdx.x"}
+# A declaration such as ".align 4 .b8 table[64]". The groups are its kind, name and optional count.
 VARIABLE = r"(?:\.align \d+ )?\.(\w+) (?:\.ptr (?:\.\w+ )?\.align \d+ )?([\w$]+)(?:\[(\d+)\])?"
 
 
@@ -108,9 +112,14 @@ def elements(operand: str) -> list[str]:
 
 def access(names: list[str], kind: str, operands: list[str]) -> str:
     """Translates a load, a store or an atomic operation."""
-    action, value = names[0], TYPES[kind]
-    address, registers = operands if action == "st" else operands[1::-1]
-    address, values = word(address), elements(registers)
+    action = names[0]
+    value = TYPES[kind]
+    if action == "st":  # the destination always comes first
+        address, registers = operands
+    else:
+        registers, address = operands[:2]
+    address = word(address)
+    values = elements(registers)
     if "shared" in names:
         address = f"shared_memory + uint32_t({address})"
     elif "param" not in names and "const" not in names:
@@ -137,7 +146,8 @@ def move_parts(kind: str, target: str, source: str) -> str:
 
 def compute(name: str, kinds: list[str], target: str, sources: list[str]) -> str:
     """Translates an instruction that FORMULAS describes."""
-    result, value, words = TYPES[kinds[0]], TYPES[kinds[-1]], [word(each) for each in sources]
+    result, value = TYPES[kinds[0]], TYPES[kinds[-1]]
+    words = [word(each) for each in sources]
     values = [read(value, each) for each in words]
     formula = FORMULAS[name].format(*values, words=words, bits=bits_of(kinds[-1]), type=value)
     if name.startswith("setp") or name.endswith("wide"):
@@ -196,10 +206,13 @@ def translate(ptx: str) -> str:
     for kind, name, count, values in re.findall(rf"\.const {VARIABLE} = (\{{.*?\}})", ptx):
         lines += [f"alignas(16) const {TYPES[kind]} {name}_values[{count}] = {values};"]
         lines += [f"const Word {name} = Word({name}_values);"]
-    shared, table = variables("shared", ptx), []
+    shared = variables("shared", ptx)
+    table = []  # the body of FindKernel
     for entry in ptx.split(".entry ")[1:]:
-        kernel, body = entry[: entry.index("(")], entry[entry.index("{") : entry.rindex("}") + 1]
-        parameters, offset = variables("param", entry), 0
+        kernel = entry[: entry.index("(")]
+        body = entry[entry.index("{") : entry.rindex("}") + 1]
+        parameters = variables("param", entry)
+        offset = 0  # of the next variable in shared memory
         lines += [f"static void {kernel}(void** arguments) {{ Word _;"]
         lines += [f"Word {name} = Word(arguments[{k}]);" for k, name in enumerate(parameters)]
         for name in (name for name in shared if name in body):

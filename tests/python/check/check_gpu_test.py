@@ -47,7 +47,7 @@ class Healthy(GpuTest):
     @mock.patch("launcher.launches.PATIENCE_SECONDS", 540)
     def test_all_that_one_machine_has_passes(self):
         launch = self.start("machine kernels memory ddp", seconds=500, CUDA_VISIBLE_DEVICES="0,1")
-        rows = self.rows(launch, 0)
+        rows = self.rows(launch, code=0)
         self.assertRegex(rows["GPU kernels"], r"^ok: .* on 2 GPUs; a round of \d+ MB takes")
         self.assertRegex(rows["shared GPU memory"], "^ok: exact mean")
         self.assertRegex(rows["--ddp on NCCL"], "^ok: 2 simulated machines of 2 ranks")
@@ -60,8 +60,10 @@ class BrokenKernels(CheckTest):
 
     def result_with(self, **settings):
         variables = {f"WEIGHTMESH_GPU_DOUBLE_{name}": value for name, value in settings.items()}
-        Settings(TOKEN, []).write(folder := self.new_folder())
-        (folder := folder / "kernels").mkdir()
+        parent = self.new_folder()
+        Settings(TOKEN, []).write(parent)
+        folder = parent / "kernels"
+        folder.mkdir()
         devices._find_obstacle.cache_clear()
         one_gpu = mock.patch("torch.cuda.device_count", lambda: 1)
         with one_gpu, mock.patch.dict(os.environ, self.environment(**variables)):
@@ -87,10 +89,12 @@ class Broken(GpuTest):
         launch = self.start(
             "memory", WEIGHTMESH_GPU_DOUBLE_FAULTS="cuMemImportFromShareableHandle:1=1"
         )
-        self.assertRegex(self.rows(launch, 1)["shared GPU memory"], "^FAILED: .*cannot be mapped")
+        self.assertRegex(
+            self.rows(launch, code=1)["shared GPU memory"], "^FAILED: .*cannot be mapped"
+        )
 
     def test_a_gpu_that_cannot_share_memory_is_not_tested(self):
-        rows = self.rows(self.start("memory", WEIGHTMESH_GPU_DOUBLE_VMM="0"), 0)
+        rows = self.rows(self.start("memory", WEIGHTMESH_GPU_DOUBLE_VMM="0"), code=0)
         self.assertRegex(rows["shared GPU memory"], "^not tested: .*cannot share memory")
 
     def test_an_all_reduce_that_fails_or_does_nothing(self):
@@ -98,14 +102,14 @@ class Broken(GpuTest):
             broken = self.library("nccl.so", f"int ncclAllReduce() {{ return {result}; }}")
             variables = {"LD_PRELOAD": f"{broken}:{os.environ['LD_PRELOAD']}"}
             launch = self.start("ddp", CUDA_VISIBLE_DEVICES="0,1", **variables)
-            self.assertRegex(self.rows(launch, 1)["--ddp on NCCL"], f"^FAILED: .*({cause})")
+            self.assertRegex(self.rows(launch, code=1)["--ddp on NCCL"], f"^FAILED: .*({cause})")
 
     def test_gpudirect_passes_and_fails_with_the_gpu_memory(self):
         for launch in self.pair(**self.mock_rdma()):
-            self.assertRegex(self.rows(launch, 0)["GPUDirect"], "^ok: exact mean; .*bit/s")
+            self.assertRegex(self.rows(launch, code=0)["GPUDirect"], "^ok: exact mean; .*bit/s")
         wrong = {"WEIGHTMESH_GPU_DOUBLE_BROKEN": "weightmesh_publish_fp32"}
         _, receiver = self.pair(first=wrong, **self.mock_rdma())
-        rows = self.rows(receiver, 1)
+        rows = self.rows(receiver, code=1)
         self.assertRegex(rows["RDMA"], "^ok")
         self.assertRegex(rows["GPUDirect"], "^FAILED")
 

@@ -4,6 +4,9 @@ The command diagnoses a machine's setup, and prints one row per check. It runs h
 process, with wrapped programs and stub drivers as faults. A *path* is a transport for weights:
 RDMA, TCP or the gRPC *stream*. A *cure* is the part of a message that says what to change. The
 second machine is another address on loopback.
+
+`start("a b")` runs only those groups of checks. `rows` expects an exit code, and returns the report
+as {name: "outcome: detail"}. `programs(weightmeshd=CODE)` runs that Python code before the daemon.
 """
 
 import re
@@ -23,7 +26,7 @@ class OneMachine(CheckTest):
     def test_a_healthy_machine_passes_what_it_has_also_within_a_job(self):
         job = {"WEIGHTMESH_RUN_ID": "other", "WEIGHTMESH_SOCKET": "/none", "RANK": "3"}
         launch = self.weightmesh("check", cwd=self.folder, **NO_GPU, **job)
-        rows = self.rows(launch, 0)
+        rows = self.rows(launch, code=0)
         for name in (*NOT_TESTED, "--ddp on NCCL"):
             self.assertRegex(rows.pop(name), "^not tested: .")
         self.assertRegex(rows.pop("gossip over the stream"), r"^ok: .*bit/s by \S+, encrypted")
@@ -38,21 +41,18 @@ class OneMachine(CheckTest):
 
     def test_a_tight_limit_fails_with_its_cure(self):
         lowers = "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))"
-        rows = self.rows(self.start("machine", **self.programs(weightmeshd=lowers)), 1)
+        rows = self.rows(self.start("machine", **self.programs(weightmeshd=lowers)), code=1)
         self.assertRegex(rows["machine limits"], "^FAILED: open files: .*ulimit -n")
 
     def test_a_broken_path_fails_and_spares_the_other(self):
         for path, broken, healthy in (
             ("stream", "the stream", "UCX's TCP"),
-            (
-                "tcp",
-                "UCX's TCP",
-                "the stream",
-            ),
+            ("tcp", "UCX's TCP", "the stream"),
         ):
             adds = f"if '--paths={path}' in arguments: arguments.append('--device=missing0')"
-            adds += "; arguments.append('--listen=nowhere')" * (path == "stream")
-            rows = self.rows(self.start("stream tcp", **self.programs(weightmeshd=adds)), 1)
+            if path == "stream":
+                adds += "; arguments.append('--listen=nowhere')"
+            rows = self.rows(self.start("stream tcp", **self.programs(weightmeshd=adds)), code=1)
             self.assertRegex(rows[f"gossip over {broken}"], "^FAILED: weightmeshd has ended")
             self.assertRegex(rows[f"gossip over {healthy}"], "^ok")
 
@@ -64,13 +64,13 @@ class OneMachine(CheckTest):
         }
         for cause, source in sources.items():
             folder = self.library("libcuda.so.1", source).parent
-            rows = self.rows(self.start("kernels memory ddp", LD_LIBRARY_PATH=str(folder)), 1)
+            rows = self.rows(self.start("kernels memory ddp", LD_LIBRARY_PATH=str(folder)), code=1)
             for name in "GPU kernels", "shared GPU memory", "--ddp on NCCL":
                 self.assertRegex(rows[name], f"^FAILED: .*{cause}")
 
     def test_a_hang_ends_at_the_deadline(self):
         programs = self.programs(weightmeshd="time.sleep(600)")
-        rows = self.rows(self.start("stream", seconds=3, **programs), 1)
+        rows = self.rows(self.start("stream", seconds=3, **programs), code=1)
         self.assertRegex(rows["gossip over the stream"], r"^FAILED: still starting.* after \d+ s")
         self.assert_nothing_stays()
 
@@ -88,7 +88,7 @@ class OneMachine(CheckTest):
         eventually(lambda: is_in_driver() and has_examined(), launch.__str__)
         processes = descendants(launch.process.pid)
         launch.process.send_signal(signal.SIGTERM)
-        rows = self.rows(launch, 130)
+        rows = self.rows(launch, code=130)
         self.assertRegex(rows["machine limits"], "^ok")
         self.assertRegex(rows["shared GPU memory"], "^not tested: interrupted while starting the")
         self.assert_nothing_stays(processes)
@@ -98,28 +98,33 @@ class OneMachine(CheckTest):
         says = f"sys.exit('weightmeshd: {token} http://me:hunter2@proxy/ {self.folder}/x \\x1b[2J')"
         variables = {"WEIGHTMESH_TOKEN": token, "HOME": str(self.folder)}
         launch = self.start("stream", **variables, **self.programs(weightmeshd=says))
-        rows = self.rows(launch, 1)
+        rows = self.rows(launch, code=1)
         self.assertRegex(rows["gossip over the stream"], re.escape("*** http://***@proxy/ ~/x [2J"))
 
 
 class TwoMachines(CheckTest):
     def test_both_verify_and_measure_the_link(self):
-        for launch in (server := self.pair()):
-            rows = self.rows(launch, 0)
+        server, client = self.pair()
+        for launch in server, client:
+            rows = self.rows(launch, code=0)
             self.assertRegex(rows["second machine"], "^ok: exact mean; .*bit/s .*encrypted")
             self.assertRegex(rows["RDMA"], "^not tested")
             self.assertRegex(rows["GPUDirect"], "^not tested")
-            self.assertNotIn(server[0].says("--join ([0-9a-f]+)")[1], launch.output())
+            self.assertNotIn(server.says("--join ([0-9a-f]+)")[1], launch.output())
         self.assert_nothing_stays()
 
     def test_rdma_is_tried_if_both_have_it(self):
         for launch in self.pair(**self.mock_rdma(), **NO_GPU):
-            rows = self.rows(launch, 0)
+            rows = self.rows(launch, code=0)
             self.assertRegex(rows["RDMA"], "^ok: exact mean; .*bit/s by tcp")
             self.assertRegex(rows["GPUDirect"], "^not tested: .*(driver|GPU)")
         with_device, without = self.pair(first=self.mock_rdma())
-        self.assertRegex(self.rows(with_device, 0)["RDMA"], "^not tested: the other machine has no")
-        self.assertRegex(self.rows(without, 0)["RDMA"], "^not tested: this machine has no RDMA")
+        self.assertRegex(
+            self.rows(with_device, code=0)["RDMA"], "^not tested: the other machine has no"
+        )
+        self.assertRegex(
+            self.rows(without, code=0)["RDMA"], "^not tested: this machine has no RDMA"
+        )
 
     def test_rdma_that_carries_nothing_fails_although_the_stream_works(self):
         # The two machines then have no path in common.
@@ -127,7 +132,7 @@ class TwoMachines(CheckTest):
             "arguments = [x if x != '--paths=rdma' else '--paths=stream' for x in arguments]"
         )
         for launch in self.pair(first=self.mock_rdma(), second=self.mock_rdma(other_path)):
-            rows = self.rows(launch, 1)
+            rows = self.rows(launch, code=1)
             self.assertRegex(rows["second machine"], "^ok")
             self.assertRegex(rows["RDMA"], "^FAILED")
             self.assertRegex(rows["GPUDirect"], '^not tested: it needs "RDMA"')
@@ -136,9 +141,9 @@ class TwoMachines(CheckTest):
         options = "--address=127.0.0.1", "--port=0"
         server = self.start("link", "--serve", *options, "--join-seconds=100")
         address = server.says(r"--join \w+@(\S+)")[1]
-        rows = self.rows(self.start("link", f"--join={'ab' * 32}@{address}", *options), 1)
+        rows = self.rows(self.start("link", f"--join={'ab' * 32}@{address}", *options), code=1)
         self.assertRegex(rows["second machine"], "^FAILED: the token is refused")
-        rows = self.rows(self.start("link", "--serve", *options, "--join-seconds=1"), 0)
+        rows = self.rows(self.start("link", "--serve", *options, "--join-seconds=1"), code=0)
         self.assertRegex(rows["second machine"], "^not tested: none has joined within 1 s")
 
 

@@ -131,7 +131,8 @@ class ChaosTest(DaemonTest):
         """Trains through `faults` to at least `steps_min`. Returns the last checkpoints."""
         addresses = [self.reserve_address() for _ in range(MACHINES)]
         machines = [Machine(self, f"m{k}", own, addresses) for k, own in enumerate(addresses)]
-        rng, stop_after_step = random.Random(seed), FORK.RawValue("q")
+        rng = random.Random(seed)
+        stop_after_step = FORK.RawValue("q")  # 0 until all faults are over
         for k, fault in enumerate([None, *rng.sample(faults, len(faults))]):
             if fault is not None:
                 fault(rng.sample(machines, MACHINES))

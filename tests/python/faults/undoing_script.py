@@ -2,13 +2,12 @@
 
 Each step adds noise with the mean 1 to the weights, so their mean is the *progress*. Most replicas
 train steadily, and then save. The others each have a role, which begins at a step. No event comes
-at a time: the steady replicas train until every role has had its turn.
+at a time: the steady replicas train until every role allows the run to stop.
 
 The test checks that no misbehaving replica *undoes* the others' training, for example by averaging
 in old weights or by overwriting a newer checkpoint. A Script is the scenario that a seed draws: a
-sync mode (*rhythm*), a number format (*wire*), and the roles. A role *ends its turn* by publishing
-the step that the run must still reach. The Stage starts the processes, and holds their shared
-counters.
+sync mode, a number format (*wire*), and the roles. The Stage starts the processes, and holds their
+shared counters.
 """
 
 import contextlib
@@ -46,7 +45,7 @@ EPOCH_STEPS = 20
 # Scripts with EPOCH_ROLES and local steps use this outer optimizer, which doubles the progress.
 DOUBLING = {"outer_rate": 1, "outer_momentum": 0.5, "local_steps_from": 0}
 # Each role is a method of Replica. The number of roles has no common factor with the numbers of
-# rhythms and wires, so consecutive seeds reach all pairs.
+# sync modes and wires, so consecutive seeds reach all pairs.
 ROLES = [
     "saves_early",
     "gives_up_a_consensus",
@@ -64,6 +63,26 @@ ROLES = [
     *EPOCH_ROLES,
 ]
 JOINERS = "joins_with_another_jobs_file", "joins_between_saves"
+# The steady replicas must remain the majority that counts as the run. So they are at least as many
+# as their rivals, and one more if a rival has one of the roles in _MUST_BE_OUTNUMBERED.
+_NOT_RIVALS = {"pauses", "leaves", "dies", "joins_with_another_jobs_file"}
+_MUST_BE_OUTNUMBERED = {
+    "gives_up_a_consensus",
+    "sleeps_past_the_end",
+    "loses_daemon_for_a_while",
+    "loses_daemon_until_the_end",
+    "joins_with_its_lone_file",
+    *EPOCH_ROLES,
+}
+# These roles wait until all other replicas have ended.
+_AWAIT_THE_END = (
+    "sleeps_past_the_end",
+    "leaves",
+    "loses_daemon_and_saves_last",
+    "loses_daemon_and_saves_first",
+    "loses_daemon_until_the_end",
+)
+_NEVER = 10**9  # a step that no run reaches
 ABSENCE_STEPS = 60  # the least number of steps that the run takes while a replica is away
 _SECONDS_MAX = 210  # only a script that fails takes this long
 
@@ -82,19 +101,22 @@ class Script:
         schedule = rng.choice(["hash_cycle", "hash_cycle", "exponential", "derangement"])
         names = [ROLES[seed % len(ROLES)]]
         compatible = [name for name in ROLES if (name in EPOCH_ROLES) == (names[0] in EPOCH_ROLES)]
-        names += rng.sample(compatible, rng.random() < 0.25)
-        # The steady replicas must remain the majority that counts as the run. So they outnumber the
-        # replicas that come back or miss a save, and are at least as many as the other rivals.
-        words = "for_a_while", "until_the_end", "lone", "sleeps", "gives_up", *EPOCH_ROLES
-        rivals = set(names) - {"pauses", "leaves", "dies", "joins_with_another_jobs_file"}
-        steady_min = max(sum(name in rivals for name in names), 1)
-        steady_min += any(word in name for name in names for word in words)
-        names += ["trains"] * rng.randint(steady_min, max(steady_min, 2) + (rng.random() < 0.2))
+        if rng.random() < 0.25:
+            names += rng.sample(compatible, 1)
+        steady_min = max(sum(name not in _NOT_RIVALS for name in names), 1)
+        if _MUST_BE_OUTNUMBERED.intersection(names):
+            steady_min += 1
+        steady_max = max(steady_min, 2)
+        if rng.random() < 0.2:
+            steady_max += 1
+        names += ["trains"] * rng.randint(steady_min, steady_max)
         if compatible == EPOCH_ROLES and "local_steps" in sync_mode:
             sync_mode = {**sync_mode, **DOUBLING}
         rng.shuffle(names)
         options = {**sync_mode, "wire": wire, "schedule": schedule, "segments": 4}
-        return cls(seed, options, rng.random() < 0.4, [(n, rng.randint(5, 20)) for n in names])
+        has_buffers = rng.random() < 0.4
+        roles = [(name, rng.randint(5, 20)) for name in names]
+        return cls(seed, options, has_buffers, roles)
 
     def playing(self, *names):
         return [k for k, (name, _) in enumerate(self.roles) if name in names]
@@ -114,7 +136,9 @@ class Report:
 
 class Replica:
     def __init__(self, stage, k):
-        self.stage, self.k, self.report = stage, k, Report()
+        self.stage = stage
+        self.k = k
+        self.report = Report()
         self.model = torch.nn.Linear(256, 1, bias=False)
         self.model.weight.data.zero_()
         if stage.script.has_buffers:
@@ -143,7 +167,7 @@ class Replica:
             return self.trains_epochs()
         self.allow_stop()
         while not self.stage.stop.value or self.mesh.steps < self.stage.stop.value:
-            self.step(self.stage.stop.value or 10**9)
+            self.step(self.stage.stop.value or _NEVER)
         self.save()
 
     def saves_early(self):
@@ -194,7 +218,7 @@ class Replica:
         self.stage.await_end()
         self.stage.start_daemon(self.k)
         while self.mesh.status != "training":
-            self.step(10**9, gain=0, pause=0.05)
+            self.step(_NEVER, gain=0, pause=0.05)
         self.save()
 
     def joins_with_another_jobs_file(self):
@@ -244,10 +268,13 @@ class Replica:
     # --- their parts ---
 
     def trains_epochs(self, first=1, left_out=None, seconds=math.inf):
+        """Saves after each epoch but `left_out`, and once more if an epoch outlasts `seconds`."""
         for epoch in itertools.count(first):
-            stop, due = epoch * EPOCH_STEPS, time.monotonic() + seconds
+            stop = epoch * EPOCH_STEPS
+            due = time.monotonic() + seconds
             if epoch == first + 2:
-                self.stage.earliest_stops[self.k] = (self.stage.run_step() // EPOCH_STEPS + 4) * EPOCH_STEPS
+                run_epoch = self.stage.run_step() // EPOCH_STEPS
+                self.stage.earliest_stops[self.k] = (run_epoch + 4) * EPOCH_STEPS
             for _ in self.mesh.until(stop):
                 self.take_step()
                 if time.monotonic() > due:
@@ -271,6 +298,7 @@ class Replica:
         )
 
     def step(self, stop, **options):
+        """Takes at most one step of a loop that ends at `stop`."""
         for _ in self.mesh.until(stop):
             return self.take_step(**options)
 
@@ -294,11 +322,12 @@ class Replica:
 
     def comes_back(self):
         """Steps until weights from the others arrive again, and then trains steadily."""
-        while not self.step(10**9, gain=self.mesh.status == "training").arrived:
+        while not self.step(_NEVER, gain=self.mesh.status == "training").arrived:
             pass
         self.trains()
 
     def allow_stop(self, after=0):
+        """Lets the run end, but only when it has taken `after` more steps and a margin."""
         self.stage.earliest_stops[self.k] = max(self.stage.run_step(), 20) + after + 30
 
     def save(self, stop=None):
@@ -323,7 +352,7 @@ class Stage:
         count = len(script.roles)
         self.script, self.folder, self.daemons = script, folder, []
         self.steps = FORK.RawArray("l", count)
-        self.earliest_stops = FORK.RawArray("l", count)  # the run must go on to these steps; 0: unknown
+        self.earliest_stops = FORK.RawArray("l", count)  # by replica; 0: unknown
         self.stop = FORK.RawValue("l")  # the run's last step; 0: unknown
         self._has_ended = FORK.RawValue("l")
         self._steady = script.playing("trains")
@@ -336,8 +365,7 @@ class Stage:
         trainers = [FORK.Process(target=Replica(self, k).play) for k in range(len(self.daemons))]
         for trainer in trainers:
             trainer.start()
-        lone = (role for role in ROLES if "loses" in role and "for_a_while" not in role)
-        late = self.script.playing("sleeps_past_the_end", "leaves", *lone)  # these await the end
+        late = self.script.playing(*_AWAIT_THE_END)
         end = time.monotonic() + _SECONDS_MAX
         while None in (codes := [trainer.exitcode for trainer in trainers]) and not any(codes):
             assert time.monotonic() < end, f"it hangs at the steps {self.steps[:]}: {codes}"

@@ -96,17 +96,17 @@ class SlowUplink(DaemonTest):
         return slow
 
     def test_all_of_its_training_is_in_the_model(self):
-        slow = self.train(30_000, 100)
+        slow = self.train(rows=30_000, steps=100)
         numpy.testing.assert_allclose(slow["gains"], 1, atol=0.05)
 
     def test_it_stays_within_the_reach_of_four_bits(self):
         streams = {"local_steps": 2, "fragments": 2, "wire": "mod4", "peers": 2}
-        slow = self.train(250_000, 400, **streams, local_steps_from=0)
+        slow = self.train(rows=250_000, steps=400, **streams, local_steps_from=0)
         self.assertLess(slow["steps_apart"], 60)  # it would be 300 without any averaging
         self.assertGreater(min(slow["gains"]), 0.8)
 
     def test_its_long_moves_are_no_jumps_for_the_outer_step_without_fragments(self):
-        slow = self.train(30_000, 300, local_steps=3, local_steps_from=0)
+        slow = self.train(rows=30_000, steps=300, local_steps=3, local_steps_from=0)
         self.assertGreater(min(slow["gains"]), 0.95)
 
 

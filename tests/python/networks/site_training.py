@@ -38,6 +38,7 @@ class Training:
 
     def __init__(self, machines, members=None, parameters=100_000):
         self.members = list(range(machines.count) if members is None else members)
+        # By replica: its rounds, the pulls that were due, and those that arrived.
         self._counts = {k: _FORK.Array("q", 3) for k in self.members}
         self._results = _FORK.Queue()
         self._ending = _FORK.Event()
