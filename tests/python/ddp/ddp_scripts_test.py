@@ -161,23 +161,23 @@ class KnownCallers(unittest.TestCase):
 
 class Reports(unittest.TestCase):
     def test_only_a_place_that_costs_over_a_tenth_is_named(self):
-        with mock.patch.object(reports, "log") as tell, mock.patch.object(reports, "time") as clock:
-            books, clock.monotonic.return_value = reports.Reports(), 0
-            books.on_training_start()
-            books.on_wait("all_reduce at a.py:1", 6, cost=6)
-            books.on_wait("barrier at a.py:2", 30, cost=4)  # it waits for a slow machine
+        with mock.patch.object(reports, "log") as log, mock.patch.object(reports, "time") as clock:
+            recorder, clock.monotonic.return_value = reports.Reports(), 0
+            recorder.on_training_start()
+            recorder.on_wait("all_reduce at a.py:1", 6, cost=6)
+            recorder.on_wait("barrier at a.py:2", 30, cost=4)  # it waits for a slow machine
             clock.monotonic.return_value = 50
-            books.on_exit()
-        tell.assert_called_once()
-        self.assertIn("all_reduce at a.py:1 has taken 12 %", tell.call_args[0][0])
+            recorder.on_exit()
+        log.assert_called_once()
+        self.assertIn("all_reduce at a.py:1 has taken 12 %", log.call_args[0][0])
 
     def test_a_job_of_unknown_length_that_synced_too_rarely_is_told_so(self):
         for local_steps, length, lines in (40, 0, 1), (12, 0, 0), (40, 100, 0):
             config = RunConfig("run", 2, 0, length, False)
             replica = mock.Mock(steps=100, _first_step=0, local_steps=local_steps, config=config)
-            with mock.patch("weightmesh.ddp.replica.log") as tell:
+            with mock.patch("weightmesh.ddp.replica.log") as log:
                 Replica.warn_of_rare_syncs(replica)
-            self.assertEqual(tell.call_count, lines)
+            self.assertEqual(log.call_count, lines)
 
 
 if __name__ == "__main__":

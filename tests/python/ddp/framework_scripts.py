@@ -11,7 +11,7 @@ import sys
 import time
 
 import torch
-from plain_scripts import RANK, SIZE, digest, is_told, note
+from plain_scripts import RANK, SIZE, digest, has_flag, note
 
 EPOCHS, EPOCH_STEPS = 8, 40
 torch.manual_seed(0)
@@ -29,7 +29,7 @@ def callbacks(framework):
 
 def note_step(step, optimizer, numbers):
     note("step", [step, optimizer.param_groups[0]["lr"], numbers.tolist()])
-    time.sleep(0 if is_told("hurry") else 0.4)
+    time.sleep(0 if has_flag("hurry") else 0.4)
 
 
 def with_transformers(checkpoint=None):

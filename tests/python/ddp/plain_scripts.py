@@ -2,7 +2,7 @@
 
 Each argument names a function of this file to run. The scripts use only PyTorch, except to read how
 many syncs (rounds) weightmesh has done. They talk to the test through the folder NOTES: `note`
-appends a line of JSON for the test to read, and `is_told` checks for a file that the test creates.
+appends a line of JSON for the test to read, and `has_flag` checks for a file that the test creates.
 `digest` reduces a model to one number, for comparing ranks.
 """
 
@@ -26,7 +26,7 @@ def note(event, value=None):
         print(json.dumps([event, value]), file=file)
 
 
-def is_told(word):
+def has_flag(word):
     return os.path.exists(f"{os.environ['NOTES']}/{word}")
 
 
@@ -250,7 +250,7 @@ def lasts(broadcasts=False):
     learner.train(1, lambda _: note("begun", learner.digest()))
     while True:
         learner.train(5)
-        dist.all_reduce(sums := torch.tensor([10**RANK, is_told("end")]))
+        dist.all_reduce(sums := torch.tensor([10**RANK, has_flag("end")]))
         note("sum", sums[0].item())
         if broadcasts:
             dist.broadcast(sums, 0)

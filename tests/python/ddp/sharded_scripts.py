@@ -16,7 +16,7 @@ import warnings
 
 import torch
 import torch.distributed._functional_collectives as functional
-from ddp.plain_scripts import RANK, SIZE, digest, is_told, note
+from ddp.plain_scripts import RANK, SIZE, digest, has_flag, note
 from torch import distributed as dist
 from torch import nn
 from torch.distributed import checkpoint, fsdp
@@ -237,12 +237,12 @@ def lasts():
         note("resumed", digest(gathered(net).values()))
     while True:
         train(net, 5, optimizer)
-        dist.all_reduce(told := torch.tensor([int(is_told("save")), int(is_told("end"))]))
+        dist.all_reduce(flags := torch.tensor([int(has_flag("save")), int(has_flag("end"))]))
         note("round")
-        if told[0]:
+        if flags[0]:
             checkpoint.save(net.state_dict(), checkpoint_id="saved")
             note("saved", digest(gathered(net).values()))
-        if told[1]:
+        if flags[1]:
             return note_result("lasts", net)
 
 

@@ -77,7 +77,7 @@ class Bottlenecks(DaemonTest):
         self.assertEqual(asked.wait(), 0, asked)
         return asked.output()
 
-    def ask(self, *words):
+    def ctl(self, *words):
         options = self.launches[0].says("to ask the daemon: weightmeshctl (.*) topology")[1]
         return self.output(BUILD / "bin/weightmeshctl", *options.split(), *words)
 
@@ -90,7 +90,7 @@ class Bottlenecks(DaemonTest):
 
         def poll():
             time.sleep(0.5)
-            return json.loads(self.ask("--output=json", "status"))["runs"]
+            return json.loads(self.ctl("--output=json", "status"))["runs"]
 
         def finding(run):
             return run["bottleneck"]["kind"], run["bottleneck"]["machine"]
@@ -98,7 +98,7 @@ class Bottlenecks(DaemonTest):
         def find():
             return [run for run in poll() if finding(run) == expected and int(run["step"]) >= step]
 
-        (run,) = eventually(find, lambda: self.ask("status") + str(self.launches[2]))
+        (run,) = eventually(find, lambda: self.ctl("status") + str(self.launches[2]))
         if persists:
             later = [finding(each) for _ in range(POLLS) for each in poll()]
             self.assertGreater(later.count(expected), POLLS // 2, later)
@@ -107,17 +107,17 @@ class Bottlenecks(DaemonTest):
     def test_none(self):
         self.train()
         self.assertEqual(self.await_bottleneck("NONE")["loss"], 0.25)
-        self.assertNotIn("loss", self.ask("stats"))  # it takes none of the script's names
-        self.assertRegex(self.ask("links"), r"control traffic: \d\d+ calls")
-        self.assertRegex(self.ask("topology"), r"MBIT/S TO +FROM ALL( +\w{8}){3}\n")
-        self.assertIn(f"{LAST} accepts no more trainers", self.ask("drain", LAST))
-        eventually(lambda: f"at {LAST} is being drained" in self.ask("events"), str)
+        self.assertNotIn("loss", self.ctl("stats"))  # it takes none of the script's names
+        self.assertRegex(self.ctl("links"), r"control traffic: \d\d+ calls")
+        self.assertRegex(self.ctl("topology"), r"MBIT/S TO +FROM ALL( +\w{8}){3}\n")
+        self.assertIn(f"{LAST} accepts no more trainers", self.ctl("drain", LAST))
+        eventually(lambda: f"at {LAST} is being drained" in self.ctl("events"), str)
 
     def test_a_slow_trainer_in_every_view(self):
         self.train(last={"seconds": 0.5}, local_steps=None)
         self.await_bottleneck("SLOW_TRAINER", LAST, step=8)
         finding = rf"limited by a slow trainer on {LAST}: .* the others wait \d+ %"
-        self.assertRegex(self.ask("status"), finding)
+        self.assertRegex(self.ctl("status"), finding)
         self.assertRegex(self.output(sys.executable, "-m", "weightmesh", "status"), finding)
         page = self.launches[0].says(r"http://(\S+) shows")[1]
         fetch = f"import http.client as h; c = h.HTTPConnection('{page}'); c.request('GET', '%s')"

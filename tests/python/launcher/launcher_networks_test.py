@@ -25,8 +25,8 @@ sys.path.insert(0, str(CHECKOUT / "client/python/examples"))
 from machines import Machines, address  # noqa: E402
 
 # The machine that runs the proxy.
-GATE = 3
-URL = f"http://me%40corp:se%3Acret@{address(GATE)}:3128/"
+PROXY_MACHINE = 3
+URL = f"http://me%40corp:se%3Acret@{address(PROXY_MACHINE)}:3128/"
 
 
 class ProxyForms(unittest.TestCase):
@@ -70,26 +70,26 @@ class Proxies(NetworkTest):
     def setUp(self):
         super().setUp()
         command = sys.executable, TRAINER.with_name("connect_proxy.py"), "me@corp:se:cret"
-        spawn = functools.partial(self.machines.start, GATE)
+        spawn = functools.partial(self.machines.start, PROXY_MACHINE)
         self.proxy = Launch(self.folder, [*command, address(0)], spawn)
         self.proxy.says("listens")
 
-    def wall_in(self, machine):
+    def isolate(self, machine):
         """Lets the machine reach only the proxy, and keeps the proxy from its daemon's port."""
-        self.ip(machine, "route flush dev wire", f"route add {address(GATE)} dev wire")
+        self.ip(machine, "route flush dev wire", f"route add {address(PROXY_MACHINE)} dev wire")
         return functools.partial(self.on, machine, "--port=0")
 
     def test_two_machines_behind_a_proxy_with_a_password_train_with_a_third(self):
         first = self.on(0, "--replicas=3", TRAINER, 20)
         first.line_for_others()
-        by_number = self.wall_in(1)(f"--join={address(0)}", TRAINER, 20, https_proxy=URL)
-        by_name = self.wall_in(2)("--join=first.test", TRAINER, 20, HTTPS_PROXY=URL)
+        by_number = self.isolate(1)(f"--join={address(0)}", TRAINER, 20, https_proxy=URL)
+        by_name = self.isolate(2)("--join=first.test", TRAINER, 20, HTTPS_PROXY=URL)
         self.assert_one_model([first, by_number, by_name])
         self.assertNotRegex(by_number.errors() + by_name.errors(), "Trying for|not found|cret")
 
     def test_each_obstacle_is_named_without_the_password(self):
         self.on(0, "--replicas=2", "sleep", "600").line_for_others()
-        run = self.wall_in(1)
+        run = self.isolate(1)
 
         def join(url, port=7473, **variables):
             words = f"--join={address(0)}:{port}", "--join-seconds=1", "true"

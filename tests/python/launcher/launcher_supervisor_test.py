@@ -38,13 +38,13 @@ class Supervised(JobTest):
     def supervise(self, is_done):
         """Restarts every launcher that has failed, until is_done() is true."""
 
-        def look():
+        def restart_and_check():
             for machine, launch in enumerate(self.launches):
                 if launch.process.poll() not in (None, 0, JOB_IS_OVER):
                     self.launches[machine] = self.start_line(machine)
             return is_done()
 
-        eventually(look, lambda: "\n".join(map(str, self.launches)))
+        eventually(restart_and_check, lambda: "\n".join(map(str, self.launches)))
 
     def all_mix(self):
         """Whether every machine has averaged with a peer since the last kill."""
@@ -67,11 +67,11 @@ class Supervised(JobTest):
         self.replicas = draw.choice([1, MACHINES])
         self.steps, self.killed_at = self.folder / "steps", 0
         self.launches = [self.start_line(machine) for machine in range(MACHINES)]
-        first_machines = draw.sample(KILLS, len(KILLS))
+        kills_of_first = draw.sample(KILLS, len(KILLS))
         for turn in range(6):
             self.supervise(self.all_mix)
             if turn % 2:
-                self.kill(0, first_machines.pop())
+                self.kill(0, kills_of_first.pop())
             for machine in draw.sample(range(1, MACHINES), draw.randint(1 - turn % 2, 2)):
                 self.kill(machine, draw.choice(KILLS))
         self.supervise(self.all_mix)
@@ -87,9 +87,9 @@ class Supervised(JobTest):
         late = self.start(MACHINES, f"--save={self.checkpoint}", options=["--join-seconds=1"])
         self.assert_ends(late, JOB_IS_OVER)
         self.assertEqual((late.output(), self.checkpoint.read_bytes()), ("", model))
-        self.assert_one_course(events, last_step)
+        self.assert_one_model_history(events, last_step)
 
-    def assert_one_course(self, events, last_step):
+    def assert_one_model_history(self, events, last_step):
         trained = [each for each in events if "step" in each]
         self.assertEqual(len({each["origin"] for each in trained}), 1)
         # A new trainer must enter at or beyond the last step that two replicas shared before it

@@ -119,8 +119,8 @@ class ScriptFiles:
         # A save of the weights alone does not count if the script also saves its optimizer.
         return save is not None and save == self.last
 
-    def flush(self, is_news: bool = False) -> None:
-        """Records the present save if its files have changed, or if it `is_news` anyway.
+    def flush(self, force: bool = False) -> None:
+        """Records the present save if its files have changed, or in any case with `force`.
 
         A machine may vanish at any time, so this follows each change.
         """
@@ -128,7 +128,7 @@ class ScriptFiles:
             if self._save is None:
                 return
             files = [recorded_name(each, self.info.folder) for each in self._checkpoint_files()]
-            if files == self._save.files and not is_news:
+            if files == self._save.files and not force:
                 return
             self._save, self._is_busy = self._save._replace(files=files), True
             # Read the file again, because machines with a shared disk all write it.

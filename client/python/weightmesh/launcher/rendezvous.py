@@ -30,7 +30,7 @@ _HANDSHAKE_PAUSE_SECONDS = 1  # between two probes of a member that refuses at o
 _PAUSE_GROWTH = 3  # the backoff factor for a member that is slow or silent
 # Even if all given members refuse us, wait this long. If this machine has been in the job before,
 # its other machines reconnect to it within this time.
-_CALLED_SECONDS = 5
+_RECONNECT_SECONDS = 5
 
 
 class Rendezvous:
@@ -81,7 +81,7 @@ class Rendezvous:
             is_refused = all(
                 self._contacts.get(each, HandshakeResult()).is_final for each in self._members
             )
-            if is_refused and now > began + min(_CALLED_SECONDS, self._seconds):
+            if is_refused and now > began + min(_RECONNECT_SECONDS, self._seconds):
                 raise Stop(self._problems())
             # The daemon gets at least a second, even if its start has used up the time.
             if now > max(self._began + self._seconds, began + 1):
