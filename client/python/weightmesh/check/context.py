@@ -79,7 +79,7 @@ class Context:
         # The name is short because the path of a socket has at most 107 bytes.
         folder = self.folder / str(next(self._daemon_numbers))
         folder.mkdir()
-        tls = ctl.certify("peer", peer_name("check", 2))
+        tls = ctl.certify("peer", peer_name("check", replicas=2))
         daemon = Daemon(programs.daemon, folder, f"--tls={tls}", *options, listen=listen)
         daemon.start(preexec_fn=ends_with_parent(signal.SIGKILL))
         # With port 0, only the daemon knows which port it has got.

@@ -33,13 +33,13 @@ class Group(NamedTuple):
 # The report shows the groups in this order. All head starts together must leave the last group
 # enough time to load PyTorch and start NCCL, which can take a minute from a network file system.
 GROUPS = (
-    Group("machine", (MACHINE,), 4),
-    Group("stream", (STREAM,), 4),
-    Group("tcp", (TCP,), 4),
-    Group("link", (LINK, RDMA, GPUDIRECT), 12),
-    Group("kernels", (KERNELS,), 12),
-    Group("memory", (SHARED_MEMORY,), 6),
-    Group("ddp", (NCCL,), 0),
+    Group("machine", (MACHINE,), head_start_seconds=4),
+    Group("stream", (STREAM,), head_start_seconds=4),
+    Group("tcp", (TCP,), head_start_seconds=4),
+    Group("link", (LINK, RDMA, GPUDIRECT), head_start_seconds=12),
+    Group("kernels", (KERNELS,), head_start_seconds=12),
+    Group("memory", (SHARED_MEMORY,), head_start_seconds=6),
+    Group("ddp", (NCCL,), head_start_seconds=0),
 )
 
 

@@ -35,7 +35,7 @@ def install(rank: Rank) -> None:
     ) -> object:
         """Reports the access, and then calls the original method `inner`.
 
-        These methods recurse into submodules, and only the outermost report_and_call is reported.
+        These methods recurse into submodules, and only the outermost call is reported.
         """
         nonlocal is_nested
         if is_compiling() or is_nested or id(module) not in rank.models.module_ids:

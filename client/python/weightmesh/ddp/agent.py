@@ -144,7 +144,8 @@ class Agent:
 
     def _start_once(self) -> bool:
         """Runs one start of the script, and cleans up. Returns whether another start follows."""
-        parent, restarts = os.environ.get(_trainer_events.FOLDER_VARIABLE), False
+        parent = os.environ.get(_trainer_events.FOLDER_VARIABLE)
+        restarts = False
         with tempfile.TemporaryDirectory(prefix="weightmesh-ddp-", dir=parent) as self._folder:
             try:
                 self._run_command(self._join_job())
@@ -230,7 +231,8 @@ class Agent:
     def _take_over(self, handover: Handover, node: NodeInfo) -> None:
         """Starts the ranks in the place of the command's own torchrun."""
         # The agent has started the command once for each rank, and only the first copy is needed.
-        workers, command = handover.workers, self._ranks.kill_all_but_first()
+        workers = handover.workers
+        command = self._ranks.kill_all_but_first()
         self._ranks = WorkerGroup()
         # The command may delete files when it ends, which the ranks still need to save.
         self._after_ranks.callback(_end_command, handover, command)

@@ -119,7 +119,8 @@ class AgentClient:
         """Sends a request, and returns the first reply, which may be an interrupt."""
         if self.is_waiting:
             raise RuntimeError("a signal or another thread has interrupted the last collective")
-        self.is_waiting, began = True, time.monotonic()
+        self.is_waiting = True
+        began = time.monotonic()
         # A PEEK only asks whether another machine waits for an average. It comes from within a call
         # of the Mesh, which on_idle() must not enter again.
         may_block = request.op != Op.PEEK

@@ -93,18 +93,26 @@ class CheckpointCopy:
         record = SaveRecord.read(self._record_path)
         last = record.last_checkpoint()
         position = [last.start, last.step] if last else []
-        own = record.job or secrets.randbits(63), position, restart_count, self._insists
-        reports = [_Report(*each) for each in gather([*own, expects_resume])]
+        own = _Report(
+            job=record.job or secrets.randbits(63),
+            position=position,
+            restart_count=restart_count,
+            insists=self._insists,
+            expects_resume=expects_resume,
+        )
+        reports = [_Report(*each) for each in gather(list(own))]
         # The job is that of the lowest machine with a checkpoint. Saves of other jobs do not count.
         job = next((each for each in reports if each.position), reports[0]).job
         source = max(
             range(len(reports)), key=lambda k: (reports[k].job == job, reports[k].position)
         )
-        info = self.without_copy(job, 0, max(each.restart_count for each in reports))
+        restart_count = max(each.restart_count for each in reports)
+        info = self.without_copy(job, start=0, restart_count=restart_count)
         if not reports[source].position:
             return info
 
-        is_source, insists = node_rank == source, any(each.insists for each in reports)
+        is_source = node_rank == source
+        insists = any(each.insists for each in reports)
         offer, saves = gather(self._make_offer(record, insists) if is_source else None)[source]
         chosen = [ScriptSave(*each) for each in saves]
         # Some scripts save on each machine, which then keeps its own optimizer state.

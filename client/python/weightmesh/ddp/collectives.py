@@ -242,7 +242,9 @@ class Collectives:
 
         It yields at least once, and each result has the value of at least one rank.
         """
-        agent, began, progress = self._agent, time.monotonic(), Progress(call.place)
+        agent = self._agent
+        began = time.monotonic()
+        progress = Progress(call.place)
         op = Op.LOCAL_GATHER if self._stays_local(call) else Op.ALL_GATHER
         # The daemons accept only 1 / nnodes of their size limit from one machine, also for a
         # broadcast. So the pieces of a broadcast must shrink in jobs of 32 or more machines.

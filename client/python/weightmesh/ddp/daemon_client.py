@@ -160,15 +160,24 @@ class DaemonClient:
         A `local_world_size` of 0 takes that of the other machines, and a `node_rank` of None takes
         any free one. `saved_step` is that of the checkpoint on this disk.
         """
-        wanted = nnodes, local_world_size, NONE if node_rank is None else node_rank
         # Free node ranks go out in the order of the ids. So each start of the same machines gives
         # them the same ranks, and they find the files that those ranks have written.
         # The upper 23 bits of an id are therefore a hash of the host and the folder.
         order = zlib.crc32(os.fsencode(f"{socket.gethostname()} {os.getcwd()}")) >> 9
         member_id = (order << 40) + secrets.randbits(40) + 1
-        membership = Membership(self._world, member_id, 0, *wanted)
+        membership = Membership(
+            world=self._world,
+            id=member_id,
+            connections=0,
+            nnodes=nnodes,
+            local_world_size=local_world_size,
+            node_rank=NONE if node_rank is None else node_rank,
+        )
         self._membership = _MEMBERSHIP.pack(*membership)
-        self.present, self._begin, self.run_info, self._saved_step = (), None, b"", saved_step
+        self.present = ()
+        self._begin = None
+        self.run_info = b""
+        self._saved_step = saved_step
         self.connect()
 
     def request(self, request: Request) -> Reply:

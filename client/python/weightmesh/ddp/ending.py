@@ -87,7 +87,7 @@ class Ending:
         has_saved = self._files.end_step()
         if self._files.last is not None and self._agent.rank == 0:
             self._agent.saved_step = self._files.last.step
-        if not any(self._agreed_plan):
+        if not self._has_agreed_plan():
             self._decide(has_saved)
         elif self._agent.passes.step >= self._agreed_step:
             self._averager.average()
@@ -107,6 +107,9 @@ class Ending:
         self._controller.writes.wait()
         self._rescue.writes = None
         del self._averager.voter.propose, self._averager.voter.on_proposals
+
+    def _has_agreed_plan(self) -> bool:
+        return any(self._agreed_plan)  # all fields of an empty plan are false
 
     def _decide(self, has_saved: bool) -> None:
         """Asks the Controller for a plan. Proposes it to all ranks, or starts a rescue write alone.
@@ -164,9 +167,10 @@ class Ending:
             self._follow_saves(proposals)
         # A stop takes precedence over a restart, and both over a plain checkpoint.
         chosen = max(proposals.values(), key=lambda x: (x.sequel == Sequel.STOP, x.sequel, x.write))
-        plan = SavePlan(bool(chosen.write), WriteKind(chosen.write), Sequel(chosen.sequel))
-        # A plan that is agreed already is not replaced.
-        if next_step is None or any(self._agreed_plan):
+        plan = SavePlan(
+            averages=bool(chosen.write), write=WriteKind(chosen.write), sequel=Sequel(chosen.sequel)
+        )
+        if next_step is None or self._has_agreed_plan():
             return
         if plan.write:
             self._agreed_plan, self._agreed_step = plan, next_step

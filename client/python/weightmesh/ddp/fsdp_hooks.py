@@ -177,7 +177,8 @@ class FsdpHooks:
         def pre_forward(inner: Function, state: object, module: Module, *rest: object) -> object:
             if rank.is_in_script():
                 self._before_forward(module)
-                self._outermost, passes.is_uninterruptible = module, True
+                self._outermost = module
+                passes.is_uninterruptible = True
             return inner(state, module, *rest)
 
         @internals.FSDP_POST_FORWARD.around
@@ -208,7 +209,8 @@ class FsdpHooks:
 
     def _after_forward(self, module: Module, inputs: object, output: object) -> None:
         if module is self._outermost:
-            self._outermost, self._rank.passes.is_uninterruptible = None, False
+            self._outermost = None
+            self._rank.passes.is_uninterruptible = False
             step_events.after_forward(self._rank, _unit(module).wrapper, output)
 
     def _find_trained_models(self, called: Module) -> None:
@@ -246,7 +248,9 @@ class FsdpHooks:
         # This machine is joining a running job, which is possible only for unsharded models.
         if rank.agent.is_joining:
             refuse("it shards its model, and the other machines do not", "Give all the same script")
-        thawed = [each.requires_grad_(False) for each in unit.frozen if each.requires_grad]
+        thawed = [each for each in unit.frozen if each.requires_grad]
+        for each in thawed:
+            each.requires_grad_(False)
         rank.end_run()  # its last average needs the parameters with which it began
         for each in thawed:
             each.requires_grad_()

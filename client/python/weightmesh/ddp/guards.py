@@ -130,8 +130,8 @@ class Guards:
             return
         # A single such collective is allowed, as for a load. Two at consecutive updates are not,
         # and neither is one from within the first optimizer step.
-        earlier, self._spread_weights_at = self._spread_weights_at, updates or None
-        is_in_each_step = earlier == updates - 1
+        is_in_each_step = self._spread_weights_at == updates - 1
+        self._spread_weights_at = updates or None
         is_in_first_update = optimizer is not None and updates == 0
         if is_in_each_step or is_in_first_update:
             refuse(

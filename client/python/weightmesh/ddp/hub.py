@@ -191,7 +191,8 @@ class Hub:
 
         The daemons cannot check that if the command has started the ranks by itself.
         """
-        self._has_checked_sizes, own = True, self._node.local_world_size
+        self._has_checked_sizes = True
+        own = self._node.local_world_size
         for node_rank, value in reply.values.items():
             # A machine's value has one string for each of its ranks.
             reader, size = Reader(value), 0
@@ -233,8 +234,10 @@ class Hub:
         3. Otherwise the ranks' values are merged. The hub answers a local request itself, and
            forwards any other to the daemon.
         """
-        ranks, averaging = sorted(self._requests), self._requesting(Op.AVERAGE)
-        first, all_live = self._requests[ranks[0]], len(ranks) == self._node.local_world_size
+        ranks = sorted(self._requests)
+        averaging = self._requesting(Op.AVERAGE)
+        first = self._requests[ranks[0]]
+        all_live = len(ranks) == self._node.local_world_size
         if averaging and all_live:
             self._stragglers.on_average()
             interrupt = Reply(is_interrupt=True, key=self._requests[averaging[0]].key)

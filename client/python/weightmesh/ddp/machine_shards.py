@@ -73,7 +73,10 @@ class MachineShards(ShardWeights):
             holders = [
                 k for k, each in enumerate(self._layout) if each.get(name, 0) == own.get(name)
             ]
-            if holders and (owner := holders[number % len(holders)]) == self.shard:
+            if not holders:
+                continue
+            owner = holders[number % len(holders)]
+            if owner == self.shard:
                 owned[name] = value
             if len(holders) > 1:
                 self._shared.append((value, owner, holders))
@@ -89,7 +92,8 @@ class MachineShards(ShardWeights):
 
     def _send(self, data: torch.Tensor, owner: int, holders: list[int]) -> None:
         """Copies `data` from the local rank `owner` to the other `holders`."""
-        group, dense = self._machine.gloo if data.is_cpu else self._group, data.contiguous()
+        group = self._machine.gloo if data.is_cpu else self._group
+        dense = data.contiguous()
         if len(holders) == self.shards:
             dist.broadcast(dense, group=group, group_src=owner)
         elif owner != self.shard:

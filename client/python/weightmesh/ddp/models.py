@@ -168,7 +168,9 @@ class Models:
 
         A GAN may freeze each model while it trains the other.
         """
-        frozen = [each.requires_grad_() for each in self.trained() if not each.requires_grad]
+        frozen = [each for each in self.trained() if not each.requires_grad]
+        for each in frozen:
+            each.requires_grad_()
         try:
             yield
         finally:

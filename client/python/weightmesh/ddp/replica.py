@@ -104,7 +104,8 @@ class Replica(Mesh):
         self.config, self._is_awaited = config, is_awaited
         self._lags_round = False  # the other machines' weights were at our step or beyond
         modules = models.begin_run()
-        self.model: torch.nn.Module = unwrap(modules if len(modules) > 1 else modules[0], True)
+        wrapped = modules if len(modules) > 1 else modules[0]
+        self.model: torch.nn.Module = unwrap(wrapped, in_group=True)
         self.is_sharded = models.is_sharded
         for part in sharded_parts(self.model):
             part.reshard()

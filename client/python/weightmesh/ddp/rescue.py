@@ -89,7 +89,8 @@ class Rescue:
         return not self.wants_shards
 
     def offer_shards(self) -> None:
-        self.wants_shards, self._offered = False, (self._offer("periodic"), self._step())
+        self._offered = self._offer("periodic"), self._step()
+        self.wants_shards = False
 
     def help_writer(self) -> None:
         """On the other ranks of the writer's machine: offers the shards, and awaits the `write`."""
@@ -122,7 +123,8 @@ class Rescue:
         is_due = self._agent.node_rank > 0 and self._step() != self._final_step
         if is_due and self._is_writer():
             self._announce_stand_in()
-            self._final_step = self._step() if self._write_or_log_error() else None
+            saved = self._write_or_log_error()
+            self._final_step = self._step() if saved else None
         elif is_due and self._is_on_writing_machine():
             self._final_step = self._step()
             self.help_writer()

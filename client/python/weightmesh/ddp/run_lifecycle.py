@@ -116,7 +116,10 @@ class RunLifecycle:
         agent = self._agent
         with self._passes.internal():
             config = join_state.read_run_info(agent.run_info)[0]
-            self._open_run(Replica(self._models, config, group, None, self._is_awaited, None), loop)
+            replica = Replica(
+                self._models, config, group, start_step=None, is_awaited=self._is_awaited
+            )
+            self._open_run(replica, loop)
             reply = agent.request(Op.JOIN)
             data = next(filter(None, agent.values_by_rank(reply).values()))
             position = join_state.read_position(data, agent, loop)

@@ -99,7 +99,7 @@ class ScriptFiles:
             self._save = ScriptSave(
                 self.info.start, self._step(), has_optimizer, [], self._course()
             )
-            self.flush(is_remote)
+            self.flush(force=is_remote)
 
     def on_load(self, path: str) -> None:
         """The script reads a file. Before the first step, that shows from which save it resumes."""
@@ -130,7 +130,8 @@ class ScriptFiles:
             files = [recorded_name(each, self.info.folder) for each in self._checkpoint_files()]
             if files == self._save.files and not force:
                 return
-            self._save, self._is_busy = self._save._replace(files=files), True
+            self._save = self._save._replace(files=files)
+            self._is_busy = True
             # Read the file again, because machines with a shared disk all write it.
             if self._keeps_record:
                 self._record = SaveRecord.read(self.info.record_path)

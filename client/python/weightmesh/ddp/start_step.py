@@ -43,13 +43,18 @@ def find_start(
     files: ScriptFiles,
 ) -> RunStart:
     """All ranks call it together, and follow the files of the lowest one in the present world()."""
-    point, length = ResumePoint(loop.step()), agent.plan.steps or loop.length()
-    is_first_run, optimizers = not agent.run_count, models.optimizers()
+    point = ResumePoint(loop.step())
+    length = agent.plan.steps or loop.length()
+    is_first_run = agent.run_count == 0
+    optimizers = models.optimizers()
     if is_first_run and any(each.state for each in optimizers):
         weights = module_sync.parameter_checksum(models.trained())
-        point = ResumePoint(point.loop_step, True, highest_step(optimizers), weights)
+        point = point._replace(
+            has_optimizer_state=True, optimizer_step=highest_step(optimizers), weights=weights
+        )
 
-    step, may_restart = point.loop_step, int(os.environ["TORCHELASTIC_MAX_RESTARTS"]) > 0
+    step = point.loop_step
+    may_restart = int(os.environ["TORCHELASTIC_MAX_RESTARTS"]) > 0
     if is_first_run and not loop.is_framework:
         step = agent.saved_step = world().on_first(lambda: _resumed_step(agent, files, point))
         # We have restarted a script that cannot resume. Further restarts would not help.

@@ -108,10 +108,15 @@ class TrainingRun:
                 # Makes the machines meet at this step. The reset may have changed the buffers, too.
                 self.averager.on_jump()
                 self._has_common_buffers.clear()
-            return self._pass_step_barrier() and self._sync()
+            if not self._pass_step_barrier():
+                return False
+            self._sync()
+            return True
         watch.on_deferred_step(now)
         # A framework can save, and give its position to a late machine, only at a step's start.
-        return is_perturbed or not self._loop.is_framework or self._pass_step_barrier()
+        if self._loop.is_framework and not is_perturbed:
+            return self._pass_step_barrier()
+        return True
 
     def after_backward(self, synced: set[int]) -> None:
         """Copies rank 0's buffers to all machines after a model's first backward pass.
@@ -183,7 +188,7 @@ class TrainingRun:
             self.replica.show_loss(loss)
         return True
 
-    def _sync(self) -> bool:
+    def _sync(self) -> None:
         """Lets the Mesh catch up with the script's step, which may change the weights."""
         self._synced_step = self._passes.step
         try:
@@ -193,4 +198,3 @@ class TrainingRun:
             self._agent.request(Op.BEFORE_ERROR)  # the first rank that fails ends the others
             raise
         self.watch.after_sync()
-        return True

@@ -150,7 +150,8 @@ class Voter:
         agent, step = self._agent, self._passes.step
         self._outcome = _Outcome(_RANKS_DO_NOT_COME)
         # Each vote of a step needs a key of its own, so a repeated vote counts as a new attempt.
-        key, newest = Key.of_vote(agent.collective_count, step, 0), self._newest_votes.get(step)
+        key = Key.of_vote(agent.collective_count, step, attempt=0)
+        newest = self._newest_votes.get(step)
         if newest is not None and newest >= key:
             if newest.attempt + 1 == ATTEMPTS_MAX:
                 return TOO_EXPENSIVE
@@ -228,7 +229,7 @@ class Voter:
         # have a `site`.
         if key.step == step:
             are_final = [each.is_final for each in votes.values() if each.site is not None]
-            self._outcome = _Outcome(obstacle, not all(are_final))
+            self._outcome = _Outcome(obstacle, has_other_requester=not all(are_final))
             if any(are_final) and not obstacle:
                 self._peer_has_left_at = step
 

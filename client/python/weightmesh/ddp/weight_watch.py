@@ -272,7 +272,8 @@ class WeightWatch:
         while self._accepted and self._accepted[0][0] <= step:
             self._accepted.popleft()
         self.after_sync()
-        self._at_forward, self.is_averaged = self._baseline, True
+        self._at_forward = self._baseline
+        self.is_averaged = True
 
     def _remember(self, step: int, edit: Edit, before: WeightSample, after: WeightSample) -> _Kind:
         """Records an edit for the comparison with other ranks, and returns its kind."""
@@ -297,7 +298,8 @@ class WeightWatch:
 
         Returns whether it is a jump, such as a reset.
         """
-        edit, had_lookahead = self._history.explain(before, after), self._history.has_lookahead
+        edit = self._history.explain(before, after)
+        had_lookahead = self._history.has_lookahead
         kind = self._remember(step, edit, before, after)
         is_jump = self._is_jump(edit)
         if is_jump:

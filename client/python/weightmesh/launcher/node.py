@@ -197,19 +197,22 @@ class Node:
                     "generated a new token, so it is a new job. To rejoin a job after a restart, "
                     "start the first machine with --token-file"
                 )
-        elif self._request.local == 1 or "replica " not in warning:
-            # An ordinary warning. Its repeats are counted, and summarized later.
-            if self._repeats.is_first(warning, time.monotonic()):
-                say(warning, speaker="weightmeshd")
-            return
+            self._show_once(warning)  # it comes with each attempt to connect
+        elif self._request.local > 1 and "replica " in warning:
+            self._show_once(warning)  # it may come for each local replica
+        elif self._repeats.is_first(warning, time.monotonic()):  # repeats are summarized later
+            say(warning, speaker="weightmeshd")
+
+    def _show_once(self, warning: str) -> None:
+        """Prints the warning, unless one of its kind was printed within _once.SECONDS."""
         now = time.monotonic()
-        # This warning may come once for each local replica, or for each attempt, so show it once.
         self._logged_at = {
             kind: at for kind, at in self._logged_at.items() if now < at + _once.SECONDS
         }
         # `kind_of` gives equal keys to warnings that differ only in their numbers.
-        first_seen_at = self._logged_at.setdefault(_once.kind_of(warning), now)
-        if first_seen_at == now:
+        kind = _once.kind_of(warning)
+        if kind not in self._logged_at:
+            self._logged_at[kind] = now
             say(warning, speaker="weightmeshd")
 
     def _start(self) -> None:

@@ -126,9 +126,8 @@ class Relay:
         with contextlib.suppress(OSError):
             size = fcntl.ioctl(self._target, termios.TIOCGWINSZ, bytes(_WINDOW_SIZE.size))
             rows, columns, *pixels = _WINDOW_SIZE.unpack(size)
-            if (
-                columns > self._indent
-            ):  # a progress bar fills its line, so leave room for the prefix
+            # A progress bar fills its line, so leave room for the prefix.
+            if columns > self._indent:
                 columns -= self._indent
             fcntl.ioctl(reader, termios.TIOCSWINSZ, _WINDOW_SIZE.pack(rows, columns, *pixels))
 

@@ -206,7 +206,8 @@ class TrainerMonitor:
                     trainers.send(signal.SIGKILL, only=[k])
             # `is_loading` says that the trainer has not yet joined the training.
             elif not self._job.has_trained or trainers.is_loading(k):
-                self.was_steered, self._dismissed_at[k] = True, now
+                self.was_steered = True
+                self._dismissed_at[k] = now
                 trainers.send(signal.SIGTERM, only=[k])
 
     def _end_trainers(self, stop: Stop) -> None:

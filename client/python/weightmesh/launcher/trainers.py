@@ -125,6 +125,10 @@ class Trainers:
             if code != 0:
                 self._log_at = self._log_at or time.monotonic() + _TOGETHER_SECONDS
                 self._unlogged.setdefault(text, []).append(k)
+        self._log_failures_if_due()
+
+    def _log_failures_if_due(self) -> None:
+        """Prints one line for each group of trainers that have failed in the same way."""
         if len(self._environments) == 1 or not self.running or time.monotonic() > self._log_at:
             for text, numbers in self._unlogged.items():
                 each = ": each" if len(numbers) > 1 else ""
