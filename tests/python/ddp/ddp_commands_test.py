@@ -32,11 +32,16 @@ class Flags(unittest.TestCase):
 
     def test_each_flag_of_torchrun_is_taken_with_at_most_one_line(self):
         for action in get_args_parser()._actions:
-            value = "" if action.nargs == 0 else "0" if action.dest == "node_rank" else "1"
-            for flag in action.option_strings * (action.dest not in ("help", "print_completion")):
+            if action.dest in ("help", "print_completion"):
+                continue
+            value = "0" if action.dest == "node_rank" else "1"
+            if action.nargs == 0:
+                value = ""
+            script_index = 1 if action.dest == "module" else 0  # a module follows "-m"
+            for flag in action.option_strings:
                 with self.subTest(flag):
                     command = self.request(f"{flag} {value} train --tee 3").command
-                    self.assertEqual(command[action.dest == "module" :], ["train", "--tee", "3"])
+                    self.assertEqual(command[script_index:], ["train", "--tee", "3"])
                     self.assertLessEqual(self.said.call_count, 1)
         self.request("--tee 3 --log_dir logs a.py")
         self.assertIn("ignoring --log-dir, --tee, because", self.said.call_args[0][0])

@@ -17,6 +17,10 @@ from weightmesh.ddp.votes import Vote, find_obstacle
 from weightmesh.ddp.weight_watch import WeightWatch
 
 
+def new_watch(parameters, passes):
+    return WeightWatch(parameters, passes, has_optimizer=True, on_large_edit=lambda _: None)
+
+
 class Trainer:
     """One rank's weights under random updates and syncs, with the edits named in `habits`."""
 
@@ -24,7 +28,7 @@ class Trainer:
         self.weights = 0.1 * torch.randn(8, 32)
         self.slow, self.ema = self.weights.clone(), self.weights.clone()
         self.passes = types.SimpleNamespace(step=0, awaits_update=False)
-        self.watch = WeightWatch(list(self.weights.data), self.passes, True, lambda _: None)
+        self.watch = new_watch(list(self.weights.data), self.passes)
         for step in range(1, steps + 1):
             self.watch.on_sync_point(self.watch.sample())
             self.weights += 1e-3 * torch.randn(8, 32)
@@ -46,12 +50,18 @@ class Trainer:
 
     def vote(self, step):
         watch = self.watch
-        edits = watch.edit(watch.sample()), watch.accepted_edit(step), watch.last_edit
-        return Vote(self.passes.step, *edits, watch.last_move())
+        return Vote(
+            self.passes.step,
+            edit=watch.edit(watch.sample()),
+            edit_at_step=watch.accepted_edit(step),
+            last_edit=watch.last_edit,
+            last_move=watch.last_move(),
+        )
 
 
 def obstacle(trainers, step):
-    return find_obstacle({k: each.vote(step) for k, each in enumerate(trainers)}, step, 0, 1)
+    votes = {k: each.vote(step) for k, each in enumerate(trainers)}
+    return find_obstacle(votes, step, attempt=0, local_world_size=1)
 
 
 class Edits(unittest.TestCase):
@@ -99,7 +109,7 @@ class Edits(unittest.TestCase):
 
     def test_a_swap_in_the_last_digit_of_bfloat16_is_no_decay(self):
         weights = torch.randn(8, 32).bfloat16()
-        watch = WeightWatch(list(weights), types.SimpleNamespace(step=0), True, lambda _: None)
+        watch = new_watch(list(weights), types.SimpleNamespace(step=0))
         weights.view(torch.int16).add_(torch.randint(-1, 2, weights.shape))
         self.assertTrue(watch.edit(watch.sample()).may_be_swap(watch.last_edit, last_move=1))
 

@@ -3,6 +3,9 @@
 The launchers, daemons and scripts are real processes on this host. When a machine is lost, the
 others *estimate* the results of collectives without it. Where that is impossible or forbidden, they
 must save the model to the file RESCUED and fail.
+
+The script "lasts" trains until the file `end` exists. Every fifth step it all-reduces 10**RANK, and
+records the result as the note "sum". So 11 is the exact sum of two ranks.
 """
 
 import os

@@ -32,6 +32,7 @@ class Frameworks(FrameworkTest):
 
     def test_transformers_stops_and_resumes(self):
         self.stops_and_resumes("transformers")
+        # In each step, rank 0 counts 1 floating-point operation, and rank 1 counts 10.
         self.assertEqual(self.assert_equal_on([0, 1], "operations"), [11 * STEPS])
 
     def test_lightning_stops_and_resumes(self):

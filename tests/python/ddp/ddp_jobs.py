@@ -53,7 +53,10 @@ class DdpTest(JobTest):
     def await_note(self, launch, rank, event, count=1):
         def find():
             has_ended = launch.process.poll() is not None
-            return len(self.notes(rank, event)) >= count or self.assertFalse(has_ended, launch)
+            if len(self.notes(rank, event)) >= count:
+                return True
+            self.assertFalse(has_ended, launch)
+            return False
 
         eventually(find, launch.__str__)
 

@@ -29,6 +29,7 @@ class LostMachine(DdpTest):
         for launch in second, third:
             self.assert_ends(launch, 0, "were estimates, because ranks were absent: all_reduce at")
             self.assertEqual(launch.errors().count("is an estimate without rank 0"), 1)
+        # Each rank adds 10**RANK. After the loss, rank 1's 10 stands in for rank 0's 1.
         self.assertEqual(list(dict.fromkeys(self.assert_equal_on([1, 2], "sum"))), [111, 120])
         self.assertEqual(self.assert_equal_on([1, 2], "last"), [self.saved(f"disk1/{RESCUED}")])
         self.assertEqual(os.listdir(self.folder / "disk2"), [])

@@ -25,9 +25,20 @@ from weightmesh.ddp.stragglers import Stragglers
 from weightmesh.ddp.votes import Edit, Vote, find_obstacle, find_obstacle_of_shards
 
 
+def obstacle_at(step, *votes):
+    """The obstacle to the first average at `step`, for one rank on each machine. Empty: none."""
+    return find_obstacle(dict(enumerate(votes)), step, attempt=0, local_world_size=1)
+
+
+def rewrite(distance, writes=0):
+    """An edit of all elements. A vote's `last_move` is the distance of one optimizer update."""
+    return Edit(share=1, distance=distance, writes=writes)
+
+
 class Keys(unittest.TestCase):
     def test_an_average_lies_between_two_collectives_and_its_checksums_precede_all_votes(self):
-        first, last = Key.of_vote(4, 9, 0), Key.of_vote(4, 2, keys.ATTEMPTS_MAX - 1)
+        first = Key.of_vote(next_collective=4, step=9, attempt=0)
+        last = Key.of_vote(next_collective=4, step=2, attempt=keys.ATTEMPTS_MAX - 1)
         before = Key.of_collective(3, keys.PIECES_MAX - 1)
         order = (
             before,
@@ -43,29 +54,35 @@ class Keys(unittest.TestCase):
         self.assertEqual((first.attempt, last.attempt), (0, keys.ATTEMPTS_MAX - 1))
 
     def test_a_machine_awaits_the_result_of_a_vote_that_a_faster_one_already_has(self):
-        vote, earlier = Key.of_vote(4, 9, 1), Key.of_vote(4, 8, 1)
+        vote = Key.of_vote(next_collective=4, step=9, attempt=1)
+        earlier = Key.of_vote(next_collective=4, step=8, attempt=1)
         others = [earlier, earlier.for_checksums()]
         interrupts = [vote.for_checksums(), vote.for_tree_level(0), *others]
         client, served = AgentClient.__new__(AgentClient), []
         client._on_interrupt = served.append
-        client.send = lambda _: Reply(True, interrupts.pop(0)) if interrupts else Reply(key=vote)
+        replies = [Reply(is_interrupt=True, key=key) for key in interrupts]
+        client.send = lambda _: replies.pop(0) if replies else Reply(key=vote)
         self.assertEqual(client.complete(Request(Op.ALL_GATHER, vote)).key, vote)
         self.assertEqual(served, others)
 
 
 class Lagging(unittest.TestCase):
     def test_a_rank_that_has_yet_to_reach_a_swap_is_not_mixed_with_it(self):
-        live, edit = Vote(44, last_move=0.1), Edit(1, 9, 4)
-        swapped = Vote(45, edit, last_move=0.1, site=1)
-        self.assertIn("rank 1 has swapped", find_obstacle({0: live, 1: swapped}, 45, 0, 1))
+        edit = rewrite(distance=9, writes=4)
+        live = Vote(step=44, last_move=0.1)
+        swapped = Vote(step=45, edit=edit, last_move=0.1, site=1)
+        self.assertIn("rank 1 has swapped", obstacle_at(45, live, swapped))
         lookahead = swapped._replace(last_edit=edit)
-        self.assertEqual(find_obstacle({0: live, 1: lookahead}, 45, 0, 1), "")
+        self.assertEqual(obstacle_at(45, live, lookahead), "")
 
 
 class Matching(unittest.TestCase):
     def test_which_calls_are_one_collective(self):
-        loss = Header("all_reduce", "a.py:1", step=5, site=1, is_common_site=True, has_updated=True)
-        epoch, loss = loss, loss._replace(previous_step=4)
+        # `epoch` is the first collective in five steps, and `loss` comes in every step.
+        epoch = Header(
+            "all_reduce", "a.py:1", step=5, site=1, is_common_site=True, has_updated=True
+        )
+        loss = epoch._replace(previous_step=4)
         score = loss._replace(line="a.py:2", site=2)
         new = score._replace(is_common_site=False)
         send = new._replace(call="broadcast")
@@ -101,19 +118,20 @@ class Matching(unittest.TestCase):
 
 class Votes(unittest.TestCase):
     def test_which_weights_may_be_averaged(self):
-        asks = Vote(5, last_move=1, site=7)
+        # Only a rank that requests the average has a `site`, which identifies its script's line.
+        asks = Vote(step=5, last_move=1, site=7)
         waits, ahead = asks._replace(site=None), asks._replace(site=None, step=8)
-        swap, lookahead, clamp = Edit(1, 20), Edit(1, 2.5), Edit(0.2, 0.5)
-        has_moved = ahead._replace(edit_at_step=Edit(1, 2), last_edit=lookahead)
+        swap, lookahead, clamp = rewrite(20), rewrite(2.5), Edit(share=0.2, distance=0.5)
+        has_moved = ahead._replace(edit_at_step=rewrite(2), last_edit=lookahead)
         for name, edit, other, may in (
             ("live weights", Edit(), ahead, True),
             ("a clamp that bites on one machine", clamp, waits, True),
             ("a swap on one rank", swap, waits, False),
             ("a swap on one rank, at one line", swap, asks, False),
-            ("a swap of nearly the same weights", Edit(1, 0.1), waits, False),
-            ("a swap of one of two models", Edit(0.1, 5), waits, False),
+            ("a swap of nearly the same weights", rewrite(0.1), waits, False),
+            ("a swap of one of two models", Edit(share=0.1, distance=5), waits, False),
             ("a swap on the other rank", Edit(), ahead._replace(edit=swap), False),
-            ("a swap on all ranks", swap, asks._replace(edit=Edit(1, 5)), True),
+            ("a swap on all ranks", swap, asks._replace(edit=rewrite(5)), True),
             ("swaps for two lines", swap, asks._replace(edit=swap, site=8), False),
             ("Lookahead", lookahead, has_moved, True),
             ("Lookahead at a later step", Edit(), has_moved._replace(edit=lookahead), True),
@@ -124,19 +142,20 @@ class Votes(unittest.TestCase):
             ("an obstacle", Edit(), waits._replace(obstacle="has moved its model"), False),
         ):
             votes = [Vote.decode(each.encode()) for each in (asks._replace(edit=edit), other)]
-            self.assertEqual(not find_obstacle(dict(enumerate(votes)), 5, 0, 1), may, name)
+            self.assertEqual(not obstacle_at(5, *votes), may, name)
 
     def test_the_ranks_of_one_machine_must_have_made_the_same_edit(self):
-        votes = {k: Vote(5, Edit(1, 2 + k), last_move=1) for k in range(2)}
-        self.assertEqual(find_obstacle(votes, 5, 0, local_world_size=1), "")
-        self.assertIn("different weights", find_obstacle(votes, 5, 0, local_world_size=2))
+        votes = {k: Vote(5, rewrite(2 + k), last_move=1) for k in range(2)}
+        self.assertEqual(find_obstacle(votes, step=5, attempt=0, local_world_size=1), "")
+        obstacle = find_obstacle(votes, step=5, attempt=0, local_world_size=2)
+        self.assertIn("different weights", obstacle)
 
     def test_shards_may_differ_in_their_edits_unless_only_some_have_reached_a_swap(self):
         def obstacle(first, second):
             return find_obstacle_of_shards(dict(enumerate([first, second] * 2)), 5, 0, shards=2)
 
-        swapped = Vote(5, Edit(1, 9), last_move=0.1, site=1)
-        self.assertEqual(obstacle(swapped, swapped._replace(edit=Edit(1, 90), site=None)), "")
+        swapped = Vote(5, rewrite(9), last_move=0.1, site=1)
+        self.assertEqual(obstacle(swapped, swapped._replace(edit=rewrite(90), site=None)), "")
         self.assertEqual(obstacle(swapped._replace(edit=Edit()), swapped), "")
         self.assertIn("rank 1 has swapped", obstacle(Vote(5, last_move=0.1), swapped))
         self.assertIn("different lines", obstacle(swapped, swapped._replace(site=2)))
@@ -146,12 +165,14 @@ class Patterns(unittest.TestCase):
     def averaged(self, access, updates, saves=()):
         patterns, found = AccessPatterns(), []
         for update in updates:
-            found += [] if patterns.recurs(access, "a.py:1", update) else [update]
+            if not patterns.recurs(access, "a.py:1", update):
+                found.append(update)
             if update in saves:
                 patterns.on_save(update)
         return found
 
     def test_a_hint_that_recurs_at_any_rhythm_is_free(self):
+        # A hint recurs from its third time on, if its gaps are at most 16 updates.
         for updates in range(99), range(0, 999, 16), [1, 2, 5, 6, 9, 15, 40, 41, 44, 44, 70]:
             self.assertEqual(self.averaged(Access.HINT, updates), list(updates[:2]))
 
@@ -170,7 +191,8 @@ class Patterns(unittest.TestCase):
 
     def test_a_budget_that_recovers_within_a_step_waits_for_the_next(self):
         budget = TimeBudget()
-        budget.spend(0, 6)
+        # The budget starts at 5 s, and 0.1 s is free. The debt of 0.9 s takes 9 s to refill.
+        budget.spend(began=0, ended=6)
         self.assertFalse(budget.allows(step=7, now=14))
         self.assertFalse(budget.allows(step=7, now=16))
         self.assertTrue(budget.allows(step=8, now=16))
@@ -179,7 +201,8 @@ class Patterns(unittest.TestCase):
         for seconds, wanted in (0.15, 1000), (10.1, 11):  # 100 s, and the first on credit
             budget, now, count = TimeBudget(), 0, 0
             for _ in range(1000):
-                if budget.remaining(now := now + 1) >= 0:
+                now += 1
+                if budget.remaining(now) >= 0:
                     budget.spend(now, now + seconds)
                     now, count = now + seconds, count + 1
             self.assertEqual(count, wanted)
@@ -188,22 +211,26 @@ class Patterns(unittest.TestCase):
 class SlowRanks(unittest.TestCase):
     def test_only_a_rank_that_is_late_in_every_step_is_named(self):
         for late, evaluates, count in ([2], False, 1), ([1, 2], False, 0), ([2], True, 0):
-            stragglers = Stragglers(8, (lines := []).append)
+            lines = []
+            stragglers = Stragglers(first_rank=8, log=lines.append)
             for step, rank in zip(range(1, 99), itertools.cycle(late)):
                 if evaluates:
                     stragglers.on_average()
-                stragglers.on_arrivals({k: step - 0.6 * (k != rank) for k in range(4)}, True)
+                times = {k: step if k == rank else step - 0.6 for k in range(4)}
+                stragglers.on_arrivals(times, begins_step=True)
             self.assertEqual(len(lines), count)
             self.assertRegex("".join(lines), r"^$|^rank 10 \(local rank 2\) is slow.* 60 %")
 
     def test_a_hung_rank_is_named_once_but_an_evaluation_may_take_long(self):
+        # The limit is 120 s in training, and otherwise the script's timeout.
         for evaluates, seconds in (False, 150), (True, 1850):
-            stragglers = Stragglers(8, (lines := []).append)
-            stragglers.on_arrivals({0: 1, 1: 1}, True)
+            lines = []
+            stragglers = Stragglers(first_rank=8, log=lines.append)
+            stragglers.on_arrivals({0: 1, 1: 1}, begins_step=True)
             if evaluates:
                 stragglers.on_average()
             for waited in range(0, 3000, 50):
-                stragglers.on_wait(1, waited, 1800)
+                stragglers.on_wait(missing=1, seconds=waited, timeout=1800)
             wanted = f"this machine has waited {seconds} s for rank 9 (local rank 1)"
             self.assertEqual(lines, [wanted])
 

@@ -35,7 +35,7 @@ class Scripts(DdpTest):
         self.assertEqual(list(self.folder.glob("weightmesh-model*")), [])
 
     def test_two_machines_of_two_ranks(self):
-        compiles = ["compiled"] * hasattr(torch, "compiler")
+        compiles = ["compiled"] if hasattr(torch, "compiler") else []
         scripts = "collectives", "large_collectives", "adversaries", *compiles
         scripts += "compresses", "evaluates"
         cache = {"TORCHINDUCTOR_CACHE_DIR": str(self.folder / "compiler")}
@@ -162,7 +162,8 @@ class KnownCallers(unittest.TestCase):
 class Reports(unittest.TestCase):
     def test_only_a_place_that_costs_over_a_tenth_is_named(self):
         with mock.patch.object(reports, "log") as log, mock.patch.object(reports, "time") as clock:
-            recorder, clock.monotonic.return_value = reports.Reports(), 0
+            recorder = reports.Reports()
+            clock.monotonic.return_value = 0
             recorder.on_training_start()
             recorder.on_wait("all_reduce at a.py:1", 6, cost=6)
             recorder.on_wait("barrier at a.py:2", 30, cost=4)  # it waits for a slow machine
@@ -172,8 +173,9 @@ class Reports(unittest.TestCase):
         self.assertIn("all_reduce at a.py:1 has taken 12 %", log.call_args[0][0])
 
     def test_a_job_of_unknown_length_that_synced_too_rarely_is_told_so(self):
+        # Fewer than 8 syncs in the 100 steps are too few. A length of 0 is unknown.
         for local_steps, length, lines in (40, 0, 1), (12, 0, 0), (40, 100, 0):
-            config = RunConfig("run", 2, 0, length, False)
+            config = RunConfig("run", founders=2, step_offset=0, length=length, is_joinable=False)
             replica = mock.Mock(steps=100, _first_step=0, local_steps=local_steps, config=config)
             with mock.patch("weightmesh.ddp.replica.log") as log:
                 Replica.warn_of_rare_syncs(replica)

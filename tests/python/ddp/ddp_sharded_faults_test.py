@@ -38,6 +38,8 @@ class Faults(ShardedTest):
         for launch in launches:
             launch.wait()
         first, bias, *rest = torch.load(self.folder / "disk0" / RESCUED).values()
+        # Evaluates the script's model by hand. Machine k has trained it to map 3 times the kth unit
+        # vector to (-1)**k.
         linear = torch.nn.functional.linear
         outputs = linear(linear((3 * first.T[:2] + bias).tanh(), *rest[:2]), *rest[2:])
         self.assertEqual(outputs.round().tolist(), [[1], [-1]])

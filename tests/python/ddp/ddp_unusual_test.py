@@ -26,7 +26,9 @@ class Unusual(DdpTest):
         names += "keeps_tensors_of_its_own", "writes_one_file_everywhere"
         names += "swaps_float64_everywhere", "restores_a_part_of_an_old_backup"
         names += ["edits_an_old_backup"]
-        names += ["saves_each_ranks_position"] * HAS_DISTRIBUTED_CHECKPOINT
+        if HAS_DISTRIBUTED_CHECKPOINT:
+            names.append("saves_each_ranks_position")
+        # Keeps only the first entry of PYTHONPATH, the folder that installs the hooks.
         only_hooks = "sh", "-c", 'PYTHONPATH=${PYTHONPATH%%:*} exec "$@"', "-"
         self.assert_healthy(self.ddp("--local=3", *only_hooks, sys.executable, UNUSUAL, *names))
         self.assertEqual(self.assert_equal_on([0, 1], "ended"), names)

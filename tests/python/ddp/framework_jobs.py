@@ -49,7 +49,9 @@ class FrameworkTest(DdpTest):
             self.assert_ends(launch, 0)
             self.assertNotIn("differs from", launch.errors())
         self.assert_has_learned()
-        own, others = self.notes(lost, "step")[before:], self.notes(1 - lost, "step")
+        # Each note is [step, learning rate, sample numbers].
+        own = self.notes(lost, "step")[before:]
+        others = self.notes(1 - lost, "step")
         self.assertEqual([each[0] for each in others], list(range(STEPS)))
         self.assertEqual([each[:2] for each in own], [each[:2] for each in others[step:]])
         self.assertEqual(self.notes(lost, "name")[-1], self.notes(1 - lost, "name")[0])

@@ -4,6 +4,14 @@ Each argument names a function of this file to run. The scripts use only PyTorch
 many syncs (rounds) weightmesh has done. They talk to the test through the folder NOTES: `note`
 appends a line of JSON for the test to read, and `has_flag` checks for a file that the test creates.
 `digest` reduces a model to one number, for comparing ranks.
+
+The machines' weights differ between background syncs. An *average* makes them equal, and one rank
+alone can trigger it. The triggers are:
+- `eval()`, a `torch.save` of the weights, and `destroy_process_group()`.
+- `state_dict()`, a deep copy, a barrier, and a forward pass under `no_grad`, unless that line runs
+  every few steps.
+
+Reading `parameters()`, as Learner.digest does, triggers nothing.
 """
 
 import copy
@@ -66,7 +74,7 @@ class Learner:
 
 
 def collectives():
-    """Calls each of torch.distributed's collectives, and asserts its result."""
+    """Calls each collective, and asserts its result. The last has unequal sizes, and must fail."""
 
     def own(rank=RANK):
         return torch.tensor([[1, 2], [3, 4]]).to(DEVICE) * (rank + 1)
@@ -74,7 +82,8 @@ def collectives():
     def same(found, wanted):
         assert torch.equal(found.cpu(), wanted.cpu()), (found, wanted)
 
-    everyones, last = torch.stack([own(k).cpu() for k in range(SIZE)]), SIZE - 1
+    everyones = torch.stack([own(k).cpu() for k in range(SIZE)])
+    last = SIZE - 1
     folds = {"SUM": everyones.sum(0), "PRODUCT": everyones.prod(0), "MAX": own(last), "MIN": own(0)}
     for name, wanted in folds.items():
         dist.all_reduce(value := own().t(), getattr(dist.ReduceOp, name), async_op=True).wait()
@@ -115,7 +124,7 @@ def collectives():
 
 
 def large_collectives():
-    """Each takes several pieces, whose bounds are not those of the ranks' parts."""
+    """Checks collectives so large that they travel in chunks, which end within a rank's part."""
 
     def own(rank=RANK):
         return torch.arange(SIZE * 700_001, dtype=torch.int32).view(SIZE, -1) * (rank + 1)
@@ -144,15 +153,16 @@ def evaluates():
     learner = Learner()
     note("first", learner.digest())
     average = copy.deepcopy(learner.net)
-    for _ in range(60):  # a moving average reads the weights in each step
+    for _ in range(60):  # this state_dict() recurs in each step, so it stops triggering averages
         learner.train(1)
         for kept, new in zip(average.state_dict().values(), learner.net.state_dict().values()):
             kept.lerp_(new, 0.01)
     note("apart", learner.digest())
-    with torch.no_grad():
+    with torch.no_grad():  # triggers an average, which must fit the inputs of all ranks
         note("loss", max(float(learner.loss(learner.net, k)) for k in range(SIZE)))
     note("common", learner.digest())
 
+    # A save on rank 0 alone must give all ranks the average.
     learner.train(5)
     if RANK == 0:  # the others wait between their next forward and backward pass, or before
         torch.save(learner.net, "whole.pt")
@@ -164,6 +174,8 @@ def evaluates():
         learner.model.eval().train()
         note("common", learner.digest())
 
+    # No average may touch weights that only one rank has swapped in. So the two digests of each
+    # note "swapped" must be equal, in spite of state_dict() and the barriers.
     learner.train(4)
     if RANK == 0:  # rank 0 swaps the moving average in for a while
         trained = [each.data for each in learner.net.parameters()]
@@ -179,13 +191,13 @@ def evaluates():
     note("common", digest(learner.net.state_dict().values()))
 
     learner.train(5)
-    if RANK == 0:
+    if RANK == 0:  # this file must hold the model with which all ranks end
         torch.save(dict(learner.net.named_parameters()), "last.pt")
     return learner
 
 
 def adversaries():
-    """The generator's graph is open while the critic learns."""
+    """Trains a GAN. No sync may change the generator while its graph awaits the backward pass."""
     generator, critic = Learner(), Learner()
     for _ in range(20):
         critic.net.requires_grad_(False)
@@ -202,6 +214,7 @@ def adversaries():
 
 
 def compiled():
+    """Compiles inside and outside of DDP. Each must make one graph, in spite of the hooks."""
     graphs = []
 
     def backend(graph, inputs):
@@ -220,6 +233,7 @@ def compiled():
 
 
 def compresses():
+    """A model with a communication hook must allow a deep copy, which holds the average."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
     learner = Learner()
@@ -229,7 +243,10 @@ def compresses():
 
 
 def uneven():
-    """Rank 0 pauses for longer than a round waits, and has fewer batches."""
+    """Rank 0 pauses for longer than a round waits, and has fewer batches.
+
+    All ranks must still agree on the step and the round after the pause, and end with one model.
+    """
     learner = Learner()
     with learner.model.join():
         learner.train(10)
@@ -259,10 +276,12 @@ def lasts(broadcasts=False):
 
 
 def broadcasts():
+    """Like `lasts`, but the loss of rank 0, the source of a broadcast, must fail the job."""
     lasts(broadcasts=True)
 
 
 def dies_in_last_save():
+    """Rank 0 dies where it would save the final model. Another rank must write that model."""
     learner = Learner()
     learner.train(10)
     dist.destroy_process_group()
@@ -273,34 +292,62 @@ def dies_in_last_save():
 
 
 def wrong():
-    """Tries what weightmesh must refuse. Each attempt must end by its first step."""
+    """Tries what weightmesh must refuse. Each attempt must end by its first step.
+
+    ddp_scripts_test.py lists the expected messages in the same order.
+    """
     from torch.distributed import optim
 
-    def by_hand(learner, pack):
+    layer = nn.Linear(2, 2)
+
+    def reduce_by_hand(pack):
+        learner = Learner(wrap=lambda net: net)
         learner.loss().backward()
         dist.all_reduce(pack([each.grad for each in learner.net.parameters()]))
 
-    def past_wrapper(learner):
+    def trains_without_ddp():
+        Learner(wrap=lambda net: net).train(1)
+
+    def reduces_one_gradient():
+        reduce_by_hand(lambda gradients: gradients[0].data)
+
+    def reduces_flattened_gradients():
+        reduce_by_hand(nn.utils.parameters_to_vector)
+
+    def overlaps_zero_with_ddp():
+        optim.ZeroRedundancyOptimizer(layer.parameters(), torch.optim.Adam, overlap_with_ddp=True)
+
+    def wraps_different_models():
+        DistributedDataParallel(nn.Linear(2, 2 + RANK))
+
+    def sends_across_machines():
+        dist.send(torch.ones(1), 1 - RANK)
+
+    def creates_its_own_mesh():
+        import weightmesh
+
+        weightmesh.Mesh(layer)
+
+    def bypasses_ddp():
+        learner = Learner()
         learner.model = learner.net
         learner.train(1)
 
-    def gathers_features(learner):
+    def gathers_features():
+        learner = Learner()
         learner.loss()
         dist.all_gather([torch.zeros(4, 8) for _ in range(SIZE)], torch.ones(4, 8))
 
-    layer = nn.Linear(2, 2)
     for attempt in (
-        lambda: Learner(wrap=lambda net: net).train(1),
-        lambda: by_hand(Learner(wrap=lambda net: net), lambda gradients: gradients[0].data),
-        lambda: by_hand(Learner(wrap=lambda net: net), nn.utils.parameters_to_vector),
-        lambda: optim.ZeroRedundancyOptimizer(
-            layer.parameters(), torch.optim.Adam, overlap_with_ddp=True
-        ),
-        lambda: DistributedDataParallel(nn.Linear(2, 2 + RANK)),
-        lambda: dist.send(torch.ones(1), 1 - RANK),
-        lambda: __import__("weightmesh").Mesh(layer),
-        lambda: past_wrapper(Learner()),
-        lambda: gathers_features(Learner()),
+        trains_without_ddp,
+        reduces_one_gradient,
+        reduces_flattened_gradients,
+        overlaps_zero_with_ddp,
+        wraps_different_models,
+        sends_across_machines,
+        creates_its_own_mesh,
+        bypasses_ddp,
+        gathers_features,
     ):
         try:
             attempt()

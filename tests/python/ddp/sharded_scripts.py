@@ -92,6 +92,7 @@ def layouts():
         net, plain = apply(build()), build()
         optimizer = torch.optim.SGD(net.parameters(), 0.02, foreach=False)
         plain(torch.ones(1, SIZE)).sum().backward()
+        # The ratio must be 1 by default, the data-parallel size for a sum, and 1 for its mean.
         for factor in None, 1.0, float(SIZE // 2 if "TP" in name else SIZE):
             for part in (net[0], net) if factor else ():
                 part.set_gradient_divide_factor(factor)
@@ -131,7 +132,8 @@ def takes_turns():
     nets = shard(build()), shard(build())
     optimizers = [torch.optim.SGD(each.parameters(), 0.02) for each in nets]
     for turn in [0, 1] * 30:
-        nets[turn].requires_grad_(), nets[1 - turn].requires_grad_(False)
+        nets[turn].requires_grad_()
+        nets[1 - turn].requires_grad_(False)
         train(nets[turn], 1, optimizers[turn])
     with contextlib.suppress(RuntimeError):
         nets[0](torch.ones(1, SIZE + 1))
@@ -184,7 +186,8 @@ def interface(device="cpu"):
         assert functional.all_gather_tensor(own(), 0, world).tolist() == ranks
         assert functional.reduce_scatter_tensor(own(SIZE), "sum", 0, world).item() == sum(ranks)
     with dist._coalescing_manager(device=value.device):
-        dist.all_reduce(first := own()), dist.all_reduce(second := own(2))
+        dist.all_reduce(first := own())
+        dist.all_reduce(second := own(2))
     assert first.tolist() + second.tolist() == [sum(ranks)] * 3
     assert world._get_backend(value.device).size() == SIZE
     machines = torch.arange(SIZE).view(MACHINES, -1)
@@ -209,17 +212,21 @@ def axes():
 def wrong():
     """Tries what weightmesh must refuse, and notes each error message."""
 
+    def uses_fsdp1():
+        fsdp.FullyShardedDataParallel(build())
+
+    def shards_across_machines():
+        shard(build(), make_mesh(copies=1, shards=SIZE))
+
+    def trains_one_pipeline_stage():
+        train(shard(build(), make_mesh(stages=MACHINES, shards=LOCAL_SIZE)["shards"]), 1)
+
     def gathers_shards():
         train(net := shard(build()), 1)
         part = net[0].weight.to_local().detach()
         dist.all_gather([part.clone() for _ in range(SIZE)], part)
 
-    for attempt in (
-        lambda: fsdp.FullyShardedDataParallel(build()),
-        lambda: shard(build(), make_mesh(copies=1, shards=SIZE)),
-        lambda: train(shard(build(), make_mesh(stages=MACHINES, shards=LOCAL_SIZE)["shards"]), 1),
-        gathers_shards,
-    ):
+    for attempt in uses_fsdp1, shards_across_machines, trains_one_pipeline_stage, gathers_shards:
         try:
             attempt()
             note("refusal", "none")

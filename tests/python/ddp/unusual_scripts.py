@@ -83,12 +83,14 @@ def trained_counter(net=None, steps=1):
 
 
 def broadcasts_its_weights():
+    """An average must precede the broadcast, or only rank 0's training would remain."""
     model = trained_counter()
     dist.broadcast(model.module.weight.data, 0)
     assert model.module.has_all_ranks()
 
 
 def swaps_float64_everywhere():
+    """All ranks swap in other weights. eval() must give them the exact mean of those."""
     model = trained_counter(Counter().double())
     weight = model.module.weight
     live, weight.data = weight.data, torch.full_like(weight, 50 + RANK)
@@ -98,6 +100,7 @@ def swaps_float64_everywhere():
 
 
 def restores_a_part_of_an_old_backup():
+    """Restores one of two parameters from before an average. The next step must redo it."""
     net = Counter()
     net.other = Counter()
     net.register_forward_hook(lambda module, inputs, loss: loss + module.other(*inputs))
@@ -110,6 +113,7 @@ def restores_a_part_of_an_old_backup():
 
 
 def edits_an_old_backup():
+    """Restores an edited backup from before an average. The edit must move onto that average."""
     mask = torch.arange(32) % 8 == 0
     for edit in lambda x: x * mask, lambda x: x.clamp(max=28), lambda x: x + 1e-3:
         net = torch.nn.Linear(32, 1, bias=False)
@@ -126,6 +130,7 @@ def edits_an_old_backup():
 
 
 def keeps_tensors_of_its_own():
+    """An average must spare a parameter that DDP ignores, and take buffers from rank 0."""
     net = Counter()
     net.expert = torch.nn.Parameter(torch.full([3], float(RANK)))
     net.register_buffer("order", torch.zeros(2), persistent=False)
@@ -137,6 +142,8 @@ def keeps_tensors_of_its_own():
 
 
 def writes_one_file_everywhere():
+    """All ranks save to one path, and must do so one at a time."""
+
     class Alone:
         def __reduce__(self):
             os.mkdir("writing")  # it fails if another rank is here, too
@@ -149,6 +156,7 @@ def writes_one_file_everywhere():
 
 
 def saves_each_ranks_position():
+    """A checkpoint must hold the average, rank 0's value of a common key, and each rank's key."""
     import torch.distributed.checkpoint as dcp
 
     model = trained_counter()
@@ -161,11 +169,13 @@ def saves_each_ranks_position():
 
 
 def saves_an_early_copy():
+    """The copy precedes the save's average, which must cause a warning."""
     model = trained_counter()
     torch.save([each.detach().clone() for each in model.parameters()], f"copy{RANK}.pt")
 
 
 def saves_on_a_thread():
+    """Another thread cannot wait for an average, which must cause a warning."""
     model = trained_counter()
     writer = threading.Thread(target=lambda: torch.save(model.state_dict(), f"thread{RANK}.pt"))
     writer.start()
@@ -173,6 +183,7 @@ def saves_on_a_thread():
 
 
 def waits_for_a_file():
+    """The others poll for rank 0's file. Its average must give up within the group's timeout."""
     model = trained_counter()
     dist.new_subgroups(2, timeout=datetime.timedelta(seconds=10))
     if RANK == 0:
@@ -182,12 +193,14 @@ def waits_for_a_file():
 
 
 def has_uneven_inputs():
+    """The ranks meet after different numbers of steps. That must work, with a warning."""
     model = trained_counter(steps=10 + 3 * RANK)
     dist.all_reduce(total := torch.tensor(RANK + 1))
     note("last", [int(total), digest(model.eval().parameters())])
 
 
 def trains_master_copies():
+    """An optimizer that holds copies of the parameters must be refused."""
     learner = Learner()
     masters = [each.detach().clone() for each in learner.net.parameters()]
     learner.optimizer = torch.optim.SGD(masters, 0.1)
@@ -195,6 +208,7 @@ def trains_master_copies():
 
 
 def is_refused_late():
+    """The send is refused after some training, so weightmesh must first save the average."""
     model = trained_counter(steps=5)
     try:
         dist.send(torch.ones(1), 1 - RANK)
@@ -203,11 +217,13 @@ def is_refused_late():
 
 
 def fails_to_average():
+    """Disables averaging, so the comparison of checksums at the exit must fail the job."""
     sys.modules["weightmesh.ddp.replica"].Replica.average = lambda replica: None
     return trained_counter()
 
 
 def dies_within_a_gather():
+    """Rank 1 dies after the gather's first chunk. Rank 0's data must replace all of its data."""
     if RANK == 1:
         sys.modules["weightmesh.ddp.reports"].Progress.show = lambda *unused: os._exit(9)
     own = torch.full([3_000_000], float(RANK + 1))
