@@ -58,7 +58,7 @@ class Bottlenecks(DaemonTest):
 
     def launch(self, mbit, scripts):
         self.folder = self.new_folder()  # first, so that it outlasts the job that writes into it
-        self.machines = self.enter_machines(Machines(3, mbit, 200))
+        self.machines = self.enter_machines(Machines(3, mbit, queue_ms=200))
         self.token = secrets.token_hex(32)
         (self.folder / "ddp.py").write_text(COLLECTIVES)
         roles = ["--replicas=3", *[f"--join={address(0)}"] * 2]
@@ -165,7 +165,7 @@ class Bottlenecks(DaemonTest):
 
     @needs("module:torch")
     def test_the_collectives_of_an_unchanged_script(self):
-        self.launch(2, [["--ddp", "ddp.py"]] * 3)
+        self.launch(mbit=2, scripts=[["--ddp", "ddp.py"]] * 3)
         self.await_bottleneck("COLLECTIVES", step=8)
 
 

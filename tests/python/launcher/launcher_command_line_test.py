@@ -169,6 +169,7 @@ class Gpus(JobTest):
         subprocess.run(command, input=code, text=True, check=True)
 
     def shares(self, name="CUDA_VISIBLE_DEVICES", listed="", **variables):
+        """Returns two trainers' values of the variable `name`. nvidia-smi prints `listed`."""
         (self.folder / "nvidia-smi").write_text(f"#!/bin/sh\necho '{listed}'")
         (self.folder / "nvidia-smi").chmod(0o755)
         variables.update(PATH=str(self.folder), LD_LIBRARY_PATH=str(self.folder))
@@ -185,7 +186,7 @@ class Gpus(JobTest):
         self.assertEqual(self.shares(), {None})
 
     def test_rocm(self):
-        self.driver("libcuda.so.1", self.CUDA % 100)
+        self.driver("libcuda.so.1", self.CUDA % 100)  # CUDA_ERROR_NO_DEVICE
         self.driver("libamdhip64.so", "int hipGetDeviceCount(int* n) { *n = 2; return 0; }")
         self.assertEqual(self.shares(), {"0", "1"})
         self.assertEqual(self.shares("HIP_VISIBLE_DEVICES", HIP_VISIBLE_DEVICES="4,5"), {"4", "5"})
@@ -197,6 +198,7 @@ class Gpus(JobTest):
 
 
 class Slurm(unittest.TestCase):
+    # The second of the two tasks on a node with 16 cores and 4 GPUs.
     STEP = {
         "SLURM_STEP_NUM_TASKS": "7",
         "SLURM_NTASKS": "7",
@@ -212,7 +214,8 @@ class Slurm(unittest.TestCase):
     def values(self, name, count=1, **changes):
         common = {**self.STEP, **changes}
         with mock.patch.object(os, "sched_getaffinity", lambda _: range(64)):
-            made = trainer_environments(common, "m", count, False, SlurmTask.find(common))
+            task = SlurmTask.find(common)
+            made = trainer_environments(common, "m", count, ranks=False, task=task)
         return [environment.get(name) for environment in made]
 
     def test_the_tasks_of_a_node_share_what_slurm_has_not_divided(self):

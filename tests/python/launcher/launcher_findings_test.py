@@ -59,7 +59,7 @@ class Findings(DaemonTest):
 
     def train(self, machines: int, ranks: int = 1, **script: int) -> None:
         self.folder = self.new_folder()  # first, so that it outlasts the job that writes into it
-        self.machines = self.enter_machines(Machines(machines, 0, 200))
+        self.machines = self.enter_machines(Machines(machines, mbit=0, queue_ms=200))
         self.token = secrets.token_hex(32)
         common = "--ddp", f"--nproc-per-node={ranks}", SCRIPT, json.dumps(script)
         roles = [f"--nnodes={machines}", *[f"--join={address(0)}"] * (machines - 1)]

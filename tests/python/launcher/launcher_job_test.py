@@ -5,6 +5,9 @@ Each machine is a real `weightmesh run` on its own loopback address, with job_tr
 its `weightmesh run` command. *Events* are the lines of JSON that the test's trainer prints; "mixed"
 means that it has averaged with a peer. A *tunnel* carries calls to a daemon that cannot be dialed
 directly.
+
+`self.line(k)` is (--token-file, --replicas or --join, --address, --port), so [1:] omits the token.
+The trainer waits for the file --before ahead of its training, and for --after ahead of its exit.
 """
 
 import contextlib
@@ -118,7 +121,8 @@ class Ends(JobTest):
         for slow in range(2):
             go = self.folder / f"go-{slow}"
             words = "--steps=10", "--origin=1"
-            job = [self.start(k, *words, *["--after", go] * (k == slow)) for k in range(2)]
+            lingering = *words, "--after", go  # this trainer exits only when `go` exists
+            job = [self.start(k, *(lingering if k == slow else words)) for k in range(2)]
             self.assert_ends(job[1 - slow], 0)
             words = "--steps=10", "--origin=2"
             quick = self.start(1 - slow, *words)

@@ -146,7 +146,9 @@ class Moves(NetworkTest):
         )
         self.ip(0, "link add other up type bridge", "address add 10.80.0.1/24 dev other")
         self.ip(0, "address add fd00::1/64 dev wire nodad")
+        # Each pair is (host, may_change_interface). The last host is not ours, so it never changes.
         hosts = (address(0), True), (address(0), False), ("fd00::1", True), ("192.0.2.1", True)
+        # Each `ip` command, and the addresses of the first three hosts after it.
         steps = {
             "address flush dev wire": "None None None",
             "address add fd00::2/64 dev wire nodad": "None None fd00::2",

@@ -123,11 +123,13 @@ class News(OutputTest):
 
     def test_the_progress_line_has_what_is_known(self):
         self.assertEqual(
-            describe_progress(100, 8000, 4, 2.0),
+            describe_progress(step=100, total=8000, replicas=4, steps_per_second=2.0),
             "step 100 of 8000 (1 %), 2 steps/s, 1:05:50 left, 4 replicas",
         )
-        self.assertEqual(describe_progress(7, 0, 0, 1234.5), "step 7, 1234 steps/s, alone")
-        self.assertEqual(describe_progress(7, 2**62, 1, 0), "step 7, 1 replica")
+        alone = describe_progress(step=7, total=0, replicas=0, steps_per_second=1234.5)
+        self.assertEqual(alone, "step 7, 1234 steps/s, alone")
+        endless = describe_progress(step=7, total=2**62, replicas=1, steps_per_second=0)
+        self.assertEqual(endless, "step 7, 1 replica")
 
 
 class Streams(OutputTest):
@@ -161,7 +163,8 @@ sys.exit(k == 1 and os.environ["WEIGHTMESH_RESTART_COUNT"] == "0")"""
         self.assertEqual(launch.wait(), 0)
         terminal.shows(NO_MESH)
         lines = [each for each in terminal.screen().splitlines() if "weightmesh: " not in each]
-        self.assertCountEqual(lines, [f"[replica {k}] {k} True 188" for k in (0, 1, 1)])
+        columns = 200 - len("[replica 0] ")  # the terminal's width, less the prefix
+        self.assertCountEqual(lines, [f"[replica {k}] {k} True {columns}" for k in (0, 1, 1)])
 
     def test_a_prompt_shows_and_gets_its_answer_and_the_windows_size(self):
         code = f"""{TURNS}if k == 0:

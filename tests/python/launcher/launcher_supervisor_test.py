@@ -70,9 +70,11 @@ class Supervised(JobTest):
         kills_of_first = draw.sample(KILLS, len(KILLS))
         for turn in range(6):
             self.supervise(self.all_mix)
-            if turn % 2:
+            kills_first = turn % 2 == 1
+            if kills_first:
                 self.kill(0, kills_of_first.pop())
-            for machine in draw.sample(range(1, MACHINES), draw.randint(1 - turn % 2, 2)):
+            other_victims = draw.randint(0 if kills_first else 1, 2)
+            for machine in draw.sample(range(1, MACHINES), other_victims):
                 self.kill(machine, draw.choice(KILLS))
         self.supervise(self.all_mix)
         self.kill(draw.randrange(MACHINES), "machine")

@@ -102,6 +102,7 @@ class LauncherTest(DaemonTest):
         eventually(lambda: not left(), left)
 
     def assert_one_model(self, launches, each=1):
+        """Asserts that all launches, with `each` trainers apiece, end well with equal weights."""
         for launch in launches:
             self.assert_ends(launch, 0)
         ends = [end for launch in launches for end in launch.events("end", each)]
@@ -186,7 +187,7 @@ class Jobs(LauncherTest):
         launch.daemon_may_end = True
         os.kill(dead, signal.SIGKILL)
         launch.says("the daemon was ended by signal 9")
-        launch.process.send_signal(signal.SIGUSR1)
+        launch.process.send_signal(signal.SIGUSR1)  # each trainer reports its next sync as "mixed"
         launch.events("mixed", 4)
         self.assertNotEqual(launch.daemon(), dead)
 
@@ -341,7 +342,7 @@ class Ends(LauncherTest):
         for k, launch in enumerate(launches):
             launch.events("ready")
             own = launch.process.pid, *launch.descendants()
-            self.assertEqual(len(own), 5)
+            self.assertEqual(len(own), 5)  # two of the launcher, the daemon, the trainer, its child
             os.kill(own[k], signal.SIGKILL)
             pids += own
         self.assert_nothing_stays(pids)
@@ -384,9 +385,10 @@ class Requests(unittest.TestCase):
             ("--replicas 2 --local 3 a.py", "counts the replicas of all machines"),
             ("--address host a.py", "add --replicas"),
         ):
-            with self.subTest(line), self.assertRaisesRegex(ValueError, text) as raised:
-                self.request(f"run {line}")
-            self.assertNotIn(TOKEN[1:], str(raised.exception))
+            with self.subTest(line):
+                with self.assertRaisesRegex(ValueError, text) as raised:
+                    self.request(f"run {line}")
+                self.assertNotIn(TOKEN[1:], str(raised.exception))
 
     def test_the_command_keeps_its_arguments(self):
         request = self.request(f"run --join {TOKEN}@a,[::1]:9 -- torchrun --local 2 -- x")

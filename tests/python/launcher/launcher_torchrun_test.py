@@ -10,6 +10,7 @@ import signal
 import sys
 import unittest
 
+from launcher.jobs import JOB_IS_OVER
 from launcher.launcher_job_test import SUPERVISOR
 from launcher.launcher_test import FIRST, TOKEN, LauncherTest, python
 
@@ -71,7 +72,7 @@ class Torchrun(LauncherTest):
         launch = self.launch("--max-restarts=1", *words, **options)
         launch.events("trains", 2)
         self.assert_ends(self.weightmesh("stop", f"--run={self.folder.name}"), 0)
-        self.assertEqual(launch.wait(), 80, launch)
+        self.assertEqual(launch.wait(), JOB_IS_OVER, launch)
         self.assertEqual(len(launch.events("trains")), 2)
         self.assertTrue((self.folder / "run").exists(), launch)
 

@@ -5,6 +5,9 @@ The machines have separate disks, so the checkpoint must also be copied between 
 A plain DDP script cannot take in a new machine while it runs, so all machines restart. Each is a
 real launcher that runs trainers.py, which saves every SAVE_STEPS steps and records its starts and
 steps as *notes*. The variable HABITS varies that script.
+
+A note "start" is [resumed step, restart count], and a note "step" is [step, mean weight]. The file
+`crashK` makes machine K exit once with code 7.
 """
 
 import shutil

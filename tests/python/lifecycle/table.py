@@ -38,7 +38,7 @@ ONLY_FOR = {
     "stop_at_next_save": ["ddp-plain"],
     "stop_that_returns": ["transformers", "lightning"],
     "refused_stop": [each for each in WAYS if each != "ddp-plain"],
-    "refused_sigterm": WAYS[:3],
+    "refused_sigterm": ["mesh", "transformers", "lightning"],
     "refused_finish": ["mesh"],
 }
 
@@ -64,11 +64,12 @@ class TableTest(TrainerJobTest):
 
     def run_cell(self, end, way, place):
         self.bucket.clear()
-        self.way, self.habits = way, ""
-        self.out = {"local": "out", "shared": str(self.folder / "out"), "bucket": "s3://runs"}[
-            place
-        ]
+        self.way = way
+        self.habits = ""  # for the second start
+        outs = {"local": "out", "shared": str(self.folder / "out"), "bucket": "s3://runs"}
+        self.out = outs[place]
         lowest, highest = getattr(self, f"end_by_{end}")()
+        # The mean weight at each step of the first start. It grows with the training.
         trained = {**dict(self.notes(1, "step")), **dict(self.notes(0, "step"))}
         for k in 0, 1:
             (self.folder / f"{k}.notes").unlink()
@@ -79,10 +80,9 @@ class TableTest(TrainerJobTest):
         (step, weight), other = firsts
         self.assertEqual(other[0], step)
         self.assertTrue(0 < lowest <= step <= highest, (lowest, step, highest))
+        nearest_step = min(trained, key=lambda x: abs(x - step))
         for each in weight, other[1]:
-            self.assertAlmostEqual(
-                each / trained[min(trained, key=lambda x: abs(x - step))], 1, delta=0.25
-            )
+            self.assertAlmostEqual(each / trained[nearest_step], 1, delta=0.25)
 
     def train(self, **variables):
         launches = self.begin_all(**variables)
@@ -132,7 +132,8 @@ class TableTest(TrainerJobTest):
         self.assertGreater(step, SAVE_STEPS + 2)
         repeats = re.search(r"repeats steps? (\d+)", stop.output())
         self.assertTrue(not repeats or (self.way == "ddp-plain" and not options), stop)
-        return [int(repeats[1]) - 1 if repeats else step] * 2
+        resumed_step = int(repeats[1]) - 1 if repeats else step
+        return resumed_step, resumed_step
 
     def end_by_stop_at_next_save(self):
         return self.end_by_stop(None, "--at-next-save")
@@ -149,18 +150,22 @@ class TableTest(TrainerJobTest):
 
     def end_by_sigterm(self):
         # Lightning's own handler ends with 0.
-        return self.end_by_signal(signal.SIGTERM, codes=[0] * (self.way == "ddp-lightning"))
+        codes = [0] if self.way == "ddp-lightning" else None
+        return self.end_by_signal(signal.SIGTERM, codes=codes)
 
     def end_by_ctrl_c(self):
         # A forked script's exit code after KeyboardInterrupt.
         return self.end_by_signal(signal.SIGINT, codes=[1])
 
     def end_by_sigusr1(self):
-        return self.end_by_signal(signal.SIGUSR1, codes=[0] * (self.way in WAYS[1:3]))
+        codes = [0] if self.way in ("transformers", "lightning") else None
+        return self.end_by_signal(signal.SIGUSR1, codes=codes)
 
     def end_by_kill(self):
         launches = self.train(HABITS="saves_often")
-        periodic = self.way == "mesh" and int(launches[0].says(r"saved the model of step (\d+)")[1])
+        periodic = 0  # the step of a checkpoint that the Mesh has written
+        if self.way == "mesh":
+            periodic = int(launches[0].says(r"saved the model of step (\d+)")[1])
         for launch in launches:
             launch.kill()
         self.await_forks()

@@ -22,7 +22,9 @@ SAVE_STEPS = 20
 
 class TrainerJobTest(DdpTest):
     preloaded = ()
-    way, out, machines = "ddp-plain", "out", 2
+    way = "ddp-plain"
+    out = "out"
+    machines = 2
 
     @classmethod
     def setUpClass(cls):
@@ -45,7 +47,8 @@ class TrainerJobTest(DdpTest):
         found = []
         for link in glob.glob("/proc/[0-9]*/cwd"):
             with contextlib.suppress(OSError):
-                found += [link] * os.readlink(link).startswith(str(self.folder))
+                if os.readlink(link).startswith(str(self.folder)):
+                    found.append(link)
         return found
 
     def disk(self, k):
@@ -56,16 +59,18 @@ class TrainerJobTest(DdpTest):
         """Starts the launcher of machine k."""
         if "://" not in self.out:
             (self.disk(k) / self.out).mkdir(exist_ok=True)
-        words = self.line(k, *["--ddp"] * ("ddp" in self.way), *options, replicas=self.machines)
+        if "ddp" in self.way:
+            options = "--ddp", *options
+        words = self.line(k, *options, replicas=self.machines)
         variables.update(
-            NOTES=str(self.folder), MACHINE=str(k), OMP_NUM_THREADS="1", HOME=str(self.disk(k))
+            NOTES=str(self.folder),
+            MACHINE=str(k),
+            OMP_NUM_THREADS="1",
+            HOME=str(self.disk(k)),
+            PYTHONPYCACHEPREFIX=str(self.common / "bytecode"),
+            PYTHONDONTWRITEBYTECODE="",
+            WEIGHTMESH_RUN_ID=self.folder.name,  # parallel tests use the same token
         )
-        variables.update(
-            PYTHONPYCACHEPREFIX=str(self.common / "bytecode"), PYTHONDONTWRITEBYTECODE=""
-        )
-        variables["WEIGHTMESH_RUN_ID"] = (
-            self.folder.name
-        )  # a name of its own, because parallel tests use the same token
         if checkout := os.environ.get("WEIGHTMESH_TEST_CHECKOUT"):
             variables["PYTHONPATH"] = f"{checkout}/client/python"
         return self.launch(
@@ -81,11 +86,16 @@ class TrainerJobTest(DdpTest):
         return command
 
     def step_of(self, k):
-        return (self.notes(k, "step") or [[-1]])[-1][0]
+        """The last step that machine k has begun, or -1."""
+        notes = self.notes(k, "step")
+        return notes[-1][0] if notes else -1
 
     def await_step(self, launch, k, step):
         def has_come():
             has_ended = launch.process.poll() is not None
-            return self.step_of(k) >= step or self.assertFalse(has_ended, launch)
+            if self.step_of(k) >= step:
+                return True
+            self.assertFalse(has_ended, launch)
+            return False
 
         eventually(has_come, launch.__str__)

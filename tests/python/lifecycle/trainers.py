@@ -22,7 +22,9 @@ import torch.distributed as dist
 WAY, OUT = sys.argv[1:3]
 NOTES, MACHINE = pathlib.Path(os.environ["NOTES"]), os.environ["MACHINE"]
 HABITS = os.environ.get("HABITS", "").split()
-STEPS, SAVE_STEPS, RATE = int(os.environ.get("STEPS", 10**6)), 20, 0.01
+STEPS = int(os.environ.get("STEPS", 10**6))
+SAVE_STEPS = 20
+RATE = 0.01
 DATA = [{"x": torch.ones(1)}] * 100
 
 
@@ -105,7 +107,8 @@ def with_lightning(net):
         def configure_optimizers(self):
             return optimizer_of(net)
 
-    module, every = Module(), 10**7 if "saves_rarely" in HABITS else SAVE_STEPS
+    every = 10**7 if "saves_rarely" in HABITS else SAVE_STEPS
+    module = Module()
     module.net = net
     callbacks = [
         pl.callbacks.ModelCheckpoint(
@@ -137,12 +140,16 @@ def open_checkpoint(path, mode):
 
 def with_plain(net):
     """A plain DDP script. It loads before init_process_group, and keeps its step in a file."""
-    optimizer, step, signals = optimizer_of(net), 0, []
-    path = f"{OUT}/own{os.environ['RANK'] * ('saves_by_rank' in HABITS)}"
+    optimizer = optimizer_of(net)
+    step = 0
+    signals = []
+    path = f"{OUT}/own{os.environ['RANK']}" if "saves_by_rank" in HABITS else f"{OUT}/own"
+    resume_path = f"{path}.pt.not" if "never_resumes" in HABITS else f"{path}.pt"
     try:
-        with open_checkpoint(f"{path}.pt" + ".not" * ("never_resumes" in HABITS), "rb") as file:
+        with open_checkpoint(resume_path, "rb") as file:
             weights, state = torch.load(file)
-        net.load_state_dict(weights), optimizer.load_state_dict(state)
+        net.load_state_dict(weights)
+        optimizer.load_state_dict(state)
         with open_checkpoint(f"{path}.json", "r") as file:
             step = json.load(file)
     except FileNotFoundError:
@@ -154,7 +161,9 @@ def with_plain(net):
         sys.exit("no data")
     if "catches_sigterm" in HABITS:
         signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
-    model, net.step, stops = torch.nn.parallel.DistributedDataParallel(net), lambda: step, False
+    model = torch.nn.parallel.DistributedDataParallel(net)
+    net.step = lambda: step
+    stops = False
     while step < STEPS and not stops:
         learn(model, optimizer)
         step += 1
