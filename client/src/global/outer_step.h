@@ -27,7 +27,8 @@
 #include <cstdint>
 #include <vector>
 
-#include "client/src/global/global_model.h"
+#include "client/src/global/message.h"
+#include "client/src/global/regime.h"
 #include "client/src/global/scratch.h"
 
 namespace weightmesh::client::global {
