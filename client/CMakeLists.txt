@@ -35,26 +35,26 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/participation.cc
   src/entry/retry_policy.cc
   src/entry/start_choice.cc
-  src/global/same_batch_detector.cc
-  src/global/code.cc
-  src/global/fresh_weights.cc
-  src/global/pending_updates.cc
-  src/global/global_model.cc
-  src/global/join_progress.cc
-  src/global/layout.cc
-  src/global/consensus_exchange.cc
-  src/global/message.cc
-  src/global/orthogonalize.cc
-  src/global/outbox.cc
-  src/global/outer_step.cc
-  src/global/own_updates.cc
-  src/global/owner.cc
-  src/global/protocol.cc
-  src/global/record.cc
-  src/global/repair.cc
-  src/global/membership.cc
-  src/global/table_step.cc
-  src/global/wire_message.cc
+  src/global/exchange/consensus_exchange.cc
+  src/global/exchange/own_updates.cc
+  src/global/exchange/owner.cc
+  src/global/exchange/pending_updates.cc
+  src/global/format/code.cc
+  src/global/format/layout.cc
+  src/global/format/message.cc
+  src/global/format/record.cc
+  src/global/format/wire_message.cc
+  src/global/optimizer/fresh_weights.cc
+  src/global/optimizer/orthogonalize.cc
+  src/global/optimizer/outer_step.cc
+  src/global/optimizer/same_batch_detector.cc
+  src/global/optimizer/table_step.cc
+  src/global/protocol/protocol.cc
+  src/global/repair/join_progress.cc
+  src/global/repair/repair.cc
+  src/global/state/global_model.cc
+  src/global/state/membership.cc
+  src/global/state/outbox.cc
   src/guards/healer.cc
   src/guards/same_data_watch.cc
   src/guards/shared_noise.cc

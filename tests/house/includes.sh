@@ -138,20 +138,26 @@ client_room weights
 client_room course '"client/include/weightmesh/(course|saving)\.h"'
 client_room gpu '<cuda\.h>' '"client/src/weights/[a-z_]+\.h"' '"cuda/[a-z_]+\.h"'
 # Each of these may include only the rooms before it, and those above.
-client_room global '"client/src/(guards|weights)/[a-z_]+\.h"'
-client_room updater '"client/src/(global|guards|weights)/[a-z_]+\.h"'
+global='"client/src/global/[a-z]+/[a-z_]+\.h"'
+client_room global "$global" '"client/src/(guards|weights)/[a-z_]+\.h"'
+client_room updater "$global" '"client/src/(guards|weights)/[a-z_]+\.h"'
 for room in client/src/global client/src/updater; do
   forbid $room $room '<(chrono|ctime|thread|mutex|random)>' "time and threads stay outside"
 done
-upper_rooms="guards model transfer round entry replica consensus api"
-lower_rooms=()
-for name in $upper_rooms; do
-  inner_room client/src "$upper_rooms" "$name" "${lower_rooms[@]}"
-  lower_rooms+=("$name")
-done
+# layers FOLDER ROOM...: each room may include only those before it.
+layers() {
+  local parent=$1 name lower=()
+  shift
+  for name in "$@"; do
+    inner_room "$parent" "$*" "$name" "${lower[@]}"
+    lower+=("$name")
+  done
+}
+layers client/src/global format optimizer state exchange repair protocol
+layers client/src guards model transfer round entry replica consensus api
 allow "the client library" client/src client/include -- "$standard" '<[a-z_]+\.h>' \
   '<(sys|linux)/[a-z_]+\.h>' '[<"]weightmesh/(course|steering|types|weightmesh)\.(h|hpp)[>"]' '"(arguments|constants)\.h"' \
-  '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' '"cuda/[a-z_]+\.h"' "$contract"
+  '"client/(src|src/[a-z]+|include/weightmesh)/[a-z_0-9]+\.(h|hpp)"' "$global" '"cuda/[a-z_]+\.h"' "$contract"
 
 allow "an example (the public face only)" client/examples -- "$standard" '<[a-z_]+\.h>' \
   '<sys/[a-z_]+\.h>' '<CLI/CLI\.hpp>' '<torch/[a-z_/]+\.h>' '[<"](client/include/)?weightmesh/weightmesh\.(h|hpp)[>"]' \

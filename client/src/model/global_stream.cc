@@ -25,7 +25,7 @@
 #include <algorithm>
 #include <cmath>
 
-#include "client/src/global/fresh_weights.h"
+#include "client/src/global/optimizer/fresh_weights.h"
 #include "client/src/weights/outer_rule.h"
 
 namespace weightmesh::client {

@@ -31,7 +31,7 @@
 #include <span>
 #include <vector>
 
-#include "client/src/global/same_batch_detector.h"
+#include "client/src/global/optimizer/same_batch_detector.h"
 #include "client/src/link/wait_limit.h"
 #include "client/src/model/flat_weights.h"
 #include "client/src/model/global_worker.h"

@@ -1,6 +1,6 @@
 // GlobalWorker: the background threads that run the sync protocol of local_steps="auto"
-// (global/protocol.h), for one connection to the daemon. Because of them, a trainer that computes
-// or evaluates delays no other replica.
+// (global/protocol/protocol.h), for one connection to the daemon. Because of them, a trainer that
+// computes or evaluates delays no other replica.
 //
 // Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
 // split into *segments*. A replica sends its *update* of a segment (its own weights minus the
@@ -31,8 +31,8 @@
 #include <vector>
 
 #include "client/src/base/unique_fd.h"
-#include "client/src/global/protocol.h"
-#include "client/src/global/rate_cap.h"
+#include "client/src/global/protocol/protocol.h"
+#include "client/src/global/protocol/rate_cap.h"
 #include "client/src/link/mailbox.h"
 #include "client/src/model/reducers.h"
 

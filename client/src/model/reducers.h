@@ -17,7 +17,7 @@
 #include <mutex>
 #include <optional>
 
-#include "client/src/global/protocol.h"
+#include "client/src/global/protocol/protocol.h"
 
 namespace weightmesh::client {
 

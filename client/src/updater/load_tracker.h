@@ -25,7 +25,7 @@
 #include <set>
 #include <vector>
 
-#include "client/src/global/protocol.h"
+#include "client/src/global/protocol/protocol.h"
 #include "client/src/updater/passes.h"
 
 namespace weightmesh::client::global {

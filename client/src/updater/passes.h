@@ -20,7 +20,7 @@
 #include <span>
 #include <vector>
 
-#include "client/src/global/global_model.h"
+#include "client/src/global/state/global_model.h"
 #include "client/src/updater/update_monitor.h"
 #include "client/src/weights/coder.h"
 

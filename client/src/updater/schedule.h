@@ -18,7 +18,7 @@
 #include <map>
 #include <vector>
 
-#include "client/src/global/protocol.h"
+#include "client/src/global/protocol/protocol.h"
 #include "client/src/updater/update_queue.h"
 
 namespace weightmesh::client::global {

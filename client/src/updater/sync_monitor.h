@@ -17,7 +17,7 @@
 #include <utility>
 #include <vector>
 
-#include "client/src/global/context.h"
+#include "client/src/global/state/context.h"
 #include "client/src/updater/load_tracker.h"
 #include "client/src/updater/passes.h"
 

@@ -25,7 +25,7 @@
 #include <tuple>
 #include <vector>
 
-#include "client/src/global/message.h"
+#include "client/src/global/format/message.h"
 
 namespace weightmesh::client::global {
 

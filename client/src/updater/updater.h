@@ -1,7 +1,7 @@
 // Updater: the trainer's side of syncing. After each training step it applies the outer steps that
 // have arrived to the trainer's weights, and encodes the updates that are due. The Protocol
-// (global/protocol.h) carries them. It runs on the trainer's thread, has no clock and never waits.
-// It survives a reconnection to the daemon.
+// (global/protocol/protocol.h) carries them. It runs on the trainer's thread, has no clock and
+// never waits. It survives a reconnection to the daemon.
 //
 // Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
 // split into *segments*. A replica sends its *update* of a segment (its own weights minus the
@@ -28,7 +28,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "client/src/global/protocol.h"
+#include "client/src/global/protocol/protocol.h"
 #include "client/src/guards/jump_guard.h"
 #include "client/src/updater/load_tracker.h"
 #include "client/src/updater/passes.h"
@@ -102,7 +102,7 @@ class Updater {
   // An update that is being prepared.
   struct Draft {
     uint32_t segment = 0;
-    std::vector<uint8_t> flags;                   // by piece, as in global/code.h
+    std::vector<uint8_t> flags;                   // by piece, as in global/format/code.h
     std::shared_ptr<Code> code = {};              // the quantized values
     std::vector<UpdateMonitor::Move> moves = {};  // by piece: how far it has moved
   };

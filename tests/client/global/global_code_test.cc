@@ -18,10 +18,10 @@
 #include <numeric>
 #include <random>
 
-#include "client/src/global/message.h"
-#include "client/src/global/orthogonalize.h"
-#include "client/src/global/outer_step.h"
-#include "client/src/global/rate_cap.h"
+#include "client/src/global/format/message.h"
+#include "client/src/global/optimizer/orthogonalize.h"
+#include "client/src/global/optimizer/outer_step.h"
+#include "client/src/global/protocol/rate_cap.h"
 #include "client/src/weights/code_kernels.h"
 #include "client/src/weights/kernels.h"
 

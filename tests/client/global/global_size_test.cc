@@ -12,9 +12,9 @@
 #include <random>
 
 #include "client/src/base/spare_cores.h"
-#include "client/src/global/global_model.h"
-#include "client/src/global/outbox.h"
-#include "client/src/global/round_robin.h"
+#include "client/src/global/state/global_model.h"
+#include "client/src/global/state/outbox.h"
+#include "client/src/global/state/round_robin.h"
 #include "client/src/updater/sum_tree.h"
 #include "client/src/updater/update_queue.h"
 #include "tests/testing/temporary_folder.h"

@@ -1,13 +1,14 @@
-// Pins the bytes of every message of the global model's protocol (client/src/global/message.h).
-// They were written by the library of release 0.6.0, which must be able to share a run with this
-// one. A change that fails this test needs a new protocol number in proto/global_settings.h.
+// Pins the bytes of every message of the global model's protocol
+// (client/src/global/format/message.h). They were written by the library of release 0.6.0, which
+// must be able to share a run with this one. A change that fails this test needs a new protocol
+// number in proto/global_settings.h.
 //
 // Replicas send each other *updates* for a slice of the model (a *segment*), and its owner answers
 // with an outer *step*. The other messages repair losses and agree on exact averages. A *tag*
 // identifies an update, and the *lineage* the model from which the weights descend.
 #include <gtest/gtest.h>
 
-#include "client/src/global/message.h"
+#include "client/src/global/format/message.h"
 #include "tests/testing/hex.h"
 
 namespace weightmesh::client::global::wire_test {

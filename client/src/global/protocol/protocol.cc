@@ -1,0 +1,419 @@
+// The core of the sync protocol on one replica. It passes each incoming message to the component
+// that handles it, runs the timers, and keeps the segments' owners up to date.
+//
+// Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
+// split into *segments*. A replica sends its *update* of a segment (its own weights minus the
+// global model) to the replica that *owns* the segment. The owner averages the updates into an
+// *outer step*, which all replicas add to their copies.
+//
+// The components are `updates_` (this replica's own updates), `owner_` (its work as an owner),
+// `repair_` (fetching what it has missed), and `consensus_` (exact averages on request).
+//
+// Three conditions take a replica's segments away, and this file detects them:
+// - A peer is *silent* if it has not replied in time. Any datagram from it ends that.
+// - This replica is *slow* while most of its updates miss their outer step. If most others are
+//   fast, it is then *left out*, and nobody waits for its updates.
+// - This replica is *quantized* while it joins and has only an 8-bit copy of the model.
+// Each datagram tells its receiver the last two. A *hello* is a message that only serves to do
+// that, or to ask for a sign of life.
+//
+// The trainer *pins* a segment while it reads it without the lock. Changes to it wait until Unpin.
+// They are kept in `held_messages_` and `held_reductions_` meanwhile.
+//
+// Three kinds of thread call it, all under one lock:
+// - The network thread calls SetTime, SetMembership, Receive, and TakeDatagram followed by Sent.
+// - A computing thread calls TakeReduction, computes the outer step unlocked, and calls Finish.
+// - The trainer calls Pin and Unpin around its work. For a consensus it calls PauseUpdates,
+//   BeginConsensus and EndConsensus.
+//
+// `context_` holds what the components share: the model, the peers, the `outbox` of messages to
+// send, and the time `now` in seconds. `join_progress_` has the stage of a join: kQuantized
+// (fetching the 8-bit model), then kExact (waiting for the exact one) or kBrief (training
+// meanwhile), and kDone.
+#include "client/src/global/protocol/protocol.h"
+
+#include "proto/invariant.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+// The protocol's clock advances at most this much per call. A longer gap means that this process
+// was suspended, and counting it would make every peer look silent. It must exceed a tick.
+constexpr double kGapSecondsMax = 0.5;
+// The least wait for a reply before a peer counts as silent. With less, a short hiccup would move
+// its segments and lose their momentum. With more, a hung owner would stall its segments longer.
+constexpr double kSilenceSecondsMin = 5;
+// An idle pair exchanges a hello this often, in case a datagram with new flags was lost. Every pair
+// does so, and a shorter interval would cost a large run noticeable traffic.
+constexpr double kHelloIntervalSeconds = 60;
+// A replica becomes slow when more than the first share of its updates is late, and fast again
+// below the second. The gap keeps a borderline link from switching back and forth.
+constexpr double kSlowLateness = 0.6;
+constexpr double kFastLateness = 0.35;
+// A replica that lacks the newest version of most segments sends too few updates to measure their
+// lateness. It counts as slow after this time, which is long enough to catch up after a pause.
+constexpr double kBehindSecondsMax = 60;
+// The limit of slow_seconds_, so that a repaired link gets segments again within ten minutes.
+constexpr double kSlowSecondsMax = 600;
+// How many messages are held back for each pinned segment, which bounds their memory. Further ones
+// are dropped, and repaired like lost ones.
+constexpr size_t kHeldMessagesMax = 32;
+
+}  // namespace
+
+// Advances the protocol's clock, and runs the timers if they are due.
+void Protocol::SetTime(double now) {
+  const double elapsed = now - clock_;
+  clock_ = now;
+  context_.now += std::clamp(elapsed, 0.0, kGapSecondsMax);
+  // Half a tick suffices, so that a caller that wakes slightly early does not skip a tick.
+  // TimerSlowdown is 1, and rises up to 6 while the daemon is overloaded.
+  if (context_.now >= ticked_at_ + context_.TimerSlowdown() * kTickSeconds / 2) Tick();
+}
+
+void Protocol::Tick() {
+  ticked_at_ = context_.now;
+  CheckPeers();
+  CheckOwnSpeed();
+  FollowJoin();
+  // Asks the owners about own updates whose outer step is overdue.
+  for (const uint32_t segment : updates_.TakeOverdue()) repair_.Probe(segment);
+  owner_.Tick();
+  consensus_.Tick();
+  repair_.Tick();
+  repair_.Advance();
+}
+
+// Marks a peer as silent if its reply is overdue. Before that it is *suspected*, and is asked for a
+// reply after every pause. An idle peer gets a hello from time to time.
+void Protocol::CheckPeers() {
+  // OverloadAllowance is the time that is added to timeouts while the daemon is overloaded.
+  const double pause = 1 + context_.OverloadAllowance() / 3;
+  bool has_news = false;
+  for (auto& [id, peer] : context_.membership.peers()) {
+    if (id == context_.membership.self()) continue;
+    // `requested_at` is the time of the oldest unanswered request to the peer, or infinity.
+    const double timeout = context_.ReplyTimeout(context_.membership.IsLeftOut(peer));
+    const bool is_overdue =
+        context_.IsOverdue(peer.requested_at, std::max(timeout, kSilenceSecondsMin));
+    if (is_overdue && !peer.is_silent) {
+      peer.is_silent = true;
+      has_news = true;
+      owner_.StopServing(id);
+    }
+    const bool is_suspected = context_.now > peer.requested_at + pause;
+    const double hello_at = peer.contacted_at + (is_suspected ? pause : kHelloIntervalSeconds);
+    // No hello is added while other messages to the peer are still queued or under way.
+    if (context_.now < hello_at || !context_.outbox.IsEmpty(id)) continue;
+    context_.outbox.Post(id, HelloMessage{.needs_reply = is_suspected});
+  }
+  if (has_news) Reassign();
+}
+
+// Decides whether this replica is slow, from the share of its updates that are late.
+void Protocol::CheckOwnSpeed() {
+  Peer* const own = context_.membership.Find(context_.membership.self());
+  if (own == nullptr) return;
+  // The time for which most segments are outdated counts only for a fast replica that has joined.
+  if (own->is_slow || own->member.is_joining != 0 || !repair_.IsBehindInMost())
+    kept_up_at_ = context_.now;
+  if (context_.now > kept_up_at_ + kBehindSecondsMax) updates_.CountAllAsLate();
+  // lateness() is the recent share of late updates. SetOwnSpeed sets `slow_until_`.
+  const double lateness_max = own->is_slow ? kFastLateness : kSlowLateness;
+  is_late_ = updates_.lateness() > lateness_max || context_.now < slow_until_;
+  if (is_late_ != own->is_slow) SetOwnSpeed(own, is_late_);
+}
+
+// Advances this replica's join, and tells the others when it becomes or ceases to be quantized.
+void Protocol::FollowJoin() {
+  join_progress_.Advance();
+  ChoosePrecision();
+  Peer* const own = context_.membership.Find(context_.membership.self());
+  const bool is_quantized = join_progress_.stage() != JoinProgress::Stage::kDone;
+  if (own == nullptr || own->is_quantized == is_quantized) return;
+  own->is_quantized = is_quantized;
+  SendHelloToAll();
+  Reassign();
+}
+
+// Decides at which precision this replica fetches the segments that it lacks:
+// - Exact during a consensus, and in normal training.
+// - At 8 bits until a joiner has entered the run, and while a slow replica is still late. A joiner
+//   needs its link for the optimizer's state first.
+// - Otherwise a replica with 8-bit values trains on, and *refines* a few segments at a time. That
+//   is a joiner that has not waited for the exact model (Stage::kBrief), or a slow one that
+//   recovers.
+void Protocol::ChoosePrecision() {
+  using Precision = Repair::Precision;
+  const Peer* const own = context_.membership.own();
+  const bool is_brief = join_progress_.stage() == JoinProgress::Stage::kBrief;
+  const bool is_entering = join_progress_.stage() == JoinProgress::Stage::kQuantized ||
+                           (is_brief && (own == nullptr || own->member.is_joining != 0));
+  const bool is_slow = context_.is_left_out() && context_.membership.owned_parameters() == 0;
+  if (consensus_.state() != ConsensusExchange::State::kNone)
+    return repair_.SetPrecision(Precision::kExact);
+  if (is_entering || (is_slow && is_late_)) return repair_.SetPrecision(Precision::kQuantized);
+  repair_.SetPrecision(is_brief || is_slow ? Precision::kRefining : Precision::kExact);
+}
+
+void Protocol::SendHelloToAll() {
+  for (const PeerId id : context_.membership.Others()) context_.outbox.Post(id, HelloMessage{});
+}
+
+// Marks this replica as slow or as fast. It becomes fast again only when all its values are exact
+// and current, because it will then own segments and serve them to others.
+void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
+  if (!is_late && consensus_.state() != ConsensusExchange::State::kNone)
+    return;  // a change of owners would make the consensus fail
+  if (!is_late && (!context_.model.quantized().empty() || repair_.IsBehindInAny())) return;
+  own->is_slow = is_late;
+  if (is_late) {
+    // The least time as a slow replica doubles at each relapse, so that an unstable link cannot
+    // keep moving segments between owners.
+    slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax);
+    slow_until_ = context_.now + slow_seconds_;
+    repair_.WithdrawRequests();
+  }
+  SendHelloToAll();
+  Reassign();
+}
+
+// Takes the daemon's new list of replicas, and drops all state of those that have left.
+void Protocol::SetMembership(std::span<const mail::Member> members) {
+  for (const PeerId gone : context_.membership.Set(members, context_.trainer.step)) {
+    context_.outbox.Forget(gone);
+    owner_.Forget(gone);
+    consensus_.Forget(gone);
+    std::erase_if(held_messages_, [gone](const auto& held) { return held.first == gone; });
+  }
+  // A new member does not know that this replica is still quantized, and would assign it segments.
+  if (join_progress_.stage() != JoinProgress::Stage::kDone) SendHelloToAll();
+  Reassign();
+  Tick();
+}
+
+// Recomputes the owners, and resends each unanswered update whose *target* has changed. The target
+// is the owner, or a replica behind the same uplink that collects updates for the owner.
+void Protocol::Reassign() {
+  Membership& membership = context_.membership;
+  const std::vector<PeerId> old_owners = membership.owners();
+  const std::vector<PeerId> old_targets = membership.targets();
+  if (!membership.Reassign()) return;
+  const auto has_moved = [&](uint32_t k) {
+    return old_owners[k] != membership.owners()[k] || old_targets[k] != membership.targets()[k];
+  };
+  for (const PeerId id : membership.Others()) {
+    context_.outbox.Withdraw(id, [&](const Message& message) {
+      const auto* update = std::get_if<UpdateMessage>(&message);
+      return update != nullptr && old_targets[update->segment] == id && has_moved(update->segment);
+    });
+  }
+  for (uint32_t segment = 0; segment < old_owners.size(); ++segment) {
+    if (!has_moved(segment)) continue;
+    owner_.Reassigned(segment, old_owners[segment]);
+    updates_.Send(segment);
+  }
+  // Segments that are behind may now need another peer to ask.
+  repair_.Review();
+}
+
+// Handles one datagram: first the flags that describe its sender, and then each message.
+void Protocol::Receive(PeerId from, const Datagram& datagram, const std::function<void()>& pause) {
+  Peer* const peer = context_.membership.Find(from);
+  if (peer == nullptr || from == context_.membership.self()) return;
+  peer->requested_at = INFINITY;  // any datagram counts as a reply
+  const bool was_silent = std::exchange(peer->is_silent, false);
+  // More outer steps would clog the link of a peer that has turned slow. It now has to ask for
+  // them.
+  if (datagram.is_slow && !peer->is_slow) owner_.StopServing(from);
+  const bool has_news =
+      peer->is_slow != datagram.is_slow || peer->is_quantized != datagram.is_quantized;
+  peer->is_slow = datagram.is_slow;
+  peer->is_quantized = datagram.is_quantized;
+  if (has_news || was_silent) Reassign();
+  for (const Message& message : datagram.messages) {
+    Dispatch(from, message);
+    if (join_progress_.stage() != JoinProgress::Stage::kDone) FollowJoin();
+    // `pause` lets the caller release the lock between two messages.
+    if (pause != nullptr) pause();
+  }
+  repair_.Advance();
+}
+
+void Protocol::Pin(uint32_t segment) {
+  is_pinned_[segment] = true;
+  pinned_.push_back(segment);
+}
+
+// Unpins all segments, and catches up on what was held back. Returns whether there was any.
+bool Protocol::Unpin() {
+  for (const uint32_t segment : std::exchange(pinned_, {})) is_pinned_[segment] = false;
+  if (held_reductions_.empty() && held_messages_.empty()) return false;
+  for (const auto& [from, message] : std::exchange(held_messages_, {})) Dispatch(from, message);
+  for (Reduction& reduction : std::exchange(held_reductions_, {})) Finish(&reduction);
+  repair_.Advance();
+  return true;
+}
+
+// Passes a message to the Handle for its type, or holds it back.
+void Protocol::Dispatch(PeerId from, const Message& message) {
+  // A pinned segment must not change, so its steps and copies wait. So does a VersionMessage,
+  // because it may mark the end of a series of steps, and must not overtake them.
+  const bool must_wait = std::holds_alternative<StepMessage>(message) ||
+                         std::holds_alternative<CopyMessage>(message) ||
+                         std::holds_alternative<VersionMessage>(message);
+  if (must_wait && is_pinned_[SegmentOf(message)]) {
+    if (held_messages_.size() < kHeldMessagesMax * pinned_.size())
+      held_messages_.emplace_back(from, message);
+    return;
+  }
+  std::visit([&](const auto& typed) { Handle(from, typed); }, message);
+}
+
+// A large message has arrived. Replies may be queued behind it, so this extends their timeouts.
+void Protocol::NoteBulkMessage() {
+  // A trainer that waits for a consensus watches this counter, and does not time out while it
+  // rises.
+  ++context_.counts.awaited_messages;
+  context_.bulk_received_at = context_.now;
+}
+
+// A hello may also say that its sender waits in a consensus at `consensus_step`, or has paused its
+// updates. In the second case it is marked as absent, so that outer steps no longer wait for it.
+void Protocol::Handle(PeerId from, const HelloMessage& hello) {
+  if (hello.consensus_step != 0) context_.consensus_step = hello.consensus_step;
+  if (hello.pauses_updates) {
+    context_.membership.Find(from)->is_absent = true;
+    owner_.Tick();
+  }
+  if (hello.needs_reply) context_.outbox.Post(from, HelloMessage{});
+}
+
+// An update also shows its sender's version. CompareVersion starts a repair if that is newer.
+void Protocol::Handle(PeerId from, const UpdateMessage& update) {
+  if (update.consensus != 0) NoteBulkMessage();
+  repair_.CompareVersion(from, update.segment, update.version);
+  // If the update is already settled, its sender has missed that step and should ask for it.
+  if (!owner_.Hold(from, update)) repair_.SendVersion(from, update.segment);
+}
+
+// A step applies only to the version that it was made from. Any other step shows that one of the
+// two replicas has missed something.
+void Protocol::Handle(PeerId from, const StepMessage& step) {
+  if (step.consensus != 0) NoteBulkMessage();
+  if (step.parent.id == context_.model.VersionOf(step.segment).id) return AddStep(step);
+  repair_.CompareVersion(from, step.segment, After(step));
+}
+
+void Protocol::Handle(PeerId from, const RepairRequest& request) {
+  repair_.OnRequest(from, request);
+}
+
+void Protocol::Handle(PeerId from, const VersionMessage& announced) {
+  repair_.OnVersion(from, announced);
+}
+
+// A *copy* has all values of a segment. A joiner also measures its link by the copies.
+void Protocol::Handle(PeerId from, const CopyMessage& copy) {
+  NoteBulkMessage();
+  join_progress_.Note(copy);
+  if (repair_.OnCopy(from, copy)) OnVersionChanged(copy.segment);
+}
+
+void Protocol::Handle(PeerId from, const VoteMessage& vote) { consensus_.OnVote(from, vote); }
+
+// Applies an outer step to the global model, and passes it on to the peers that this replica
+// serves.
+void Protocol::AddStep(const StepMessage& step) {
+  WEIGHTMESH_INVARIANT(!is_pinned_[step.segment]);
+  context_.model.AddStep(step, context_.membership.Gathers(step.segment));
+  owner_.SendStep(step);
+  updates_.FollowStep(step);
+  OnVersionChanged(step.segment);
+}
+
+void Protocol::OnVersionChanged(uint32_t segment) {
+  owner_.OnVersionChanged(segment);
+  repair_.OnVersionChanged(segment);
+  consensus_.OnVersionChanged(segment);
+}
+
+// Returns the next datagram to send, with this replica's current flags.
+std::optional<std::pair<PeerId, Datagram>> Protocol::TakeDatagram(uint32_t ticket,
+                                                                  const Outbox::Limits& limits) {
+  auto taken = context_.outbox.Take(ticket, limits);
+  if (!taken.has_value()) return taken;
+  taken->second.is_slow =
+      context_.membership.own() != nullptr && context_.membership.own()->is_slow;
+  taken->second.is_quantized = join_progress_.stage() != JoinProgress::Stage::kDone;
+  Peer& to = *context_.membership.Find(taken->first);
+  to.contacted_at = context_.now;
+  slow_window_.Taken(ticket, to, taken->second);
+  return taken;
+}
+
+// The datagram with that ticket has arrived, or is lost. `slow_window_` learns from its delay how
+// many updates a slow link can carry at once.
+void Protocol::Sent(uint32_t ticket) {
+  context_.outbox.Sent(ticket);
+  slow_window_.Sent(ticket, repair_.HasRoom());
+}
+
+// Whether nothing is queued or under way, except to peers that are silent or still joining.
+bool Protocol::HasSentAll() const {
+  return std::ranges::all_of(context_.membership.peers(), [this](const auto& each) {
+    const Peer& peer = each.second;
+    return context_.outbox.IsEmpty(each.first) || peer.is_silent || peer.member.is_joining != 0;
+  });
+}
+
+// Returns the inputs of an outer step that is ready to be computed. An owner makes no step while
+// its own values of the segment are outdated or quantized.
+std::optional<Reduction> Protocol::TakeReduction() {
+  while (const std::optional<uint32_t> segment = owner_.TakeCandidate()) {
+    if (repair_.IsBehind(*segment) || context_.model.is_quantized(*segment)) continue;
+    if (std::optional<Reduction> reduction = owner_.Close(*segment)) return reduction;
+  }
+  return std::nullopt;
+}
+
+// Takes back a computed result, and applies it if it is a valid outer step.
+void Protocol::Finish(Reduction* reduction) {
+  if (is_pinned_[reduction->result.segment])
+    return held_reductions_.push_back(std::move(*reduction));
+  if (owner_.Finish(reduction)) AddStep(reduction->ToStep());
+}
+
+// Called when this replica stops training to wait for a consensus. The first hello overtakes the
+// queue, and tells the others that it waits at this step. The second tells the owners, including
+// this one, not to wait for its updates.
+void Protocol::PauseUpdates() {
+  const HelloMessage hello = {.pauses_updates = true};
+  for (const PeerId id : context_.membership.Others()) {
+    context_.outbox.PostFirst(id, {.consensus_step = context_.trainer.step});
+    context_.outbox.Post(id, hello);  // after its last update
+  }
+  if (context_.membership.own() != nullptr) Handle(context_.membership.self(), hello);
+}
+
+// Whether this replica has an exact model, and at least one other replica trains with it.
+bool Protocol::HasCompany() const {
+  if (!context_.model.quantized().empty()) return false;
+  // A replica does not train while it joins, is silent, or has run ahead of the others.
+  // may_update() is the same test for this replica.
+  const auto trains = [](const auto& each) { return each.second.trains(); };
+  return context_.may_update() && std::ranges::count_if(context_.membership.peers(), trains) > 1;
+}
+
+void Protocol::BeginConsensus(uint64_t key, uint32_t members) {
+  consensus_.Begin(key, members);
+  updates_.EnterConsensus();
+  Tick();
+}
+
+void Protocol::EndConsensus() {
+  consensus_.End();
+  updates_.LeaveConsensus();
+}
+
+}  // namespace weightmesh::client::global
