@@ -35,7 +35,7 @@ class Audit {
       (void)replica.updater.Found(replica.weights(), 0);
     }
     world_.terms.bits = 32;
-    world_.terms.given = GivenStep{};
+    world_.terms.fixed_momentum = FixedMomentum{};
     world_.learn = [this](PeerId id, std::vector<float>& x) {
       ++trained_[id];
       for (const Segment& segment : world_.layout.segments) ++x[segment.first + id];

@@ -86,11 +86,11 @@ Status GlobalStream::Set(weightmesh_streaming settings) {
   settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
   OuterOptions terms;
   if (Status status = ReadOuterOptions(settings, &terms); !status.ok()) return status;
-  given_.reset();
+  fixed_momentum_.reset();
   if (terms.rate.has_value() || terms.momentum.has_value()) {
     const OuterStep step = OuterStepFor(terms, 1);
     // Owners compute m = momentum·m + a from the mean update a, and take the step a + lead·m.
-    given_ = {.momentum = 1 + step.lead - step.rate, .lead = step.lead};
+    fixed_momentum_ = {.momentum = 1 + step.lead - step.rate, .lead = step.lead};
   }
   return {};
 }
@@ -245,7 +245,7 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   inputs.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
   inputs.rate_max = plan_.bytes_a_second_max;
   inputs.bits = plan_.update_bits;
-  inputs.given = given_;
+  inputs.fixed_momentum = fixed_momentum_;
   inputs.learning_rate = weights.learning_rate;
   if (inputs.step_seconds == 0) inputs.step_seconds = Seconds(begun - stepped_at_).count();
   updater_->BeginStep(inputs, protocol);

@@ -149,7 +149,7 @@ class GlobalStream {
   bool chooses_regime_ = false;
   bool is_fresh_ = false;  // the run began with new weights, and the script has not set them since
   // The user's outer optimizer, if Set has been given a rate or a momentum.
-  std::optional<global::GivenStep> given_;
+  std::optional<global::FixedMomentum> fixed_momentum_;
   // When the last Step ended.
   Clock::time_point stepped_at_;
   // The time of all steps, as the trainer has reported it, and as this clock has measured it.

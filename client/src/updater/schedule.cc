@@ -182,7 +182,7 @@ void Schedule::BeginStep(const StepInputs& inputs, Context* context) {
       .step_seconds = inputs.step_seconds,
       .local_steps = local_steps_,
       .momentum_steps = std::clamp(run_steps / kRunStepsPerMomentumStep, 1.0, kMomentumStepsMax),
-      .given = inputs.given,
+      .fixed_momentum = inputs.fixed_momentum,
       .is_from_scratch = inputs.is_from_scratch};
 }
 

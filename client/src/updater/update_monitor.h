@@ -58,7 +58,7 @@ class UpdateMonitor {
   bool is_calibrated() const { return widest_.seen >= kSeenMin; }
   // The root mean square of the largest normal move of any piece. It is sent with each update, and
   // the replica that averages the updates clips outliers by it.
-  double Reach(const Span& span) const { return widest_.For(span); }
+  double NormalRms(const Span& span) const { return widest_.For(span); }
   // The root mean square of the piece's moves, averaged over many exchanges; 0: unknown. Unlike the
   // limits of Judge, it hardly follows training that diverges.
   double Typical(uint32_t piece, double steps) const {

@@ -322,7 +322,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
                           .began_at = local.since,
                           .code = draft.code};
   // The size of this replica's largest normal change, by which the owner clips outliers.
-  update.reach = static_cast<float>(monitor_.Reach(span));
+  update.normal_rms = static_cast<float>(monitor_.NormalRms(span));
   if (in_consensus_) {
     update.consensus = protocol.consensus().key();
     update.consensus_members = protocol.consensus().members();
@@ -351,7 +351,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     // Until the monitor knows the normal size, the update's own size stands in for it.
     if (!monitor_.is_calibrated()) {
       const float size = std::sqrt(move.measure.squared / static_cast<float>(move.size));
-      update.reach = std::max(update.reach, size);
+      update.normal_rms = std::max(update.normal_rms, size);
     }
     squared += move.measure.squared;
     monitor_.Learn(move);

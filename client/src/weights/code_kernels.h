@@ -44,12 +44,12 @@ struct Summand {
 
 // The arguments of encode_result, which quantizes one piece of an outer step with error feedback.
 struct Outgoing {
-  uint8_t* code;  // receives sent + owed
+  uint8_t* code;  // receives sent + residual
   uint32_t count;
   const float* sent;      // the values to send now
   const uint8_t* pruned;  // by weight: 1 if it is sent as pruned instead
   const float* full;      // the values that should arrive in the end; usually the same as `sent`
-  uint16_t* owed;         // the error, in bf16: += full - what the code carries; may be null
+  uint16_t* residual;     // the error, in bf16: += full - what the code carries; may be null
 };
 
 // The arguments of filter_spectrum, which orthogonalization uses to amplify the small singular

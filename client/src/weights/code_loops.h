@@ -166,9 +166,9 @@ static double SumOfSquares(const float* values, size_t count) {
 }
 
 // Quantizes an outer step with error feedback: the code gets `sent` plus the error that earlier
-// steps have left (`owed`, in bf16), and `owed` keeps what this code fails to carry of `full`.
-// Returns false if a value is not finite.
-// `full` is what should arrive in the end, and usually equals `sent`. A pruned weight owes nothing.
+// steps have left (`residual`, in bf16), and `residual` keeps what this code fails to carry of
+// `full`. Returns false if a value is not finite. `full` is what should arrive in the end, and
+// usually equals `sent`. A pruned weight has no residual.
 [[gnu::flatten]] static bool EncodeResult(const Outgoing& given) {
   const Outgoing result = given;
   const uint32_t bits = result.code[0];
@@ -176,15 +176,16 @@ static double SumOfSquares(const float* values, size_t count) {
   bool is_finite = true;
   ForBlocks(result.count, [&](uint32_t first, uint32_t count) {
     uint16_t nothing[kBlock];
-    if (result.owed == nullptr) memset(nothing, 0, sizeof nothing);
-    uint16_t* __restrict const owed = result.owed != nullptr ? result.owed + first : nothing;
+    if (result.residual == nullptr) memset(nothing, 0, sizeof nothing);
+    uint16_t* __restrict const residual =
+        result.residual != nullptr ? result.residual + first : nothing;
     const uint8_t* const pruned = result.pruned + first;
     const float* const sent = result.sent + first;
     const float* const full = result.full + first;
     float values[kBlock];
     for (uint32_t i = 0; i < count; ++i) {
       // Adding 0 turns -0 into +0, so that only pruned weights are encoded as kPruned.
-      const uint32_t sum = Fp32Bits(sent[i] + Fp32FromBits(uint32_t{owed[i]} << 16) + 0.0F);
+      const uint32_t sum = Fp32Bits(sent[i] + Fp32FromBits(uint32_t{residual[i]} << 16) + 0.0F);
       const uint32_t kept = pruned[i] - 1U;  // a mask, which vectorizes better than a branch
       values[i] = Fp32FromBits((sum & kept) | (update_code::kPruned & ~kept));
     }
@@ -194,10 +195,10 @@ static double SumOfSquares(const float* values, size_t count) {
     block += update_code::BlockBytes(bits);
     update_code::DecodeBlock(result.code, first, count, values);
     for (uint32_t i = 0; i < count; ++i) {
-      const float rest = Fp32FromBits(uint32_t{owed[i]} << 16) + full[i] - values[i];
+      const float rest = Fp32FromBits(uint32_t{residual[i]} << 16) + full[i] - values[i];
       const uint32_t rounded_to_bf16 = (Fp32Bits(rest) + 0x8000) >> 16;
       const uint32_t kept = pruned[i] - 1U;
-      owed[i] = static_cast<uint16_t>(rounded_to_bf16 & kept);
+      residual[i] = static_cast<uint16_t>(rounded_to_bf16 & kept);
     }
   });
   return is_finite;

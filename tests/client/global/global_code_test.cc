@@ -43,7 +43,7 @@ TEST(GlobalCode, IsNearTheBestUniformCodeWithEqualBitsOnEveryCpu) {
     const SharedCode code = EncodeSegment(layout.segments[0], values, bits);
     std::vector<float> errors = DecodeSegment(layout.segments[0], *code);
     std::ranges::transform(errors, values, errors.begin(), std::minus());
-    EXPECT_LE(Length(errors), error * Length(values)) << bits;
+    EXPECT_LE(Rms(errors), error * Rms(values)) << bits;
     for (const Kernels* cpu : RunnableKernels()) {
       Code other;
       AddPiece(layout.segments[0].pieces[0], bits, 0, 0, &other);
@@ -279,7 +279,7 @@ std::vector<float> WithSingularValues(size_t rows, size_t columns,
 
 double RelativeError(std::vector<float> found, const std::vector<float>& right) {
   std::ranges::transform(found, right, found.begin(), std::minus());
-  return Length(found) / Length(right);
+  return Rms(found) / Rms(right);
 }
 
 TEST(GlobalCode, TheSpectrumsFilterIsRightForAnyShapeOnEveryCpu) {
@@ -311,10 +311,10 @@ TEST(GlobalCode, OrthogonalizationLevelsTheSingularValuesAndKeepsTheLengthAndThe
     std::vector<float> matrix(192);
     for (size_t k = 0; k < 8; ++k)
       matrix[k * columns + (k + 1) % 8] = static_cast<float>(1 + k * k);
-    const double length = Length(matrix);
+    const double length = Rms(matrix);
     Scratch scratch;
     Orthogonalize(matrix, matrix.size() / columns, columns, &scratch);
-    EXPECT_NEAR(Length(matrix), length, 1e-4);
+    EXPECT_NEAR(Rms(matrix), length, 1e-4);
     EXPECT_EQ(std::ranges::count(matrix, 0), 192 - 8);
     for (size_t k = 0; k < 8; ++k)
       EXPECT_NEAR(matrix[k * columns + (k + 1) % 8] / matrix[7 * columns], levels[k], 2e-3);

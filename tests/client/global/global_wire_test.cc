@@ -59,7 +59,7 @@ TEST_F(GlobalWire, AnUpdateOfAConsensus) {
                                 .began_at = 290,
                                 .consensus = 77,
                                 .consensus_members = 3,
-                                .reach = 0.25F,
+                                .normal_rms = 0.25F,
                                 .code = code_};
   ExpectBytes({.messages = {update}},
               "e375961209b0fbca000101887766554433221104ac022829054d03a20201ddccbbaa0e0000803e00"
@@ -75,7 +75,7 @@ TEST_F(GlobalWire, ASumWithADroppedUpdateAMergeAndASpike) {
                              .local_steps = 5,
                              .began_at = 290,
                              .spike_began_at = 280,
-                             .reach = 0.25F,
+                             .normal_rms = 0.25F,
                              .code = code_,
                              .weight = 2,
                              .senders = {21, 22},

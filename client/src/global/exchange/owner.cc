@@ -295,7 +295,7 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   });
   reduction.momentum_steps = context_.trainer.momentum_steps;
   // The user's own settings of the outer optimizer, if any.
-  reduction.given = context_.trainer.given;
+  reduction.fixed_momentum = context_.trainer.fixed_momentum;
   reduction.global.assign(model.ValuesOf(segment).begin(), model.ValuesOf(segment).end());
   const Record& record = model.RecordOf(segment);
   reduction.pieces = record.pieces;

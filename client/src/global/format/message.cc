@@ -136,9 +136,10 @@ void PassHeader(Stream& stream, AnyMessage& message) {
     stream.NumberAndCount(tag);
   });
   if (message.kind != WireMessage::Kind::kUpdate) return;
-  // Only an update has the remaining fields. `reach` is its sender's usual size of updates. Only a
-  // sum has `senders`, a `weight` (how many updates count), and `spreads` (how much they disagree).
-  stream.Bytes(&message.reach, sizeof message.reach);
+  // Only an update has the remaining fields. `normal_rms` is its sender's usual size of updates.
+  // Only a sum has `senders`, a `weight` (how many updates count), and `spreads` (how much they
+  // disagree).
+  stream.Bytes(&message.normal_rms, sizeof message.normal_rms);
   stream.List(message.senders);
   if (!message.is_sum()) return;
   stream.Number(message.weight);

@@ -95,7 +95,7 @@ struct UpdateMessage {
   // If a piece of a sum has the flag kSpike: `began_at` of the oldest update with a spike.
   uint64_t spike_began_at = 0;
   // The root mean square of the sender's largest normal update. The owner clips outliers by it.
-  float reach = 0;
+  float normal_rms = 0;
   SharedCode code = {};
 
   // The remaining fields belong to a sum.

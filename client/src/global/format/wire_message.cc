@@ -73,7 +73,7 @@ void Fill(const UpdateMessage& update, WireMessage* wire) {
   wire->consensus = update.consensus;
   wire->detail = update.consensus != 0 ? update.consensus_members : update.spike_began_at;
   wire->began_at = update.began_at;
-  wire->reach = update.reach;
+  wire->normal_rms = update.normal_rms;
   wire->code = update.code;
   // These three matter only if the message is the mean of several replicas' updates.
   wire->weight = update.weight;
@@ -145,7 +145,7 @@ UpdateMessage ReadUpdate(WireMessage wire) {
           .consensus = wire.consensus,
           .consensus_members = wire.consensus != 0 ? wire.detail : 0,
           .spike_began_at = wire.consensus != 0 ? 0 : wire.detail,
-          .reach = wire.reach,
+          .normal_rms = wire.normal_rms,
           .code = std::move(wire.code),
           .weight = wire.weight,
           .senders = std::move(wire.senders),

@@ -21,21 +21,21 @@ constexpr float kNegligibleShare = 0x1p-30F;
 
 }  // namespace
 
-double Length(std::span<const float> values) {
+double Rms(std::span<const float> values) {
   return std::sqrt(BestCodeKernels().sum_of_squares(values.data(), values.size()) /
                    static_cast<double>(values.size()));
 }
 
 void Orthogonalize(std::span<float> matrix, size_t rows, size_t columns, Scratch* scratch) {
-  const double length = Length(matrix);
-  if (!(length > 0x1p-90 && length < 0x1p90)) return;
+  const double rms = Rms(matrix);
+  if (!(rms > 0x1p-90 && rms < 0x1p90)) return;
   const CodeKernels& kernels = BestCodeKernels();
-  kernels.scale(static_cast<float>(1 / length), static_cast<float>(length) * kNegligibleShare,
+  kernels.scale(static_cast<float>(1 / rms), static_cast<float>(rms) * kNegligibleShare,
                 matrix.data(), matrix.size());
   kernels.filter_spectrum({matrix.data(), rows, columns, kHalleyC,
                            kHalleyA * kHalleyC / kHalleyB - 1,
                            scratch->Take(Spectrum::RoomFor(rows, columns)).data()});
-  kernels.scale(static_cast<float>(length / Length(matrix)), 0, matrix.data(), matrix.size());
+  kernels.scale(static_cast<float>(rms / Rms(matrix)), 0, matrix.data(), matrix.size());
 }
 
 }  // namespace weightmesh::client::global

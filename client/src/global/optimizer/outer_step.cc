@@ -9,7 +9,7 @@
 // which gives v. With the mean a of all v, and the momentum m, it then computes:
 // - the noise r: the mean length of the v over the length of a, which is 1 if they agree;
 // - the push p = √r·a + 1.5·(r - 1)·m, orthogonalized as in Muon if the run is pretraining;
-// - the step: p and the decay, quantized. The error stays in `state.owed` for the next step.
+// - the step: p and the decay, quantized. The error stays in `state.residual` for the next step.
 //
 // Flags mark a part that is no ordinary training: kReset (a rollback), kLoaded (a smaller load that
 // supports one), kTrusted (never clipped), kPlain (no momentum), and kExact (needs 32 bits). A
@@ -35,7 +35,7 @@ namespace {
 constexpr float kDecayShare = 0.75;
 // An update is clipped to this many times the median norm. A lower factor would clip healthy
 // updates, and a higher one lets one bad batch move the model further.
-constexpr double kLengthFactorMax = 4;
+constexpr double kClipFactor = 4;
 // An update is a spike if it exceeds the largest normal update of any piece by this factor, which
 // healthy training hardly does. A rollback can then discard it.
 constexpr double kSpikeFactor = 2;
@@ -58,7 +58,7 @@ constexpr double kDecayMemorySteps = 3000;
 constexpr double kPeakSteps = 20;
 // A matrix that has ever advanced by this share of its length in a step needs no gain. A GPT does
 // so at about twice DDP's best rate, where the full gain raises its loss.
-constexpr double kSufficientPace = 0.003;
+constexpr double kSufficientAdvance = 0.003;
 constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
 
 void Combine(double a, std::span<const float> x, double b, std::span<const float> y,
@@ -72,13 +72,13 @@ void AddScaled(double factor, std::span<const float> from, std::span<float> to) 
 }
 
 // One piece of one update or sum. Lengths in this file are root mean squares.
-struct Part {
+struct Contribution {
   PieceCode code;
-  double steps;   // the local steps that it covers
-  double reach;   // the length of the sender's largest normal update of any piece
-  double weight;  // how many replicas it stands for
-  double spread;  // of a sum: how much longer its updates were than their mean
-  size_t update;  // its place in Reduction::updates
+  double steps;       // the local steps that it covers
+  double normal_rms;  // the length of the sender's largest normal update of any piece
+  double weight;      // how many replicas it stands for
+  double spread;      // of a sum: how much longer its updates were than their mean
+  size_t update;      // its place in Reduction::updates
   double length = 0;
   std::vector<PieceCode> undone = {};  // of a reset: the steps that have overtaken it
 
@@ -87,38 +87,39 @@ struct Part {
 
 // Whether the parts that pass `test` are those of most replicas.
 template <typename Test>
-bool AreMost(const std::vector<Part>& parts, double replicas, const Test& test) {
+bool IsMajority(const std::vector<Contribution>& parts, double replicas, const Test& test) {
   double all = 0;
   double passed = 0;
-  for (const Part& part : parts) {
+  for (const Contribution& part : parts) {
     all += part.weight;
     if (test(part)) passed += part.weight;
   }
   return 2 * passed > std::max(all, replicas);
 }
 
-bool IsReset(const Part& part) { return part.Is(kReset); }
-bool SupportsReset(const Part& part) { return part.Is(kReset | kLoaded); }
+bool IsReset(const Contribution& part) { return part.Is(kReset); }
+bool SupportsReset(const Contribution& part) { return part.Is(kReset | kLoaded); }
 
 // The lower median, if the count is even.
 template <typename Projection>
-double Median(std::vector<Part> parts, Projection of) {
+double Median(std::vector<Contribution> parts, Projection of) {
   const auto middle = parts.begin() + (std::ssize(parts) - 1) / 2;
   std::ranges::nth_element(parts, middle, {}, of);
   return std::invoke(of, *middle);
 }
 
-// The upper median of the replicas' UpdateMessage::reach, so that of two replicas the calmer one
-// cannot clip the other. Replicas that never move are ignored.
-double UsualReach(std::vector<Part> parts) {
-  std::erase_if(parts, [](const Part& part) { return !(part.reach > 0); });
-  return parts.empty() ? 0 : -Median(parts, [](const Part& part) { return -part.reach; });
+// The upper median of the replicas' UpdateMessage::normal_rms, so that of two replicas the calmer
+// one cannot clip the other. Replicas that never move are ignored.
+double MedianNormalRms(std::vector<Contribution> parts) {
+  std::erase_if(parts, [](const Contribution& part) { return !(part.normal_rms > 0); });
+  return parts.empty() ? 0
+                       : -Median(parts, [](const Contribution& part) { return -part.normal_rms; });
 }
 
 // The arithmetic for one piece.
 class PieceStep {
  public:
-  PieceStep(Reduction* reduction, size_t number, std::vector<Part> parts, Scratch* scratch)
+  PieceStep(Reduction* reduction, size_t number, std::vector<Contribution> parts, Scratch* scratch)
       : reduction_(*reduction),
         scratch_(*scratch),
         piece_(reduction->segment->pieces[number]),
@@ -131,20 +132,24 @@ class PieceStep {
 
   // Appends the piece's outer step. If most replicas have rolled back, the momentum is cleared.
   void AppendStep(Code* code) {
-    const double replicas = is_final_ ? 0 : reduction_.replicas;
-    const bool is_reset = AreMost(parts_, replicas, IsReset);
+    const double replicas = is_consensus_ ? 0 : reduction_.replicas;
+    const bool is_reset = IsMajority(parts_, replicas, IsReset);
     // The momentum is also cleared if the script has set weights without telling the library.
-    const auto is_set = [](const Part& part) { return part.Is(kExact) && !part.Is(kTrusted); };
-    if (is_reset || (!is_final_ && AreMost(parts_, replicas, is_set))) ClearState();
-    SumParts(is_reset || is_final_ ? 0 : replicas);
+    const auto is_set = [](const Contribution& part) {
+      return part.Is(kExact) && !part.Is(kTrusted);
+    };
+    if (is_reset || (!is_consensus_ && IsMajority(parts_, replicas, is_set))) ClearState();
+    SumParts(is_reset || is_consensus_ ? 0 : replicas);
     if (piece_.is_statistic && parts_.empty()) std::ranges::copy(global_, mean_.begin());
-    has_moved_ = Length(mean_) > 0;
+    has_moved_ = Rms(mean_) > 0;
     // `full` is the step with momentum. A consensus sends only `mean_`, and owes the difference.
-    const std::span<float> full = is_final_ ? scratch_.Take(piece_.size()) : mean_;
-    if (is_final_) std::ranges::copy(mean_, full.begin());
-    // `given` holds the user's own outer rate and momentum. One update alone is sent as it is.
+    const std::span<float> full = is_consensus_ ? scratch_.Take(piece_.size()) : mean_;
+    if (is_consensus_) std::ranges::copy(mean_, full.begin());
+    // `fixed_momentum` holds the user's own outer rate and momentum. One update alone is sent as it
+    // is.
     if (trained_count_ > 1)
-      reduction_.given.has_value() ? AddGivenStep(*reduction_.given, full) : AddOuterStep(full);
+      reduction_.fixed_momentum.has_value() ? AddFixedMomentum(*reduction_.fixed_momentum, full)
+                                            : AddOuterStep(full);
     const uint8_t flags = is_reset ? kReset : SpikeFlag();
     const size_t offset = AddPiece(piece_, parts_.empty() ? 2 : Bits(), flags, peak_, code);
     Encode(full, &(*code)[offset]);
@@ -153,10 +158,10 @@ class PieceStep {
   // Appends the mean of a site's parts. Returns their *spread*, which is r within the site.
   float AppendSum(Code* code) {
     SumParts(reduction_.result.weight);
-    has_moved_ = Length(mean_) > 0;
+    has_moved_ = Rms(mean_) > 0;
     uint8_t flags = trained_count_ < static_cast<double>(parts_.size()) ? kPlain : 0;
     double decay = 0;
-    for (const Part& part : parts_) {
+    for (const Contribution& part : parts_) {
       flags |= part.code.flags();
       decay += share_ * part.code.note();  // an update's note is its relative weight decay
     }
@@ -166,7 +171,7 @@ class PieceStep {
     const size_t offset =
         AddPiece(piece_, parts_.empty() ? 0 : Bits(), flags, static_cast<float>(decay), code);
     if (!parts_.empty()) Encode(mean_, &(*code)[offset]);
-    const double length = Length(trained_);
+    const double length = Rms(trained_);
     return length > 0 ? static_cast<float>(std::min(trained_lengths_ / length, kSpreadMax)) : 1;
   }
 
@@ -175,9 +180,11 @@ class PieceStep {
  private:
   // 32 if any part needs them, and otherwise the median of the parts' bits per value.
   uint32_t Bits() const {
-    if (std::ranges::any_of(parts_, [](const Part& part) { return part.code.flags() & kExact; }))
+    if (std::ranges::any_of(parts_,
+                            [](const Contribution& part) { return part.code.flags() & kExact; }))
       return 32;
-    return static_cast<uint32_t>(Median(parts_, [](const Part& part) { return part.code.bits(); }));
+    return static_cast<uint32_t>(
+        Median(parts_, [](const Contribution& part) { return part.code.bits(); }));
   }
   // This piece's range of a vector that covers the segment. An empty vector is first allocated.
   template <typename Value>
@@ -185,42 +192,43 @@ class PieceStep {
     of_segment.resize(reduction_.segment->size);
     return std::span(of_segment).subspan(piece_.first, piece_.size());
   }
-  double LengthOf(double squares) const { return std::sqrt(squares / piece_.size()); }
+  double RmsOf(double squares) const { return std::sqrt(squares / piece_.size()); }
 
   void ClearState() {
     OuterState& state = reduction_.state;
     if (!state.momentum.empty()) std::ranges::fill(OwnPart(state.momentum), 0);
-    if (!state.owed.empty()) std::ranges::fill(OwnPart(state.owed), 0);
+    if (!state.residual.empty()) std::ranges::fill(OwnPart(state.residual), 0);
   }
 
   // Sets mean_, pruned_ and the sums of the trained parts. The mean is over at least `replicas`.
   void SumParts(double replicas) {
-    for (Part& part : parts_)
-      part.length = LengthOf(kernels_.squares_of_code(part.code.data, piece_.size()));
-    std::erase_if(parts_, [](const Part& part) {
-      return !std::isfinite(part.length + part.reach + part.spread + part.code.note());
+    for (Contribution& part : parts_)
+      part.length = RmsOf(kernels_.squares_of_code(part.code.data, piece_.size()));
+    std::erase_if(parts_, [](const Contribution& part) {
+      return !std::isfinite(part.length + part.normal_rms + part.spread + part.code.note());
     });
     if (parts_.empty()) return;
     double count = 0;
-    for (const Part& part : parts_) count += part.weight;
+    for (const Contribution& part : parts_) count += part.weight;
     share_ = 1 / (piece_.is_statistic ? count : std::max(replicas, count));
     pruned_.assign(piece_.size(), !piece_.is_statistic && count * share_ > 0.5 ? 1 : 0);
-    // The limit is at least the usual reach, so that a piece which only one replica has trained,
-    // such as a rare expert, is not clipped to the others' zero.
-    const double reach = UsualReach(parts_);
-    const double usual_length = std::max(Median(parts_, &Part::length), reach);
-    const double usual_steps = std::max(Median(parts_, &Part::steps), 1.0);
-    for (const Part& part : parts_) {
+    // The limit is at least the usual normal_rms, so that a piece which only one replica has
+    // trained, such as a rare expert, is not clipped to the others' zero.
+    const double normal_rms = MedianNormalRms(parts_);
+    const double usual_length = std::max(Median(parts_, &Contribution::length), normal_rms);
+    const double usual_steps = std::max(Median(parts_, &Contribution::steps), 1.0);
+    for (const Contribution& part : parts_) {
       const double duration = std::max(part.steps / usual_steps, 1.0);
-      const double limit = kLengthFactorMax * usual_length * duration;
-      LookForSpike(part, reach * duration);
-      const bool is_cut =
+      const double limit = kClipFactor * usual_length * duration;
+      LookForSpike(part, normal_rms * duration);
+      const bool is_clipped =
           part.length > limit && (part.code.flags() & kTrusted) == 0 && !piece_.is_statistic;
-      const double factor = part.weight * (is_cut ? limit / part.length : 1);
+      const double factor = part.weight * (is_clipped ? limit / part.length : 1);
       // In a consensus, a weight that a replica has pruned counts as 0 in the mean.
-      const bool takes_zeros = is_final_ && !piece_.is_statistic;
+      const bool takes_zeros = is_consensus_ && !piece_.is_statistic;
       const bool is_trained = !part.Is(kPlain) && !piece_.is_statistic && part.steps != 0;
-      const float decay = reduction_.given.has_value() ? 0 : kDecayShare * part.code.note();
+      const float decay =
+          reduction_.fixed_momentum.has_value() ? 0 : kDecayShare * part.code.note();
       const double squares = kernels_.add_summand(
           {.code = part.code.data,
            .count = piece_.size(),
@@ -234,7 +242,7 @@ class PieceStep {
            .decay = decay});
       for (const PieceCode& step : part.undone) Undo(step, factor * share_);
       if (!is_trained) continue;
-      trained_lengths_ += factor * part.spread * (decay != 0 ? LengthOf(squares) : part.length);
+      trained_lengths_ += factor * part.spread * (decay != 0 ? RmsOf(squares) : part.length);
       trained_steps_ += part.weight * part.steps;
       trained_decays_ += part.weight * part.code.note();
       trained_count_ += part.weight;
@@ -242,9 +250,10 @@ class PieceStep {
   }
 
   // Notes when the oldest abnormally large update began. A sum already carries that with kSpike.
-  void LookForSpike(const Part& part, double reach) {
-    const bool is_far = reach > 0 && part.length > kSpikeFactor * reach && !piece_.is_statistic;
-    if (is_final_ || (!part.Is(kSpike) && (!is_far || part.Is(kTrusted)))) return;
+  void LookForSpike(const Contribution& part, double normal_rms) {
+    const bool is_far =
+        normal_rms > 0 && part.length > kSpikeFactor * normal_rms && !piece_.is_statistic;
+    if (is_consensus_ || (!part.Is(kSpike) && (!is_far || part.Is(kTrusted)))) return;
     const UpdateMessage& update = reduction_.updates[part.update];
     spike_since_ =
         std::min(spike_since_, part.Is(kSpike) ? update.spike_began_at : update.began_at);
@@ -266,7 +275,7 @@ class PieceStep {
   }
 
   // The user's rule: m = momentum·m + a, and the step is a + lead·m.
-  void AddGivenStep(const GivenStep& given, std::span<float> full) {
+  void AddFixedMomentum(const FixedMomentum& given, std::span<float> full) {
     if (given.lead == 0) return;
     const std::span<float> momentum = FadeMomentum(given.momentum);
     AddScaled(share_, trained_, momentum);
@@ -285,7 +294,7 @@ class PieceStep {
   // Adds p - a, with the weight of the trained parts.
   void AddOuterStep(std::span<float> full) {
     const double steps = trained_steps_ / trained_count_;
-    const double length = Length(trained_);
+    const double length = Rms(trained_);
     const double noise =
         length > 0 ? std::clamp(trained_lengths_ / length, 1.0, std::sqrt(trained_count_)) : 1;
     const double rate =
@@ -295,21 +304,22 @@ class PieceStep {
 
     const double move = length / trained_count_ * std::sqrt(std::min(kPeakSteps / steps, 1.0));
     if (RegimeOf(peak_) == Regime::kAdaptive)
-      peak_ = std::max(peak_, static_cast<float>(std::min(move / (Length(global_) + 1e-30), 1.0)));
+      peak_ = std::max(peak_, static_cast<float>(std::min(move / (Rms(global_) + 1e-30), 1.0)));
     // The weight w of the orthogonalized step. It rises from 0 to 1 as the noise r rises from 1 to
     // 1.1.
-    const double turned = std::min(10 * (noise - 1), 1.0) * PretrainingWeight();
-    const bool turns_table = turned > 1e-3 && !piece_.is_matrix;
-    const std::vector<size_t> rows =
-        turns_table ? FindTrainedRows(mean_, global_, piece_.Grid()) : std::vector<size_t>();
+    const double orthogonal_share = std::min(10 * (noise - 1), 1.0) * PretrainingWeight();
+    const bool preconditions_table = orthogonal_share > 1e-3 && !piece_.is_matrix;
+    const std::vector<size_t> rows = preconditions_table
+                                         ? FindTrainedRows(mean_, global_, piece_.Grid())
+                                         : std::vector<size_t>();
 
     AddScaled(-share_, trained_, full);
     const std::span<float> push = trained_;
     Combine(std::sqrt(noise), trained_, MomentumWeight(steps) * (noise - 1) * trained_steps_,
             momentum, push);
-    if (turned < 1) AddScaled(share_ * (1 - turned), push, full);
-    if (turned > 1e-3) Precondition(push, rows, length / trained_steps_);
-    if (turned > 0) AddScaled(share_ * turned, push, full);
+    if (orthogonal_share < 1) AddScaled(share_ * (1 - orthogonal_share), push, full);
+    if (orthogonal_share > 1e-3) Precondition(push, rows, length / trained_steps_);
+    if (orthogonal_share > 0) AddScaled(share_ * orthogonal_share, push, full);
   }
 
   // Orthogonalizes the step. In a table it changes only `rows`.
@@ -330,12 +340,12 @@ class PieceStep {
   // `plain`.
   double Gain(std::span<float> plain, std::span<const float> orthogonal, double move_per_step) {
     AddScaled(-1, orthogonal, plain);
-    const double cosine = 1 - std::pow(Length(plain) / Length(orthogonal), 2) / 2;
+    const double cosine = 1 - std::pow(Rms(plain) / Rms(orthogonal), 2) / 2;
     if (!(cosine > 0)) return 1;
     reduction_.state.paces.resize(reduction_.segment->pieces.size());
     double& pace = reduction_.state.paces[number_];
-    pace = std::max(pace, cosine * move_per_step / (Length(global_) + 1e-30));
-    return std::clamp(kSufficientPace / pace, 1.0, std::min(1 / cosine, kGainMax));
+    pace = std::max(pace, cosine * move_per_step / (Rms(global_) + 1e-30));
+    return std::clamp(kSufficientAdvance / pace, 1.0, std::min(1 / cosine, kGainMax));
   }
 
   // The peak of a table says little, because a new output layer moves far in fine-tuning, too.
@@ -351,10 +361,10 @@ class PieceStep {
   void Encode(std::span<const float> full, uint8_t* code) {
     // code[0] is the bits per value. One replica's exact update leaves no error to carry over.
     const bool carries = !piece_.is_statistic && has_moved_ && (share_ < 1 || code[0] != 32);
-    const auto owed = carries ? OwnPart(reduction_.state.owed) : std::span<uint16_t>();
-    if (carries && trained_count_ == 0 && code[0] == 32) std::ranges::fill(owed, 0);
+    const auto residual = carries ? OwnPart(reduction_.state.residual) : std::span<uint16_t>();
+    if (carries && trained_count_ == 0 && code[0] == 32) std::ranges::fill(residual, 0);
     if (kernels_.encode_result(
-            {code, piece_.size(), mean_.data(), pruned_.data(), full.data(), owed.data()}))
+            {code, piece_.size(), mean_.data(), pruned_.data(), full.data(), residual.data()}))
       return;
     std::ranges::fill(mean_, 0);
     kernels_.encode(piece_.is_statistic ? global_.data() : mean_.data(), piece_.size(), code);
@@ -367,9 +377,9 @@ class PieceStep {
   const Piece& piece_;
   const size_t number_;
   float& peak_;
-  std::vector<Part> parts_;
+  std::vector<Contribution> parts_;
   // Whether this is a consensus. It sends the plain mean, and owes the rest to later steps.
-  const bool is_final_ = reduction_.result.consensus != 0;
+  const bool is_consensus_ = reduction_.result.consensus != 0;
   const std::span<const float> global_ = OwnPart(reduction_.global);
 
   double share_ = 1;  // of one part
@@ -390,17 +400,17 @@ class PieceStep {
 // Makes all parts of piece `k` resets that lead from the present version to the loaded weights.
 // The newest reset stands in for a part that only supports it, or whose later steps are forgotten.
 // REQUIRES: one part is a reset.
-void AlignResets(const Reduction& reduction, size_t k, std::vector<Part>* parts) {
+void AlignResets(const Reduction& reduction, size_t k, std::vector<Contribution>* parts) {
   std::erase_if(*parts, std::not_fn(SupportsReset));
-  const auto since = [&](const Part& part) {
+  const auto since = [&](const Contribution& part) {
     return IsReset(part) ? reduction.updates[part.update].began_at : 0;
   };
-  const Part newest = std::ranges::max(
-      *parts, {}, [&](const Part& part) { return std::pair(IsReset(part), since(part)); });
+  const Contribution newest = std::ranges::max(
+      *parts, {}, [&](const Contribution& part) { return std::pair(IsReset(part), since(part)); });
   const std::vector<StepMessage>& steps = reduction.last_steps;
   const uint64_t known_from =
       (steps.empty() ? reduction.result.version : steps.front().parent).training;
-  for (Part& part : *parts) {
+  for (Contribution& part : *parts) {
     uint64_t from = since(part);
     if (!IsReset(part) || from < std::min(known_from, since(newest))) {
       part.code = newest.code;
@@ -415,8 +425,8 @@ void AlignResets(const Reduction& reduction, size_t k, std::vector<Part>* parts)
 }
 
 // By piece: the parts that count.
-std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
-  std::vector<std::vector<Part>> parts(reduction.pieces.size());
+std::vector<std::vector<Contribution>> ChooseParts(const Reduction& reduction) {
+  std::vector<std::vector<Contribution>> parts(reduction.pieces.size());
   for (size_t place = 0; place < reduction.updates.size(); ++place) {
     const UpdateMessage& update = reduction.updates[place];
     const std::vector<PieceCode> codes = PiecesOf(*reduction.segment, *update.code);
@@ -426,7 +436,7 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
       // An update that began before the last rollback holds discarded training.
       const bool is_outdated = update.began_at < reduction.pieces[k].reset_at;
       if (codes[k].bits() == 0 || update.weight == 0 || is_outdated) continue;
-      parts[k].push_back({codes[k], steps, update.reach, static_cast<double>(update.weight),
+      parts[k].push_back({codes[k], steps, update.normal_rms, static_cast<double>(update.weight),
                           update.is_sum() ? update.spreads[k] : 1, place});
     }
   }
@@ -435,7 +445,7 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
     // A rollback wins in a step if most replicas support it, and in a sum only if all do.
     const bool is_supported = reduction.result.is_sum()
                                   ? std::ranges::all_of(parts[k], SupportsReset)
-                                  : AreMost(parts[k], replicas, SupportsReset);
+                                  : IsMajority(parts[k], replicas, SupportsReset);
     if (is_supported && std::ranges::any_of(parts[k], IsReset))
       AlignResets(reduction, k, &parts[k]);
   }
@@ -445,11 +455,11 @@ std::vector<std::vector<Part>> ChooseParts(const Reduction& reduction) {
 }  // namespace
 
 void Reduction::Compute(Scratch* scratch) {
-  std::vector<std::vector<Part>> parts = ChooseParts(*this);
+  std::vector<std::vector<Contribution>> parts = ChooseParts(*this);
   // The result's tags name all updates. One without a part that counts is dropped (count 0).
   std::vector<bool> is_used(updates.size());
-  for (const std::vector<Part>& each : parts) {
-    for (const Part& part : each) is_used[part.update] = true;
+  for (const std::vector<Contribution>& each : parts) {
+    for (const Contribution& part : each) is_used[part.update] = true;
   }
   result.tags.clear();
   for (size_t place = 0; place < updates.size(); ++place) {
@@ -458,7 +468,7 @@ void Reduction::Compute(Scratch* scratch) {
   }
   if (result.is_sum()) {
     result.weight = std::ranges::count(is_used, true);
-    result.reach = static_cast<float>(UsualReach(parts[0]));
+    result.normal_rms = static_cast<float>(MedianNormalRms(parts[0]));
   }
   uint64_t spike_since = kNoSpike;
   auto code = std::make_shared<Code>();

@@ -35,7 +35,7 @@ namespace weightmesh::client::global {
 
 // If the user gives outer_rate or outer_momentum, this rule applies instead:
 //   m = momentum·m + a;  s = Q(a + lead·m)
-struct GivenStep {
+struct FixedMomentum {
   float momentum = 0;
   float lead = 0;
 };
@@ -43,10 +43,10 @@ struct GivenStep {
 // The outer optimizer's state for one segment. Only the owner has it, so it restarts when the owner
 // changes. Each vector is empty until it is needed.
 struct OuterState {
-  std::vector<float> momentum;  // scaled to one local step
-  std::vector<uint16_t> owed;   // error feedback: what earlier steps have not carried, in bf16
-  std::vector<double> decays;   // by piece: the largest recent weight decay of a local step
-  std::vector<double> paces;    // by piece: the largest relative advance in a local step
+  std::vector<float> momentum;     // scaled to one local step
+  std::vector<uint16_t> residual;  // error feedback: what earlier steps have not carried, in bf16
+  std::vector<double> decays;      // by piece: the largest recent weight decay of a local step
+  std::vector<double> paces;       // by piece: the largest relative advance in a local step
 };
 
 // The inputs and the result of one exchange of one segment. It holds copies of all that it needs,
@@ -64,7 +64,7 @@ struct Reduction {
   // arrives with the others or late.
   uint32_t replicas = 1;
   double momentum_steps = 60;  // τ
-  std::optional<GivenStep> given;
+  std::optional<FixedMomentum> fixed_momentum;
   std::vector<float> global;  // the segment's values before the step
   // A piece's *peak* is its largest change in one exchange, relative to its norm. In the adaptive
   // Regime it tells fine-tuning from pretraining.

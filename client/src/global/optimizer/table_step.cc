@@ -18,17 +18,17 @@ namespace {
 constexpr double kDecayCosineMin = 0.7;
 // A row whose update is shorter than this share of the usual one holds mostly the quantization
 // error of earlier updates, which must not be amplified.
-constexpr double kRowLengthMin = 0.1;
+constexpr double kRowRmsMin = 0.1;
 // A softmax trains all rows. If many rows are idle, as in a recommender, most of the others have
 // seen only one or two examples, and lengthening their steps raises the loss.
 constexpr double kTrainedRowsShareMin = 0.9;
 
 bool IsTrainedRow(std::span<const float> update, std::span<const float> weights, double usual) {
-  const double length = Length(update);
+  const double rms = Rms(update);
   const double product =
       std::transform_reduce(update.begin(), update.end(), weights.begin(), 0.0F) /
       static_cast<double>(update.size());
-  return length > kRowLengthMin * usual && -product <= kDecayCosineMin * length * Length(weights);
+  return rms > kRowRmsMin * usual && -product <= kDecayCosineMin * rms * Rms(weights);
 }
 
 void CopyScaled(double factor, std::span<const float> from, float* to) {
@@ -40,7 +40,7 @@ void CopyScaled(double factor, std::span<const float> from, float* to) {
 
 std::vector<size_t> FindTrainedRows(std::span<const float> update, std::span<const float> weights,
                                     const Piece::Rows& grid) {
-  const double usual = Length(update);
+  const double usual = Rms(update);
   std::vector<size_t> rows;
   for (size_t at = grid.first; at < grid.first + grid.size(); at += grid.columns) {
     if (IsTrainedRow(update.subspan(at, grid.columns), weights.subspan(at, grid.columns), usual))
@@ -52,19 +52,19 @@ std::vector<size_t> FindTrainedRows(std::span<const float> update, std::span<con
 
 void PreconditionRows(std::span<float> step, std::span<const size_t> rows, size_t width,
                       Scratch* scratch) {
-  const double usual = Length(step);
+  const double usual = Rms(step);
   if (rows.size() < 2 || !(usual > 0x1p-90 && usual < 0x1p90)) return;
   const std::span<float> matrix = scratch->Take(rows.size() * width);
   double squares = 0;
   for (size_t k = 0; k < rows.size(); ++k) {
     const std::span<const float> row = step.subspan(rows[k], width);
-    const double length = Length(row);
-    squares += length * length;
-    CopyScaled(1 / std::hypot(length, kRowLengthMin * usual), row, &matrix[k * width]);
+    const double rms = Rms(row);
+    squares += rms * rms;
+    CopyScaled(1 / std::hypot(rms, kRowRmsMin * usual), row, &matrix[k * width]);
   }
   if (squares == 0) return;
   Orthogonalize(matrix, rows.size(), width, scratch);
-  const double factor = std::sqrt(squares / static_cast<double>(rows.size())) / Length(matrix);
+  const double factor = std::sqrt(squares / static_cast<double>(rows.size())) / Rms(matrix);
   for (size_t k = 0; k < rows.size(); ++k)
     CopyScaled(factor, matrix.subspan(k * width, width), &step[rows[k]]);
 }

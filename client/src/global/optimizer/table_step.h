@@ -1,7 +1,7 @@
 // Preconditions the *outer step*, the combined update of all replicas, for an embedding table or an
 // output layer. Each row belongs to one token, and frequent tokens get far larger updates than rare
 // ones. Evening that out speeds up pretraining. The functions see one tile of the table as a flat
-// array, and have no side effects. A *length* is a root mean square.
+// array, and have no side effects.
 #pragma once
 
 #include <span>
@@ -18,7 +18,7 @@ namespace weightmesh::client::global {
 std::vector<size_t> FindTrainedRows(std::span<const float> update, std::span<const float> weights,
                                     const Piece::Rows& grid);
 
-// Gives those `rows` of `step` about equal lengths, and orthogonalizes them. Their length as a
+// Gives those `rows` of `step` about equal norms, and orthogonalizes them. Their norm as a
 // whole stays, and so do all other rows.
 void PreconditionRows(std::span<float> step, std::span<const size_t> rows, size_t width,
                       Scratch* scratch);

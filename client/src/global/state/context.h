@@ -30,8 +30,8 @@ struct TrainerState {
   double step_seconds = 0;     // the duration of one such step
   double local_steps = 2;      // the measured number of steps between two updates of a segment
   double momentum_steps = 60;  // how many steps the outer momentum remembers
-  std::optional<GivenStep> given = {};  // the user's outer optimizer, if any
-  bool is_from_scratch = false;         // the checkpoint says that the run began with fresh weights
+  std::optional<FixedMomentum> fixed_momentum = {};  // the user's outer optimizer, if any
+  bool is_from_scratch = false;  // the checkpoint says that the run began with fresh weights
 };
 
 // Totals since the replica connected to its daemon. Invariant: late_updates <= updates <=
