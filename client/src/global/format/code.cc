@@ -3,7 +3,7 @@
 // Replicas that train with local_steps="auto" sync the model in slices called *segments*. A segment
 // consists of *pieces*, each of which is a part of one tensor. Its serialized form, a Code, is the
 // pieces one after another. Each has a header (bits per value, flags, and one number called the
-// *note*), followed by its quantized values. This file only walks through the pieces. The
+// scalar), followed by its quantized values. This file only walks through the pieces. The
 // arithmetic is in the CPU kernels of weights/code_kernels.h.
 #include "client/src/global/format/code.h"
 
@@ -28,10 +28,10 @@ std::vector<PieceCode> PiecesOf(const Segment& segment, const Code& code) {
 }
 
 // Appends a piece's header and room for its values, and returns the header's offset.
-size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float note, Code* code) {
-  // The note is stored as a bfloat16, rounded to the nearest.
+size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float scalar, Code* code) {
+  // The scalar is stored as a bfloat16, rounded to the nearest.
   const update_code::Header header = {static_cast<uint8_t>(piece.BitsFor(bits)), flags,
-                                      static_cast<uint16_t>((Fp32Bits(note) + 0x8000) >> 16)};
+                                      static_cast<uint16_t>((Fp32Bits(scalar) + 0x8000) >> 16)};
   const size_t offset = code->size();
   code->resize(offset + update_code::PieceBytes(header.bits, piece.size()));
   std::memcpy(&(*code)[offset], &header, sizeof header);

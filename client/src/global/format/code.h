@@ -7,7 +7,7 @@
 //
 // Updates, outer steps and full copies of a segment all travel as a Code. A segment consists of
 // *pieces*, each of which is a part of one tensor. Its Code is the pieces one after another. Each
-// has a header of 4 bytes (bits per value, flags, and one bfloat16 *note*), followed by its values
+// has a header of 4 bytes (bits per value, flags, and one bfloat16 scalar), followed by its values
 // in the format of proto/update_code.h.
 #pragma once
 
@@ -46,9 +46,11 @@ constexpr uint8_t kSpike = 32;
 struct PieceCode {
   uint32_t bits() const { return data[0]; }
   uint8_t flags() const { return data[1]; }
-  // In an update, this is the fraction by which weight decay has shrunk the piece. In an outer
-  // step, it is the largest relative change that the piece has had (Record::Piece::peak).
-  float note() const {
+  // In an update: the fraction by which weight decay has shrunk the piece.
+  float weight_decay() const { return scalar(); }
+  // In an outer step: the largest relative change that the piece has had (Record::Piece::peak).
+  float peak() const { return scalar(); }
+  float scalar() const {
     const uint32_t bfloat16 = data[2] | uint32_t{data[3]} << 8;
     return Fp32FromBits(bfloat16 << 16);
   }
@@ -60,7 +62,7 @@ struct PieceCode {
 std::vector<PieceCode> PiecesOf(const Segment& segment, const Code& code);
 
 // Appends a header and room for the values. Returns the header's offset.
-size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float note, Code* code);
+size_t AddPiece(const Piece& piece, uint32_t bits, uint8_t flags, float scalar, Code* code);
 
 // Quantizes a segment's values to `bits` each, with no flags. REQUIRES: the values are finite.
 SharedCode EncodeSegment(const Segment& segment, std::span<const float> values, uint32_t bits);

@@ -163,7 +163,7 @@ class PieceStep {
     double decay = 0;
     for (const Contribution& part : parts_) {
       flags |= part.code.flags();
-      decay += share_ * part.code.note();  // an update's note is its relative weight decay
+      decay += share_ * part.code.weight_decay();
     }
     flags |= SpikeFlag();
     if (!std::ranges::all_of(parts_, IsReset)) flags &= ~kReset;
@@ -205,7 +205,7 @@ class PieceStep {
     for (Contribution& part : parts_)
       part.length = RmsOf(kernels_.squares_of_code(part.code.data, piece_.size()));
     std::erase_if(parts_, [](const Contribution& part) {
-      return !std::isfinite(part.length + part.normal_rms + part.spread + part.code.note());
+      return !std::isfinite(part.length + part.normal_rms + part.spread + part.code.weight_decay());
     });
     if (parts_.empty()) return;
     double count = 0;
@@ -228,7 +228,7 @@ class PieceStep {
       const bool takes_zeros = is_consensus_ && !piece_.is_statistic;
       const bool is_trained = !part.Is(kPlain) && !piece_.is_statistic && part.steps != 0;
       const float decay =
-          reduction_.fixed_momentum.has_value() ? 0 : kDecayShare * part.code.note();
+          reduction_.fixed_momentum.has_value() ? 0 : kDecayShare * part.code.weight_decay();
       const double squares = kernels_.add_summand(
           {.code = part.code.data,
            .count = piece_.size(),
@@ -244,7 +244,7 @@ class PieceStep {
       if (!is_trained) continue;
       trained_lengths_ += factor * part.spread * (decay != 0 ? RmsOf(squares) : part.length);
       trained_steps_ += part.weight * part.steps;
-      trained_decays_ += part.weight * part.code.note();
+      trained_decays_ += part.weight * part.code.weight_decay();
       trained_count_ += part.weight;
     }
   }

@@ -213,9 +213,9 @@ void GlobalModel::AddStep(const StepMessage& step, bool is_owner) {
     // The tags name the updates that the step has included or dropped.
     record.Add(step.tags);
     for (size_t k = 0; k < codes.size(); ++k) {
-      // In a step, a piece's note is its new peak. kReset says that most replicas have loaded other
-      // weights, so updates that began before `reset_at` will be dropped.
-      if (std::isfinite(codes[k].note())) record.pieces[k].peak = codes[k].note();
+      // kReset says that most replicas have loaded other weights, so updates that began before
+      // `reset_at` will be dropped.
+      if (std::isfinite(codes[k].peak())) record.pieces[k].peak = codes[k].peak();
       if ((codes[k].flags() & kReset) != 0) record.pieces[k].reset_at = record.version.training;
     }
   });
