@@ -44,9 +44,12 @@ add_library(weightmesh_client_objects OBJECT
   src/global/format/message.cc
   src/global/format/record.cc
   src/global/format/wire_message.cc
+  src/global/optimizer/clipped_mean.cc
   src/global/optimizer/fresh_weights.cc
+  src/global/optimizer/momentum.cc
   src/global/optimizer/orthogonalize.cc
   src/global/optimizer/outer_step.cc
+  src/global/optimizer/piece_encoder.cc
   src/global/optimizer/same_batch_detector.cc
   src/global/optimizer/table_step.cc
   src/global/protocol/protocol.cc

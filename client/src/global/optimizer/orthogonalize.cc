@@ -5,8 +5,7 @@
 // doi 10.1137/090774999), which maps a singular value s to s·(a + b·s²) / (1 + c·s²).
 #include "client/src/global/optimizer/orthogonalize.h"
 
-#include <cmath>
-
+#include "client/src/global/optimizer/vector_math.h"
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::global {
@@ -20,11 +19,6 @@ constexpr float kHalleyC = kHalleyA + kHalleyB - 1;
 constexpr float kNegligibleShare = 0x1p-30F;
 
 }  // namespace
-
-double Rms(std::span<const float> values) {
-  return std::sqrt(BestCodeKernels().sum_of_squares(values.data(), values.size()) /
-                   static_cast<double>(values.size()));
-}
 
 void Orthogonalize(std::span<float> matrix, size_t rows, size_t columns, Scratch* scratch) {
   const double rms = Rms(matrix);

@@ -9,11 +9,8 @@
 
 namespace weightmesh::client::global {
 
-// The root mean square.
-double Rms(std::span<const float> values);
-
 // Makes the singular values of a row-major matrix about equal. It keeps the singular vectors, the
-// Rms, and rows or columns of zeros.
+// norm, and rows or columns of zeros.
 void Orthogonalize(std::span<float> matrix, size_t rows, size_t columns, Scratch* scratch);
 
 }  // namespace weightmesh::client::global

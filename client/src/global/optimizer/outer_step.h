@@ -5,8 +5,8 @@
 //
 // For each piece, with k updates of H local steps, and d three quarters of their weight decay:
 //
-//   v_i = u_i - d, cut to four times the usual length;    a = mean of v_i
-//   r = mean length of v_i / length of a, within 1 and √k     how much of the updates is noise
+//   v_i = u_i - d, clipped to four times the usual norm;    a = mean of v_i
+//   r = mean norm of v_i / norm of a, within 1 and √k     how much of the updates is noise
 //   m += min(H/τ, 1/4)·(a - m);    p = √r·a + 1.5·b·(r - 1)·m
 //   s = Q(d + w·O(p) + (1 - w)·p + the last rounding error)
 //
@@ -28,25 +28,17 @@
 #include <vector>
 
 #include "client/src/global/format/message.h"
-#include "client/src/global/format/regime.h"
+#include "client/src/global/optimizer/momentum.h"
 #include "client/src/global/optimizer/scratch.h"
 
 namespace weightmesh::client::global {
-
-// If the user gives outer_rate or outer_momentum, this rule applies instead:
-//   m = momentum·m + a;  s = Q(a + lead·m)
-struct FixedMomentum {
-  float momentum = 0;
-  float lead = 0;
-};
 
 // The outer optimizer's state for one segment. Only the owner has it, so it restarts when the owner
 // changes. Each vector is empty until it is needed.
 struct OuterState {
   std::vector<float> momentum;     // scaled to one local step
   std::vector<uint16_t> residual;  // error feedback: what earlier steps have not carried, in bf16
-  std::vector<double> decays;      // by piece: the largest recent weight decay of a local step
-  std::vector<double> paces;       // by piece: the largest relative advance in a local step
+  std::vector<LearningRateSigns> signs;  // by piece
 };
 
 // The inputs and the result of one exchange of one segment. It holds copies of all that it needs,
@@ -56,6 +48,9 @@ struct Reduction {
   void Compute(Scratch* scratch);
   // REQUIRES: `result` is computed, and is no sum.
   StepMessage ToStep() const;
+  bool is_consensus() const { return result.consensus != 0; }
+  // A consensus averages, and takes its votes, only among the replicas that have contributed.
+  double replicas_min() const { return is_consensus() ? 0 : replicas; }
 
   const Segment* segment = nullptr;
   std::vector<UpdateMessage> updates;
@@ -63,9 +58,9 @@ struct Reduction {
   // The divisor of the mean: how many replicas train. So an update has the same weight whether it
   // arrives with the others or late.
   uint32_t replicas = 1;
-  double momentum_steps = 60;  // τ
-  std::optional<FixedMomentum> fixed_momentum;
-  std::vector<float> global;  // the segment's values before the step
+  double momentum_steps = 60;                   // τ
+  std::optional<FixedMomentum> fixed_momentum;  // the user's rule, which replaces the one above
+  std::vector<float> global;                    // the segment's values before the step
   // A piece's *peak* is its largest change in one exchange, relative to its norm. In the adaptive
   // Regime it tells fine-tuning from pretraining.
   std::vector<Record::Piece> pieces;

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "client/src/global/optimizer/orthogonalize.h"
+#include "client/src/global/optimizer/vector_math.h"
 #include "client/src/weights/code_kernels.h"
 
 namespace weightmesh::client::global {

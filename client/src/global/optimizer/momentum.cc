@@ -1,0 +1,150 @@
+// The update rules of the outer optimizer, for one *piece* (a tile of one tensor). With the mean a
+// of the replicas' updates and the momentum m, the default rule computes:
+//
+//   noise      r = mean norm of the updates / norm of a, which is 1 if they agree
+//   direction  p = √r·a + 1.5·(r - 1)·m
+//   step       w·O(p) + (1 - w)·p, where O orthogonalizes as in Muon
+//
+// Orthogonalization harms fine-tuning, so w is 0 there. Unless the kind of run (its *regime*) is
+// known, a matrix is judged by its *peak*: its largest relative change in one sync.
+#include "client/src/global/optimizer/momentum.h"
+
+#include <algorithm>
+#include <cmath>
+#include <vector>
+
+#include "client/src/global/format/regime.h"
+#include "client/src/global/optimizer/orthogonalize.h"
+#include "client/src/global/optimizer/table_step.h"
+#include "client/src/global/optimizer/vector_math.h"
+#include "client/src/weights/code_kernels.h"
+
+namespace weightmesh::client::global {
+namespace {
+
+// One sync replaces at most this share of the momentum, so that it still averages several
+// syncs if they are rare.
+constexpr double kMomentumRateMax = 0.25;
+// The factor 1.5 of the formula for p. More momentum speeds up noisy training, but overshoots at a
+// high learning rate.
+constexpr double kMomentumWeight = 1.5;
+// That weight is halved if weight decay removes this share of a weight within the momentum's
+// memory, which is the sign of a high learning rate. The largest decay of about kDecayMemorySteps
+// counts, because a schedule that is too high at its peak stays too high.
+constexpr double kHalvingDecay = 0.25;
+constexpr double kDecayMemorySteps = 3000;
+// More local steps move a matrix further. Its peak is scaled back to this many, so that a slow link
+// does not make fine-tuning look like pretraining.
+constexpr double kPeakSteps = 20;
+// A matrix that has ever advanced by this share of its norm in a step needs no gain. A GPT does
+// so at about twice DDP's best rate, where the full gain raises its loss.
+constexpr double kSufficientAdvance = 0.003;
+constexpr double kGainMax = 3;  // the cosine is about 0.7 for a matrix, and 0.35 for a table
+
+// Tiny values become 0, because many processors are slow at subnormal numbers.
+void DecayMomentum(float factor, std::span<float> momentum) {
+  BestCodeKernels().scale(factor, 0x1p-100F, momentum.data(), momentum.size());
+}
+
+double MomentumWeight(const LearningRateSigns& signs, double memory_steps) {
+  return kMomentumWeight / (1 + std::pow(signs.decay_max * memory_steps / kHalvingDecay, 2));
+}
+
+double RelativeToWeights(const PieceState& piece, double rms) {
+  return rms / (Rms(piece.weights) + 1e-30);
+}
+
+void UpdatePeak(const PieceState& piece, double update_rms, double local_steps) {
+  if (RegimeOf(piece.peak) != Regime::kAdaptive) return;  // the field encodes a known regime
+  const double change =
+      RelativeToWeights(piece, update_rms * std::sqrt(std::min(kPeakSteps / local_steps, 1.0)));
+  piece.peak = std::max(piece.peak, static_cast<float>(std::min(change, 1.0)));
+}
+
+// From 0 for fine-tuning to 1 for pretraining. The peak of an embedding table or output layer says
+// little, because a new output layer moves far in fine-tuning, too.
+double PretrainingWeight(const PieceState& piece) {
+  if (piece.shape.table_columns != 0) return IsPretraining(RegimeOf(piece.peak)) ? 1 : 0;
+  if (!piece.shape.is_matrix) return 0;
+  return std::clamp((piece.peak - kTuningPeak) / (kTrainingPeak - kTuningPeak), 0.0, 1.0);
+}
+
+// An orthogonalized step advances less along the plain step, by their cosine. That helps at a high
+// learning rate, but a low one needs the progress back. Returns the factor, and overwrites `plain`.
+double OrthogonalGain(const PieceState& piece, std::span<float> plain,
+                      std::span<const float> orthogonal, double rms_per_step) {
+  // Both have the same norm, so their distance gives the cosine.
+  AddScaled(-1, orthogonal, plain);
+  const double cosine = 1 - std::pow(Rms(plain) / Rms(orthogonal), 2) / 2;
+  if (!(cosine > 0)) return 1;
+  double& advance_max = piece.signs.advance_max;
+  advance_max = std::max(advance_max, RelativeToWeights(piece, cosine * rms_per_step));
+  return std::clamp(kSufficientAdvance / advance_max, 1.0, std::min(1 / cosine, kGainMax));
+}
+
+// Applies O to `direction`. In an embedding table it changes only the rows at those offsets.
+void Precondition(const PieceState& piece, std::span<const size_t> table_rows, double rms_per_step,
+                  std::span<float> direction, Scratch* scratch) {
+  const Piece& shape = piece.shape;
+  if (!IsPretraining(RegimeOf(piece.peak)))
+    return Orthogonalize(direction, shape.rows, shape.columns, scratch);
+  const std::span<float> plain = scratch->Take(direction.size());
+  std::ranges::copy(direction, plain.begin());
+  if (shape.is_matrix) {
+    Orthogonalize(direction, shape.rows, shape.columns, scratch);
+  } else {
+    PreconditionRows(direction, table_rows, shape.table_columns, scratch);
+  }
+  const auto gain = static_cast<float>(OrthogonalGain(piece, plain, direction, rms_per_step));
+  const CodeKernels& kernels = BestCodeKernels();
+  if (shape.is_matrix) kernels.scale(gain, 0, direction.data(), direction.size());
+  for (const size_t row : table_rows) kernels.scale(gain, 0, &direction[row], shape.table_columns);
+}
+
+}  // namespace
+
+void AddFixedMomentum(const FixedMomentum& rule, const ClippedMean& mean, std::span<float> momentum,
+                      std::span<float> step) {
+  DecayMomentum(rule.momentum, momentum);
+  AddScaled(mean.replica_share, mean.training.values, momentum);
+  AddScaled(rule.lead, momentum, step);
+}
+
+void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMean* mean,
+                         std::span<float> step, Scratch* scratch) {
+  // a is `share` times `sums.values`.
+  const TrainingSums& sums = mean->training;
+  const double share = mean->replica_share;
+  const double local_steps = sums.steps / sums.replicas;
+  const double rms_of_sum = Rms(sums.values);
+  const double noise =
+      rms_of_sum > 0 ? std::clamp(sums.rms / rms_of_sum, 1.0, std::sqrt(sums.replicas)) : 1;
+
+  const double rate =
+      std::min(local_steps / memory_steps, kMomentumRateMax) * sums.replicas * share;
+  DecayMomentum(static_cast<float>(1 - rate), piece.momentum);
+  AddScaled(rate / sums.steps, sums.values, piece.momentum);
+  UpdatePeak(piece, rms_of_sum / sums.replicas, local_steps);
+  piece.signs.decay_max =
+      std::max(piece.signs.decay_max * std::exp(-local_steps / kDecayMemorySteps),
+               sums.weight_decay / sums.steps);
+
+  // This is w. It rises from 0 to 1 as the noise rises from 1 to 1.1.
+  const double orthogonal_share = std::min(10 * (noise - 1), 1.0) * PretrainingWeight(piece);
+  const bool preconditions = orthogonal_share > 1e-3;
+  std::vector<size_t> table_rows;
+  if (preconditions && !piece.shape.is_matrix)
+    table_rows = FindTrainedRows(mean->values, piece.weights, piece.shape.Grid());
+
+  // Only a is replaced in `step`. Loaded weights and most of the weight decay stay as they are.
+  AddScaled(-share, sums.values, step);
+  const std::span<float> direction = sums.values;
+  Combine(std::sqrt(noise), sums.values,
+          MomentumWeight(piece.signs, memory_steps) * (noise - 1) * sums.steps, piece.momentum,
+          direction);
+  if (orthogonal_share < 1) AddScaled(share * (1 - orthogonal_share), direction, step);
+  if (preconditions) Precondition(piece, table_rows, rms_of_sum / sums.steps, direction, scratch);
+  if (orthogonal_share > 0) AddScaled(share * orthogonal_share, direction, step);
+}
+
+}  // namespace weightmesh::client::global
