@@ -85,7 +85,7 @@ void OwnUpdates::Send(uint32_t segment) {
   if (!update.is_merge) update.version = context_.model.VersionOf(segment);
   found->second.overdue_at = context_.now + context_.ReplyTimeout();
   if (to == context_.membership.self()) {
-    owner_.Hold(to, update);
+    owner_.AddUpdate(to, update);
   } else {
     context_.outbox.Post(to, update);
   }

@@ -7,10 +7,10 @@
 // *outer step*, which all replicas add to their copies.
 //
 // One cycle of a segment, an *exchange*, has these stages:
-// 1. Hold keeps each update that arrives. The segment then is a *candidate* for stage 2.
-// 2. Close checks whether enough updates are there, and packs them into a Reduction.
+// 1. AddUpdate keeps each update that arrives. The segment then is a *candidate* for stage 2.
+// 2. BeginReduction checks whether enough updates are there, and packs them into a Reduction.
 // 3. Another thread computes the outer step from that Reduction.
-// 4. Finish takes the result back, and SendStep broadcasts it.
+// 4. FinishReduction takes the result back, and SendStep broadcasts it.
 //
 // Machines behind one slow uplink form a *site*. For each segment, one replica there is the
 // *delegate*. It runs the same stages for its site alone, and sends the mean to the owner as one
@@ -24,7 +24,7 @@
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce. A message's
 //   field `consensus` holds its id, and is 0 in ordinary training.
 // - A peer *follows* a segment while it has been sent every outer step, and only then gets the next
-//   one. StopServing ends that for all segments at once, by advancing a counter, the *epoch*.
+//   one. Unsubscribe ends that for all segments at once, by advancing a counter, the *epoch*.
 // - A peer is *silent* if it has not replied in time, and *left out* if its link is much slower
 //   than most.
 //
@@ -34,10 +34,10 @@
 // - `sums`: a delegate's unsettled sums, at most one of training and one of a consensus.
 // - `follows`: by peer, the epoch since which it has got every step, or 0. `began_in` is the epoch
 //   in which this replica took its role.
-// - `is_reducing` is true from Close to Finish. No step is made before the time `opens_at`.
-// `candidates_` lists the segments for which Close is worth trying, and `waiting_` those with
-// updates or sums, which Tick revisits. `stopped_in_` has the epoch of each peer's last
-// StopServing.
+// - `is_reducing` is true from BeginReduction to FinishReduction. No step is made before the time
+// `opens_at`. `candidates_` lists the segments for which BeginReduction is worth trying, and
+// `waiting_` those with updates or sums, which Tick revisits. `stopped_in_` has the epoch of each
+// peer's last Unsubscribe.
 #include "client/src/global/exchange/owner.h"
 
 #include <utility>
@@ -94,16 +94,16 @@ bool Owner::IsTooStale(const UpdateMessage& update) const {
 
 // Keeps an update or a sum for the segment's next exchange. Returns false if it is already settled,
 // or comes from an unknown peer.
-bool Owner::Hold(PeerId from, const UpdateMessage& update) {
+bool Owner::AddUpdate(PeerId from, const UpdateMessage& update) {
   Peer* const source = context_.membership.Find(from);
   if (source == nullptr) return false;
-  // Tags name a sender by a random id. StopServing needs it to recognize this peer's updates.
+  // Tags name a sender by a random id. Unsubscribe needs it to recognize this peer's updates.
   if (!update.is_sum()) source->sender = update.tags.front().sender;
   std::vector<PeerId> senders = SendersOf(*source, update);
   for (const PeerId id : senders) {
     Peer& peer = *context_.membership.Find(id);
-    // The peer's next update is expected within two of its sync intervals. Close counts it in the
-    // mean until then, unless its updates are being dropped.
+    // The peer's next update is expected within two of its sync intervals. BeginReduction counts it
+    // in the mean until then, unless its updates are being dropped.
     const bool is_dropped = IsTooStale(update) || IsDroppedIn(update, id);
     peer.step = is_dropped ? 0 : update.run_step + 2 * update.local_steps / update.tags.size();
     // A peer that had missed an exchange is awaited again.
@@ -121,7 +121,7 @@ bool Owner::Hold(PeerId from, const UpdateMessage& update) {
 }
 
 // Whether that update is waiting here, so that its sender need not repeat it.
-bool Owner::Holds(uint32_t segment, const UpdateId& id) const {
+bool Owner::HasUpdate(uint32_t segment, const UpdateId& id) const {
   const auto found = exchanges_.find(segment);
   return found != exchanges_.end() && found->second.pending.Has(id);
 }
@@ -164,13 +164,13 @@ void Owner::Forget(PeerId peer) {
 }
 
 // The peer has been sent all steps that it had missed, so it follows the segment again.
-void Owner::Served(PeerId peer, uint32_t segment) {
+void Owner::Subscribe(PeerId peer, uint32_t segment) {
   if (context_.membership.Gathers(segment)) ExchangeOf(segment).follows[peer] = epoch_;
 }
 
 // Stops sending steps to a peer whose link is clogged, and takes back the steps and copies (whole
 // segments) that are still queued for it.
-void Owner::StopServing(PeerId peer) {
+void Owner::Unsubscribe(PeerId peer) {
   stopped_in_[peer] = epoch_++;
   const uint32_t sender = context_.membership.Find(peer)->sender;
   // The peer waits for a copy, and for a step with its own update. In place of those it gets a
@@ -261,7 +261,7 @@ UpdateMessage Owner::ResultOf(uint32_t segment, const PendingUpdates::Choice& ch
 
 // If the segment's exchange is complete, returns a copy of everything that the outer optimizer
 // needs. Another thread can then compute the result without the lock.
-std::optional<Reduction> Owner::Close(uint32_t segment) {
+std::optional<Reduction> Owner::BeginReduction(uint32_t segment) {
   Exchange& exchange = ExchangeOf(segment);
   GlobalModel& model = context_.model;
   if (!context_.membership.Gathers(segment) || exchange.is_reducing ||
@@ -288,8 +288,8 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
   // The divisor of the mean: the contributors, and all others whose update can still be expected.
   reduction.replicas = std::ranges::count_if(context_.membership.peers(), [&](const auto& each) {
     const auto& [id, peer] = each;
-    // Hold sets `peer.step` to the step by which the next update is expected. trains() is false for
-    // a peer that joins, is silent, or has run ahead of the others.
+    // AddUpdate sets `peer.step` to the step by which the next update is expected. trains() is
+    // false for a peer that joins, is silent, or has run ahead of the others.
     const bool has_sent_lately = peer.step + context_.IdleStepsMax() >= reduction.result.run_step;
     return senders.contains(id) || (peer.trains() && has_sent_lately);
   });
@@ -317,7 +317,7 @@ std::optional<Reduction> Owner::Close(uint32_t segment) {
 // Takes back a computed Reduction. Returns true if it is an outer step that the caller must apply.
 // A sum is sent to the owner instead. The result is discarded if this replica's role or the
 // segment's version has changed during the computation.
-bool Owner::Finish(Reduction* reduction) {
+bool Owner::FinishReduction(Reduction* reduction) {
   const UpdateMessage& result = reduction->result;
   const uint32_t segment = result.segment;
   Exchange& exchange = ExchangeOf(segment);
@@ -360,7 +360,7 @@ void Owner::SendStep(const StepMessage& step) {
     // A peer that keeps up follows the segment from the start, without having asked.
     exchange.follows.try_emplace(id, keeps_up ? exchange.began_in : 0);
     uint64_t& follows_since = exchange.follows[id];
-    // The peer follows if no StopServing has come since it began to. An entry of 0 never passes.
+    // The peer follows if no Unsubscribe has come since it began to. An entry of 0 never passes.
     const bool follows = follows_since > stopped_in_[id];
     if (follows && context_.outbox.Unsent(id, step.segment) < kUnsentStepsMax) {
       context_.outbox.Post(id, step);
@@ -368,7 +368,7 @@ void Owner::SendStep(const StepMessage& step) {
     }
     // The peer misses this step, so it stops following this segment. If it is known for its slow
     // link, it stops following all others, too.
-    if (follows && membership.IsLeftOut(peer)) StopServing(id);
+    if (follows && membership.IsLeftOut(peer)) Unsubscribe(id);
     follows_since = 0;
     // A fast peer gets one notice when it stops following. A peer that waits for the outcome of its
     // update always gets one.

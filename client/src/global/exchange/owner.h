@@ -1,6 +1,7 @@
 // Owner: collects the replicas' updates of the segments that this replica owns, decides when to
 // combine them, and broadcasts the result. It has no clock or I/O. The arithmetic is packaged as a
-// Reduction (outer_step.h), which another thread computes between Close and Finish.
+// Reduction (outer_step.h), which another thread computes between BeginReduction and
+// FinishReduction.
 //
 // Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
 // split into *segments*. A replica sends its *update* of a segment (its own weights minus the
@@ -13,9 +14,9 @@
 // once in each direction.
 //
 // Invariants:
-// - A segment has at most one Reduction under way, from Close until Finish.
-// - Close never takes an update that is *settled*, which means that an earlier step has included or
-//   dropped it. The segment's Record lists those.
+// - A segment has at most one Reduction under way, from BeginReduction until FinishReduction.
+// - BeginReduction never takes an update that is *settled*, which means that an earlier step has
+//   included or dropped it. The segment's Record lists those.
 #pragma once
 
 #include <cstdint>
@@ -39,9 +40,9 @@ class Owner {
   // Keeps an update for the next exchange. Returns false if the record has already settled it. It
   // also takes updates of segments with another owner, because the sender may learn of a change of
   // owners first.
-  bool Hold(PeerId from, const UpdateMessage& update);
+  bool AddUpdate(PeerId from, const UpdateMessage& update);
   // Whether that update is waiting here, so that its sender need not repeat it.
-  bool Holds(uint32_t segment, const UpdateId& id) const;
+  bool HasUpdate(uint32_t segment, const UpdateId& id) const;
   // Drops the updates and sums that the segment's new version has settled.
   void OnVersionChanged(uint32_t segment);
   // Call it when the segment's owner or delegate has changed. `before` is the previous owner.
@@ -49,20 +50,21 @@ class Owner {
   // Drops all state of a peer that has left.
   void Forget(PeerId peer);
   // The peer has been sent all past steps of the segment, so it gets the future ones, too.
-  void Served(PeerId peer, uint32_t segment);
+  void Subscribe(PeerId peer, uint32_t segment);
   // The peer gets no more steps until it asks, because they would only clog its link.
-  void StopServing(PeerId peer);
+  void Unsubscribe(PeerId peer);
   // Call it periodically. It resends sums, and makes waiting segments candidates again.
   void Tick();
 
   // Returns a segment whose exchange may be complete.
   std::optional<uint32_t> TakeCandidate();
   bool has_candidates() const { return !candidates_.empty(); }
-  // Returns the work for the segment's exchange if that is complete. Finish must then follow.
-  std::optional<Reduction> Close(uint32_t segment);
+  // Returns the work for the segment's exchange if that is complete. FinishReduction must then
+  // follow.
+  std::optional<Reduction> BeginReduction(uint32_t segment);
   // Returns true if the result is a step to apply. A sum is sent to the owner instead, and a result
   // is discarded if the segment's version or owner has changed meanwhile.
-  bool Finish(Reduction* reduction);
+  bool FinishReduction(Reduction* reduction);
   // Sends the step to the replicas that this one serves. Call it after the model has the step, and
   // before OnVersionChanged.
   void SendStep(const StepMessage& step);
@@ -105,13 +107,13 @@ class Owner {
 
   Context& context_;
   std::map<uint32_t, Exchange> exchanges_;
-  std::set<uint32_t> candidates_;  // segments for which Close is worth trying
+  std::set<uint32_t> candidates_;  // segments for which BeginReduction is worth trying
   std::set<uint32_t> waiting_;     // segments that may hold updates or sums
   RoundRobin round_robin_;
-  // Each StopServing begins a new epoch. That peer then gets a segment's steps again only after it
+  // Each Unsubscribe begins a new epoch. That peer then gets a segment's steps again only after it
   // has asked for the segment in a later epoch. This avoids a loop over all segments.
   uint64_t epoch_ = 1;
-  std::map<PeerId, uint64_t> stopped_in_;  // by peer: the epoch that its last StopServing has ended
+  std::map<PeerId, uint64_t> stopped_in_;  // by peer: the epoch that its last Unsubscribe has ended
 };
 
 }  // namespace weightmesh::client::global

@@ -75,7 +75,7 @@ void Protocol::Tick() {
   ticked_at_ = context_.now;
   CheckPeers();
   CheckOwnSpeed();
-  FollowJoin();
+  AdvanceJoin();
   // Asks the owners about own updates whose outer step is overdue.
   for (const uint32_t segment : updates_.TakeOverdue()) repair_.Probe(segment);
   owner_.Tick();
@@ -99,7 +99,7 @@ void Protocol::CheckPeers() {
     if (is_overdue && !peer.is_silent) {
       peer.is_silent = true;
       has_news = true;
-      owner_.StopServing(id);
+      owner_.Unsubscribe(id);
     }
     const bool is_suspected = context_.now > peer.requested_at + pause;
     const double hello_at = peer.contacted_at + (is_suspected ? pause : kHelloIntervalSeconds);
@@ -125,7 +125,7 @@ void Protocol::CheckOwnSpeed() {
 }
 
 // Advances this replica's join, and tells the others when it becomes or ceases to be quantized.
-void Protocol::FollowJoin() {
+void Protocol::AdvanceJoin() {
   join_progress_.Advance();
   ChoosePrecision();
   Peer* const own = context_.membership.Find(context_.membership.self());
@@ -214,7 +214,7 @@ void Protocol::Reassign() {
     updates_.Send(segment);
   }
   // Segments that are behind may now need another peer to ask.
-  repair_.Review();
+  repair_.FindAllSources();
 }
 
 // Handles one datagram: first the flags that describe its sender, and then each message.
@@ -225,7 +225,7 @@ void Protocol::Receive(PeerId from, const Datagram& datagram, const std::functio
   const bool was_silent = std::exchange(peer->is_silent, false);
   // More outer steps would clog the link of a peer that has turned slow. It now has to ask for
   // them.
-  if (datagram.is_slow && !peer->is_slow) owner_.StopServing(from);
+  if (datagram.is_slow && !peer->is_slow) owner_.Unsubscribe(from);
   const bool has_news =
       peer->is_slow != datagram.is_slow || peer->is_quantized != datagram.is_quantized;
   peer->is_slow = datagram.is_slow;
@@ -233,7 +233,7 @@ void Protocol::Receive(PeerId from, const Datagram& datagram, const std::functio
   if (has_news || was_silent) Reassign();
   for (const Message& message : datagram.messages) {
     Dispatch(from, message);
-    if (join_progress_.stage() != JoinProgress::Stage::kDone) FollowJoin();
+    if (join_progress_.stage() != JoinProgress::Stage::kDone) AdvanceJoin();
     // `pause` lets the caller release the lock between two messages.
     if (pause != nullptr) pause();
   }
@@ -294,7 +294,7 @@ void Protocol::Handle(PeerId from, const UpdateMessage& update) {
   if (update.consensus != 0) NoteBulkMessage();
   repair_.CompareVersion(from, update.segment, update.version);
   // If the update is already settled, its sender has missed that step and should ask for it.
-  if (!owner_.Hold(from, update)) repair_.SendVersion(from, update.segment);
+  if (!owner_.AddUpdate(from, update)) repair_.SendVersion(from, update.segment);
 }
 
 // A step applies only to the version that it was made from. Any other step shows that one of the
@@ -372,7 +372,7 @@ bool Protocol::HasSentAll() const {
 std::optional<Reduction> Protocol::TakeReduction() {
   while (const std::optional<uint32_t> segment = owner_.TakeCandidate()) {
     if (repair_.IsBehind(*segment) || context_.model.is_quantized(*segment)) continue;
-    if (std::optional<Reduction> reduction = owner_.Close(*segment)) return reduction;
+    if (std::optional<Reduction> reduction = owner_.BeginReduction(*segment)) return reduction;
   }
   return std::nullopt;
 }
@@ -381,7 +381,7 @@ std::optional<Reduction> Protocol::TakeReduction() {
 void Protocol::Finish(Reduction* reduction) {
   if (is_pinned_[reduction->result.segment])
     return held_reductions_.push_back(std::move(*reduction));
-  if (owner_.Finish(reduction)) AddStep(reduction->ToStep());
+  if (owner_.FinishReduction(reduction)) AddStep(reduction->ToStep());
 }
 
 // Called when this replica stops training to wait for a consensus. The first hello overtakes the

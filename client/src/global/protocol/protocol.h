@@ -122,7 +122,7 @@ class Protocol {
   void CheckPeers();
   void CheckOwnSpeed();
   void SetOwnSpeed(Peer* own, bool is_late);
-  void FollowJoin();
+  void AdvanceJoin();
   void ChoosePrecision();
   // Sends an empty message, so that all peers learn this replica's new flags.
   void SendHelloToAll();

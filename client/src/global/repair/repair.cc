@@ -25,7 +25,7 @@
 // answers in OnRequest. OnCopy or OnVersion takes the reply, and OnVersionChanged closes the gap.
 //
 // State:
-// - `gaps_` has, by segment, the source, the newest version known to exist, and the failed `tries`.
+// - `gaps_` has, by segment, the source, the newest version known to exist, and the `failures`.
 // - `requested_at_` has the time of each open request. `requests_max_` is the window's adaptive
 //   part.
 // - The downlink counts as full until `full_until_`, which is 0 after a fast reply.
@@ -165,7 +165,7 @@ void Repair::Probe(uint32_t segment) {
   }
   if (to == context_.membership.self()) {
     const UpdateMessage& update = *updates_.Find(segment);
-    if (!owner_.Holds(segment, update.id())) updates_.Send(segment);
+    if (!owner_.HasUpdate(segment, update.id())) updates_.Send(segment);
     return;
   }
   // There is nobody to ask, or the gap's own request will carry the question.
@@ -194,7 +194,7 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
     answer.status.open_update = update->tag;
     answer.status.is_update_lost =
         !model.RecordOf(segment).HasSettled(update->tag, update->began_at) &&
-        !owner_.Holds(segment, *update);
+        !owner_.HasUpdate(segment, *update);
   }
   // If values are already on their way, they may be all that the peer lacks; otherwise it asks
   // again. A slow link gets one reply at a time, until it has shown that it has room.
@@ -218,9 +218,9 @@ void Repair::OnRequest(PeerId from, const RepairRequest& request) {
                           count.value_or(SIZE_MAX) <= kFollowingStepsMax;
   // A peer that can follow gets the segment's future steps without asking.
   if (can_follow) {
-    owner_.Served(from, segment);
+    owner_.Subscribe(from, segment);
   } else {
-    owner_.StopServing(from);
+    owner_.Unsubscribe(from);
   }
   // Steps keep the peer's history, so a fast link gets them up to twice the size of a copy.
   const uint64_t step_bytes_max = (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)};
@@ -249,16 +249,16 @@ void Repair::OnVersion(PeerId from, const VersionMessage& announced) {
     // The gap closes, and reopens below if the segment still lacks something. A source that has no
     // values counts as a failed try.
     const bool has_failed = announced.version.training == 0;
-    gap->second = {.tries = gap->second.tries + (has_failed ? 1 : 0)};
+    gap->second = {.failures = gap->second.failures + (has_failed ? 1 : 0)};
     requested_at_.erase(segment);
     OnVersionChanged(segment);
   }
   CompareVersion(from, segment, announced.version);
-  SendAgainIfWanted(from, segment, announced.status);
+  ResendUpdateIfLost(from, segment, announced.status);
 }
 
 // Resends this replica's update if the peer that should have it reports it as lost.
-void Repair::SendAgainIfWanted(PeerId from, uint32_t segment, const RepairStatus& status) {
+void Repair::ResendUpdateIfLost(PeerId from, uint32_t segment, const RepairStatus& status) {
   const UpdateMessage* const update = updates_.Find(segment);
   if (update == nullptr) return;
   const bool is_lost = status.is_update_lost && status.open_update == update->tags.front();
@@ -278,7 +278,7 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   if (gaps_.contains(segment)) requested_at_.try_emplace(segment, -INFINITY);
   CloseRequest(segment, /*is_copy=*/true);
   if (context_.model.Refine(copy)) {
-    SendAgainIfWanted(from, segment, copy.status);
+    ResendUpdateIfLost(from, segment, copy.status);
     return true;
   }
   if (copy.version() <= own) return false;
@@ -297,17 +297,18 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   context_.model.TakeCopy(copy, merges);
   if (own.training != 0) ++context_.counts.repairs;
   updates_.FollowCopy(segment, merges);
-  SendAgainIfWanted(from, segment, copy.status);
+  ResendUpdateIfLost(from, segment, copy.status);
   return true;
 }
 
-// Returns the peer to ask after `tries` failures, or 0. Even tries go to the replica that normally
-// sends the segment's steps, and odd ones to the other replicas one after another.
-PeerId Repair::ChooseSource(uint32_t segment, uint32_t tries) const {
-  if (tries % 2 == 0 && !context_.membership.Owns(segment) && context_.membership.own() != nullptr)
+// Returns the peer to ask after that many `failures`, or 0. Even attempts go to the replica that
+// normally sends the segment's steps, and odd ones to the other replicas one after another.
+PeerId Repair::ChooseSource(uint32_t segment, uint32_t failures) const {
+  if (failures % 2 == 0 && !context_.membership.Owns(segment) &&
+      context_.membership.own() != nullptr)
     return context_.membership.SourceOf(*context_.membership.own(), segment);
   const std::vector<PeerId> others = context_.membership.Others();
-  return others.empty() ? 0 : others[(segment + tries / 2) % others.size()];
+  return others.empty() ? 0 : others[(segment + failures / 2) % others.size()];
 }
 
 // This replica has turned out to be slow, and the replies would clog its link. So it cancels all
@@ -336,16 +337,16 @@ void Repair::FindSource(uint32_t segment) {
   Gap& gap = gaps_[segment];
   const Peer* const source = context_.membership.Find(gap.source);
   if (source != nullptr && !source->is_silent) return;
-  if (gap.source != 0) ++gap.tries;
-  const PeerId chosen = ChooseSource(segment, gap.tries);
+  if (gap.source != 0) ++gap.failures;
+  const PeerId chosen = ChooseSource(segment, gap.failures);
   // Only every second try goes to another peer, hence the factor 2.
-  const bool has_tried_all = chosen == 0 || gap.tries > 2 * context_.membership.peers().size();
+  const bool has_tried_all = chosen == 0 || gap.failures > 2 * context_.membership.peers().size();
   if (has_tried_all && MayAdopt(segment)) {
     context_.model.AdoptQuantized(segment);
     ++context_.counts.adoptions;
     context_.counts.adopted_at = context_.now;
   }
-  gap = {.source = chosen, .tries = gap.tries};
+  gap = {.source = chosen, .failures = gap.failures};
   requested_at_.erase(segment);
   OnVersionChanged(segment);
 }
@@ -357,11 +358,11 @@ void Repair::SetPrecision(Precision precision) {
   // Exact copies are four times as large, so a slow link starts again with the smallest window.
   if (accepts_quantized() && context_.is_left_out()) requests_max_ = kRequestsMin;
   precision_ = precision;
-  Review();
+  FindAllSources();
 }
 
 // Finds a source for every segment that is behind, after the members or owners have changed.
-void Repair::Review() {
+void Repair::FindAllSources() {
   if (gaps_.empty() && context_.model.missing() == 0 && context_.model.quantized().empty()) return;
   for (uint32_t segment = 0; segment < context_.model.layout().count(); ++segment) {
     if (IsBehind(segment)) FindSource(segment);

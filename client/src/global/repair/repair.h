@@ -53,7 +53,7 @@ class Repair {
   void SetPrecision(Precision precision);
   // Finds a source for every segment that is behind. Call it when the members or owners have
   // changed.
-  void Review();
+  void FindAllSources();
   // Cancels all requests, because the replica has turned out to be slow and their replies would
   // clog its link. It then asks again with the smallest window.
   void WithdrawRequests();
@@ -74,9 +74,9 @@ class Repair {
 
  private:
   struct Gap {
-    PeerId source = 0;     // the peer to ask
-    Version version = {};  // the newest version that is known to exist
-    uint32_t tries = 0;    // how many sources have failed
+    PeerId source = 0;      // the peer to ask
+    Version version = {};   // the newest version that is known to exist
+    uint32_t failures = 0;  // how many sources have failed
   };
 
   bool accepts_quantized() const { return precision_ == Precision::kQuantized; }
@@ -88,8 +88,8 @@ class Repair {
   bool NeedsCopy(uint32_t segment) const;
   void SendRequest(PeerId to, uint32_t segment);
   // Resends this replica's update if the reply says that it was lost.
-  void SendAgainIfWanted(PeerId from, uint32_t segment, const RepairStatus& status);
-  PeerId ChooseSource(uint32_t segment, uint32_t tries) const;
+  void ResendUpdateIfLost(PeerId from, uint32_t segment, const RepairStatus& status);
+  PeerId ChooseSource(uint32_t segment, uint32_t failures) const;
   // Gives the gap a responsive source, unless it has one.
   void FindSource(uint32_t segment);
   // How many requests may be open.
