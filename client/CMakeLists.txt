@@ -39,6 +39,8 @@ add_library(weightmesh_client_objects OBJECT
   src/global/exchange/own_updates.cc
   src/global/exchange/owner.cc
   src/global/exchange/pending_updates.cc
+  src/global/exchange/reduction_inputs.cc
+  src/global/exchange/step_broadcaster.cc
   src/global/format/code.cc
   src/global/format/layout.cc
   src/global/format/message.cc

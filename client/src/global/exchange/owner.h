@@ -26,6 +26,7 @@
 #include <vector>
 
 #include "client/src/global/exchange/pending_updates.h"
+#include "client/src/global/exchange/step_broadcaster.h"
 #include "client/src/global/optimizer/outer_step.h"
 #include "client/src/global/state/context.h"
 #include "client/src/global/state/round_robin.h"
@@ -52,7 +53,7 @@ class Owner {
   // The peer has been sent all past steps of the segment, so it gets the future ones, too.
   void Subscribe(PeerId peer, uint32_t segment);
   // The peer gets no more steps until it asks, because they would only clog its link.
-  void Unsubscribe(PeerId peer);
+  void Unsubscribe(PeerId peer) { broadcaster_.Unsubscribe(peer); }
   // Call it periodically. It resends sums, and makes waiting segments candidates again.
   void Tick();
 
@@ -81,28 +82,23 @@ class Owner {
   };
   // The state of one segment.
   struct Exchange {
-    Exchange(Context* context, uint64_t epoch) : pending(context), began_in(epoch) {}
+    Exchange(Context* context, const StepBroadcaster& broadcaster)
+        : pending(context), subscribers(broadcaster.NewSubscribers()) {}
 
     PendingUpdates pending;
     OuterState state;       // the outer optimizer's momentum and error feedback
     uint64_t reset_at = 0;  // the last rollback (Record::LastReset) that `state` takes into account
     std::map<SumKind, Sum> sums;
-    // By peer: the epoch (see epoch_) since which it has got every step, or 0 if it has missed one.
-    // A peer without an entry counts from `began_in`, unless it joins, does not reply or is slow.
-    std::map<PeerId, uint64_t> follows;
-    uint64_t began_in;    // the epoch in which this replica took its role for the segment
+    StepBroadcaster::Subscribers subscribers;
     double opens_at = 0;  // a new owner makes no step before this time
     bool is_reducing = false;
   };
 
   Exchange& ExchangeOf(uint32_t segment) {
-    return exchanges_.try_emplace(segment, &context_, epoch_).first->second;
+    return exchanges_.try_emplace(segment, &context_, broadcaster_).first->second;
   }
   std::vector<PeerId> SendersOf(const Peer& from, const UpdateMessage& update) const;
-  bool IsTooStale(const UpdateMessage& update) const;
   PendingUpdates::Choice Choose(uint32_t segment);
-  // The header of the step or sum. Reduction::Compute adds the values and the list of updates.
-  UpdateMessage ResultOf(uint32_t segment, const PendingUpdates::Choice& chosen) const;
   void SendSum(Sum* sum);
 
   Context& context_;
@@ -110,10 +106,7 @@ class Owner {
   std::set<uint32_t> candidates_;  // segments for which BeginReduction is worth trying
   std::set<uint32_t> waiting_;     // segments that may hold updates or sums
   RoundRobin round_robin_;
-  // Each Unsubscribe begins a new epoch. That peer then gets a segment's steps again only after it
-  // has asked for the segment in a later epoch. This avoids a loop over all segments.
-  uint64_t epoch_ = 1;
-  std::map<PeerId, uint64_t> stopped_in_;  // by peer: the epoch that its last Unsubscribe has ended
+  StepBroadcaster broadcaster_{&context_};
 };
 
 }  // namespace weightmesh::client::global
