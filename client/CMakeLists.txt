@@ -57,6 +57,8 @@ add_library(weightmesh_client_objects OBJECT
   src/global/protocol/protocol.cc
   src/global/repair/join_progress.cc
   src/global/repair/repair.cc
+  src/global/repair/repair_reply.cc
+  src/global/repair/request_window.cc
   src/global/state/global_model.cc
   src/global/state/membership.cc
   src/global/state/outbox.cc

@@ -144,7 +144,6 @@ void Protocol::AdvanceJoin() {
 //   is a joiner that has not waited for the exact model (Stage::kBrief), or a slow one that
 //   recovers.
 void Protocol::ChoosePrecision() {
-  using Precision = Repair::Precision;
   const Peer* const own = context_.membership.own();
   const bool is_brief = join_progress_.stage() == JoinProgress::Stage::kBrief;
   const bool is_entering = join_progress_.stage() == JoinProgress::Stage::kQuantized ||

@@ -1,68 +1,33 @@
-// Requests what this replica has missed of the model, and answers the requests of others.
+// Tracks what this replica has missed of the model, and requests it from its peers.
 //
 // Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
 // split into *segments*. A replica sends its *update* of a segment (its own weights minus the
 // global model) to the replica that *owns* the segment. The owner averages the updates into an
 // *outer step*, which all replicas add to their copies.
 //
-// A replica that misses a step, or joins, has a *gap* in that segment. It asks one peer, the gap's
-// *source*, which replies with the missing steps or with a *copy* of the whole segment. A copy is
-// exact, or *quantized* to 8 bits. The *window* of open requests grows while replies are fast, and
-// shrinks when they are slow, so that repairs do not overrun a slow link.
+// A replica that misses a step, or joins, has a *gap* in that segment:
+// 1. CompareVersion or FindSource opens the gap, and picks a peer as its source.
+// 2. Advance sends the request when the congestion window has room.
+// 3. The source replies with a copy of the segment (OnCopy), which is exact or quantized to 8 bits,
+//    or with the missing steps and its version (OnVersion).
+// 4. OnVersionChanged closes the gap.
 //
-// Terms:
-// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
-//   adds the losing branch's training to the winning branch.
-// - A replica on a much slower link than most is *left out*: it owns no segments, and nobody waits
-//   for its updates.
-// - A peer is *silent* if it has not replied in time.
-// - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
-//   the segment, and is 0 while the segment has no values.
-// - A replica is *entering* (is_entering) while it fetches the 8-bit model for its first step. It
-//   is a *joiner* (is_joiner) until all its values are exact. Neither applies if it is left out.
-//
-// The life of a gap: CompareVersion or FindSource opens it, Advance sends its request, and the peer
-// answers in OnRequest. OnCopy or OnVersion takes the reply, and OnVersionChanged closes the gap.
-//
-// State:
-// - `gaps_` has, by segment, the source, the newest version known to exist, and the `failures`.
-// - `requested_at_` has the time of each open request. `requests_max_` is the window's adaptive
-//   part.
-// - The downlink counts as full until `full_until_`, which is 0 after a fast reply.
-// - `precision_` is explained at SetPrecision. accepts_quantized() means that it is kQuantized.
-// - `owner_` is this replica's work as an owner, and `updates_` has its unanswered updates.
+// Version::training is a segment's logical clock, and is 0 while it has no values. A network
+// partition forks its history into *branches*. A replica on a much slower link than most is *left
+// out*: it owns no segments.
 #include "client/src/global/repair/repair.h"
+
+#include "client/src/global/repair/branch_merge.h"
+#include "client/src/global/repair/repair_reply.h"
 
 namespace weightmesh::client::global {
 namespace {
 
-// A losing branch is merged if it holds at least this many updates of one replica that the winning
-// branch lacks. A shorter one is dropped. It arises when owners change, and the winning branch may
-// then hold the same training, which a merge would add twice. A higher limit would lose more after
-// a partition.
-constexpr uint32_t kMergedUpdatesMin = 4;
-// A quarter of an exact copy. Fewer bits would distort the weights too much to train from them.
-constexpr uint32_t kQuantizedCopyBits = 8;
-// A slow replica that has missed more steps of a segment cannot follow them. It then gets only what
-// it asks for.
-constexpr size_t kFollowingStepsMax = 8;
-// Copies from many sources at once would overrun a slow link, so the window grows only while
-// replies take less than this. A joiner that does not train yet allows more time: it has nothing
-// else on its link, and its copies queue behind the run's traffic at their sources.
-constexpr double kQuickCopySeconds = 0.5;
-constexpr double kQuickFirstCopySeconds = 2;
-// The limits of the adaptive window. The lower one keeps a link busy despite the round trip. The
-// upper one bounds the memory of the copies that are under way.
-constexpr size_t kRequestsMin = 3;
-constexpr size_t kRequestsMax = 128;
-// Copies queue behind the run's updates and steps, whose number in flight grows with the model. So
-// the window has one more request for this many segments, which gives copies about half of the
-// link.
-constexpr size_t kSegmentsPerExactRequest = 128;
-constexpr size_t kSegmentsPerQuantizedRequest = 16;
 // How many seconds an owner with quantized values waits for a silent replica, which may return with
 // the exact ones. The segment makes no steps meanwhile.
 constexpr double kAdoptionDelay = 60;
+// Bounds the work of one Advance. The next call resumes where it has stopped.
+constexpr size_t kGapsPerCallMax = 2 * RequestWindow::kRequestsMax;
 
 }  // namespace
 
@@ -89,11 +54,12 @@ void Repair::CompareVersion(PeerId from, uint32_t segment, const Version& versio
     OnVersionChanged(segment);
   } else if (version > own) {
     // A second quantized copy would only delay a joiner's first step.
-    if (is_entering() && own.training != 0) return;
+    const bool is_joining = accepts_quantized() && !context_.is_left_out();
+    if (is_joining && own.training != 0) return;
     Gap& gap = gaps_[segment];
     if (version <= gap.version) return;
     gap.version = version;
-    if (!requested_at_.contains(segment)) gap.source = from;
+    if (!window_.IsOpen(segment)) gap.source = from;
   } else if (!context_.model.StepsSince(segment, version.id).has_value()) {
     SendVersion(from, segment);
   }
@@ -115,37 +81,20 @@ void Repair::OnVersionChanged(uint32_t segment) {
   }
   const auto found = gaps_.find(segment);
   if (found == gaps_.end() || found->second.version > context_.model.VersionOf(segment)) return;
-  CloseRequest(segment);
+  window_.CloseWithSteps(segment, gaps_.size());
   gaps_.erase(found);
-}
-
-// Ends the segment's request. A fast reply enlarges the window by one. A slow one shrinks it, and
-// marks the downlink as full for a while.
-void Repair::CloseRequest(uint32_t segment, bool is_copy) {
-  const auto requested = requested_at_.extract(segment);
-  if (requested.empty()) return;
-  // FastReplySeconds is half a second, plus up to 2 s of the other end's own latency.
-  const double quick = is_entering() ? kQuickFirstCopySeconds
-                       : is_joiner() ? kQuickCopySeconds
-                                     : context_.FastReplySeconds();
-  const double seconds = context_.now - requested.mapped();
-  const bool is_quick = seconds < quick;
-  full_until_ = is_quick ? 0 : context_.now + std::min(2 * seconds, context_.ReplyTimeout());
-  // Steps are small, so a few fast replies with steps do not show that more copies would fit.
-  if (!is_copy && (is_joiner() || gaps_.size() < Window())) return;
-  requests_max_ =
-      std::clamp(is_quick ? requests_max_ + 1 : requests_max_ - 1, kRequestsMin, kRequestsMax);
 }
 
 // Asks a peer for what follows this replica's version of the segment. If this replica has an update
 // that still waits for its outer step, the request also asks whether that was lost.
 void Repair::SendRequest(PeerId to, uint32_t segment) {
   const GlobalModel& model = context_.model;
-  RepairRequest request = {.segment = segment,
-                           .version = model.VersionOf(segment),
-                           .accepts_quantized = accepts_quantized(),
-                           .needs_copy = !accepts_quantized() && model.is_quantized(segment),
-                           .has_room = precision_ == Precision::kRefining || full_until_ == 0};
+  RepairRequest request = {
+      .segment = segment,
+      .version = model.VersionOf(segment),
+      .accepts_quantized = accepts_quantized(),
+      .needs_copy = !accepts_quantized() && model.is_quantized(segment),
+      .has_room = precision_ == Precision::kRefining || !window_.was_last_reply_slow()};
   if (const UpdateMessage* update = updates_.Find(segment)) request.open_update = update->id();
   Peer& peer = *context_.membership.Find(to);
   // Starts the timeout after which the peer counts as silent.
@@ -178,65 +127,11 @@ void Repair::Probe(uint32_t segment) {
   }
 }
 
-// Answers a request in one of three ways: with only this replica's version if it cannot help now,
-// with the missing steps and then its version, or with a copy. Each answer also says whether the
-// peer's update has been lost.
+// A request may also show that the peer is ahead of this replica.
 void Repair::OnRequest(PeerId from, const RepairRequest& request) {
-  GlobalModel& model = context_.model;
-  const uint32_t segment = request.segment;
-  const bool has_values = model.VersionOf(segment).training != 0 && !model.is_quantized(segment);
-  VersionMessage answer = {.segment = segment,
-                           .version = has_values ? model.VersionOf(segment) : Version{},
-                           .is_reply = true};
-  answer.status.latency_ms = std::llround(1e3 * context_.latency);
-  if (request.version > answer.version) CompareVersion(from, segment, request.version);
-  if (const std::optional<UpdateId>& update = request.open_update) {
-    answer.status.open_update = update->tag;
-    answer.status.is_update_lost =
-        !model.RecordOf(segment).HasSettled(update->tag, update->began_at) &&
-        !owner_.HasUpdate(segment, *update);
-  }
-  // If values are already on their way, they may be all that the peer lacks; otherwise it asks
-  // again. A slow link gets one reply at a time, until it has shown that it has room.
-  // Unsent counts the queued messages with values of one segment, and HasValues covers all
-  // segments.
-  const bool is_slow = context_.membership.IsLeftOut(*context_.membership.Find(from));
-  const bool is_busy = is_slow && !request.has_room ? context_.outbox.HasValues(from)
-                                                    : context_.outbox.Unsent(from, segment) > 0;
-  if (!has_values || request.version > answer.version || is_busy)
-    return context_.outbox.Post(from, answer);
-  // `count` is how many steps the peer lacks. It is empty if its version is not in the history.
-  const std::vector<StepMessage>& steps = model.StepsOf(segment);
-  const std::optional<size_t> count = model.StepsSince(segment, request.version.id);
-  const bool has_steps = count.value_or(SIZE_MAX) <= steps.size() && !request.needs_copy;
-  const auto missing = std::span(steps).last(has_steps ? *count : 0);
-  const Segment& shape = model.layout().segments[segment];
-  const uint32_t bits = request.accepts_quantized ? kQuantizedCopyBits : 32;
-  uint64_t bytes = 0;
-  for (const StepMessage& step : missing) bytes += step.code->size();
-  const bool can_follow = !request.accepts_quantized || !context_.membership.Find(from)->is_slow ||
-                          count.value_or(SIZE_MAX) <= kFollowingStepsMax;
-  // A peer that can follow gets the segment's future steps without asking.
-  if (can_follow) {
-    owner_.Subscribe(from, segment);
-  } else {
-    owner_.Unsubscribe(from);
-  }
-  // Steps keep the peer's history, so a fast link gets them up to twice the size of a copy.
-  const uint64_t step_bytes_max = (is_slow ? 1 : 2) * uint64_t{shape.CodeBytes(bits)};
-  if (has_steps && bytes <= step_bytes_max) {
-    for (const StepMessage& step : missing) context_.outbox.Post(from, step);
-    return context_.outbox.Post(from, answer);
-  }
-  ++context_.counts.awaited_messages;
-  context_.outbox.Post(
-      from, CopyMessage{
-                .segment = segment,
-                .is_quantized = request.accepts_quantized,
-                .status = answer.status,
-                .step_ms = static_cast<uint64_t>(std::llround(1e3 * context_.trainer.step_seconds)),
-                .record = std::make_shared<Record>(model.RecordOf(segment)),
-                .code = EncodeSegment(shape, model.ValuesOf(segment), bits)});
+  const Version servable = ServableVersion(context_.model, request.segment);
+  if (request.version > servable) CompareVersion(from, request.segment, request.version);
+  ReplyToRepairRequest(from, request, servable, &context_, &owner_);
 }
 
 // Handles a peer's announcement of its version, which may be the end of a reply.
@@ -250,7 +145,7 @@ void Repair::OnVersion(PeerId from, const VersionMessage& announced) {
     // values counts as a failed try.
     const bool has_failed = announced.version.training == 0;
     gap->second = {.failures = gap->second.failures + (has_failed ? 1 : 0)};
-    requested_at_.erase(segment);
+    window_.Cancel(segment);
     OnVersionChanged(segment);
   }
   CompareVersion(from, segment, announced.version);
@@ -275,25 +170,14 @@ bool Repair::OnCopy(PeerId from, const CopyMessage& copy) {
   const Version own = context_.model.VersionOf(segment);
   context_.others_latency = 1e-3 * static_cast<double>(copy.status.latency_ms);
   // A reply to a request that has timed out counts as a slow reply.
-  if (gaps_.contains(segment)) requested_at_.try_emplace(segment, -INFINITY);
-  CloseRequest(segment, /*is_copy=*/true);
+  if (gaps_.contains(segment)) window_.ReopenIfExpired(segment);
+  window_.CloseWithCopy(segment);
   if (context_.model.Refine(copy)) {
     ResendUpdateIfLost(from, segment, copy.status);
     return true;
   }
   if (copy.version() <= own) return false;
-  // A branch that has merely stood still is not merged, because it would pull the model back.
-  // IdleStepsMax is about four sync intervals.
-  const bool has_kept_up =
-      own.training != 0 && own.step + context_.IdleStepsMax() >= copy.version().step;
-  const Record& record = context_.model.RecordOf(segment);
-  // Merging quantized values would add their quantization error to the model.
-  const bool are_exact = !context_.model.is_quantized(segment) && !copy.is_quantized;
-  // The branches began from different weights (`origin`), or the copy lacks enough of the updates
-  // here.
-  const bool has_own_training = record.origin != copy.record->origin ||
-                                record.MostMissingFrom(*copy.record) >= kMergedUpdatesMin;
-  const bool merges = has_kept_up && are_exact && has_own_training;
+  const bool merges = ShouldMergeBranch(context_, copy);
   context_.model.TakeCopy(copy, merges);
   if (own.training != 0) ++context_.counts.repairs;
   updates_.FollowCopy(segment, merges);
@@ -317,9 +201,7 @@ void Repair::WithdrawRequests() {
   for (const PeerId id : context_.membership.Others())
     context_.outbox.Withdraw(
         id, [](const Message& message) { return std::holds_alternative<RepairRequest>(message); });
-  requested_at_.clear();
-  full_until_ = context_.now + context_.ReplyTimeout();
-  requests_max_ = kRequestsMin;
+  window_.BackOff();
 }
 
 // Whether this owner may *adopt* its quantized values, which declares them exact. That is the last
@@ -347,7 +229,7 @@ void Repair::FindSource(uint32_t segment) {
     context_.counts.adopted_at = context_.now;
   }
   gap = {.source = chosen, .failures = gap.failures};
-  requested_at_.erase(segment);
+  window_.Cancel(segment);
   OnVersionChanged(segment);
 }
 
@@ -356,7 +238,7 @@ void Repair::FindSource(uint32_t segment) {
 void Repair::SetPrecision(Precision precision) {
   if (precision == precision_) return;
   // Exact copies are four times as large, so a slow link starts again with the smallest window.
-  if (accepts_quantized() && context_.is_left_out()) requests_max_ = kRequestsMin;
+  if (accepts_quantized() && context_.is_left_out()) window_.ShrinkToMinimum();
   precision_ = precision;
   FindAllSources();
 }
@@ -369,35 +251,16 @@ void Repair::FindAllSources() {
   }
 }
 
-// Expires overdue requests, so that Advance repeats them, and replaces silent sources. A quantized
-// copy is smaller, so it gets less time.
+// Expires overdue requests, so that Advance repeats them, and replaces silent sources.
 void Repair::Tick() {
-  const bool requests_quantized = accepts_quantized() && context_.is_left_out();
-  const double timeout =
-      context_.ReplyTimeout() * (requests_quantized ? kQuantizedCopyBits / 32.0 : 1);
-  for (const uint32_t segment : request_round_robin_.Next(requested_at_)) {
-    if (context_.IsOverdue(requested_at_[segment], timeout)) requested_at_.erase(segment);
-  }
+  window_.CancelOverdue();
   for (const uint32_t segment : round_robin_.Next(gaps_)) FindSource(segment);
-}
-
-// How many requests may be open. A slow link starts with one copy at a time, because several would
-// take so long that the daemon would consider them hung. So does a joiner that trains, whose steps
-// queue behind the copies.
-size_t Repair::Window() const {
-  // This is 1 while `requests_max_` is at its minimum.
-  const size_t small_window = requests_max_ + 1 - kRequestsMin;
-  if (context_.is_left_out()) return small_window;
-  const size_t adaptive = precision_ == Precision::kRefining ? small_window : requests_max_;
-  const size_t segments_per_request =
-      accepts_quantized() ? kSegmentsPerQuantizedRequest : kSegmentsPerExactRequest;
-  return adaptive + context_.model.layout().count() / segments_per_request;
 }
 
 // Sends the requests for which the window has room. A slow link never catches up with all segments,
 // so the gaps are served in round-robin order.
 void Repair::Advance() {
-  const size_t open_max = Window();
+  const size_t open_max = window_.Limit();
   const std::set<uint32_t>& quantized = context_.model.quantized();
   // A replica that refines its model opens gaps for only as many quantized segments as it can
   // request.
@@ -408,18 +271,18 @@ void Repair::Advance() {
     FindSource(last_refined_);
   }
   // Nothing is left to do if every gap has an open request.
-  if (requested_at_.size() == gaps_.size()) return;
+  if (window_.open_count() == gaps_.size()) return;
   auto next = gaps_.upper_bound(last_requested_);
-  for (size_t k = 0; k < gaps_.size() && requested_at_.size() < open_max; ++k, ++next) {
+  for (size_t k = 0; k < gaps_.size() && window_.open_count() < open_max; ++k, ++next) {
     if (next == gaps_.end()) next = gaps_.begin();
     const auto& [segment, gap] = *next;
-    if (k == 2 * kRequestsMax) {  // this bounds the work of one call, and the next one resumes here
+    if (k == kGapsPerCallMax) {
       last_requested_ = segment - 1;
       return;
     }
     const bool has_source = context_.membership.Find(gap.source) != nullptr;
-    if (!has_source || requested_at_.contains(segment)) continue;
-    requested_at_[segment] = context_.now;
+    if (!has_source || window_.IsOpen(segment)) continue;
+    window_.Open(segment);
     last_requested_ = segment;
     SendRequest(gap.source, segment);
   }

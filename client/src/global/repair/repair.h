@@ -19,6 +19,8 @@
 
 #include "client/src/global/exchange/own_updates.h"
 #include "client/src/global/exchange/owner.h"
+#include "client/src/global/repair/precision.h"
+#include "client/src/global/repair/request_window.h"
 #include "client/src/global/state/context.h"
 #include "client/src/global/state/round_robin.h"
 
@@ -44,12 +46,6 @@ class Repair {
   // Closes the segment's gap if its new version fills it.
   void OnVersionChanged(uint32_t segment);
 
-  // Whether this replica accepts quantized values.
-  enum class Precision : uint8_t {
-    kExact,      // a quantized segment sends no updates until it is exact
-    kRefining,   // it trains on, while a few segments at a time become exact
-    kQuantized,  // quantized values will do, also in new copies
-  };
   void SetPrecision(Precision precision);
   // Finds a source for every segment that is behind. Call it when the members or owners have
   // changed.
@@ -67,7 +63,7 @@ class Repair {
   // Whether the downlink could carry more replies. Exact copies do not count, because they only use
   // what is left.
   bool HasRoom() const {
-    return !accepts_quantized() || (context_.now >= full_until_ && gaps_.size() <= Window());
+    return !accepts_quantized() || (!window_.is_congested() && gaps_.size() <= window_.Limit());
   }
   bool IsBehindInAny() const { return !gaps_.empty(); }
   bool IsBehindInMost() const { return 2 * gaps_.size() > context_.model.layout().count(); }
@@ -80,11 +76,6 @@ class Repair {
   };
 
   bool accepts_quantized() const { return precision_ == Precision::kQuantized; }
-  // Whether the replica fetches the model for its first step.
-  bool is_entering() const { return accepts_quantized() && !context_.is_left_out(); }
-  // Whether it is a joiner that still has quantized values. A replica that is left out of the
-  // exchanges for its slow link may have such values, too.
-  bool is_joiner() const { return precision_ != Precision::kExact && !context_.is_left_out(); }
   bool NeedsCopy(uint32_t segment) const;
   void SendRequest(PeerId to, uint32_t segment);
   // Resends this replica's update if the reply says that it was lost.
@@ -92,10 +83,6 @@ class Repair {
   PeerId ChooseSource(uint32_t segment, uint32_t failures) const;
   // Gives the gap a responsive source, unless it has one.
   void FindSource(uint32_t segment);
-  // How many requests may be open.
-  size_t Window() const;
-  // Ends the request, and adapts the window to the time that the reply has taken.
-  void CloseRequest(uint32_t segment, bool is_copy = false);
   // Whether an owner may declare its quantized values final, because nobody has exact ones.
   bool MayAdopt(uint32_t segment) const;
 
@@ -103,15 +90,12 @@ class Repair {
   Owner& owner_;
   OwnUpdates& updates_;
   std::map<uint32_t, Gap> gaps_;
-  std::map<uint32_t, double> requested_at_;  // by segment: when its open request was sent
-  RoundRobin round_robin_;                   // over gaps_
-  RoundRobin request_round_robin_;           // over requested_at_
-  size_t requests_max_ = 4;                  // the adaptive part of the window
-  double full_until_ = 0;  // the downlink counts as full until then; 0 after a fast reply
+  RoundRobin round_robin_;  // over gaps_
   // The segments after which Advance continues.
   uint32_t last_requested_ = 0;
   uint32_t last_refined_ = 0;
   Precision precision_ = Precision::kExact;
+  RequestWindow window_{&context_, &precision_};
 };
 
 }  // namespace weightmesh::client::global

@@ -1,0 +1,63 @@
+// RequestWindow: congestion control for a replica that fetches missing *segments* (slices) of the
+// shared model. It tracks the open requests, at most one for each segment, and limits their number.
+// The limit grows while replies are fast, and shrinks when they are slow. It has no clock or I/O.
+#pragma once
+
+#include <cmath>
+#include <cstdint>
+#include <map>
+
+#include "client/src/global/repair/precision.h"
+#include "client/src/global/state/context.h"
+#include "client/src/global/state/round_robin.h"
+
+namespace weightmesh::client::global {
+
+class RequestWindow {
+ public:
+  // The limits of the adaptive window. The lower one keeps a link busy despite the round trip. The
+  // upper one bounds the memory of the copies that are under way.
+  static constexpr size_t kRequestsMin = 3;
+  static constexpr size_t kRequestsMax = 128;
+
+  // Both must outlive this. `precision` is that of the replica's requests, and may change.
+  RequestWindow(const Context* context, const Precision* precision)
+      : context_(*context), precision_(*precision) {}
+
+  // How many requests may be open.
+  size_t Limit() const;
+  size_t open_count() const { return requested_at_.size(); }
+  bool IsOpen(uint32_t segment) const { return requested_at_.contains(segment); }
+  // Whether a recent reply was slow, and whether the last one was.
+  bool is_congested() const { return context_.now < congested_until_; }
+  bool was_last_reply_slow() const { return congested_until_ != 0; }
+
+  void Open(uint32_t segment) { requested_at_[segment] = context_.now; }
+  // Reopens a request that has timed out, so that its reply counts as slow.
+  void ReopenIfExpired(uint32_t segment) { requested_at_.try_emplace(segment, -INFINITY); }
+  // These end an open request, and adapt the limit to its duration. The reply was a copy of the
+  // whole segment, or outer steps. `demand` is how many segments need a request.
+  void CloseWithCopy(uint32_t segment) { Close(segment, /*adapts_limit=*/true); }
+  void CloseWithSteps(uint32_t segment, size_t demand);
+  // These end requests without measuring them.
+  void Cancel(uint32_t segment) { requested_at_.erase(segment); }
+  void CancelOverdue();
+
+  void ShrinkToMinimum() { adaptive_limit_ = kRequestsMin; }
+  // Cancels all requests, and starts again as on a congested link.
+  void BackOff();
+
+ private:
+  bool is_joining() const { return precision_ != Precision::kExact && !context_.is_left_out(); }
+  double FastReplySeconds() const;
+  void Close(uint32_t segment, bool adapts_limit);
+
+  const Context& context_;
+  const Precision& precision_;
+  std::map<uint32_t, double> requested_at_;  // by segment
+  RoundRobin round_robin_;                   // over requested_at_
+  size_t adaptive_limit_ = kRequestsMin + 1;
+  double congested_until_ = 0;  // 0 after a fast reply
+};
+
+}  // namespace weightmesh::client::global
