@@ -54,6 +54,7 @@ add_library(weightmesh_client_objects OBJECT
   src/global/optimizer/piece_encoder.cc
   src/global/optimizer/same_batch_detector.cc
   src/global/optimizer/table_step.cc
+  src/global/protocol/failure_detector.cc
   src/global/protocol/protocol.cc
   src/global/repair/join_progress.cc
   src/global/repair/repair.cc

@@ -9,7 +9,7 @@
 // The components are `updates_` (this replica's own updates), `owner_` (its work as an owner),
 // `repair_` (fetching what it has missed), and `consensus_` (exact averages on request).
 //
-// Three conditions take a replica's segments away, and this file detects them:
+// Three conditions take a replica's segments away:
 // - A peer is *silent* if it has not replied in time. Any datagram from it ends that.
 // - This replica is *slow* while most of its updates miss their outer step. If most others are
 //   fast, it is then *left out*, and nobody waits for its updates.
@@ -17,21 +17,11 @@
 // Each datagram tells its receiver the last two. A *hello* is a message that only serves to do
 // that, or to ask for a sign of life.
 //
-// The trainer *pins* a segment while it reads it without the lock. Changes to it wait until Unpin.
-// They are kept in `held_messages_` and `held_reductions_` meanwhile.
-//
-// Three kinds of thread call it, all under one lock:
-// - The network thread calls SetTime, SetMembership, Receive, and TakeDatagram followed by Sent.
-// - A computing thread calls TakeReduction, computes the outer step unlocked, and calls Finish.
-// - The trainer calls Pin and Unpin around its work. For a consensus it calls PauseUpdates,
-//   BeginConsensus and EndConsensus.
-//
-// `context_` holds what the components share: the model, the peers, the `outbox` of messages to
-// send, and the time `now` in seconds. `join_progress_` has the stage of a join: kQuantized
-// (fetching the 8-bit model), then kExact (waiting for the exact one) or kBrief (training
-// meanwhile), and kDone.
+// All calls come under one lock. The trainer *pins* a segment while it reads it without that lock,
+// and changes to the segment wait until Unpin.
 #include "client/src/global/protocol/protocol.h"
 
+#include "client/src/global/protocol/failure_detector.h"
 #include "proto/invariant.h"
 
 namespace weightmesh::client::global {
@@ -40,24 +30,6 @@ namespace {
 // The protocol's clock advances at most this much per call. A longer gap means that this process
 // was suspended, and counting it would make every peer look silent. It must exceed a tick.
 constexpr double kGapSecondsMax = 0.5;
-// The least wait for a reply before a peer counts as silent. With less, a short hiccup would move
-// its segments and lose their momentum. With more, a hung owner would stall its segments longer.
-constexpr double kSilenceSecondsMin = 5;
-// An idle pair exchanges a hello this often, in case a datagram with new flags was lost. Every pair
-// does so, and a shorter interval would cost a large run noticeable traffic.
-constexpr double kHelloIntervalSeconds = 60;
-// A replica becomes slow when more than the first share of its updates is late, and fast again
-// below the second. The gap keeps a borderline link from switching back and forth.
-constexpr double kSlowLateness = 0.6;
-constexpr double kFastLateness = 0.35;
-// A replica that lacks the newest version of most segments sends too few updates to measure their
-// lateness. It counts as slow after this time, which is long enough to catch up after a pause.
-constexpr double kBehindSecondsMax = 60;
-// The limit of slow_seconds_, so that a repaired link gets segments again within ten minutes.
-constexpr double kSlowSecondsMax = 600;
-// How many messages are held back for each pinned segment, which bounds their memory. Further ones
-// are dropped, and repaired like lost ones.
-constexpr size_t kHeldMessagesMax = 32;
 
 }  // namespace
 
@@ -73,7 +45,7 @@ void Protocol::SetTime(double now) {
 
 void Protocol::Tick() {
   ticked_at_ = context_.now;
-  CheckPeers();
+  if (DetectSilentPeers(&context_, [this](PeerId id) { owner_.Unsubscribe(id); })) Reassign();
   CheckOwnSpeed();
   AdvanceJoin();
   // Asks the owners about own updates whose outer step is overdue.
@@ -84,44 +56,29 @@ void Protocol::Tick() {
   repair_.Advance();
 }
 
-// Marks a peer as silent if its reply is overdue. Before that it is *suspected*, and is asked for a
-// reply after every pause. An idle peer gets a hello from time to time.
-void Protocol::CheckPeers() {
-  // OverloadAllowance is the time that is added to timeouts while the daemon is overloaded.
-  const double pause = 1 + context_.OverloadAllowance() / 3;
-  bool has_news = false;
-  for (auto& [id, peer] : context_.membership.peers()) {
-    if (id == context_.membership.self()) continue;
-    // `requested_at` is the time of the oldest unanswered request to the peer, or infinity.
-    const double timeout = context_.ReplyTimeout(context_.membership.IsLeftOut(peer));
-    const bool is_overdue =
-        context_.IsOverdue(peer.requested_at, std::max(timeout, kSilenceSecondsMin));
-    if (is_overdue && !peer.is_silent) {
-      peer.is_silent = true;
-      has_news = true;
-      owner_.Unsubscribe(id);
-    }
-    const bool is_suspected = context_.now > peer.requested_at + pause;
-    const double hello_at = peer.contacted_at + (is_suspected ? pause : kHelloIntervalSeconds);
-    // No hello is added while other messages to the peer are still queued or under way.
-    if (context_.now < hello_at || !context_.outbox.IsEmpty(id)) continue;
-    context_.outbox.Post(id, HelloMessage{.needs_reply = is_suspected});
-  }
-  if (has_news) Reassign();
-}
-
-// Decides whether this replica is slow, from the share of its updates that are late.
+// Marks this replica as slow or as fast, and tells the others of a change.
 void Protocol::CheckOwnSpeed() {
   Peer* const own = context_.membership.Find(context_.membership.self());
   if (own == nullptr) return;
-  // The time for which most segments are outdated counts only for a fast replica that has joined.
-  if (own->is_slow || own->member.is_joining != 0 || !repair_.IsBehindInMost())
-    kept_up_at_ = context_.now;
-  if (context_.now > kept_up_at_ + kBehindSecondsMax) updates_.CountAllAsLate();
-  // lateness() is the recent share of late updates. SetOwnSpeed sets `slow_until_`.
-  const double lateness_max = own->is_slow ? kFastLateness : kSlowLateness;
-  is_late_ = updates_.lateness() > lateness_max || context_.now < slow_until_;
-  if (is_late_ != own->is_slow) SetOwnSpeed(own, is_late_);
+  const bool should_keep_up = !own->is_slow && own->member.is_joining == 0;
+  if (slow_link_.TrackBacklog(context_.now, should_keep_up && repair_.IsBehindInMost()))
+    updates_.CountAllAsLate();
+  slow_link_.Update(context_.now, updates_.lateness(), own->is_slow);
+  if (slow_link_.is_late() == own->is_slow || (own->is_slow && !MayOwnAgain())) return;
+  own->is_slow = slow_link_.is_late();
+  if (own->is_slow) {
+    slow_link_.BackOff(context_.now);
+    repair_.WithdrawRequests();
+  }
+  SendHelloToAll();
+  Reassign();
+}
+
+// An owner serves its values to others, so they must be exact and current. A change of owners would
+// also make a consensus fail.
+bool Protocol::MayOwnAgain() const {
+  return consensus_.state() == ConsensusExchange::State::kNone &&
+         context_.model.quantized().empty() && !repair_.IsBehindInAny();
 }
 
 // Advances this replica's join, and tells the others when it becomes or ceases to be quantized.
@@ -151,30 +108,13 @@ void Protocol::ChoosePrecision() {
   const bool is_slow = context_.is_left_out() && context_.membership.owned_parameters() == 0;
   if (consensus_.state() != ConsensusExchange::State::kNone)
     return repair_.SetPrecision(Precision::kExact);
-  if (is_entering || (is_slow && is_late_)) return repair_.SetPrecision(Precision::kQuantized);
+  if (is_entering || (is_slow && slow_link_.is_late()))
+    return repair_.SetPrecision(Precision::kQuantized);
   repair_.SetPrecision(is_brief || is_slow ? Precision::kRefining : Precision::kExact);
 }
 
 void Protocol::SendHelloToAll() {
   for (const PeerId id : context_.membership.Others()) context_.outbox.Post(id, HelloMessage{});
-}
-
-// Marks this replica as slow or as fast. It becomes fast again only when all its values are exact
-// and current, because it will then own segments and serve them to others.
-void Protocol::SetOwnSpeed(Peer* own, bool is_late) {
-  if (!is_late && consensus_.state() != ConsensusExchange::State::kNone)
-    return;  // a change of owners would make the consensus fail
-  if (!is_late && (!context_.model.quantized().empty() || repair_.IsBehindInAny())) return;
-  own->is_slow = is_late;
-  if (is_late) {
-    // The least time as a slow replica doubles at each relapse, so that an unstable link cannot
-    // keep moving segments between owners.
-    slow_seconds_ = std::min(2 * slow_seconds_, kSlowSecondsMax);
-    slow_until_ = context_.now + slow_seconds_;
-    repair_.WithdrawRequests();
-  }
-  SendHelloToAll();
-  Reassign();
 }
 
 // Takes the daemon's new list of replicas, and drops all state of those that have left.
@@ -183,7 +123,7 @@ void Protocol::SetMembership(std::span<const mail::Member> members) {
     context_.outbox.Forget(gone);
     owner_.Forget(gone);
     consensus_.Forget(gone);
-    std::erase_if(held_messages_, [gone](const auto& held) { return held.first == gone; });
+    pins_.Forget(gone);
   }
   // A new member does not know that this replica is still quantized, and would assign it segments.
   if (join_progress_.stage() != JoinProgress::Stage::kDone) SendHelloToAll();
@@ -239,33 +179,19 @@ void Protocol::Receive(PeerId from, const Datagram& datagram, const std::functio
   repair_.Advance();
 }
 
-void Protocol::Pin(uint32_t segment) {
-  is_pinned_[segment] = true;
-  pinned_.push_back(segment);
-}
-
 // Unpins all segments, and catches up on what was held back. Returns whether there was any.
 bool Protocol::Unpin() {
-  for (const uint32_t segment : std::exchange(pinned_, {})) is_pinned_[segment] = false;
-  if (held_reductions_.empty() && held_messages_.empty()) return false;
-  for (const auto& [from, message] : std::exchange(held_messages_, {})) Dispatch(from, message);
-  for (Reduction& reduction : std::exchange(held_reductions_, {})) Finish(&reduction);
+  PinnedSegments::Deferred deferred = pins_.UnpinAll();
+  if (deferred.messages.empty() && deferred.reductions.empty()) return false;
+  for (const auto& [from, message] : deferred.messages) Dispatch(from, message);
+  for (Reduction& reduction : deferred.reductions) Finish(&reduction);
   repair_.Advance();
   return true;
 }
 
 // Passes a message to the Handle for its type, or holds it back.
 void Protocol::Dispatch(PeerId from, const Message& message) {
-  // A pinned segment must not change, so its steps and copies wait. So does a VersionMessage,
-  // because it may mark the end of a series of steps, and must not overtake them.
-  const bool must_wait = std::holds_alternative<StepMessage>(message) ||
-                         std::holds_alternative<CopyMessage>(message) ||
-                         std::holds_alternative<VersionMessage>(message);
-  if (must_wait && is_pinned_[SegmentOf(message)]) {
-    if (held_messages_.size() < kHeldMessagesMax * pinned_.size())
-      held_messages_.emplace_back(from, message);
-    return;
-  }
+  if (pins_.MustDefer(message)) return pins_.Defer(from, message);
   std::visit([&](const auto& typed) { Handle(from, typed); }, message);
 }
 
@@ -324,7 +250,7 @@ void Protocol::Handle(PeerId from, const VoteMessage& vote) { consensus_.OnVote(
 // Applies an outer step to the global model, and passes it on to the peers that this replica
 // serves.
 void Protocol::AddStep(const StepMessage& step) {
-  WEIGHTMESH_INVARIANT(!is_pinned_[step.segment]);
+  WEIGHTMESH_INVARIANT(!pins_.IsPinned(step.segment));
   context_.model.AddStep(step, context_.membership.Gathers(step.segment));
   owner_.SendStep(step);
   updates_.FollowStep(step);
@@ -378,8 +304,7 @@ std::optional<Reduction> Protocol::TakeReduction() {
 
 // Takes back a computed result, and applies it if it is a valid outer step.
 void Protocol::Finish(Reduction* reduction) {
-  if (is_pinned_[reduction->result.segment])
-    return held_reductions_.push_back(std::move(*reduction));
+  if (pins_.IsPinned(reduction->result.segment)) return pins_.Defer(std::move(*reduction));
   if (owner_.FinishReduction(reduction)) AddStep(reduction->ToStep());
 }
 

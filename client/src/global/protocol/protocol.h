@@ -33,6 +33,8 @@
 #include "client/src/global/exchange/consensus_exchange.h"
 #include "client/src/global/exchange/own_updates.h"
 #include "client/src/global/exchange/owner.h"
+#include "client/src/global/protocol/pinned_segments.h"
+#include "client/src/global/protocol/slow_link_detector.h"
 #include "client/src/global/protocol/slow_window.h"
 #include "client/src/global/repair/join_progress.h"
 #include "client/src/global/repair/repair.h"
@@ -81,7 +83,7 @@ class Protocol {
   const JoinProgress& join_progress() const { return join_progress_; }
   // Freezes the segment of g, and the changes that are queued for x, until Unpin. Messages that
   // would alter them are held back. The trainer can then read them without the lock.
-  void Pin(uint32_t segment);
+  void Pin(uint32_t segment) { pins_.Pin(segment); }
   // Unpins all segments. Returns whether any held message or reduction was processed.
   bool Unpin();
   // Tells the owners not to wait for this replica until its next update.
@@ -115,13 +117,12 @@ class Protocol {
   void OnVersionChanged(uint32_t segment);
   // Recomputes the owners, and resends the updates whose receiver has changed.
   void Reassign();
-  // Runs the timers, including the five functions below. They find peers that do not reply, decide
+  // Runs the timers, including the functions below. They find peers that do not reply, decide
   // whether this replica's link is slow, advance its join, and choose between exact and 8-bit
   // copies for the segments that it lacks.
   void Tick();
-  void CheckPeers();
   void CheckOwnSpeed();
-  void SetOwnSpeed(Peer* own, bool is_late);
+  bool MayOwnAgain() const;
   void AdvanceJoin();
   void ChoosePrecision();
   // Sends an empty message, so that all peers learn this replica's new flags.
@@ -136,21 +137,11 @@ class Protocol {
   ConsensusExchange consensus_{&context_};
   JoinProgress join_progress_{&context_};
   SlowWindow slow_window_{&context_};
-
-  std::vector<bool> is_pinned_ = std::vector<bool>(context_.model.layout().count());
-  std::vector<uint32_t> pinned_;
-  // These wait for Unpin.
-  std::vector<std::pair<PeerId, Message>> held_messages_;
-  std::vector<Reduction> held_reductions_;
+  SlowLinkDetector slow_link_;
+  PinnedSegments pins_{context_.model.layout().count()};
 
   double clock_ = 0;  // the last argument of SetTime
   double ticked_at_ = 0;
-  double kept_up_at_ = 0;  // when this replica last had the newest version of most segments
-  bool is_late_ = false;   // too many of its updates have recently missed their exchange
-  double slow_until_ = 0;  // the replica counts as slow, and owns nothing, at least until then
-  // The least time for which the replica stays slow. It doubles at each relapse, so that an
-  // unstable link cannot keep moving segments between owners.
-  double slow_seconds_ = 5;
 };
 
 }  // namespace weightmesh::client::global
