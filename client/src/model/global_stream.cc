@@ -17,7 +17,7 @@
 // consensus is PauseUpdates and then RunConsensus.
 //
 // `model_` is g, and `plan_` holds the trainer's options. `worker_` exists only while there is a
-// connection to the daemon. `stepped_at_` is when the last Step ended. `course_seconds_` and
+// connection to the daemon. `stepped_at_` is when the last Step ended. `reported_seconds_` and
 // `real_seconds_` sum the time of all steps, as the trainer reports it and as the clock measures
 // it.
 #include "client/src/model/global_stream.h"
@@ -250,9 +250,9 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   if (inputs.step_seconds == 0) inputs.step_seconds = Seconds(begun - stepped_at_).count();
   updater_->BeginStep(inputs, protocol);
   // The bandwidth limit refers to the step times that the trainer reports, which may be simulated.
-  course_seconds_ += inputs.step_seconds;
+  reported_seconds_ += inputs.step_seconds;
   real_seconds_ += Seconds(begun - stepped_at_).count();
-  worker_->set_rate_max(inputs.rate_max * std::max(course_seconds_ / real_seconds_, 1.0));
+  worker_->set_rate_max(inputs.rate_max * std::max(reported_seconds_ / real_seconds_, 1.0));
   const double training_seconds = Seconds(begun - stepped_at_).count() - result->wait_seconds;
   const bool is_wait_cheap = schedule.allowance() >= kWaitShareMin * training_seconds;
   // This step's allowance is added to what earlier steps have left of theirs.
@@ -350,7 +350,7 @@ std::unique_lock<std::mutex> GlobalStream::LockIfOpen() {
 // Whether a checkpoint should hold g. It holds x instead if the replica trains alone or has no
 // exact g, or if the script has just loaded weights.
 bool GlobalStream::IsWorthSaving() {
-  if (worker_ == nullptr || updater_->HasUnsentSet()) return false;
+  if (worker_ == nullptr || updater_->HasUnsentLoadOrMerge()) return false;
   const auto lock = worker_->Lock();
   return worker_->protocol().HasCompany();
 }
@@ -384,15 +384,15 @@ void GlobalStream::Read(uint64_t first, std::span<float> to) {
   }
 }
 
-// Swaps g into the trainer's weights so that the script can save it, and keeps x in hidden_. A call
-// with `is_shown` false swaps x back.
+// Swaps g into the trainer's weights so that the script can save it, and keeps x in swapped_out_. A
+// call with `is_shown` false swaps x back.
 Status GlobalStream::Show(const Weights& weights, bool is_shown) {
   global::Passes passes = updater_->PassesOn(weights);
   if (is_shown == this->is_shown()) return {};
-  if (!is_shown) return passes.ReplaceAll(std::exchange(hidden_, std::vector<float>()));
+  if (!is_shown) return passes.ReplaceAll(std::exchange(swapped_out_, std::vector<float>()));
   if (!IsWorthSaving()) return {};
-  hidden_.resize(layout_.parameters);
-  const Status status = passes.ReadAll(hidden_);
+  swapped_out_.resize(layout_.parameters);
+  const Status status = passes.ReadAll(swapped_out_);
   auto lock = worker_->Lock();
   return status.ok() ? updater_->PassesOn(weights, Unlocking(lock)).ReplaceAll(model_.values())
                      : status;

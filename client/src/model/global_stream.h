@@ -112,7 +112,7 @@ class GlobalStream {
   void Read(uint64_t first, std::span<float> to);
   // Swaps g into the trainer's weights, so that the script can save it, or swaps x back.
   Status Show(const Weights& weights, bool is_shown);
-  bool is_shown() const { return !hidden_.empty(); }
+  bool is_shown() const { return !swapped_out_.empty(); }
   // These two fill in statistics, for the trainer and for operators.
   void Describe(weightmesh_totals* totals);
   void Describe(steering::Effort* effort);
@@ -143,7 +143,7 @@ class GlobalStream {
   uint32_t quiet_steps_ = 0;  // for this many more steps, identical batches are not reported
   std::unique_ptr<Coder> coder_;
   std::unique_ptr<global::Updater> updater_;
-  std::vector<float> hidden_;  // x, while g is shown
+  std::vector<float> swapped_out_;  // x, while g is shown
 
   // True on a replica that has started the run, from Open until the first ChooseRegime.
   bool chooses_regime_ = false;
@@ -153,7 +153,7 @@ class GlobalStream {
   // When the last Step ended.
   Clock::time_point stepped_at_;
   // The time of all steps, as the trainer has reported it, and as this clock has measured it.
-  double course_seconds_ = 0;
+  double reported_seconds_ = 0;
   double real_seconds_ = 0;
   double spare_seconds_ = 0;            // the saved-up allowance for waits
   uint64_t timed_out_at_ = UINT64_MAX;  // Counters::settled_updates when a wait last timed out

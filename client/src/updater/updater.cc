@@ -32,9 +32,10 @@
 // - `loads_` tracks loaded weights until an update has carried them. IsLoaded is true for any such
 //   load, IsReset for a rollback, and Holds if the piece must get no outer steps meanwhile.
 // - `model_.changes()` has, by segment, the outer steps that g has and x still lacks.
-// - `taken_` sums the steps and learning rates so far. `decays_` has each piece's accumulated
+// - `trained_` sums the steps and learning rates so far. `decays_` has each piece's accumulated
 //   weight decay at its last update, and `distances_` each segment's last sum of squares.
-// - `locals_` has, by segment: `taken_` and the logical time (`since`) at its last update, whether
+// - `segments_` has, by segment: `trained_` and the logical time (`began_at`) at its last update,
+// whether
 //   that was a reset which is still unanswered (`has_reset`), and whether x holds a losing branch's
 //   training (`has_merge`).
 #include "client/src/updater/updater.h"
@@ -71,19 +72,19 @@ uint32_t BitsOfPiece(uint8_t flags, uint32_t usual) {
 Updater::Updater(GlobalModel* model, Access access)
     : model_(*model),
       access_(std::move(access)),
-      locals_(layout_.count()),
+      segments_(layout_.count()),
       decays_(layout_.pieces) {}
 
 // Forgets the segment's local training, because x has just become g there.
-void Updater::Refresh(uint32_t segment) {
-  locals_[segment] = {taken_, model_.VersionOf(segment).training};
+void Updater::ResetSegment(uint32_t segment) {
+  segments_[segment] = {trained_, model_.VersionOf(segment).training};
   distances_.Set(segment, 0);
   loads_.Clear(segment);
 }
 
 // Starts all bookkeeping afresh, because x and g are equal or about to be.
 void Updater::Restart(const Weights& weights, uint64_t step) {
-  for (uint32_t k = 0; k < layout_.count(); ++k) Refresh(k);
+  for (uint32_t k = 0; k < layout_.count(); ++k) ResetSegment(k);
   sync_monitor_.Restart();
   for (const Segment& segment : layout_.segments) {
     for (const Piece& piece : segment.pieces)
@@ -114,20 +115,20 @@ Status Updater::TakeGlobal(const Weights& weights, uint64_t step, const Unlocked
 }
 
 // Whether x may hold a rollback or a merge that no update has carried yet. g then lacks it.
-bool Updater::HasUnsentSet() const {
-  return loads_.MayHoldReset() || std::ranges::any_of(locals_, &Local::has_merge);
+bool Updater::HasUnsentLoadOrMerge() const {
+  return loads_.MayHoldReset() || std::ranges::any_of(segments_, &SegmentState::has_merge);
 }
 
 // The training since the segment's last update.
-UpdateMonitor::Span Updater::SpanOf(uint32_t segment) const {
-  const UpdateMonitor::Span& before = locals_[segment].taken;
-  return {taken_.steps - before.steps, taken_.rates - before.rates};
+UpdateMonitor::Span Updater::TrainingSinceUpdate(uint32_t segment) const {
+  const UpdateMonitor::Span& before = segments_[segment].trained;
+  return {trained_.steps - before.steps, trained_.rates - before.rates};
 }
 
 // Counts a training step, and lets the Schedule choose what to send after it.
 void Updater::BeginStep(const StepInputs& inputs, Protocol& protocol) {
-  ++taken_.steps;
-  if (std::isfinite(inputs.learning_rate)) taken_.rates += std::abs(inputs.learning_rate);
+  ++trained_.steps;
+  if (std::isfinite(inputs.learning_rate)) trained_.rates += std::abs(inputs.learning_rate);
   schedule_.BeginStep(inputs, &protocol.context());
   bits_ = schedule_.bits();
   sync_monitor_.BeginStep(protocol.context(), schedule_.interval());
@@ -145,7 +146,7 @@ void Updater::BeginConsensus(uint64_t key, uint32_t members, bool is_outdated, P
   }
   in_consensus_ = true;
   sync_monitor_.Restart();
-  for (Local& local : locals_) local.has_contributed = false;
+  for (SegmentState& state : segments_) state.has_contributed = false;
   protocol.BeginConsensus(key, members);
 }
 
@@ -157,24 +158,24 @@ void Updater::EndConsensus(Protocol& protocol) {
 
 // Queues the pending changes of x in `passes`. A segment that has its consensus result must stay as
 // it is until the consensus has ended.
-void Updater::TakeChanges(Protocol& protocol, Passes* passes, Progress* progress) {
+void Updater::QueueOuterSteps(Protocol& protocol, Passes* passes, Progress* progress) {
   for (const auto& [segment, values] : std::exchange(protocol.consensus().results(), {})) {
     passes->Replace(segment, values);
-    Refresh(segment);
+    ResetSegment(segment);
   }
   // Returning true removes a change that has been queued. Returning false keeps it for later.
   std::erase_if(model_.changes(), [&](const auto& entry) {
     const auto& [segment, change] = entry;
     if (protocol.consensus().HasResult(segment)) return false;
-    Local& local = locals_[segment];
+    SegmentState& state = segments_[segment];
     // Outer steps that come before the one with this replica's reset hold discarded training, which
     // that one takes back. So they are applied only together with it.
-    if (local.has_reset && protocol.updates().Find(segment) != nullptr) return false;
-    local.has_merge |= change.has_merge;
+    if (state.has_reset && protocol.updates().Find(segment) != nullptr) return false;
+    state.has_merge |= change.has_merge;
     // Owners drop updates that began before a reset. This replica has trained on from the reset
     // weights, so its next update counts as beginning now.
-    if (local.has_reset) local.since = model_.VersionOf(segment).training;
-    local.has_reset = false;
+    if (state.has_reset) state.began_at = model_.VersionOf(segment).training;
+    state.has_reset = false;
     protocol.Pin(segment);  // g must not change while the pass reads it without the lock
     progress->parameters += layout_.segments[segment].size;
     // If the change brings a loss spike that the script's load was meant to undo, the load becomes
@@ -210,11 +211,11 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
     // A segment is not ready while its last update is unanswered, or while g lacks outer steps
     // there.
     if (!protocol.IsReady(k)) continue;
-    if (locals_[k].has_contributed) {
+    if (segments_[k].has_contributed) {
       // Its update has been answered, but a later version has overwritten the result.
       consensus.Fail();
     } else {
-      locals_[k].has_contributed = true;
+      segments_[k].has_contributed = true;
       due.push_back(k);
     }
   }
@@ -223,13 +224,13 @@ std::vector<uint32_t> Updater::TakeDue(Protocol& protocol) {
 
 // Begins an update with the flags that are known before its values have been measured.
 Updater::Draft Updater::Begin(uint32_t segment, const Weights& weights) const {
-  const Local& local = locals_[segment];
+  const SegmentState& state = segments_[segment];
   Draft draft = {segment, {}};
   const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
   for (size_t k = 0; k < pieces.size(); ++k) {
     const Piece& piece = pieces[k];
     // The change comes from a load or a merge, and not from the optimizer.
-    const bool is_set = loads_.Holds(piece) || local.has_merge;
+    const bool is_set = loads_.Holds(piece) || state.has_merge;
     const auto [low, high] = monitor_.BoundsOf(piece.number);
     const bool is_clamped = low != -INFINITY || high != INFINITY;
     uint8_t flags = 0;
@@ -269,8 +270,8 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
   for (Draft& draft : drafts) {
     draft.moves.clear();
     for (const Piece& piece : layout_.segments[draft.segment].pieces) {
-      draft.moves.push_back({piece.number, piece.size(), SpanOf(draft.segment), *measure++,
-                             model_.is_quantized(draft.segment)});
+      draft.moves.push_back({piece.number, piece.size(), TrainingSinceUpdate(draft.segment),
+                             *measure++, model_.is_quantized(draft.segment)});
     }
   }
   return {};
@@ -283,7 +284,7 @@ Status Updater::Encode(const Weights& weights, Passes* passes, std::span<Draft> 
 // Returns whether the draft must be encoded again with more bits.
 bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
   using Magnitude = UpdateMonitor::Magnitude;
-  Local& local = locals_[draft->segment];
+  SegmentState& state = segments_[draft->segment];
   bool is_far = false;
   bool needs_bits = false;
   for (size_t k = 0; k < draft->moves.size(); ++k) {
@@ -303,23 +304,23 @@ bool Updater::Judge(Draft* draft, Anomaly* anomaly) {
     if (is_unusual) flags |= kPlain;
     if (is_large) flags |= kExact;
   }
-  local.far_updates = is_far ? local.far_updates + 1 : 0;
-  if (is_far && local.far_updates <= JumpGuard::kRoundsKeptOut && *anomaly == Anomaly::kNone)
+  state.jumps_in_a_row = is_far ? state.jumps_in_a_row + 1 : 0;
+  if (is_far && state.jumps_in_a_row <= JumpGuard::kRoundsKeptOut && *anomaly == Anomaly::kNone)
     *anomaly = Anomaly::kJumped;
   return needs_bits;
 }
 
 // Writes the final flags into a draft, teaches the monitor its size, and hands it to the protocol.
 void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& protocol) {
-  Local& local = locals_[draft.segment];
-  const UpdateMonitor::Span span = SpanOf(draft.segment);
+  SegmentState& state = segments_[draft.segment];
+  const UpdateMonitor::Span span = TrainingSinceUpdate(draft.segment);
   const uint64_t training = model_.VersionOf(draft.segment).training;
   WEIGHTMESH_INVARIANT(!model_.changes().contains(draft.segment));
   UpdateMessage update = {.segment = draft.segment,
-                          .is_merge = local.has_merge,
+                          .is_merge = state.has_merge,
                           .run_step = protocol.context().trainer.step,
                           .local_steps = static_cast<uint64_t>(span.steps),
-                          .began_at = local.since,
+                          .began_at = state.began_at,
                           .code = draft.code};
   // The size of this replica's largest normal change, by which the owner clips outliers.
   update.normal_rms = static_cast<float>(monitor_.NormalRms(span));
@@ -328,10 +329,10 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     update.consensus_members = protocol.consensus().members();
   }
   // The segment's next update begins here.
-  local = {.taken = taken_,
-           .since = training,
-           .far_updates = local.far_updates,
-           .has_contributed = local.has_contributed};
+  state = {.trained = trained_,
+           .began_at = training,
+           .jumps_in_a_row = state.jumps_in_a_row,
+           .has_contributed = state.has_contributed};
   double squared = 0;
   uint8_t* header = draft.code->data();
   for (size_t k = 0; k < draft.moves.size(); ++k) {
@@ -342,7 +343,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     decays_[piece.number] = weights.decay != nullptr ? weights.decay[piece.tensor] : 0;
     // With `sets_weights`, the owner waits for the other replicas, which may make the same change.
     if ((draft.flags[k] & (kExact | kReset)) != 0 && !update.is_merge) update.sets_weights = true;
-    local.has_reset |= (draft.flags[k] & kReset) != 0;
+    state.has_reset |= (draft.flags[k] & kReset) != 0;
     // The monitor does not learn from intended changes. But a script may load weights in every
     // step, and such changes must count as normal.
     const bool is_habit =
@@ -357,7 +358,7 @@ void Updater::Submit(const Draft& draft, const Weights& weights, Protocol& proto
     monitor_.Learn(move);
   }
   distances_.Set(draft.segment, squared);
-  if (local.has_reset) update.began_at = training;  // a reset is relative to the current version
+  if (state.has_reset) update.began_at = training;  // a reset is relative to the current version
   loads_.Sent(draft.segment);
   protocol.updates().Submit(std::move(update));
 }
@@ -368,14 +369,14 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
                         const Unlocked& unlocked) {
   Passes passes = PassesOn(weights, unlocked);
   const auto typical = [this](uint32_t segment, const Piece& piece) {
-    return monitor_.Typical(piece.number, SpanOf(segment).steps);
+    return monitor_.Typical(piece.number, TrainingSinceUpdate(segment).steps);
   };
   Status status = loads_.Judge(protocol, weights, typical, &passes);
   if (status.ok() && !in_consensus_)
     status = sync_monitor_.BeforeChanges(model_, weights, loads_, &passes);
   if (!status.ok()) return status;
-  TakeChanges(protocol, &passes, progress);
-  status = Update(protocol, weights, &passes, progress);
+  QueueOuterSteps(protocol, &passes, progress);
+  status = SendDueUpdates(protocol, weights, &passes, progress);
   // Messages for pinned segments were held back. Handling them may give the other threads work.
   progress->has_news |= protocol.Unpin();
   if (status.ok()) status = sync_monitor_.AfterChanges(&passes);
@@ -385,8 +386,8 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
 }
 
 // Encodes, checks and submits the updates that are due.
-Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passes,
-                       Progress* progress) {
+Status Updater::SendDueUpdates(Protocol& protocol, const Weights& weights, Passes* passes,
+                               Progress* progress) {
   std::vector<Draft> drafts;
   for (const uint32_t segment : TakeDue(protocol)) {
     protocol.Pin(segment);
@@ -408,7 +409,7 @@ Status Updater::Update(Protocol& protocol, const Weights& weights, Passes* passe
       if (protocol.consensus().HasResult(segment)) return false;
       model_.changes().erase(segment);
       loads_.Clear(segment);
-      locals_[segment].has_merge = false;
+      segments_[segment].has_merge = false;
       return true;
     });
     for (Draft& draft : drafts) std::ranges::fill(draft.flags, kPlain);

@@ -64,7 +64,7 @@ class Updater {
   void NoteSet(const uint8_t* tensors = nullptr) { loads_.Note(tensors); }
   // Whether x holds loaded weights, or the training of another branch, that no update has carried
   // yet.
-  bool HasUnsentSet() const;
+  bool HasUnsentLoadOrMerge() const;
 
   // Call it once after each training step.
   void BeginStep(const StepInputs& inputs, Protocol& protocol);
@@ -89,13 +89,13 @@ class Updater {
 
  private:
   // The state of one segment of x.
-  struct Local {
+  struct SegmentState {
     // A Span is an amount of training: its steps, and the sum of their learning rates.
     // Version::training is a segment's logical clock, by which owners recognize stale updates.
-    UpdateMonitor::Span taken = {};  // taken_ at its last update
-    uint64_t since = 0;              // the segment's Version::training when its next update began
+    UpdateMonitor::Span trained = {};  // trained_ at its last update
+    uint64_t began_at = 0;             // the segment's Version::training when its next update began
     bool has_reset = false;        // its last update was a reset, whose step x has not received yet
-    uint32_t far_updates = 0;      // how many updates in a row were implausibly large
+    uint32_t jumps_in_a_row = 0;   // how many updates in a row were implausibly large
     bool has_merge = false;        // x holds the training of a branch that has lost
     bool has_contributed = false;  // it has sent its update for the current consensus
   };
@@ -109,13 +109,14 @@ class Updater {
 
   void Restart(const Weights& weights, uint64_t step);
   // Resets the segment's state after x has become g.
-  void Refresh(uint32_t segment);
+  void ResetSegment(uint32_t segment);
   // The training since the segment's last update.
-  UpdateMonitor::Span SpanOf(uint32_t segment) const;
+  UpdateMonitor::Span TrainingSinceUpdate(uint32_t segment) const;
   // Queues the outer steps and consensus results that x has not received yet.
-  void TakeChanges(Protocol& protocol, Passes* passes, Progress* progress);
+  void QueueOuterSteps(Protocol& protocol, Passes* passes, Progress* progress);
   // Encodes, checks and submits the updates that are due.
-  Status Update(Protocol& protocol, const Weights& weights, Passes* passes, Progress* progress);
+  Status SendDueUpdates(Protocol& protocol, const Weights& weights, Passes* passes,
+                        Progress* progress);
   // The segments that must send an update now, by the Schedule or for the consensus.
   std::vector<uint32_t> TakeDue(Protocol& protocol);
   // Begins an update with the flags that are known before its values have been measured.
@@ -136,10 +137,10 @@ class Updater {
   UpdateMonitor monitor_{layout_.pieces};
   LoadTracker loads_{&layout_};
   SyncMonitor sync_monitor_{&layout_};
-  std::vector<Local> locals_;
+  std::vector<SegmentState> segments_;
   SumTree<double> distances_{layout_.count()};  // the squares of each segment's last update
   std::vector<double> decays_;                  // by piece: weights.decay at its last update
-  UpdateMonitor::Span taken_;                   // all training so far
+  UpdateMonitor::Span trained_;                 // all training so far
   uint32_t bits_ = 0;  // per value of an update; 0: the updates carry no values
   bool in_consensus_ = false;
 };
