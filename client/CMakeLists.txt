@@ -94,8 +94,10 @@ add_library(weightmesh_client_objects OBJECT
   src/round/session.cc
   src/transfer/donor.cc
   src/transfer/transfer.cc
+  src/updater/consensus_window.cc
   src/updater/sync_monitor.cc
   src/updater/load_tracker.cc
+  src/updater/update_encoder.cc
   src/updater/update_monitor.cc
   src/updater/passes.cc
   src/updater/schedule.cc

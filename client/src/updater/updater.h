@@ -30,11 +30,13 @@
 
 #include "client/src/global/protocol/protocol.h"
 #include "client/src/guards/jump_guard.h"
+#include "client/src/updater/consensus_window.h"
 #include "client/src/updater/load_tracker.h"
 #include "client/src/updater/passes.h"
 #include "client/src/updater/schedule.h"
 #include "client/src/updater/sum_tree.h"
 #include "client/src/updater/sync_monitor.h"
+#include "client/src/updater/update_encoder.h"
 #include "client/src/updater/update_monitor.h"
 
 namespace weightmesh::client::global {
@@ -94,18 +96,11 @@ class Updater {
     // Version::training is a segment's logical clock, by which owners recognize stale updates.
     UpdateMonitor::Span trained = {};  // trained_ at its last update
     uint64_t began_at = 0;             // the segment's Version::training when its next update began
-    bool has_reset = false;        // its last update was a reset, whose step x has not received yet
-    uint32_t jumps_in_a_row = 0;   // how many updates in a row were implausibly large
-    bool has_merge = false;        // x holds the training of a branch that has lost
-    bool has_contributed = false;  // it has sent its update for the current consensus
+    bool has_reset = false;       // its last update was a reset, whose step x has not received yet
+    uint32_t jumps_in_a_row = 0;  // how many updates in a row were implausibly large
+    bool has_merge = false;       // x holds the training of a branch that has lost
   };
-  // An update that is being prepared.
-  struct Draft {
-    uint32_t segment = 0;
-    std::vector<uint8_t> flags;                   // by piece, as in global/format/code.h
-    std::shared_ptr<Code> code = {};              // the quantized values
-    std::vector<UpdateMonitor::Move> moves = {};  // by piece: how far it has moved
-  };
+  using Draft = UpdateEncoder::Draft;
 
   void Restart(const Weights& weights, uint64_t step);
   // Resets the segment's state after x has become g.
@@ -119,13 +114,9 @@ class Updater {
                         Progress* progress);
   // The segments that must send an update now, by the Schedule or for the consensus.
   std::vector<uint32_t> TakeDue(Protocol& protocol);
-  // Begins an update with the flags that are known before its values have been measured.
-  Draft Begin(uint32_t segment, const Weights& weights) const;
-  // Runs the queued work, quantizes x - g into each draft, and measures its size.
-  Status Encode(const Weights& weights, Passes* passes, std::span<Draft> drafts);
-  // Flags unusual pieces. Returns whether the draft must be encoded again with more bits.
-  bool Judge(Draft* draft, Anomaly* anomaly);
-  // Hands a judged draft to the protocol, and begins the segment's next update.
+  Anomaly CheckForAnomaly(uint32_t segment, const UpdateEncoder::Verdict& verdict);
+  Status DiscardLocalTraining(Protocol& protocol, Passes* passes);
+  // Hands a classified draft to the protocol, and begins the segment's next update.
   void Submit(const Draft& draft, const Weights& weights, Protocol& protocol);
 
   GlobalModel& model_;
@@ -137,9 +128,10 @@ class Updater {
   UpdateMonitor monitor_{layout_.pieces};
   LoadTracker loads_{&layout_};
   SyncMonitor sync_monitor_{&layout_};
+  UpdateEncoder encoder_{&model_, &loads_, &monitor_};
+  ConsensusWindow consensus_window_{&layout_};
   std::vector<SegmentState> segments_;
   SumTree<double> distances_{layout_.count()};  // the squares of each segment's last update
-  std::vector<double> decays_;                  // by piece: weights.decay at its last update
   UpdateMonitor::Span trained_;                 // all training so far
   uint32_t bits_ = 0;  // per value of an update; 0: the updates carry no values
   bool in_consensus_ = false;
