@@ -17,9 +17,7 @@
 // consensus is PauseUpdates and then RunConsensus.
 //
 // `model_` is g, and `plan_` holds the trainer's options. `worker_` exists only while there is a
-// connection to the daemon. `stepped_at_` is when the last Step ended. `reported_seconds_` and
-// `real_seconds_` sum the time of all steps, as the trainer reports it and as the clock measures
-// it.
+// connection to the daemon.
 #include "client/src/model/global_stream.h"
 
 #include <algorithm>
@@ -38,11 +36,6 @@ constexpr double kPollSeconds = 0.02;
 // A replica that leaves waits this long for its last messages to arrive. A dead peer must not delay
 // its exit for longer.
 constexpr std::chrono::seconds kFlushTime{3};
-// The schedule gives each step an *allowance* of time for encoding and waiting. Waiting for the
-// network is worthwhile only if that is at least this share of the real time of a step.
-constexpr double kWaitShareMin = 0.25;
-// The unused allowance of this many steps can be saved up, which limits a single wait.
-constexpr double kSavedStepsMax = 8;
 
 Clock::time_point After(Clock::time_point time, double seconds) {
   return time + std::chrono::duration_cast<Clock::duration>(Seconds(seconds));
@@ -229,35 +222,37 @@ Status GlobalStream::TakeGlobal(const Weights& weights, uint64_t step) {
   return updater_->TakeGlobal(weights, step, Unlocking(lock));
 }
 
-// The sync after one training step. It calls Advance once, and then may wait for more outer steps:
-// - It must wait if the run would otherwise end with too few syncs.
-// - It may wait for a late outer step, but only within its saved-up allowance.
-// - It never waits if it is joining, or is left out of the syncs for its slow link.
-Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
-                          const std::function<bool()>& is_behind, const EndsWait& ends_wait,
-                          global::Progress* found, weightmesh_round* result) {
-  auto lock = worker_->Lock();
-  const Clock::time_point begun = Clock::now();
-  global::Protocol& protocol = worker_->protocol();
-  const global::Context& context = protocol.context();
-  global::Schedule& schedule = updater_->schedule();
+// Tells the schedule, the budget and the rate limiter of a training step that has just ended.
+void GlobalStream::BeginStep(const Weights& weights, global::StepInputs inputs,
+                             double measured_seconds, double waited_seconds) {
   const GlobalWorker::Traffic& traffic = worker_->traffic();
   inputs.link_rate = traffic.recent_seconds > 0 ? traffic.recent_bytes / traffic.recent_seconds : 0;
   inputs.rate_max = plan_.bytes_a_second_max;
   inputs.bits = plan_.update_bits;
   inputs.fixed_momentum = fixed_momentum_;
   inputs.learning_rate = weights.learning_rate;
-  if (inputs.step_seconds == 0) inputs.step_seconds = Seconds(begun - stepped_at_).count();
-  updater_->BeginStep(inputs, protocol);
+  if (inputs.step_seconds == 0) inputs.step_seconds = measured_seconds;
+  updater_->BeginStep(inputs, worker_->protocol());
+  budget_.BeginSync({.reported_seconds = inputs.step_seconds,
+                     .measured_seconds = measured_seconds,
+                     .waited_seconds = waited_seconds,
+                     .allowance = updater_->schedule().allowance()});
   // The bandwidth limit refers to the step times that the trainer reports, which may be simulated.
-  reported_seconds_ += inputs.step_seconds;
-  real_seconds_ += Seconds(begun - stepped_at_).count();
-  worker_->set_rate_max(inputs.rate_max * std::max(reported_seconds_ / real_seconds_, 1.0));
-  const double training_seconds = Seconds(begun - stepped_at_).count() - result->wait_seconds;
-  const bool is_wait_cheap = schedule.allowance() >= kWaitShareMin * training_seconds;
-  // This step's allowance is added to what earlier steps have left of theirs.
-  spare_seconds_ =
-      std::clamp(spare_seconds_, 0.0, kSavedStepsMax * schedule.allowance()) + schedule.allowance();
+  worker_->set_rate_max(inputs.rate_max * budget_.TimeScale());
+}
+
+// The sync after one training step. It calls Advance once, and then may wait for more outer steps:
+// - It must wait if the run would otherwise end with too few syncs.
+// - It may wait for a late outer step, but only within its time budget.
+// - It never waits if it is joining, or is left out of the syncs for its slow link.
+Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
+                          const std::function<bool()>& is_behind, const EndsWait& ends_wait,
+                          global::Progress* found, weightmesh_round* result) {
+  auto lock = worker_->Lock();
+  const Clock::time_point begun = Clock::now();
+  const global::Context& context = worker_->protocol().context();
+  global::Schedule& schedule = updater_->schedule();
+  BeginStep(weights, inputs, Seconds(begun - stepped_at_).count(), result->wait_seconds);
 
   global::Progress progress;
   double pass_seconds = 0;
@@ -281,8 +276,8 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
     // further.
     if (schedule.IsOverdue(is_behind() || context.is_awaited())) {
       goes_on = Await(lock, Clock::time_point::max(), ends_wait);
-    } else if (is_wait_cheap && schedule.IsLate()) {
-      goes_on = Await(lock, After(begun, spare_seconds_), ends_wait);
+    } else if (budget_.is_waiting_worthwhile() && schedule.IsLate()) {
+      goes_on = Await(lock, After(begun, budget_.available_seconds()), ends_wait);
     } else {
       goes_on = false;
     }
@@ -292,9 +287,9 @@ Status GlobalStream::Step(const Weights& weights, global::StepInputs inputs,
   // One sync passes over each parameter twice, to encode its update and to apply its outer step.
   schedule.NoteCost(pass_seconds, progress.parameters / 2);
   stepped_at_ = Clock::now();
-  spare_seconds_ -= Seconds(stepped_at_ - begun).count();
-  real_seconds_ += Seconds(stepped_at_ - begun).count();
-  result->wait_seconds += Seconds(stepped_at_ - begun).count() - pass_seconds;
+  const double sync_seconds = Seconds(stepped_at_ - begun).count();
+  budget_.EndSync(sync_seconds);
+  result->wait_seconds += sync_seconds - pass_seconds;
   *found = progress;
   return worker_->status();
 }

@@ -35,6 +35,7 @@
 #include "client/src/link/wait_limit.h"
 #include "client/src/model/flat_weights.h"
 #include "client/src/model/global_worker.h"
+#include "client/src/model/sync_time_budget.h"
 #include "client/src/updater/updater.h"
 #include "proto/effort.h"
 
@@ -126,6 +127,8 @@ class GlobalStream {
   std::unique_lock<std::mutex> LockIfOpen();
   // Returns a function that runs its argument with `lock` released.
   global::Unlocked Unlocking(std::unique_lock<std::mutex>& lock);
+  void BeginStep(const Weights& weights, global::StepInputs inputs, double measured_seconds,
+                 double waited_seconds);
   // Applies the outer steps that have arrived to x, and submits the updates that are due.
   Status Advance(std::unique_lock<std::mutex>& lock, const Weights& weights,
                  global::Progress* progress);
@@ -152,10 +155,7 @@ class GlobalStream {
   std::optional<global::FixedMomentum> fixed_momentum_;
   // When the last Step ended.
   Clock::time_point stepped_at_;
-  // The time of all steps, as the trainer has reported it, and as this clock has measured it.
-  double reported_seconds_ = 0;
-  double real_seconds_ = 0;
-  double spare_seconds_ = 0;            // the saved-up allowance for waits
+  SyncTimeBudget budget_;
   uint64_t timed_out_at_ = UINT64_MAX;  // Counters::settled_updates when a wait last timed out
   std::unique_ptr<GlobalWorker> worker_;
 };
