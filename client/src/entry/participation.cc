@@ -15,15 +15,15 @@
 // - The *global model* is the shared copy of the weights under local_steps="auto".
 //
 // Enter is called once, and takes `state_` from kNew to kAttached, kAlone or kRefused. A lost
-// daemon (HandleFailure, LoseDaemon) and Leave lead to kAlone, and Rejoin back to kAttached. `why_`
-// is the reason that later calls report. `awaits_daemon_` says that Rejoin may try, from
+// daemon (HandleFailure, LoseDaemon) and Leave lead to kAlone, and Rejoin back to kAttached.
+// `reason_` is the reason that later calls report. `awaits_daemon_` says that Rejoin may try, from
 // `next_rejoin_` on. `session_` is one connection to the daemon, and `rounds_` runs its sync
 // rounds.
 //
 // An Entry says how to get in: kFound, kJoin, kEither (as the run needs it), kYielding (the same,
 // but a joiner always takes the run's weights), or kFoundOnly (fail if the run begins without it).
-// A Try records how an attempt has ended. Its `was_interrupted_by_run` says that the run has
-// changed meanwhile, so that another attempt may work.
+// A EntryAttempt records how an attempt has ended. Its `was_interrupted_by_run` says that the run
+// has changed meanwhile, so that another attempt may work.
 #include "client/src/entry/participation.h"
 
 #include <algorithm>
@@ -62,7 +62,7 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
   if (status.ok() && entry != Entry::kJoin && plan_.request.lineage != 0) {
     status = Invalid("options.lineage is set: it is for weightmesh_join");
   }
-  if (status.ok()) status = EnterPatiently(entry, *weights, joined);
+  if (status.ok()) status = EnterWithRetries(entry, *weights, joined);
   // With `requires_daemon`, having no daemon is an error, so the message loses its reassuring end.
   if (status.code == WEIGHTMESH_ALONE && plan_.requires_daemon) {
     status = Refused(status.message.substr(0, status.message.rfind("; training goes on alone")));
@@ -71,9 +71,9 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
     plan_.request.outside_steps = 0;
     joined->replicas = session_.page().view_replicas.load(std::memory_order_acquire);
   } else if (status.code != WEIGHTMESH_ALONE) {
-    End(State::kRefused, status.message);
+    Disconnect(State::kRefused, status.message);
   } else {
-    End(State::kAlone, status.message);
+    Disconnect(State::kAlone, status.message);
     // `rounds_` shows that it has had a session. Without one, only counted steps can later tell
     // whose weights should win.
     if (plan_.counts_steps() || rounds_ != nullptr) AwaitDaemon(/*at_once=*/false);
@@ -87,8 +87,8 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
 // - The run has changed or ended during the attempt.
 // - The launcher's daemon is not up yet (MustJoin).
 // - The daemons still list a dead replica of the same name (kNameInUse).
-Status Participation::EnterPatiently(Entry entry, const Weights& weights,
-                                     weightmesh_joined* joined) {
+Status Participation::EnterWithRetries(Entry entry, const Weights& weights,
+                                       weightmesh_joined* joined) {
   const Clock::time_point deadline = StartLimit().end();
   // This applies neither to an auxiliary run (`is_transfer`), nor to a trainer that has been in the
   // run before (`lineage`).
@@ -97,7 +97,7 @@ Status Participation::EnterPatiently(Entry entry, const Weights& weights,
            plan_.request.lineage == 0 && MustJoin();
   };
   for (;;) {
-    Try last;
+    EntryAttempt last;
     Status status;
     if (entry != Entry::kJoin) status = Found(weights, &last, joined);
     if (entry == Entry::kFoundOnly && !awaits_daemon(status)) return status;
@@ -142,7 +142,8 @@ bool Participation::PauseBeforeRetry(Clock::duration pause, Clock::time_point de
 }
 
 // Opens a new session with the daemon, and records the daemon's reply in `last`.
-Status Participation::Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply) {
+Status Participation::Attach(const AttachPlan& plan, EntryAttempt* last,
+                             attach::AttachReply* reply) {
   rounds_.reset();
   if (model_.global != nullptr) model_.global->Close();
   Status status = session_.Open(plan, reply);
@@ -155,7 +156,7 @@ Status Participation::Attach(const AttachPlan& plan, Try* last, attach::AttachRe
 }
 
 // Attaches as a founder. If the options ask for it, all founders then get the same weights.
-Status Participation::Found(const Weights& weights, Try* last, weightmesh_joined* joined) {
+Status Participation::Found(const Weights& weights, EntryAttempt* last, weightmesh_joined* joined) {
   attach::AttachReply reply;
   Status status = Attach(plan_, last, &reply);
   if (!status.ok()) return status;
@@ -199,8 +200,8 @@ Status Participation::OpenGlobalModel(const Weights* weights) {
 
 // Attaches as a joiner, and waits for its first round. Unless its own weights are the most trained,
 // it first fetches the others' state, and then their newest weights.
-Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
-                           weightmesh_joined* joined) {
+Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit,
+                           EntryAttempt* last, weightmesh_joined* joined) {
   plan.request.joins = 1;
   attach::AttachReply reply;
   Status status = Attach(plan, last, &reply);
@@ -237,7 +238,8 @@ Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit li
 // Fetches from a running replica (the *donor*) what ordinary rounds do not carry: the trainer's
 // state, and the exact weights if rounds are quantized or hold a fragment. If the whole model
 // travels quantized, the join goes on with that when no donor answers.
-Status Participation::FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact) {
+Status Participation::FetchFromDonor(WaitLimit* limit, EntryAttempt* last,
+                                     std::vector<float>* exact) {
   // The trainer's callback sees another replica's blob first, and may ask to begin the join again.
   if (plan_.prepare_join != nullptr) {
     Status status = AskForBlob(&session_.channel(), &joined_blob_);
@@ -282,9 +284,9 @@ WaitLimit Participation::StartLimit() const {
 }
 
 // Closes the connection. A forked child has none of the global model's threads to stop.
-void Participation::End(State state, std::string why) {
+void Participation::Disconnect(State state, std::string why) {
   state_ = state;
-  why_ = std::move(why);
+  reason_ = std::move(why);
   if (model_.global != nullptr && !session_.channel().in_child()) model_.global->Close();
   session_.channel().Close();
 }
@@ -292,7 +294,7 @@ void Participation::End(State state, std::string why) {
 // The session has ended. After a cut-off the daemon is still there, so the next try needs no pause.
 void Participation::LoseDaemon(std::string why) {
   const bool was_cut_off = session_.is_cut_off();
-  End(State::kAlone, std::move(why));
+  Disconnect(State::kAlone, std::move(why));
   AwaitDaemon(/*at_once=*/was_cut_off);
 }
 
@@ -317,15 +319,15 @@ bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
                         plan.rejoin_timeout_is_hard);
   // Normally one failure ends the attempt, so that the training goes on. But the daemon of a
   // replica that was cut off is there, and needs only a moment.
-  const bool insists = plan.counts_steps() && session_.is_cut_off();
+  const bool retries = plan.counts_steps() && session_.is_cut_off();
   weightmesh_joined joined = {};
   Status status;
-  Try last;
+  EntryAttempt last;
   for (;;) {
     status = Join(plan, weights, limit, &last, &joined);
     const bool is_transient = last.reply == ReplyCode::kNoRun ||
                               last.reply == ReplyCode::kNameInUse || last.was_interrupted_by_run;
-    if (status.ok() || !insists || !is_transient || limit.IsOver()) break;
+    if (status.ok() || !retries || !is_transient || limit.IsOver()) break;
     const NextTry next = DecideNextTry(WEIGHTMESH_STALE_NEWS, {.elapsed = Clock::now() - begun});
     if (!next.again || !PauseBeforeRetry(next.pause, limit.end())) break;
   }
@@ -339,7 +341,7 @@ bool Participation::Rejoin(const Weights& weights, weightmesh_round* result) {
     awaits_daemon_ = false;
     return true;
   }
-  End(State::kAlone, status.message + "; the replica will try to join again");
+  Disconnect(State::kAlone, status.message + "; the replica will try to join again");
   const Clock::time_point end = Clock::now();
   next_rejoin_ = end + DecideNextTry(WEIGHTMESH_STILL_ALONE, {.last_try = end - begun}).pause;
   return false;
@@ -362,22 +364,22 @@ Status Participation::CheckAttached() const {
     case State::kAttached:
       return {};
     case State::kAlone:
-      return Alone(why_);
+      return Alone(reason_);
     case State::kNew:
     case State::kRefused:
       break;
   }
-  return Invalid("the attach of this handle was refused (" + why_ +
+  return Invalid("the attach of this handle was refused (" + reason_ +
                  "): detach it and attach again");
 }
 
 // Reacts to a failed sync. DRAINED means that the daemon is shutting down in order.
 void Participation::HandleFailure(const Status& status) {
   if (session_.is_gone()) LoseDaemon(status.message);
-  if (status.code == WEIGHTMESH_GPU_FAILED) End(State::kAlone, status.message);
+  if (status.code == WEIGHTMESH_GPU_FAILED) Disconnect(State::kAlone, status.message);
   if (status.code != WEIGHTMESH_DRAINED) return;
   (void)Leave();
-  why_ = status.message;
+  reason_ = status.message;
   AwaitDaemon(/*at_once=*/false);  // it comes back after an upgrade
 }
 
@@ -390,7 +392,7 @@ Status Participation::Leave() {
   Status status =
       LeaveMesh(&session_.channel(), session_.page(),
                 kLeaveGrace + std::chrono::milliseconds(plan_.request.round_deadline_ms));
-  End(State::kAlone, "the replica has left the run: attach again to take part");
+  Disconnect(State::kAlone, "the replica has left the run: attach again to take part");
   return status;
 }
 

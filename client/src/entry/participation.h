@@ -65,7 +65,7 @@ class Participation {
  private:
   enum class State { kNew, kAttached, kAlone, kRefused };
   // How the last try to get into the run has ended.
-  struct Try {
+  struct EntryAttempt {
     attach::ReplyCode reply = attach::ReplyCode::kOk;
     bool joins = false;
     bool has_taken_weights = false;       // the others' weights have replaced the trainer's
@@ -73,25 +73,25 @@ class Participation {
   };
 
   // Founds or joins, and repeats that while the failure may pass.
-  Status EnterPatiently(Entry entry, const Weights& weights, weightmesh_joined* joined);
+  Status EnterWithRetries(Entry entry, const Weights& weights, weightmesh_joined* joined);
   // Returns false if the trainer has ended the wait.
   bool PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline);
-  Status Attach(const AttachPlan& plan, Try* last, attach::AttachReply* reply);
+  Status Attach(const AttachPlan& plan, EntryAttempt* last, attach::AttachReply* reply);
   // Attaches as a founder, and takes part in the copy of the first weights.
-  Status Found(const Weights& weights, Try* last, weightmesh_joined* joined);
+  Status Found(const Weights& weights, EntryAttempt* last, weightmesh_joined* joined);
   // Attaches as a joiner, copies the newest weights of the others into `weights` unless its own
   // win, and waits for the first round.
-  Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, Try* last,
+  Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, EntryAttempt* last,
               weightmesh_joined* joined);
   // Fetches from a running replica what ordinary rounds do not carry: the trainer's state, and
   // exact weights. If rounds carry the whole model quantized, `exact` receives those weights.
-  Status FetchFromDonor(WaitLimit* limit, Try* last, std::vector<float>* exact);
+  Status FetchFromDonor(WaitLimit* limit, EntryAttempt* last, std::vector<float>* exact);
   // With local_steps="auto", starts syncing the shared model. That begins as `weights`, or comes
   // from the others if they are null. In other modes it does nothing.
   Status OpenGlobalModel(const Weights* weights);
   Status FetchGlobalModel(WaitLimit* limit);
   WaitLimit StartLimit() const;
-  void End(State state, std::string why);
+  void Disconnect(State state, std::string why);
   // Later calls look for the daemon, and join the run again.
   void AwaitDaemon(bool at_once);
 
@@ -101,7 +101,7 @@ class Participation {
   JoinFetcher fetcher_{&model_, &session_};
   std::unique_ptr<RoundDriver> rounds_;
   State state_ = State::kNew;
-  std::string why_;             // kAlone, kRefused: the reason, which every call returns
+  std::string reason_;          // kAlone, kRefused: the reason, which every call returns
   Clock::time_point begun_;     // when Enter was called
   bool awaits_daemon_ = false;  // kAlone: the daemon died or drained, and may come back
   Clock::time_point next_rejoin_;
