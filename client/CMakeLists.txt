@@ -34,6 +34,7 @@ add_library(weightmesh_client_objects OBJECT
   src/entry/join_fetcher.cc
   src/entry/participation.cc
   src/entry/retry_policy.cc
+  src/entry/run_connector.cc
   src/entry/start_choice.cc
   src/global/exchange/consensus_exchange.cc
   src/global/exchange/own_updates.cc

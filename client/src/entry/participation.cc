@@ -1,29 +1,12 @@
-// Gets a replica into its run, and back in after it has lost its daemon.
+// Decides when a replica tries to get into its run, and back in after it has lost its daemon.
+// `connector_` makes each attempt, and retry_policy.h chooses the pauses.
 //
-// A replica either *founds* the run together with others, which then all get the same initial
-// weights (Found), or *joins* a running one and copies its weights and state (Join). Failed
-// attempts are repeated as retry_policy.h decides. Without a daemon the replica is *alone*: the
-// trainer trains on, and later calls try to Rejoin. The daemon *cuts off* a replica that has paused
-// while the others trained on, and that one rejoins at once.
+// A replica either *founds* the run together with others, or *joins* it later. Without a daemon it
+// is *alone*: the trainer trains on, and later calls try to Rejoin. The daemon *cuts off* a replica
+// that has paused while the others trained on, and that one rejoins at once.
 //
-// Terms:
-// - A run *counts steps* if trainers report their step, so that the most trained weights win.
-// - The *lineage* is an id of weights that descend from the same start.
-// - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join
-//   later.
-// - `outside_steps` are steps of the replica's weights that do not count against the run's.
-// - The *global model* is the shared copy of the weights under local_steps="auto".
-//
-// Enter is called once, and takes `state_` from kNew to kAttached, kAlone or kRefused. A lost
-// daemon (HandleFailure, LoseDaemon) and Leave lead to kAlone, and Rejoin back to kAttached.
-// `reason_` is the reason that later calls report. `awaits_daemon_` says that Rejoin may try, from
-// `next_rejoin_` on. `session_` is one connection to the daemon, and `rounds_` runs its sync
-// rounds.
-//
-// An Entry says how to get in: kFound, kJoin, kEither (as the run needs it), kYielding (the same,
-// but a joiner always takes the run's weights), or kFoundOnly (fail if the run begins without it).
-// A EntryAttempt records how an attempt has ended. Its `was_interrupted_by_run` says that the run
-// has changed meanwhile, so that another attempt may work.
+// A run *counts steps* if trainers report their step, so that the most trained weights win. A
+// request's `outside_steps` are those that do not count in this comparison.
 #include "client/src/entry/participation.h"
 
 #include <algorithm>
@@ -31,9 +14,6 @@
 #include <cstdlib>
 #include <string_view>
 #include <thread>
-
-#include "client/src/entry/catch_up.h"
-#include "client/src/entry/first_copy.h"
 
 namespace weightmesh::client {
 namespace {
@@ -74,9 +54,9 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
     Disconnect(State::kRefused, status.message);
   } else {
     Disconnect(State::kAlone, status.message);
-    // `rounds_` shows that it has had a session. Without one, only counted steps can later tell
+    // `rounds()` shows that it has had a session. Without one, only counted steps can later tell
     // whose weights should win.
-    if (plan_.counts_steps() || rounds_ != nullptr) AwaitDaemon(/*at_once=*/false);
+    if (plan_.counts_steps() || rounds() != nullptr) AwaitDaemon(/*at_once=*/false);
   }
   return status;
 }
@@ -99,7 +79,7 @@ Status Participation::EnterWithRetries(Entry entry, const Weights& weights,
   for (;;) {
     EntryAttempt last;
     Status status;
-    if (entry != Entry::kJoin) status = Found(weights, &last, joined);
+    if (entry != Entry::kJoin) status = connector_.Found(weights, StartLimit(), &last, joined);
     if (entry == Entry::kFoundOnly && !awaits_daemon(status)) return status;
     const bool is_late =
         last.reply == ReplyCode::kTooLate && (entry == Entry::kEither || entry == Entry::kYielding);
@@ -141,140 +121,13 @@ bool Participation::PauseBeforeRetry(Clock::duration pause, Clock::time_point de
   return true;
 }
 
-// Opens a new session with the daemon, and records the daemon's reply in `last`.
-Status Participation::Attach(const AttachPlan& plan, EntryAttempt* last,
-                             attach::AttachReply* reply) {
-  rounds_.reset();
-  if (model_.global != nullptr) model_.global->Close();
-  Status status = session_.Open(plan, reply);
-  *last = {reply->code, plan.request.joins != 0};
-  if (!status.ok()) return status;
-  rounds_ = std::make_unique<RoundDriver>(&model_, &session_);
-  state_ = State::kAttached;
-  model_.steps.Attach();
-  return status;
-}
-
-// Attaches as a founder. If the options ask for it, all founders then get the same weights.
-Status Participation::Found(const Weights& weights, EntryAttempt* last, weightmesh_joined* joined) {
-  attach::AttachReply reply;
-  Status status = Attach(plan_, last, &reply);
-  if (!status.ok()) return status;
-  joined->founder = reply.founder;
-  // With the value 2, the trainers equalize their weights themselves, and need `founder` for that.
-  // An older daemon leaves it 0.
-  if (reply.founder == 0 && plan_.request.allow_different_init == 2) {
-    return Refused("weightmeshd at " + plan_.socket_path +
-                   " is too old for allow_different_init = 2: update it, or start all replicas "
-                   "with equal weights and leave the option 0");
-  }
-  // Each founder keeps its weights, and the outer optimizer starts from them.
-  if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
-    return model_.ResetOuter(weights);
-  }
-  status =
-      CopyFirstWeights(model_, &session_, weights, StartLimit(), &last->was_interrupted_by_run);
-  if (status.ok() && plan_.counts_steps()) {
-    const StepRecord first = ReadReceived(session_.step_page());
-    model_.steps.Take(first);
-    joined->start_id = first.lineage;
-  }
-  return status.ok() ? OpenGlobalModel(&weights) : status;
-}
-
-// Starts syncing the global model, if there is one. It begins as `weights`, or is fetched from the
-// others if they are null.
-Status Participation::OpenGlobalModel(const Weights* weights) {
-  if (model_.global == nullptr) return {};
-  const StepRecord run = ReadReceived(session_.step_page());
-  if (weights != nullptr) {
-    if (Status status = model_.global->Found(*weights, run.step); !status.ok()) return status;
-  }
-  return model_.global->Open({.replica_high = session_.id().high,
-                              .replica_low = session_.id().low,
-                              .lineage = run.lineage,
-                              .step = run.step,
-                              .replicas = session_.page().view_replicas.load() + 1,
-                              .joins = weights == nullptr});
-}
-
-// Attaches as a joiner, and waits for its first round. Unless its own weights are the most trained,
-// it first fetches the others' state, and then their newest weights.
 Status Participation::Join(AttachPlan plan, const Weights& weights, WaitLimit limit,
                            EntryAttempt* last, weightmesh_joined* joined) {
-  plan.request.joins = 1;
-  attach::AttachReply reply;
-  Status status = Attach(plan, last, &reply);
-  if (!status.ok()) return status;
-  // CatchUp pulls the others' newest weights. keeps_weights() says that this replica's own have
-  // won.
-  CatchUp catch_up(&model_, &session_);
-  std::vector<float> exact;
-  uint64_t first_round = 0;
-  status =
-      catch_up.keeps_weights() ? OpenGlobalModel(&weights) : FetchFromDonor(&limit, last, &exact);
-  limit.NoteProgress();
-  session_.progress().SetText("waits for the newest weights of the other replicas, to join them");
-  if (status.ok()) status = catch_up.Run(weights, exact, limit, &first_round);
-  if (status.ok()) rounds_->BeginAt(first_round);
-  // The daemon has cut this replica off again. A forked child also finds its session gone.
-  last->was_interrupted_by_run |=
-      session_.is_gone() && !session_.channel().in_child() && session_.is_cut_off();
-  last->has_taken_weights = catch_up.filled_in();
-  // Unless the others' weights have been *filled in*, the replica goes on with its own.
-  if (!catch_up.filled_in()) return status.ok() ? model_.ResetOuter(weights) : status;
-  fetcher_.ForgetState();
-  joined->round = first_round;
-  joined_blob_ = catch_up.blob();
-  joined->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
-  joined->blob_bytes = joined_blob_.size();
-  if (plan_.counts_steps()) {
-    joined->rounds_before = first_round - std::min(first_round, model_.steps.own().round + 1);
-    blob_.clear();  // it belongs to the weights that are gone
-  }
+  Status status = connector_.Join(std::move(plan), weights, limit, last, joined);
+  // The state that this replica offers to joiners (its *blob*) belongs to the weights that are
+  // gone.
+  if (last->has_taken_weights && plan_.counts_steps()) blob_.clear();
   return status;
-}
-
-// Fetches from a running replica (the *donor*) what ordinary rounds do not carry: the trainer's
-// state, and the exact weights if rounds are quantized or hold a fragment. If the whole model
-// travels quantized, the join goes on with that when no donor answers.
-Status Participation::FetchFromDonor(WaitLimit* limit, EntryAttempt* last,
-                                     std::vector<float>* exact) {
-  // The trainer's callback sees another replica's blob first, and may ask to begin the join again.
-  if (plan_.prepare_join != nullptr) {
-    Status status = AskForBlob(&session_.channel(), &joined_blob_);
-    if (!status.ok()) return status.code == WEIGHTMESH_INTERRUPTED ? status : session_.Gone();
-    if (plan_.prepare_join(joined_blob_.data(), joined_blob_.size(), plan_.progress_context) != 0) {
-      last->was_interrupted_by_run = true;
-      return Alone("the trainer has not got the state of the run from another replica");
-    }
-  }
-  limit->NoteProgress();
-  if (model_.global != nullptr) return FetchGlobalModel(limit);
-  Status status =
-      plan_.open_state != nullptr ? fetcher_.FetchState(limit, /*is_brief=*/false) : Status{};
-  if (!status.ok()) return status;
-  const bool are_rounds_inexact = rounds_->agrees_after_barrier();
-  if (!are_rounds_inexact) return status;
-  // A run with fragments lends the outer optimizer's buffer as room for the weights.
-  if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
-  exact->resize(model_.flat->size());
-  status = fetcher_.FetchWeights(*exact, limit);
-  if (status.code != WEIGHTMESH_START_TIMEOUT && status.code != WEIGHTMESH_REFUSED) return status;
-  *exact = std::vector<float>();
-  warning_ = "this replica has joined with weights that the wire has rounded: " + status.message;
-  return {};
-}
-
-// A joiner's fetch under local_steps="auto". An 8-bit copy of the model comes first, because it
-// shows whether the link is so slow that a shortened (*brief*) state must do.
-Status Participation::FetchGlobalModel(WaitLimit* limit) {
-  bool is_brief = false;
-  Status status = OpenGlobalModel(nullptr);
-  if (status.ok()) status = model_.global->FetchQuantized(limit, &session_.progress(), &is_brief);
-  if (status.ok() && plan_.open_state != nullptr) status = fetcher_.FetchState(limit, is_brief);
-  if (status.ok()) status = model_.global->Fetch(limit, &session_.progress());
-  return session_.link().IsGone() ? session_.Gone() : status;
 }
 
 // The deadline of Enter. Progress restarts it, unless the user has given the timeout.

@@ -11,11 +11,9 @@
 //   kRefused   The socket is closed for good.
 #pragma once
 
-#include <memory>
 #include <string>
-#include <utility>
 
-#include "client/src/entry/join_fetcher.h"
+#include "client/src/entry/run_connector.h"
 #include "client/src/round/round_driver.h"
 
 namespace weightmesh::client {
@@ -33,6 +31,8 @@ class Participation {
  public:
   // Both must outlive this.
   Participation(LocalModel* model, Session* session) : model_(*model), session_(*session) {}
+  Participation(const Participation&) = delete;
+  Participation& operator=(const Participation&) = delete;
 
   // Prepares model and session, and enters the run. Call it once, before all others.
   Status Enter(Entry entry, const weightmesh_options* options, const weightmesh_tensor* tensors,
@@ -56,40 +56,21 @@ class Participation {
   bool is_attached() const { return state_ == State::kAttached; }
   bool awaits_daemon() const { return awaits_daemon_; }
   // Runs the sync rounds of the last session; null if that has not opened.
-  RoundDriver* rounds() const { return rounds_.get(); }
+  RoundDriver* rounds() const { return connector_.rounds(); }
   // The small state that this trainer offers to replicas that join. A new daemon gets it, too.
   std::string& blob() { return blob_; }
   // The warning of the last join, or "".
-  std::string TakeWarning() { return std::exchange(warning_, ""); }
+  std::string TakeWarning() { return connector_.TakeWarning(); }
 
  private:
   enum class State { kNew, kAttached, kAlone, kRefused };
-  // How the last try to get into the run has ended.
-  struct EntryAttempt {
-    attach::ReplyCode reply = attach::ReplyCode::kOk;
-    bool joins = false;
-    bool has_taken_weights = false;       // the others' weights have replaced the trainer's
-    bool was_interrupted_by_run = false;  // the run has changed meanwhile, so another try may work
-  };
 
   // Founds or joins, and repeats that while the failure may pass.
   Status EnterWithRetries(Entry entry, const Weights& weights, weightmesh_joined* joined);
   // Returns false if the trainer has ended the wait.
   bool PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline);
-  Status Attach(const AttachPlan& plan, EntryAttempt* last, attach::AttachReply* reply);
-  // Attaches as a founder, and takes part in the copy of the first weights.
-  Status Found(const Weights& weights, EntryAttempt* last, weightmesh_joined* joined);
-  // Attaches as a joiner, copies the newest weights of the others into `weights` unless its own
-  // win, and waits for the first round.
   Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, EntryAttempt* last,
               weightmesh_joined* joined);
-  // Fetches from a running replica what ordinary rounds do not carry: the trainer's state, and
-  // exact weights. If rounds carry the whole model quantized, `exact` receives those weights.
-  Status FetchFromDonor(WaitLimit* limit, EntryAttempt* last, std::vector<float>* exact);
-  // With local_steps="auto", starts syncing the shared model. That begins as `weights`, or comes
-  // from the others if they are null. In other modes it does nothing.
-  Status OpenGlobalModel(const Weights* weights);
-  Status FetchGlobalModel(WaitLimit* limit);
   WaitLimit StartLimit() const;
   void Disconnect(State state, std::string why);
   // Later calls look for the daemon, and join the run again.
@@ -98,16 +79,13 @@ class Participation {
   LocalModel& model_;
   AttachPlan& plan_ = model_.plan;
   Session& session_;
-  JoinFetcher fetcher_{&model_, &session_};
-  std::unique_ptr<RoundDriver> rounds_;
+  RunConnector connector_{&model_, &session_, [this] { state_ = State::kAttached; }};
   State state_ = State::kNew;
   std::string reason_;          // kAlone, kRefused: the reason, which every call returns
   Clock::time_point begun_;     // when Enter was called
   bool awaits_daemon_ = false;  // kAlone: the daemon died or drained, and may come back
   Clock::time_point next_rejoin_;
   std::string blob_;
-  std::string joined_blob_;  // another replica's blob, received by Join
-  std::string warning_;
 };
 
 }  // namespace weightmesh::client

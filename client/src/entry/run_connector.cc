@@ -1,0 +1,153 @@
+// One attempt to get a replica into its run. Replicas that *found* the run all get the same initial
+// weights. A replica that *joins* later copies the weights and the trainer's state from the others.
+//
+// Terms:
+// - A run *counts steps* if trainers report their step, so that the most trained weights win.
+// - The *lineage* is an id of weights that descend from the same start.
+// - A *blob* is up to 64 KiB that each replica stores with its daemon, for replicas that join.
+// - The *global model* is the shared copy of the weights under local_steps="auto".
+#include "client/src/entry/run_connector.h"
+
+#include <algorithm>
+
+#include "client/src/entry/catch_up.h"
+#include "client/src/entry/first_copy.h"
+
+namespace weightmesh::client {
+
+// Opens a new session with the daemon, and records the daemon's reply in `attempt`.
+Status RunConnector::Attach(const AttachPlan& plan, EntryAttempt* attempt,
+                            attach::AttachReply* reply) {
+  rounds_.reset();
+  if (model_.global != nullptr) model_.global->Close();
+  Status status = session_.Open(plan, reply);
+  *attempt = {reply->code, plan.request.joins != 0};
+  if (!status.ok()) return status;
+  rounds_ = std::make_unique<RoundDriver>(&model_, &session_);
+  on_attached_();
+  model_.steps.Attach();
+  return status;
+}
+
+// Attaches as a founder. If the options ask for it, all founders then get the same weights.
+Status RunConnector::Found(const Weights& weights, WaitLimit limit, EntryAttempt* attempt,
+                           weightmesh_joined* joined) {
+  attach::AttachReply reply;
+  Status status = Attach(plan_, attempt, &reply);
+  if (!status.ok()) return status;
+  joined->founder = reply.founder;
+  // With the value 2, the trainers equalize their weights themselves, and need `founder` for that.
+  // An older daemon leaves it 0.
+  if (reply.founder == 0 && plan_.request.allow_different_init == 2) {
+    return Refused("weightmeshd at " + plan_.socket_path +
+                   " is too old for allow_different_init = 2: update it, or start all replicas "
+                   "with equal weights and leave the option 0");
+  }
+  // Each founder keeps its weights, and the outer optimizer starts from them.
+  if (plan_.request.allow_different_init != WEIGHTMESH_COPY_FIRST && !plan_.counts_steps()) {
+    return model_.ResetOuter(weights);
+  }
+  status = CopyFirstWeights(model_, &session_, weights, limit, &attempt->was_interrupted_by_run);
+  if (status.ok() && plan_.counts_steps()) {
+    const StepRecord first = ReadReceived(session_.step_page());
+    model_.steps.Take(first);
+    joined->start_id = first.lineage;
+  }
+  return status.ok() ? OpenGlobalModel(&weights) : status;
+}
+
+// Starts syncing the global model, if there is one. It begins as `weights`, or is fetched from the
+// others if they are null.
+Status RunConnector::OpenGlobalModel(const Weights* weights) {
+  if (model_.global == nullptr) return {};
+  const StepRecord run = ReadReceived(session_.step_page());
+  if (weights != nullptr) {
+    if (Status status = model_.global->Found(*weights, run.step); !status.ok()) return status;
+  }
+  return model_.global->Open({.replica_high = session_.id().high,
+                              .replica_low = session_.id().low,
+                              .lineage = run.lineage,
+                              .step = run.step,
+                              .replicas = session_.page().view_replicas.load() + 1,
+                              .joins = weights == nullptr});
+}
+
+// Attaches as a joiner, and waits for its first round. Unless its own weights are the most trained,
+// it first fetches the others' state, and then their newest weights.
+Status RunConnector::Join(AttachPlan plan, const Weights& weights, WaitLimit limit,
+                          EntryAttempt* attempt, weightmesh_joined* joined) {
+  plan.request.joins = 1;
+  attach::AttachReply reply;
+  Status status = Attach(plan, attempt, &reply);
+  if (!status.ok()) return status;
+  // CatchUp pulls the others' newest weights. keeps_weights() says that this replica's own have
+  // won.
+  CatchUp catch_up(&model_, &session_);
+  std::vector<float> exact;
+  uint64_t first_round = 0;
+  status = catch_up.keeps_weights() ? OpenGlobalModel(&weights)
+                                    : FetchFromDonor(&limit, attempt, &exact);
+  limit.NoteProgress();
+  session_.progress().SetText("waits for the newest weights of the other replicas, to join them");
+  if (status.ok()) status = catch_up.Run(weights, exact, limit, &first_round);
+  if (status.ok()) rounds_->BeginAt(first_round);
+  // The daemon has cut this replica off again. A forked child also finds its session gone.
+  attempt->was_interrupted_by_run |=
+      session_.is_gone() && !session_.channel().in_child() && session_.is_cut_off();
+  attempt->has_taken_weights = catch_up.filled_in();
+  // Unless the others' weights have been *filled in*, the replica goes on with its own.
+  if (!catch_up.filled_in()) return status.ok() ? model_.ResetOuter(weights) : status;
+  fetcher_.ForgetState();
+  joined->round = first_round;
+  joined_blob_ = catch_up.blob();
+  joined->blob = joined_blob_.empty() ? nullptr : joined_blob_.data();
+  joined->blob_bytes = joined_blob_.size();
+  if (plan_.counts_steps()) {
+    joined->rounds_before = first_round - std::min(first_round, model_.steps.own().round + 1);
+  }
+  return status;
+}
+
+// Fetches from a running replica (the *donor*) what ordinary rounds do not carry: the trainer's
+// state, and the exact weights if rounds are quantized or hold a fragment. If the whole model
+// travels quantized, the join goes on with that when no donor answers.
+Status RunConnector::FetchFromDonor(WaitLimit* limit, EntryAttempt* attempt,
+                                    std::vector<float>* exact) {
+  // The trainer's callback sees another replica's blob first, and may ask to begin the join again.
+  if (plan_.prepare_join != nullptr) {
+    Status status = AskForBlob(&session_.channel(), &joined_blob_);
+    if (!status.ok()) return status.code == WEIGHTMESH_INTERRUPTED ? status : session_.Gone();
+    if (plan_.prepare_join(joined_blob_.data(), joined_blob_.size(), plan_.progress_context) != 0) {
+      attempt->was_interrupted_by_run = true;
+      return Alone("the trainer has not got the state of the run from another replica");
+    }
+  }
+  limit->NoteProgress();
+  if (model_.global != nullptr) return FetchGlobalModel(limit);
+  Status status =
+      plan_.open_state != nullptr ? fetcher_.FetchState(limit, /*is_brief=*/false) : Status{};
+  if (!status.ok()) return status;
+  const bool are_rounds_inexact = rounds_->agrees_after_barrier();
+  if (!are_rounds_inexact) return status;
+  // A run with fragments lends the outer optimizer's buffer as room for the weights.
+  if (model_.stream != nullptr) return fetcher_.FetchWeights(model_.stream->stage(), limit);
+  exact->resize(model_.flat->size());
+  status = fetcher_.FetchWeights(*exact, limit);
+  if (status.code != WEIGHTMESH_START_TIMEOUT && status.code != WEIGHTMESH_REFUSED) return status;
+  *exact = std::vector<float>();
+  warning_ = "this replica has joined with weights that the wire has rounded: " + status.message;
+  return {};
+}
+
+// A joiner's fetch under local_steps="auto". An 8-bit copy of the model comes first, because it
+// shows whether the link is so slow that a shortened (*brief*) state must do.
+Status RunConnector::FetchGlobalModel(WaitLimit* limit) {
+  bool is_brief = false;
+  Status status = OpenGlobalModel(nullptr);
+  if (status.ok()) status = model_.global->FetchQuantized(limit, &session_.progress(), &is_brief);
+  if (status.ok() && plan_.open_state != nullptr) status = fetcher_.FetchState(limit, is_brief);
+  if (status.ok()) status = model_.global->Fetch(limit, &session_.progress());
+  return session_.link().IsGone() ? session_.Gone() : status;
+}
+
+}  // namespace weightmesh::client
