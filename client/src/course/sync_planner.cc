@@ -3,7 +3,7 @@
 //
 //   STEP          counts a training step, until the stride is over
 //   BEFORE_ROUND  adds this replica's speed to the registers that it sends
-//   AFTER_ROUND   catches up with the others' step (Follow)
+//   AFTER_ROUND   catches up with the others' step (CatchUpAfterSync)
 //   MEASURED      plans the next stride from the measured times (PlanStride)
 //
 // Terms:
@@ -125,7 +125,7 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
       if (settings_.local_steps != 0) PlanStride(event, &decision);
       break;
     default:  // AFTER_ENTRY, AFTER_ROUND or AFTER_CONSENSUS
-      Follow(event, &decision);
+      CatchUpAfterSync(event, &decision);
   }
   *plan = Plan();
   plan->skipped = decision.skipped;
@@ -255,10 +255,10 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
       steps = step_pace_.CountStep(std::max<uint64_t>(std::min(left, stride_.left()), 1));
     stride_.Pass(steps, 1);
     calls_.speed = has_stop_ ? 1 / step_pace_.slowness() : 1;
-    if (steps > 1) NoteSlowness(std::lround(100 * calls_.speed), 100, decision);
+    if (steps > 1) ReportSlownessOnce(std::lround(100 * calls_.speed), 100, decision);
   } else {
     steps = stride_.CountStep(left);
-    if (steps > 1) NoteSlowness(stride_.share(), stride_.length(), decision);
+    if (steps > 1) ReportSlownessOnce(stride_.share(), stride_.length(), decision);
   }
   tracker_.Count(steps, has_stop_, decision);
   run_steps_ = std::max(event.run_steps, has_stop_ ? event.stop : 0);
@@ -268,7 +268,7 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
 }
 
 // Tells the user, once, that this replica takes only `share` of every `steps` steps.
-void SyncPlanner::NoteSlowness(uint64_t share, uint64_t steps, Decision* decision) {
+void SyncPlanner::ReportSlownessOnce(uint64_t share, uint64_t steps, Decision* decision) {
   if (std::exchange(has_logged_slowness_, true)) return;
   decision->notice = "this replica is slower than others, so it takes " + std::to_string(share) +
                      " of " + std::to_string(steps) +
@@ -281,8 +281,8 @@ void SyncPlanner::NoteSlowness(uint64_t share, uint64_t steps, Decision* decisio
 void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
   const uint64_t steps = tracker_.step();
   // A consensus before the run's known length (`run_steps_`, or 0) is not its end.
-  if (steps == 0 || steps < run_steps_ || has_judged_length_) return;
-  has_judged_length_ = true;
+  if (steps == 0 || steps < run_steps_ || has_checked_run_length_) return;
+  has_checked_run_length_ = true;
   const uint64_t local_steps = Plan().local_steps;
   // The warm-up phase begins with a default interval, which says nothing about the link.
   const bool is_interval_known = Plan().has_outer_step != 0 || steps > local_steps;
@@ -310,7 +310,7 @@ void SyncPlanner::WarnOfFewExchanges(Decision* decision) {
 
 // Moves the step after the replica's entry into the run, a round or a consensus. If it has taken
 // over other replicas' weights, it also takes over their record.
-void SyncPlanner::Follow(const weightmesh_event& event, Decision* decision) {
+void SyncPlanner::CatchUpAfterSync(const weightmesh_event& event, Decision* decision) {
   tracker_.ReceiveRegisters(event);
   uint64_t round_step = event.heard_step;
   if (event.kind == WEIGHTMESH_EVENT_AFTER_ROUND && round_step != 0 && has_fragments()) {

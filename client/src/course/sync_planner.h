@@ -61,12 +61,12 @@ class SyncPlanner {
   void CountStep(const weightmesh_event& event, Decision* decision);
   void WarnOfFewExchanges(Decision* decision);
   // Moves the step after an entry into the run, a round, or an exact average.
-  void Follow(const weightmesh_event& event, Decision* decision);
+  void CatchUpAfterSync(const weightmesh_event& event, Decision* decision);
   void PlanStride(const weightmesh_event& event, Decision* decision);
   // PlanStride for "auto".
   void PlanEmptyRound(const weightmesh_event& event, Decision* decision);
   StepPace::Round PaceRound() const;
-  void NoteSlowness(uint64_t share, uint64_t steps, Decision* decision);
+  void ReportSlownessOnce(uint64_t share, uint64_t steps, Decision* decision);
   // Counts the steps since the last round in `pace`. Returns this replica's speed as a register's
   // value, or 0.
   uint64_t AddToPace(double seconds, Pace* pace) const;
@@ -91,7 +91,7 @@ class SyncPlanner {
   uint64_t run_steps_ = 0;  // the length of the run; 0: unknown
   bool has_stop_ = false;   // with its last step, the trainer has said where its loop ends
   bool has_logged_slowness_ = false;
-  bool has_judged_length_ = false;  // WarnOfFewExchanges has run
+  bool has_checked_run_length_ = false;  // WarnOfFewExchanges has run
 };
 
 }  // namespace weightmesh::client
