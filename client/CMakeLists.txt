@@ -24,6 +24,7 @@ add_library(weightmesh_client_objects OBJECT
   src/course/loss_curve.cc
   src/course/pace.cc
   src/course/save_policy.cc
+  src/course/step_calls.cc
   src/course/step_pace.cc
   src/course/step_times.cc
   src/course/step_tracker.cc

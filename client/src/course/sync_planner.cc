@@ -28,9 +28,7 @@
 //   with a *warm-up phase* of frequent syncs without the outer optimizer.
 // - `pace_` (fixed local steps) or `step_pace_` ("auto") compares this replica's speed with the
 //   fastest one's, through the register kPace.
-// - `calls_` serves "auto". `is_due` is true from a STEP until the MEASURED that follows it, and
-//   `keeps_round` says that this step does not end the stride. `seconds` sums the training time
-//   since the last round. The *regime* says whether the run is pretraining or fine-tuning.
+// - With "auto" the cycle runs after every step, and `calls_` absorbs those that end no round.
 #include "client/src/course/sync_planner.h"
 
 #include <algorithm>
@@ -81,7 +79,9 @@ SyncPlanner::SyncPlanner(const CourseSettings& settings, uint64_t step,
 Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   if (Status status = CheckEvent(event); !status.ok()) return status;
   offered_ = {};
-  if (settings_.is_auto() && FollowCalls(&event)) {
+  if (event.kind == WEIGHTMESH_EVENT_MEASURED && calls_.is_due())
+    step_pace_.AddStep(event.train_seconds);
+  if (settings_.is_auto() && calls_.Absorb(&event)) {
     *plan = Plan();
     return {};
   }
@@ -135,46 +135,16 @@ Status SyncPlanner::Handle(weightmesh_event event, weightmesh_plan* plan) {
   return {};
 }
 
-// With "auto", the trainer goes through the whole cycle after every step, to move weights, but only
-// some of those calls end a round. This notes each call's measurements, and adds the time of the
-// earlier calls to the event. Returns true if the round goes on, so that Handle must skip the
-// event.
-bool SyncPlanner::FollowCalls(weightmesh_event* event) {
-  if (event->kind == WEIGHTMESH_EVENT_BEFORE_ROUND && calls_.is_due) {
-    calls_.step_seconds = {calls_.step_seconds[1], calls_.step_seconds[2], event->train_seconds};
-  }
-  if (event->kind == WEIGHTMESH_EVENT_MEASURED && calls_.is_due) {
-    step_pace_.AddStep(event->train_seconds);
-  }
-  event->train_seconds += calls_.seconds;
-  // The kinds from AFTER_ENTRY on report a sync that has ended, and MEASURED follows each of them.
-  if (event->kind < WEIGHTMESH_EVENT_AFTER_ENTRY) return false;
-  if (event->kind != WEIGHTMESH_EVENT_MEASURED) {
-    // An entry, a consensus, a lost connection or a rejoin ends the round early.
-    const bool is_ordinary_call =
-        event->kind == WEIGHTMESH_EVENT_AFTER_ROUND && event->in_mesh != 0 && event->rejoined == 0;
-    calls_.keeps_round &= is_ordinary_call;
-    return calls_.keeps_round;
-  }
-  if (event->local_steps != 0) calls_.local_steps = event->local_steps;
-  calls_.is_from_scratch |= event->is_from_scratch != 0;
-  // Values above ADAPTIVE mean pretraining or fine-tuning. ADAPTIVE itself means "not known".
-  if (event->regime > WEIGHTMESH_ADAPTIVE) calls_.regime = event->regime;
-  calls_.seconds = calls_.keeps_round ? event->train_seconds : 0;
-  calls_.is_due = false;
-  return std::exchange(calls_.keeps_round, false);
-}
-
 // The plan for the current state. The loss is wanted only while it decides when local steps begin.
 weightmesh_plan SyncPlanner::Plan() const {
   auto plan = WEIGHTMESH_INIT(weightmesh_plan);
   plan.step = tracker_.step();
-  plan.local_steps = settings_.is_auto() ? calls_.local_steps : LocalSteps();
+  plan.local_steps = settings_.is_auto() ? calls_.local_steps() : LocalSteps();
   plan.has_outer_step =
       has_fragments() ? tracker_.step() >= fragments_.WarmUpEnd() : whole_model_.has_begun();
   plan.consensus_is_due = tracker_.last().in_mesh && tracker_.ConsensusIsDue();
   std::ranges::copy(RegistersToSend().values(), plan.marks);
-  plan.is_round_due = stride_.is_over() || calls_.is_due;
+  plan.is_round_due = stride_.is_over() || calls_.is_due();
   plan.steps_taken = stride_.taken();
   plan.wants_loss = settings_.local_steps != 0 && !has_fragments() &&
                     !whole_model_.FirstLocalStep(tracker_).has_value();
@@ -186,12 +156,8 @@ weightmesh_plan SyncPlanner::Plan() const {
 weightmesh_streaming SyncPlanner::Streaming() const {
   auto streaming = WEIGHTMESH_INIT(weightmesh_streaming);
   if (settings_.is_auto()) {
-    streaming.chosen = (calls_.keeps_round ? WEIGHTMESH_KEEP_ROUND : 0) |
-                       (calls_.is_due ? WEIGHTMESH_COUNT_STEP : 0);
-    streaming.is_from_scratch = calls_.was_from_scratch ? 1 : 0;
-    streaming.regime = calls_.resumed_regime;
+    calls_.Describe(&streaming);
     streaming.run_steps = run_steps_;
-    streaming.step_seconds = calls_.StepSeconds();
   }
   streaming.local_steps = Plan().local_steps;
   if (tracker_.step() < fragments_.WarmUpEnd()) return streaming;
@@ -209,10 +175,8 @@ weightmesh_record SyncPlanner::Record() const {
   std::ranges::copy(RegistersToSend().values(), record.marks);
   record.local_steps = settings_.local_steps;
   record.fragments = settings_.fragments;
-  // "auto" does not watch the learning rate, so it reuses this field for the kind of training: a
-  // weightmesh_regime if that is known, or else 1 if the run looks like training from scratch.
-  const uint64_t kind_of_training = std::max(calls_.regime, uint64_t{calls_.is_from_scratch});
-  record.warm_up_steps = settings_.is_auto() ? kind_of_training : fragments_.last_rise();
+  // "auto" does not watch the learning rate, so it reuses this field for the kind of training.
+  record.warm_up_steps = settings_.is_auto() ? calls_.SaveRegime() : fragments_.last_rise();
   whole_model_.curve().Save(&record);
   return record;
 }
@@ -236,9 +200,7 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
   tracker_.registers()[MaxRegisters::kLocalSteps] =
       has_same_settings && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
   // With "auto", `warm_up_steps` holds the kind of training (see Record).
-  calls_.is_from_scratch = calls_.was_from_scratch = has_same_settings && known.warm_up_steps == 1;
-  calls_.regime = calls_.resumed_regime =
-      has_same_settings && known.warm_up_steps > WEIGHTMESH_ADAPTIVE ? known.warm_up_steps : 0;
+  calls_.LoadRegime(has_same_settings ? known.warm_up_steps : 0);
   // A run with local_steps_from or without fragments has not watched the learning rate.
   const bool lacks_last_rise = step > 0 && known.warm_up_steps == 0 && !has_same_settings;
   fragments_.Load(known.warm_up_steps, lacks_last_rise);
@@ -254,8 +216,8 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
     if (has_stop_)
       steps = step_pace_.CountStep(std::max<uint64_t>(std::min(left, stride_.left()), 1));
     stride_.Pass(steps, 1);
-    calls_.speed = has_stop_ ? 1 / step_pace_.slowness() : 1;
-    if (steps > 1) ReportSlownessOnce(std::lround(100 * calls_.speed), 100, decision);
+    calls_.CountStep(has_stop_ ? 1 / step_pace_.slowness() : 1, stride_.is_over());
+    if (steps > 1) ReportSlownessOnce(std::lround(100 * calls_.speed()), 100, decision);
   } else {
     steps = stride_.CountStep(left);
     if (steps > 1) ReportSlownessOnce(stride_.share(), stride_.length(), decision);
@@ -263,8 +225,6 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
   tracker_.Count(steps, has_stop_, decision);
   run_steps_ = std::max(event.run_steps, has_stop_ ? event.stop : 0);
   decision->skipped = steps - 1;
-  calls_.is_due = settings_.is_auto();
-  calls_.keeps_round = calls_.is_due && !stride_.is_over();
 }
 
 // Tells the user, once, that this replica takes only `share` of every `steps` steps.
@@ -358,7 +318,7 @@ void SyncPlanner::PlanEmptyRound(const weightmesh_event& event, Decision* decisi
                         event.has_arrived != 0);
   }
   fragments_.set_step_need(has_stop_ ? step_pace_.NeededStride() : 0);
-  stride_ = fragments_.Plan(event, calls_.speed, stride_.taken(), tracker_, decision);
+  stride_ = fragments_.Plan(event, calls_.speed(), stride_.taken(), tracker_, decision);
   const uint64_t steps = stride_.length();
   const bool may_skip = is_round && tracker_.last().in_mesh && event.has_stop != 0 &&
                         tracker_.step() + steps < event.stop && !tracker_.ConsensusIsDue();

@@ -55,9 +55,6 @@ class SyncPlanner {
 
  private:
   void Resume(uint64_t step, const weightmesh_record* record);
-  // With "auto", the trainer calls the library after every step. Returns whether the event belongs
-  // to such a call between two rounds, and so needs no further handling.
-  bool FollowCalls(weightmesh_event* event);
   void CountStep(const weightmesh_event& event, Decision* decision);
   void WarnOfFewExchanges(Decision* decision);
   // Moves the step after an entry into the run, a round, or an exact average.
