@@ -1,7 +1,7 @@
 // Answers the requests of one machine's *agent*, which takes the place of torchrun under
 // `weightmesh run --ddp`. The machines of a job are its *members*, and send each other their status
 // (status_, which sender_.Announce schedules). Each request, message and tick ends with Advance,
-// which answers the *open* request (is_open_, options_) if it can. The requests, in order:
+// which answers the *open* request (has_open_request_, request_) if it can. The requests, in order:
 //
 // - kEnter waits for a node rank (from assignment_), and kBegin says that the training loop begins.
 // - kJoin gets a late machine the others' position in the training loop, the *join state*.
@@ -36,11 +36,11 @@ constexpr Key kFirstKey = {};
 constexpr absl::Duration kStartTimeout = absl::Minutes(10);
 // A broadcast is useless without its source, so it waits this long for a source that is cut off.
 // Other gathers go on without a silent machine after a few seconds.
-constexpr absl::Duration kSourceAwaited = absl::Seconds(30);
+constexpr absl::Duration kBroadcastSourceTimeout = absl::Seconds(30);
 constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as long as torchrun's exit barrier
 // After this time the user is told what a request waits for. Sooner, ordinary loading would cause
 // notices.
-constexpr absl::Duration kQuietWait = absl::Minutes(2);
+constexpr absl::Duration kWaitNoticeDelay = absl::Minutes(2);
 // Shorter steps count as this long, because their differences are mostly noise.
 constexpr absl::Duration kJudgedStepMin = absl::Milliseconds(20);
 // A script that waits for weights within a step peeks once a second. A longer pause ends that wait.
@@ -71,13 +71,13 @@ LocalMember::LocalMember(AttachId attach, const Request& entry, NodeContext* con
               .name = CleanText(entry.value, kNameBytesMax),
               .saved_step = entry.options.saved_step},
       sender_(attach, context, local),
-      options_(entry.options) {
+      request_(entry.options) {
   if (position().has_rank()) membership_.Expect(entry.present);  // it has reconnected
 }
 
 std::string LocalMember::ValidateRequest(const Request& request) const {
   const RequestType type = request.options.type;
-  if (is_open_ || type == RequestType::kEnter || status_.waits.size() >= kWaitsMax) {
+  if (has_open_request_ || type == RequestType::kEnter || status_.waits.size() >= kWaitsMax) {
     return "the request is not due now; install the same release of the daemon and the package";
   }
   const size_t most = type == RequestType::kBegin
@@ -94,33 +94,33 @@ void LocalMember::Take(const Request& request) {
     return Leave();
   }
   if (request.options.type != RequestType::kPeek || !IsPeeking()) waits_since_ = context_->now();
-  options_ = request.options;
-  is_open_ = true;
+  request_ = request.options;
+  has_open_request_ = true;
   requested_at_ = unawaited_at_ = context_->now();
   has_reported_awaited_ = false;
-  status_.position.step = options_.step;
-  status_.step_us = options_.step_us;
+  status_.position.step = request_.step;
+  status_.step_us = request_.step_us;
   // A script that makes a request no longer hangs.
-  bool has_news = status_.hangs || status_.saved_step != options_.saved_step;
+  bool has_news = status_.hangs || status_.saved_step != request_.saved_step;
   status_.hangs = false;
-  status_.saved_step = options_.saved_step;
-  if (options_.type == RequestType::kBegin) {
+  status_.saved_step = request_.saved_step;
+  if (request_.type == RequestType::kBegin) {
     assignment_.join_info = request.value;
-    const Loop unjoinable = options_.restarts != 0 ? Loop::kRestartable : Loop::kPlain;
+    const Loop unjoinable = request_.restarts != 0 ? Loop::kRestartable : Loop::kPlain;
     status_.loop = request.value.empty() ? unjoinable : Loop::kJoinable;
     has_news = true;
-  } else if (options_.type == RequestType::kBarrier) {
-    status_.position.count = options_.key.count;
-    status_.position.reached_barrier = options_.step + 1;
+  } else if (request_.type == RequestType::kBarrier) {
+    status_.position.count = request_.key.count;
+    status_.position.reached_barrier = request_.step + 1;
     has_news |= has_averaged_;  // after an average, the others wait for this very barrier
-  } else if (options_.type == RequestType::kGather) {
+  } else if (request_.type == RequestType::kGather) {
     // The count may jump, and this member then skips the collectives in between.
-    status_.position.count = std::max(position().count, options_.key.count);
-    has_averaged_ |= options_.key.purpose == Purpose::kAverage;
-    gathers_.Contribute(options_.key, request.value);
-  } else if (options_.type == RequestType::kJoin) {
+    status_.position.count = std::max(position().count, request_.key.count);
+    has_averaged_ |= request_.key.purpose == Purpose::kAverage;
+    gathers_.Contribute(request_.key, request.value);
+  } else if (request_.type == RequestType::kJoin) {
     RequestJoinState();
-  } else if (options_.type == RequestType::kFinish) {
+  } else if (request_.type == RequestType::kFinish) {
     status_.has_finished = true;
     has_news = true;
   }
@@ -152,13 +152,13 @@ void LocalMember::Tick() {
   membership_.Tick();
   const absl::Time now = context_->now();
   // The script hangs if others have waited for it beyond its timeout. They then go on without it.
-  if (is_open_ || options_.timeout_ms == 0 || !IsAwaited()) unawaited_at_ = now;
-  if (now > unawaited_at_ + absl::Milliseconds(options_.timeout_ms) && !status_.hangs) {
+  if (has_open_request_ || request_.timeout_ms == 0 || !IsAwaited()) unawaited_at_ = now;
+  if (now > unawaited_at_ + absl::Milliseconds(request_.timeout_ms) && !status_.hangs) {
     status_.hangs = true;
     sender_.Announce(/*is_urgent=*/true);
   }
   Advance();
-  if (is_open_ && now > requested_at_ + kQuietWait && !has_reported_awaited_) {
+  if (has_open_request_ && now > requested_at_ + kWaitNoticeDelay && !has_reported_awaited_) {
     has_reported_awaited_ = true;
     ReportAwaited();
   }
@@ -166,7 +166,7 @@ void LocalMember::Tick() {
 
 void LocalMember::Leave() {
   if (std::exchange(status_.has_left, true)) return;
-  is_open_ = false;
+  has_open_request_ = false;
   left_at_ = context_->now();
   gathers_.Clear();
   sender_.Announce(/*is_urgent=*/true);
@@ -180,19 +180,19 @@ void LocalMember::Advance() {
                      [this](const Key& key) { return MustWaitForAll(key); });
     ReportBarrier();
   }
-  if (std::optional<Answer> answer = is_open_ ? TryAnswer() : std::nullopt) {
+  if (std::optional<Answer> answer = has_open_request_ ? TryAnswer() : std::nullopt) {
     const bool is_refused = answer->type >= AnswerType::kRefused;  // or kExcluded
-    is_open_ = false;
+    has_open_request_ = false;
     status_.awaited_barrier = 0;  // it no longer waits for the others to reach a barrier
     answered_at_ = context_->now();
     waited_ += answered_at_ - requested_at_;
-    if (options_.type == RequestType::kBarrier && answer->type == AnswerType::kGo)
+    if (request_.type == RequestType::kBarrier && answer->type == AnswerType::kGo)
       waited_until_barrier_ = waited_;
     SendAnswer(*std::move(answer));
     if (is_refused) return Leave();
   }
-  WEIGHTMESH_INVARIANT(!status_.has_left || (!is_open_ && status_.waits.empty()));
-  WEIGHTMESH_INVARIANT(is_open_ || status_.has_left || status_.awaited_barrier == 0);
+  WEIGHTMESH_INVARIANT(!status_.has_left || (!has_open_request_ && status_.waits.empty()));
+  WEIGHTMESH_INVARIANT(has_open_request_ || status_.has_left || status_.awaited_barrier == 0);
   ++status_.version;
   sender_.Flush(status_);
 }
@@ -228,7 +228,7 @@ bool LocalMember::HasReplica(const std::string& name) const {
 }
 
 ScriptState LocalMember::DescribeScript() const {
-  const bool is_waiting = is_open_ || IsPeeking();
+  const bool is_waiting = has_open_request_ || IsPeeking();
   return {.ranks = {.first = static_cast<uint32_t>(position().node_rank * position().ranks),
                     .count = static_cast<uint32_t>(position().ranks),
                     .step_seconds = 1e-6F * static_cast<float>(status_.step_us),
@@ -242,7 +242,7 @@ ScriptState LocalMember::DescribeScript() const {
 // --- who waits for whom ---
 
 bool LocalMember::IsPeeking() const {
-  return options_.type == RequestType::kPeek && context_->now() < requested_at_ + kPeekPauseMax;
+  return request_.type == RequestType::kPeek && context_->now() < requested_at_ + kPeekPauseMax;
 }
 
 // Whether this member will never contribute to the gather of `wait`. That is so if it does not
@@ -261,26 +261,26 @@ bool LocalMember::Skips(const Wait& wait) const {
 // somebody has already passed it. A broadcast waits for a source that may return.
 bool LocalMember::MustWaitForAll(const Key& key) const {
   if (key != kFirstKey)
-    return key == options_.key && membership_.MayReturn(options_.source, kSourceAwaited);
+    return key == request_.key && membership_.MayReturn(request_.source, kBroadcastSourceTimeout);
   return std::ranges::none_of(membership_.ranked(),
                               [](const auto& each) { return each.second->position().count > 0; });
 }
 
 // The earliest gather in which others wait for this member, and that must come before the open
 // request. The script's own collectives never qualify, because only the script can call them.
-std::optional<Key> LocalMember::FindOwedGather() const {
-  const Key& own = options_.key;
+std::optional<Key> LocalMember::FindGatherToJoinFirst() const {
+  const Key& own = request_.key;
   const auto is_due = [&](const Key& key) {
-    if (options_.type == RequestType::kPeek) return key.purpose != Purpose::kScript;
+    if (request_.type == RequestType::kPeek) return key.purpose != Purpose::kScript;
     // A late machine gets the join state at the very barrier that it has named.
     if (key.purpose == Purpose::kJoinState)
-      return options_.type == RequestType::kBarrier && key.step == options_.step;
+      return request_.type == RequestType::kBarrier && key.step == request_.step;
     if (key.purpose != Purpose::kAverage) return false;
     // Of two gathers the lower key goes first on all machines, which prevents a deadlock.
-    if (options_.type == RequestType::kGather && own.purpose != Purpose::kJoinState)
+    if (request_.type == RequestType::kGather && own.purpose != Purpose::kJoinState)
       return key < own;
-    const bool has_reached_it = key.count <= position().count && key.step <= options_.step;
-    return options_.type == RequestType::kJoin || has_reached_it;
+    const bool has_reached_it = key.count <= position().count && key.step <= request_.step;
+    return request_.type == RequestType::kJoin || has_reached_it;
   };
   std::optional<Key> first;
   for (const auto& [node_rank, other] : membership_.ranked()) {
@@ -307,7 +307,7 @@ bool LocalMember::IsAwaited() const {
 // time, and the others should wait for it as under torchrun.
 uint64_t LocalMember::Lead() const {
   if (has_averaged_) return 0;
-  const absl::Duration step = std::max(absl::Microseconds(options_.step_us), kJudgedStepMin);
+  const absl::Duration step = std::max(absl::Microseconds(request_.step_us), kJudgedStepMin);
   return kLeadSteps + 2 * sender_.delay() / step;
 }
 
@@ -330,12 +330,12 @@ std::vector<const RemoteMember*> LocalMember::Awaited() const {
     const bool trains =
         Trains(other->status) && other->position().first_barrier <= position().passed_barrier;
     bool is_awaited = false;
-    if (options_.type == RequestType::kBarrier) {
+    if (request_.type == RequestType::kBarrier) {
       is_awaited = trains && IsBehindBarrier(*other);
-    } else if (options_.type == RequestType::kFinish) {
+    } else if (request_.type == RequestType::kFinish) {
       is_awaited = trains && other->position().step <= position().step;
     } else {
-      is_awaited = gathers_.Lacks(options_.key, *other);
+      is_awaited = gathers_.Lacks(request_.key, *other);
     }
     if (is_awaited) awaited.push_back(other);
   }
@@ -362,22 +362,22 @@ std::optional<Answer> LocalMember::TryAnswer() {
     return Answer{.type = AnswerType::kExcluded,
                   .text = "another machine has taken this one's ranks while it was cut off"};
   }
-  if (options_.type == RequestType::kEnter) return TryAnswerEnter();
-  if (options_.type == RequestType::kBegin) return Answer{};
-  if (options_.type == RequestType::kGather) {
-    if (auto values = gathers_.Result(options_.key)) {
-      if (options_.key.purpose == Purpose::kScript) status_.position.count = options_.key.count + 1;
-      return Answer{.key = options_.key, .values = *std::move(values)};
+  if (request_.type == RequestType::kEnter) return TryAnswerEnter();
+  if (request_.type == RequestType::kBegin) return Answer{};
+  if (request_.type == RequestType::kGather) {
+    if (auto values = gathers_.Result(request_.key)) {
+      if (request_.key.purpose == Purpose::kScript) status_.position.count = request_.key.count + 1;
+      return Answer{.key = request_.key, .values = *std::move(values)};
     }
-    if (options_.key == kFirstKey) return TryAnswerEnter();
+    if (request_.key == kFirstKey) return TryAnswerEnter();
   }
-  if (const std::optional<Key> key = FindOwedGather())
+  if (const std::optional<Key> key = FindGatherToJoinFirst())
     return Answer{AnswerType::kGatherFirst, *key};
-  if (options_.type == RequestType::kPeek) return Answer{};
-  if (options_.type == RequestType::kGather) return std::nullopt;
-  if (options_.type == RequestType::kJoin) return TryAnswerJoin();
+  if (request_.type == RequestType::kPeek) return Answer{};
+  if (request_.type == RequestType::kGather) return std::nullopt;
+  if (request_.type == RequestType::kJoin) return TryAnswerJoin();
   const bool waits = !Awaited().empty();
-  if (options_.type == RequestType::kFinish) {
+  if (request_.type == RequestType::kFinish) {
     const bool is_over = (!waits && membership_.expected().empty()) ||
                          context_->now() >= requested_at_ + kExitBarrierMax;
     return is_over ? std::optional(Answer{}) : std::nullopt;
@@ -399,7 +399,7 @@ std::optional<Answer> LocalMember::TryAnswer() {
 // others have not all come within kStartTimeout.
 std::optional<Answer> LocalMember::TryAnswerEnter() {
   const absl::Time now = context_->now();
-  if (options_.type == RequestType::kEnter) {
+  if (request_.type == RequestType::kEnter) {
     if (position().has_rank()) return Answer{.text = assignment_.join_info};
     if (auto refusal = assignment_.Refusal(now)) return refusal;
     if (assignment_.IsRestartable() || assignment_.IsLoading()) others_ran_at_ = now;
@@ -425,24 +425,24 @@ void LocalMember::RequestJoinState() {
   if (own.first_barrier == kNone) {
     for (const auto& [node_rank, other] : membership_.ranked()) {
       own.reached_barrier = std::max(own.reached_barrier, other->position().reached_barrier);
-      options_.step_us = std::max(options_.step_us, other->status.step_us);
+      request_.step_us = std::max(request_.step_us, other->status.step_us);
     }
     has_averaged_ = false;
     own.reached_barrier += Lead();
     own.first_barrier = own.reached_barrier;
   }
-  options_.key = {0, Purpose::kJoinState, std::max<uint64_t>(own.first_barrier, 1) - 1};
-  gathers_.Contribute(options_.key, "");
+  request_.key = {0, Purpose::kJoinState, std::max<uint64_t>(own.first_barrier, 1) - 1};
+  gathers_.Contribute(request_.key, "");
 }
 
 // Only the machines that supply their position contribute a value that is not empty. If none has,
 // all had passed the named barrier, and this machine asks again for a later one.
 std::optional<Answer> LocalMember::TryAnswerJoin() {
-  auto values = gathers_.Result(options_.key);
+  auto values = gathers_.Result(request_.key);
   if (!values.has_value()) return std::nullopt;
   std::erase_if(*values, [](const auto& each) { return each.second.empty(); });
-  if (!values->empty()) return Answer{.key = options_.key, .values = *std::move(values)};
-  if (assignment_.IsClosed()) return ClosedWorld();  // nobody can join the others' loop
+  if (!values->empty()) return Answer{.key = request_.key, .values = *std::move(values)};
+  if (assignment_.HasPlainLoop()) return TooLateToJoin();  // nobody can join the others' loop
   if (std::ranges::none_of(membership_.ranked(), [](const auto& each) {
         return Trains(each.second->status) && each.second->status.loop == Loop::kJoinable;
       })) {
@@ -483,7 +483,7 @@ void LocalMember::ReportSlowest() {
 // normal, because another machine saves or evaluates, so nothing is said then.
 void LocalMember::ReportAwaited() {
   const std::vector<const RemoteMember*> awaited = Awaited();
-  if (options_.type == RequestType::kFinish || has_averaged_) return;
+  if (request_.type == RequestType::kFinish || has_averaged_) return;
   if (position().has_rank() && !awaited.empty()) {
     SendAnswer({.type = AnswerType::kNotice,
                 .text = absl::StrCat("this machine waits for the script of ",

@@ -84,7 +84,7 @@ class LocalMember {
   // Whether the gather must not end yet without some member's value.
   bool MustWaitForAll(const Key& key) const;
   // The earliest gather for which another member waits, and that the agent must join first.
-  std::optional<Key> FindOwedGather() const;
+  std::optional<Key> FindGatherToJoinFirst() const;
   // Whether another machine waits for this one's script.
   bool IsAwaited() const;
   // Whether the script is polling with peeks, which counts as waiting.
@@ -115,8 +115,8 @@ class LocalMember {
   RankAssignment assignment_{&status_, &membership_, &sender_, context_->now()};
   AllGathers gathers_{&status_, &membership_, &sender_};
 
-  RequestOptions options_;  // of the last request
-  bool is_open_ = true;     // a request waits for its answer
+  RequestOptions request_;        // of the last request
+  bool has_open_request_ = true;  // a request waits for its answer
   absl::Time requested_at_ = context_->now();
   absl::Time waits_since_ = requested_at_;  // a series of peeks is one wait
   absl::Time answered_at_ = requested_at_;

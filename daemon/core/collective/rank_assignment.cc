@@ -46,7 +46,7 @@ constexpr absl::Duration kNoticeDelay = absl::Seconds(3);
 bool IsPresent(const RemoteMember& other) { return other.epoch != 0; }
 
 // Whether both have the same --nnodes and --nproc-per-node. A guest with 0 ranks takes the host's.
-bool Fits(const MemberPosition& guest, const MemberPosition& host) {
+bool SizesMatch(const MemberPosition& guest, const MemberPosition& host) {
   return guest.machines == host.machines && (guest.ranks == 0 || guest.ranks == host.ranks);
 }
 
@@ -66,7 +66,7 @@ auto OrderForRank0(const MemberStatus& status) {
 
 }  // namespace
 
-Answer ClosedWorld() {
+Answer TooLateToJoin() {
   return {.type = AnswerType::kExcluded,
           .text =
               "the others train on without this machine, because a script's own loop cannot be "
@@ -78,7 +78,8 @@ Answer ClosedWorld() {
 std::vector<const RemoteMember*> RankAssignment::Candidates() const {
   std::vector<const RemoteMember*> found;
   for (const auto& [id, other] : membership_.all()) {
-    if (IsPresent(other) && !other.position().has_rank() && Fits(other.position(), own_.position)) {
+    if (IsPresent(other) && !other.position().has_rank() &&
+        SizesMatch(other.position(), own_.position)) {
       found.push_back(&other);
     }
   }
@@ -106,9 +107,11 @@ bool RankAssignment::HasLoop(Loop loop) const {
   });
 }
 
-bool RankAssignment::IsClosed() const { return HasLoop(Loop::kPlain); }
+bool RankAssignment::HasPlainLoop() const { return HasLoop(Loop::kPlain); }
 
-bool RankAssignment::IsRestartable() const { return HasLoop(Loop::kRestartable) && !IsClosed(); }
+bool RankAssignment::IsRestartable() const {
+  return HasLoop(Loop::kRestartable) && !HasPlainLoop();
+}
 
 // Whether another machine has passed init_process_group, and has not begun its training loop.
 bool RankAssignment::IsLoading() const {
@@ -136,7 +139,7 @@ void RankAssignment::TakeRank(const MemberPosition& host, const Grant& grant) {
 
 void RankAssignment::Take(const RemoteMember& from, const Grant& grant) {
   const MemberPosition& position = own_.position;
-  if (position.has_rank() || !Fits(position, from.position()) ||
+  if (position.has_rank() || !SizesMatch(position, from.position()) ||
       grant.node_rank >= position.machines)
     return;
   TakeRank(from.position(), grant);
@@ -244,7 +247,7 @@ std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
     // Rank 0's candidate will start the world, so its sizes count, too. In a restart the sizes of
     // the present holders stay.
     const bool sets_the_sizes = theirs.has_rank() || (theirs.node_rank == 0 && !is_restartable);
-    if (sets_the_sizes && !Fits(position, theirs)) {
+    if (sets_the_sizes && !SizesMatch(position, theirs)) {
       return Answer{.type = AnswerType::kRefused,
                     .text = absl::StrCat(other.status.name, " has --nnodes ", theirs.machines,
                                          " and --nproc-per-node ", theirs.ranks,
@@ -252,7 +255,7 @@ std::optional<Answer> RankAssignment::Refusal(absl::Time now) const {
     }
   }
   // The wait lets machines that have failed together come back as one new world.
-  if (now >= entered_at_ + kFailTogether && IsClosed()) return ClosedWorld();
+  if (now >= entered_at_ + kFailTogether && HasPlainLoop()) return TooLateToJoin();
   return now < rank_free_at_ + kFreeRankTimeout ? std::nullopt : WhyNoRankIsFree();
 }
 
@@ -278,15 +281,15 @@ std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
 
 // --- restarts ---
 
-// Works out what a restart would make of the present machines that fit the sizes of `host`. `first`
-// is the candidate that would become rank 0, and null if the present holder keeps it. `missing`
-// counts the ranks without a machine, and `saved_step` is the holders' newest checkpoint.
+// Works out what a restart would make of the present machines that fit the sizes of `host`.
+// `new_rank_0` is the candidate that would become rank 0, and null if the present holder keeps it.
+// `missing` counts the ranks without a machine, and `saved_step` is the holders' newest checkpoint.
 RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& host) const {
   NextWorld next;
   std::set<uint64_t> requested_ranks;
   uint64_t without_request = 0;
   const auto add = [&](const MemberStatus& status) {
-    if (!Fits(status.position, host)) return;
+    if (!SizesMatch(status.position, host)) return;
     const uint64_t requested_rank = RequestedRankOf(status);
     if (requested_rank == kNone) {
       ++without_request;
@@ -297,8 +300,9 @@ RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& ho
       next.is_rank_0_held |= requested_rank == 0;
       next.saved_step = std::max(next.saved_step, status.saved_step);
     } else if ((requested_rank == 0 || requested_rank == kNone) &&
-               (next.first == nullptr || OrderForRank0(status) < OrderForRank0(*next.first))) {
-      next.first = &status;
+               (next.new_rank_0 == nullptr ||
+                OrderForRank0(status) < OrderForRank0(*next.new_rank_0))) {
+      next.new_rank_0 = &status;
     }
   };
   add(own_);
@@ -306,8 +310,8 @@ RankAssignment::NextWorld RankAssignment::PlanNextWorld(const MemberPosition& ho
     if (IsPresent(other)) add(other.status);
   }
   // A present holder of rank 0 yields only to a machine whose user has asked for that rank.
-  if (next.is_rank_0_held && next.first != nullptr && RequestedRankOf(*next.first) != 0)
-    next.first = nullptr;
+  if (next.is_rank_0_held && next.new_rank_0 != nullptr && RequestedRankOf(*next.new_rank_0) != 0)
+    next.new_rank_0 = nullptr;
   next.missing = host.machines - std::min(host.machines, requested_ranks.size() + without_request);
   return next;
 }
@@ -318,7 +322,7 @@ const MemberPosition* RankAssignment::FindHost() const {
   const MemberPosition* host = nullptr;
   for (const auto& [id, other] : membership_.all()) {
     const MemberPosition& theirs = other.position();
-    if (!IsPresent(other) || !Fits(own_.position, theirs)) continue;
+    if (!IsPresent(other) || !SizesMatch(own_.position, theirs)) continue;
     if (theirs.has_rank()) return &theirs;
     if (RequestedRankOf(other.status) != kNone && theirs.ranks != 0) host = &theirs;
   }
@@ -339,7 +343,8 @@ void RankAssignment::Volunteer(absl::Time now) {
     // Wait a little first, because the machine of rank 0 may be about to enter.
     const bool is_due = now >= rank_0_held_at_ + kFailTogether &&
                         (host->has_rank() ? IsRestartable() : now >= entered_at_ + kFailTogether);
-    own_.volunteers = next.first == &own_ && (own_.volunteers || (is_due && next.missing == 0));
+    own_.volunteers =
+        next.new_rank_0 == &own_ && (own_.volunteers || (is_due && next.missing == 0));
     position.node_rank = own_.volunteers ? 0 : kNone;
   }
   // The founder of a world sets --nproc-per-node, so it must know the job's value.
@@ -356,16 +361,16 @@ bool RankAssignment::MayRestart() const {
     return !status.hangs && !status.has_finished &&
            status.position.generation == own_.position.generation;
   };
-  if (own_.loop != Loop::kRestartable || !can_leave(own_) || IsClosed() ||
+  if (own_.loop != Loop::kRestartable || !can_leave(own_) || HasPlainLoop() ||
       !membership_.expected().empty() ||
       !std::ranges::all_of(Holders(), can_leave, &RemoteMember::status)) {
     return false;
   }
   const NextWorld next = PlanNextWorld(own_.position);
   if (next.missing != 0) return false;
-  if (next.first == nullptr) return true;
-  const bool keeps_progress = next.first->saved_step > 0 || own_.saved_step == 0;
-  return next.first->position.node_rank == 0 && keeps_progress;
+  if (next.new_rank_0 == nullptr) return true;
+  const bool keeps_progress = next.new_rank_0->saved_step > 0 || own_.saved_step == 0;
+  return next.new_rank_0->position.node_rank == 0 && keeps_progress;
 }
 
 // Tells the user once why this candidate waits for a restart.
@@ -373,12 +378,13 @@ std::string RankAssignment::TakeNotice(absl::Time now) {
   const MemberPosition* const host = FindHost();
   if (host == nullptr || now < awaits_restart_since_ + kNoticeDelay) return "";
   const NextWorld next = PlanNextWorld(*host);
-  const bool lacks_checkpoint = next.first != nullptr && next.first->position.node_rank == 0 &&
-                                next.first->saved_step == 0 && next.saved_step > 0;
+  const bool lacks_checkpoint = next.new_rank_0 != nullptr &&
+                                next.new_rank_0->position.node_rank == 0 &&
+                                next.new_rank_0->saved_step == 0 && next.saved_step > 0;
   // The user must act on this, so it is also said after another notice.
   if (lacks_checkpoint && !std::exchange(has_reported_checkpoint_, true)) {
     has_reported_wait_ = true;
-    return absl::StrCat(next.first == &own_ ? "this machine" : next.first->name,
+    return absl::StrCat(next.new_rank_0 == &own_ ? "this machine" : next.new_rank_0->name,
                         " would be node rank 0, but lacks the script's checkpoint of step ",
                         next.saved_step,
                         ", so the others train on. Put its working folder with the checkpoint "

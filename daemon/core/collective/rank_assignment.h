@@ -48,7 +48,7 @@ class RankAssignment {
   // entered again.
   bool MayRestart() const;
   // Whether another machine trains in a plain loop, which no late machine can enter.
-  bool IsClosed() const;
+  bool HasPlainLoop() const;
   // The present machines with or without a rank, including this one.
   size_t Count() const;
 
@@ -67,8 +67,8 @@ class RankAssignment {
   struct NextWorld {
     uint64_t missing = 0;  // ranks for which there is no machine
     bool is_rank_0_held = false;
-    const MemberStatus* first = nullptr;  // the candidate with the best claim to rank 0
-    uint64_t saved_step = 0;              // the newest checkpoint of any holder
+    const MemberStatus* new_rank_0 = nullptr;  // the candidate with the best claim to rank 0
+    uint64_t saved_step = 0;                   // the newest checkpoint of any holder
   };
 
   // Counts only the machines whose --nnodes and --nproc-per-node match those of `host`.
@@ -100,6 +100,6 @@ class RankAssignment {
 };
 
 // The refusal for a machine that comes after the others have begun a plain loop.
-Answer ClosedWorld();
+Answer TooLateToJoin();
 
 }  // namespace weightmesh::collective
