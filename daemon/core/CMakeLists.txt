@@ -11,12 +11,14 @@ add_library(weightmesh_core STATIC
   base/hash.cc
   base/ids.cc
   base/rate_meter.cc
+  collective/rank_granter.cc
   collective/reliable_sender.cc
   collective/all_gathers.cc
   collective/remote_members.cc
   collective/local_member.cc
   collective/rank_assignment.cc
   collective/local_members.cc
+  collective/restart_plan.cc
   consensus/exact_agreement.cc
   consensus/exact_agreement_meeting.cc
   consensus/head_start.cc

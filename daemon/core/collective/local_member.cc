@@ -25,6 +25,8 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_format.h"
 #include "daemon/core/base/clean_text.h"
+#include "daemon/core/collective/member_queries.h"
+#include "daemon/core/collective/restart_plan.h"
 #include "proto/invariant.h"
 
 namespace weightmesh::collective {
@@ -49,17 +51,6 @@ constexpr absl::Duration kPeekPauseMax = absl::Seconds(3);
 // job kSlowLossMin. Lower values would report passing hiccups.
 constexpr double kSlowFactor = 1.5;
 constexpr absl::Duration kSlowLossMin = absl::Seconds(3);
-
-// Whether the machine's script will go on to take steps.
-bool Trains(const MemberStatus& status) { return !status.has_finished && !status.hangs; }
-
-// The machine's name and process ranks, for messages to the user.
-std::string NameOf(const MemberStatus& status) {
-  const uint64_t first = status.position.node_rank * status.position.ranks;
-  if (status.position.ranks == 1) return absl::StrCat(status.name, " (rank ", first, ")");
-  return absl::StrCat(status.name, " (ranks ", first, " to ", first + status.position.ranks - 1,
-                      ")");
-}
 
 }  // namespace
 
@@ -215,7 +206,7 @@ void LocalMember::SendAnswer(Answer answer) {
   // A volunteer has only offered to take rank 0. If the agent kept that rank in its position, it
   // would count as the user's request after a reconnection.
   if (status_.volunteers) answer.position.node_rank = kNone;
-  answer.may_restart = assignment_.MayRestart();
+  answer.may_restart = MayRestart(status_, membership_);
   answer.present.assign(present.begin(), present.end());
   context_->Emit(AnswerAgent{attach_, std::make_shared<const Answer>(std::move(answer))});
 }

@@ -1,7 +1,6 @@
 // RankAssignment: gives the machines of a `weightmesh run --ddp` job their node ranks, as
-// torchrun's rendezvous does, but without a coordinator. It also decides who is refused, and when
-// all machines may restart. Each machine runs one, on the statuses that the others send it. Core
-// thread.
+// torchrun's rendezvous does, but without a coordinator. It also decides who is refused. Each
+// machine runs one, on the statuses that the others send it. Core thread.
 //
 // A machine without a rank is a *candidate*, and one with a rank is a *holder*. The machine that
 // asks for rank 0 starts a *world* (one generation of the job) once enough machines wait and none
@@ -16,11 +15,11 @@
 #pragma once
 
 #include <cstdint>
-#include <map>
 #include <optional>
 #include <string>
 #include <vector>
 
+#include "daemon/core/collective/rank_granter.h"
 #include "daemon/core/collective/remote_members.h"
 
 namespace weightmesh::collective {
@@ -44,9 +43,6 @@ class RankAssignment {
   bool IsRestartable() const;
   // Whether other machines have passed init_process_group, and have not begun to train.
   bool IsLoading() const;
-  // Whether the loop is restartable, and a full new world could begin if all present machines
-  // entered again.
-  bool MayRestart() const;
   // Whether another machine trains in a plain loop, which no late machine can enter.
   bool HasPlainLoop() const;
   // The present machines with or without a rank, including this one.
@@ -56,39 +52,17 @@ class RankAssignment {
   std::string join_info;
 
  private:
-  // A rank that this machine has granted, and that the candidate has not taken yet.
-  struct Offer {
-    uint32_t node_rank = 0;
-    // The candidate's RemoteMember::epoch at the last send. If that changes, it is sent again.
-    uint64_t epoch = 0;
-  };
-
-  // What a restart would make of the present machines, including this one.
-  struct NextWorld {
-    uint64_t missing = 0;  // ranks for which there is no machine
-    bool is_rank_0_held = false;
-    const MemberStatus* new_rank_0 = nullptr;  // the candidate with the best claim to rank 0
-    uint64_t saved_step = 0;                   // the newest checkpoint of any holder
-  };
-
-  // Counts only the machines whose --nnodes and --nproc-per-node match those of `host`.
-  NextWorld PlanNextWorld(const MemberPosition& host) const;
-  // The machine whose --nnodes and --nproc-per-node the next world takes; null if none is known.
-  const MemberPosition* FindHost() const;
   // Offers to take rank 0 if its machine is lost, and this candidate has the best claim.
   void Volunteer(absl::Time now);
-  bool HasLoop(Loop loop) const;
   std::optional<Answer> WhyNoRankIsFree() const;
   std::vector<const RemoteMember*> Candidates() const;
-  std::vector<const RemoteMember*> Holders() const;
+  bool MayStartWorld(const std::vector<const RemoteMember*>& candidates) const;
   void TakeRank(const MemberPosition& host, const Grant& grant);
-  void AssignRanks(std::vector<const RemoteMember*> candidates);
 
   MemberStatus& own_;
   RemoteMembers& membership_;
   ReliableSender* const sender_;
-  // By MemberPosition::id, until that machine has taken the rank.
-  std::map<uint64_t, Offer> offers_;
+  RankGranter granter_{&own_, &membership_, sender_};
 
   // These matter only while this machine is a candidate.
   const absl::Time entered_at_;

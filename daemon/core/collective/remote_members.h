@@ -29,6 +29,7 @@ struct RemoteMember {
   // messages, which tells the senders to repeat them.
   uint64_t epoch = 0;
 
+  bool is_present() const { return epoch != 0; }
   const MemberPosition& position() const { return status.position; }
   Address address() const { return {node, status.position.id}; }
 };

@@ -1,0 +1,46 @@
+// Questions about the machines (*members*) of a `weightmesh run --ddp` job, answered from the
+// statuses that they have sent. All are pure functions.
+#pragma once
+
+#include <algorithm>
+#include <string>
+#include <vector>
+
+#include "absl/strings/str_cat.h"
+#include "daemon/core/collective/remote_members.h"
+
+namespace weightmesh::collective {
+
+// Whether the machine's script will go on to take steps.
+inline bool Trains(const MemberStatus& status) { return !status.has_finished && !status.hangs; }
+
+// The machine's name and process ranks, for messages to the user.
+inline std::string NameOf(const MemberStatus& status) {
+  const uint64_t first = status.position.node_rank * status.position.ranks;
+  if (status.position.ranks == 1) return absl::StrCat(status.name, " (rank ", first, ")");
+  return absl::StrCat(status.name, " (ranks ", first, " to ", first + status.position.ranks - 1,
+                      ")");
+}
+
+// Whether both have the same --nnodes and --nproc-per-node. A guest with 0 ranks takes the host's.
+inline bool SizesMatch(const MemberPosition& guest, const MemberPosition& host) {
+  return guest.machines == host.machines && (guest.ranks == 0 || guest.ranks == host.ranks);
+}
+
+// The present machines that have a node rank, in any generation of the job.
+inline std::vector<const RemoteMember*> RankHolders(const RemoteMembers& others) {
+  std::vector<const RemoteMember*> found;
+  for (const auto& [id, other] : others.all()) {
+    if (other.is_present() && other.position().has_rank()) found.push_back(&other);
+  }
+  return found;
+}
+
+// Whether another machine is training in a loop of that kind.
+inline bool HasLoop(const RemoteMembers& others, Loop loop) {
+  return std::ranges::any_of(RankHolders(others), [loop](const RemoteMember* other) {
+    return other->status.loop == loop && !other->status.has_finished;
+  });
+}
+
+}  // namespace weightmesh::collective
