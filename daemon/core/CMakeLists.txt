@@ -11,6 +11,7 @@ add_library(weightmesh_core STATIC
   base/hash.cc
   base/ids.cc
   base/rate_meter.cc
+  collective/gather_rules.cc
   collective/rank_granter.cc
   collective/reliable_sender.cc
   collective/all_gathers.cc
@@ -19,6 +20,8 @@ add_library(weightmesh_core STATIC
   collective/rank_assignment.cc
   collective/local_members.cc
   collective/restart_plan.cc
+  collective/step_barrier.cc
+  collective/straggler_detector.cc
   consensus/exact_agreement.cc
   consensus/exact_agreement_meeting.cc
   consensus/head_start.cc

@@ -23,6 +23,7 @@ SOURCES = (
     "client/src/**/*.cc",
     "proto/shortfall.h",
     "daemon/**/local_member.cc",
+    "daemon/**/straggler_detector.cc",
 )
 
 

@@ -1,22 +1,19 @@
 // Answers the requests of one machine's *agent*, which takes the place of torchrun under
 // `weightmesh run --ddp`. The machines of a job are its *members*, and send each other their status
-// (status_, which sender_.Announce schedules). Each request, message and tick ends with Advance,
-// which answers the *open* request (has_open_request_, request_) if it can. The requests, in order:
+// (`status_`). Each request, message and tick ends with Advance, which answers the open request if
+// it can. The requests, in order:
 //
 // - kEnter waits for a node rank (from assignment_), and kBegin says that the training loop begins.
 // - kJoin gets a late machine the others' position in the training loop, the *join state*.
-// - kBarrier precedes each step. It waits while another machine is more than Lead() steps behind.
+// - kBarrier precedes each step. It waits while another machine is too many steps behind.
 // - kGather is an all-gather: a collective of the script, or a call to *average* the weights.
 // - kPeek returns at once. It only asks whether another machine needs this one in a gather.
 // - kFinish waits for the machines that end at the same step.
 //
 // The answer kGatherFirst tells the agent to join another machine's gather, and then to ask again.
 //
-// membership_.ranked() has the other present members, and expected() the ranks not yet heard from.
 // In a position, `count` counts the script's collectives, and barrier n + 1 follows n steps.
-// first_barrier is where a machine begins: 0, or for a late one kNone until it is ready to train. A
-// status lists its undecided gathers in `waits`. This member *owes* one until it contributes or
-// skips.
+// `first_barrier` is where a machine begins: 0, or for a late one kNone until it is ready to train.
 #include "daemon/core/collective/local_member.h"
 
 #include <algorithm>
@@ -25,6 +22,7 @@
 #include "absl/strings/str_cat.h"
 #include "absl/strings/str_format.h"
 #include "daemon/core/base/clean_text.h"
+#include "daemon/core/collective/gather_rules.h"
 #include "daemon/core/collective/member_queries.h"
 #include "daemon/core/collective/restart_plan.h"
 #include "proto/invariant.h"
@@ -32,25 +30,15 @@
 namespace weightmesh::collective {
 namespace {
 
-// The gather of init_process_group, in which all machines wait for each other.
-constexpr Key kFirstKey = {};
-// How long they wait there. That leaves the user time to fix and restart a machine that has failed.
+// How long machines wait for each other in the first gather, that of init_process_group. That
+// leaves the user time to fix and restart a machine that has failed.
 constexpr absl::Duration kStartTimeout = absl::Minutes(10);
-// A broadcast is useless without its source, so it waits this long for a source that is cut off.
-// Other gathers go on without a silent machine after a few seconds.
-constexpr absl::Duration kBroadcastSourceTimeout = absl::Seconds(30);
 constexpr absl::Duration kExitBarrierMax = absl::Minutes(5);  // as long as torchrun's exit barrier
 // After this time the user is told what a request waits for. Sooner, ordinary loading would cause
 // notices.
 constexpr absl::Duration kWaitNoticeDelay = absl::Minutes(2);
-// Shorter steps count as this long, because their differences are mostly noise.
-constexpr absl::Duration kJudgedStepMin = absl::Milliseconds(20);
 // A script that waits for weights within a step peeks once a second. A longer pause ends that wait.
 constexpr absl::Duration kPeekPauseMax = absl::Seconds(3);
-// A machine is reported as slow if its steps take this many times the median, and that has cost the
-// job kSlowLossMin. Lower values would report passing hiccups.
-constexpr double kSlowFactor = 1.5;
-constexpr absl::Duration kSlowLossMin = absl::Seconds(3);
 
 }  // namespace
 
@@ -91,6 +79,7 @@ void LocalMember::Take(const Request& request) {
   has_reported_awaited_ = false;
   status_.position.step = request_.step;
   status_.step_us = request_.step_us;
+  barrier_.set_step_us(request_.step_us);
   // A script that makes a request no longer hangs.
   bool has_news = status_.hangs || status_.saved_step != request_.saved_step;
   status_.hangs = false;
@@ -102,12 +91,12 @@ void LocalMember::Take(const Request& request) {
     has_news = true;
   } else if (request_.type == RequestType::kBarrier) {
     status_.position.count = request_.key.count;
-    status_.position.reached_barrier = request_.step + 1;
-    has_news |= has_averaged_;  // after an average, the others wait for this very barrier
+    barrier_.Reach(request_.step);
+    has_news |= barrier_.is_strict();  // after an average, the others wait for this very barrier
   } else if (request_.type == RequestType::kGather) {
     // The count may jump, and this member then skips the collectives in between.
     status_.position.count = std::max(position().count, request_.key.count);
-    has_averaged_ |= request_.key.purpose == Purpose::kAverage;
+    if (request_.key.purpose == Purpose::kAverage) barrier_.MakeStrict();
     gathers_.Contribute(request_.key, request.value);
   } else if (request_.type == RequestType::kJoin) {
     RequestJoinState();
@@ -167,9 +156,9 @@ void LocalMember::Leave() {
 void LocalMember::Advance() {
   if (!status_.has_left) {
     assignment_.Advance(context_->now());
-    gathers_.Advance([this](const Wait& wait) { return Skips(wait); },
-                     [this](const Key& key) { return MustWaitForAll(key); });
-    ReportBarrier();
+    gathers_.Advance([this](const Wait& wait) { return SkipsGather(status_, wait); },
+                     [this](const Key& key) { return MustWaitForAll(key, request_, membership_); });
+    barrier_.AnnounceProgress();
   }
   if (std::optional<Answer> answer = has_open_request_ ? TryAnswer() : std::nullopt) {
     const bool is_refused = answer->type >= AnswerType::kRefused;  // or kExcluded
@@ -190,24 +179,12 @@ void LocalMember::Advance() {
 
 // Completes the answer with this member's position and the node ranks that train, and emits it.
 void LocalMember::SendAnswer(Answer answer) {
-  std::set<uint32_t> present = membership_.expected();
-  if (position().has_rank()) present.insert(position().node_rank);
-  for (const auto& [id, other] : membership_.all()) {
-    const MemberPosition& theirs = other.position();
-    if (!theirs.has_rank() || theirs.generation != position().generation) continue;
-    // A finished machine counts up to its last step. Epoch 0 means that a machine is absent.
-    const bool is_there = other.status.has_finished ? theirs.step >= position().step
-                                                    : other.epoch != 0 && !other.status.hangs;
-    const bool has_begun =
-        theirs.first_barrier <= std::max(position().passed_barrier, position().first_barrier);
-    if (is_there && has_begun) present.insert(theirs.node_rank);
-  }
   answer.position = position();
   // A volunteer has only offered to take rank 0. If the agent kept that rank in its position, it
   // would count as the user's request after a reconnection.
   if (status_.volunteers) answer.position.node_rank = kNone;
   answer.may_restart = MayRestart(status_, membership_);
-  answer.present.assign(present.begin(), present.end());
+  answer.present = TrainingRanks(position(), membership_);
   context_->Emit(AnswerAgent{attach_, std::make_shared<const Answer>(std::move(answer))});
 }
 
@@ -236,53 +213,6 @@ bool LocalMember::IsPeeking() const {
   return request_.type == RequestType::kPeek && context_->now() < requested_at_ + kPeekPauseMax;
 }
 
-// Whether this member will never contribute to the gather of `wait`. That is so if it does not
-// train, has passed that gather, or has joined after it.
-bool LocalMember::Skips(const Wait& wait) const {
-  if (!Trains(status_) || position().first_barrier == kNone) return true;
-  if (wait.key.purpose == Purpose::kScript) {
-    return wait.key.count < position().count || wait.passed_barrier < position().first_barrier;
-  }
-  const uint64_t barrier = wait.key.step + 1;  // the one at which a late machine joins
-  return wait.key.purpose == Purpose::kJoinState &&
-         (barrier <= position().passed_barrier || barrier < position().first_barrier);
-}
-
-// Whether the gather must not go on without absent machines. The first gather waits for all, unless
-// somebody has already passed it. A broadcast waits for a source that may return.
-bool LocalMember::MustWaitForAll(const Key& key) const {
-  if (key != kFirstKey)
-    return key == request_.key && membership_.MayReturn(request_.source, kBroadcastSourceTimeout);
-  return std::ranges::none_of(membership_.ranked(),
-                              [](const auto& each) { return each.second->position().count > 0; });
-}
-
-// The earliest gather in which others wait for this member, and that must come before the open
-// request. The script's own collectives never qualify, because only the script can call them.
-std::optional<Key> LocalMember::FindGatherToJoinFirst() const {
-  const Key& own = request_.key;
-  const auto is_due = [&](const Key& key) {
-    if (request_.type == RequestType::kPeek) return key.purpose != Purpose::kScript;
-    // A late machine gets the join state at the very barrier that it has named.
-    if (key.purpose == Purpose::kJoinState)
-      return request_.type == RequestType::kBarrier && key.step == request_.step;
-    if (key.purpose != Purpose::kAverage) return false;
-    // Of two gathers the lower key goes first on all machines, which prevents a deadlock.
-    if (request_.type == RequestType::kGather && own.purpose != Purpose::kJoinState)
-      return key < own;
-    const bool has_reached_it = key.count <= position().count && key.step <= request_.step;
-    return request_.type == RequestType::kJoin || has_reached_it;
-  };
-  std::optional<Key> first;
-  for (const auto& [node_rank, other] : membership_.ranked()) {
-    for (const Wait& wait : other->status.waits) {
-      if (is_due(wait.key) && gathers_.Owes(wait.key))
-        first = std::min(first.value_or(wait.key), wait.key);
-    }
-  }
-  return first;
-}
-
 // Whether another machine waits for this one, at a barrier or in a gather.
 bool LocalMember::IsAwaited() const {
   return std::ranges::any_of(membership_.ranked(), [this](const auto& each) {
@@ -293,27 +223,6 @@ bool LocalMember::IsAwaited() const {
   });
 }
 
-// How many steps this machine may be ahead of the slowest: kLeadSteps, plus those that it takes
-// while messages travel. After an average it is 0, because one machine may then evaluate for a long
-// time, and the others should wait for it as under torchrun.
-uint64_t LocalMember::Lead() const {
-  if (has_averaged_) return 0;
-  const absl::Duration step = std::max(absl::Microseconds(request_.step_us), kJudgedStepMin);
-  return kLeadSteps + 2 * sender_.delay() / step;
-}
-
-// Whether this member must wait for `other` at its barrier. A machine with fewer batches in an
-// epoch is not behind if it already waits in the script's next collective. Its step counts as well
-// as its barrier, because it may omit a barrier while its script has perturbed the weights.
-bool LocalMember::IsBehindBarrier(const RemoteMember& other) const {
-  const auto is_next_collective = [this](const Wait& wait) {
-    return wait.key.purpose == Purpose::kScript && wait.key.count >= position().count;
-  };
-  const uint64_t their_progress = std::max(other.position().reached_barrier, other.position().step);
-  return their_progress + Lead() < position().reached_barrier &&
-         std::ranges::none_of(other.status.waits, is_next_collective);
-}
-
 // The members for which the open request waits.
 std::vector<const RemoteMember*> LocalMember::Awaited() const {
   std::vector<const RemoteMember*> awaited;
@@ -322,7 +231,7 @@ std::vector<const RemoteMember*> LocalMember::Awaited() const {
         Trains(other->status) && other->position().first_barrier <= position().passed_barrier;
     bool is_awaited = false;
     if (request_.type == RequestType::kBarrier) {
-      is_awaited = trains && IsBehindBarrier(*other);
+      is_awaited = trains && barrier_.MustWaitFor(*other);
     } else if (request_.type == RequestType::kFinish) {
       is_awaited = trains && other->position().step <= position().step;
     } else {
@@ -331,18 +240,6 @@ std::vector<const RemoteMember*> LocalMember::Awaited() const {
     if (is_awaited) awaited.push_back(other);
   }
   return awaited;
-}
-
-// Announces this member's barrier at once if another waits for it, and otherwise every few steps.
-void LocalMember::ReportBarrier() {
-  const uint64_t barrier = position().reached_barrier;
-  const bool is_urgent = std::ranges::any_of(membership_.ranked(), [&](const auto& each) {
-    const uint64_t awaited = each.second->status.awaited_barrier;
-    return reported_barrier_ < awaited && awaited <= barrier;
-  });
-  if (!is_urgent && barrier < reported_barrier_ + kLeadSteps / 2) return;
-  reported_barrier_ = barrier;
-  sender_.Announce(is_urgent);
 }
 
 // --- answers ---
@@ -362,28 +259,31 @@ std::optional<Answer> LocalMember::TryAnswer() {
     }
     if (request_.key == kFirstKey) return TryAnswerEnter();
   }
-  if (const std::optional<Key> key = FindGatherToJoinFirst())
+  if (const std::optional<Key> key =
+          FindGatherToJoinFirst(request_, position(), membership_, gathers_))
     return Answer{AnswerType::kGatherFirst, *key};
   if (request_.type == RequestType::kPeek) return Answer{};
   if (request_.type == RequestType::kGather) return std::nullopt;
   if (request_.type == RequestType::kJoin) return TryAnswerJoin();
-  const bool waits = !Awaited().empty();
-  if (request_.type == RequestType::kFinish) {
-    const bool is_over = (!waits && membership_.expected().empty()) ||
-                         context_->now() >= requested_at_ + kExitBarrierMax;
-    return is_over ? std::optional(Answer{}) : std::nullopt;
-  }
-  // Only kBarrier is left.
-  if (waits) {
-    const uint64_t barrier = position().reached_barrier - Lead();  // what the others must reach
-    if (std::exchange(status_.awaited_barrier, barrier) != barrier)
-      sender_.Announce(/*is_urgent=*/true);
+  return request_.type == RequestType::kFinish ? TryAnswerFinish() : TryAnswerBarrier();
+}
+
+std::optional<Answer> LocalMember::TryAnswerBarrier() {
+  if (!Awaited().empty()) {
+    barrier_.AnnounceWait();
     return std::nullopt;
   }
-  status_.position.passed_barrier = position().reached_barrier;
-  has_averaged_ = false;
-  ReportSlowest();
+  barrier_.Pass();
+  if (std::string warning = stragglers_.CheckStep(status_, membership_); !warning.empty())
+    SendAnswer({.type = AnswerType::kNotice, .text = std::move(warning)});
   return Answer{};
+}
+
+// It also waits for the ranks that are taken, but have not been heard from yet.
+std::optional<Answer> LocalMember::TryAnswerFinish() const {
+  const bool have_all_finished = Awaited().empty() && membership_.expected().empty();
+  if (have_all_finished || context_->now() >= requested_at_ + kExitBarrierMax) return Answer{};
+  return std::nullopt;
 }
 
 // Handles the job's start, for kEnter and for the first gather. It refuses the machine if the
@@ -412,17 +312,8 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
 // A late machine asks for the others' position in the loop. It names a barrier that nobody can have
 // passed yet, and all answer there.
 void LocalMember::RequestJoinState() {
-  MemberPosition& own = status_.position;
-  if (own.first_barrier == kNone) {
-    for (const auto& [node_rank, other] : membership_.ranked()) {
-      own.reached_barrier = std::max(own.reached_barrier, other->position().reached_barrier);
-      request_.step_us = std::max(request_.step_us, other->status.step_us);
-    }
-    has_averaged_ = false;
-    own.reached_barrier += Lead();
-    own.first_barrier = own.reached_barrier;
-  }
-  request_.key = {0, Purpose::kJoinState, std::max<uint64_t>(own.first_barrier, 1) - 1};
+  if (position().first_barrier == kNone) barrier_.StartAheadOfOthers();
+  request_.key = {0, Purpose::kJoinState, std::max<uint64_t>(position().first_barrier, 1) - 1};
   gathers_.Contribute(request_.key, "");
 }
 
@@ -445,36 +336,11 @@ std::optional<Answer> LocalMember::TryAnswerJoin() {
   return std::nullopt;
 }
 
-// Warns the user once of each machine whose slow steps keep the others waiting.
-void LocalMember::ReportSlowest() {
-  std::vector<const MemberStatus*> all = {&status_};
-  for (const auto& [node_rank, other] : membership_.ranked()) {
-    if (node_rank < position().node_rank) return;  // only the lowest node rank reports it
-    if (Trains(other->status) && other->status.step_us != 0) all.push_back(&other->status);
-  }
-  std::ranges::stable_sort(all, {}, &MemberStatus::step_us);
-  const absl::Duration usual = absl::Microseconds(all[(all.size() - 1) / 2]->step_us);
-  const absl::Duration longest = absl::Microseconds(all.back()->step_us);
-  const bool is_slow =
-      status_.step_us != 0 && longest > kSlowFactor * std::max(usual, kJudgedStepMin);
-  lost_to_slowest_ = is_slow ? lost_to_slowest_ + longest - usual : absl::ZeroDuration();
-  if (lost_to_slowest_ < kSlowLossMin) return;
-  const bool is_first_report = reported_slow_.insert(all.back()->position.node_rank).second;
-  if (!is_first_report) return;
-  SendAnswer(
-      {.type = AnswerType::kNotice,
-       .text = absl::StrCat(NameOf(*all.back()), " is slow, and sets the pace: its step takes ",
-                            absl::ToInt64Milliseconds(longest), " ms, and the others' ",
-                            absl::ToInt64Milliseconds(usual),
-                            " ms. Replace it, or port the script to mesh.until, in which a slow "
-                            "machine skips steps")});
-}
-
 // Tells the user what a long request waits for. At the end and after an average a long wait is
 // normal, because another machine saves or evaluates, so nothing is said then.
 void LocalMember::ReportAwaited() {
   const std::vector<const RemoteMember*> awaited = Awaited();
-  if (request_.type == RequestType::kFinish || has_averaged_) return;
+  if (request_.type == RequestType::kFinish || barrier_.is_strict()) return;
   if (position().has_rank() && !awaited.empty()) {
     SendAnswer({.type = AnswerType::kNotice,
                 .text = absl::StrCat("this machine waits for the script of ",

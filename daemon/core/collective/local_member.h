@@ -27,19 +27,15 @@
 #include <cstdint>
 #include <deque>
 #include <optional>
-#include <set>
 #include <string>
 #include <vector>
 
 #include "daemon/core/collective/all_gathers.h"
 #include "daemon/core/collective/rank_assignment.h"
+#include "daemon/core/collective/step_barrier.h"
+#include "daemon/core/collective/straggler_detector.h"
 
 namespace weightmesh::collective {
-
-// A machine may run this many steps ahead of the slowest, plus those that it takes while a status
-// is in transit. A smaller lead makes every jitter a wait, and a larger one lets the machines'
-// weights be averaged from steps that are further apart.
-inline constexpr uint64_t kLeadSteps = 8;
 
 class LocalMember {
  public:
@@ -79,31 +75,21 @@ class LocalMember {
   void Advance();
   void SendAnswer(Answer answer);
 
-  // Whether this member will never contribute to the gather that another one waits for.
-  bool Skips(const Wait& wait) const;
-  // Whether the gather must not end yet without some member's value.
-  bool MustWaitForAll(const Key& key) const;
-  // The earliest gather for which another member waits, and that the agent must join first.
-  std::optional<Key> FindGatherToJoinFirst() const;
   // Whether another machine waits for this one's script.
   bool IsAwaited() const;
   // Whether the script is polling with peeks, which counts as waiting.
   bool IsPeeking() const;
   // The members for which the open request waits.
   std::vector<const RemoteMember*> Awaited() const;
-  bool IsBehindBarrier(const RemoteMember& other) const;
-  // How many steps this machine may be ahead at present.
-  uint64_t Lead() const;
-  // Tells the other members which barrier this one has reached, if that is due.
-  void ReportBarrier();
 
   // These return the answer to the open request, or nothing while it must wait.
   std::optional<Answer> TryAnswer();
   std::optional<Answer> TryAnswerEnter();
   std::optional<Answer> TryAnswerJoin();
+  std::optional<Answer> TryAnswerBarrier();
+  std::optional<Answer> TryAnswerFinish() const;
   void RequestJoinState();
-  // These two send notices for the user to the agent.
-  void ReportSlowest();
+  // Tells the user what a long request waits for.
   void ReportAwaited();
 
   const AttachId attach_;
@@ -114,8 +100,10 @@ class LocalMember {
   // Gives this machine its node rank, and grants ranks to late ones.
   RankAssignment assignment_{&status_, &membership_, &sender_, context_->now()};
   AllGathers gathers_{&status_, &membership_, &sender_};
+  StepBarrier barrier_{&status_, &membership_, &sender_};
+  StragglerDetector stragglers_;
 
-  RequestOptions request_;        // of the last request
+  RequestOptions request_;        // the last one
   bool has_open_request_ = true;  // a request waits for its answer
   absl::Time requested_at_ = context_->now();
   absl::Time waits_since_ = requested_at_;  // a series of peeks is one wait
@@ -127,12 +115,8 @@ class LocalMember {
   bool has_reported_awaited_ = false;
   // The last time at which no other machine waited for this script. If that is longer ago than the
   // script's timeout, the script counts as hanging.
-  absl::Time unawaited_at_ = context_->now();  // when no other machine last waited for this script
+  absl::Time unawaited_at_ = context_->now();
   absl::Time left_at_ = absl::InfiniteFuture();
-  bool has_averaged_ = false;         // since the last barrier
-  uint64_t reported_barrier_ = 0;     // the last one that the others were told of
-  absl::Duration lost_to_slowest_;    // the time that a slow machine has cost in a row of steps
-  std::set<uint64_t> reported_slow_;  // the node ranks that the user was warned of
 };
 
 }  // namespace weightmesh::collective

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <algorithm>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -41,6 +42,23 @@ inline bool HasLoop(const RemoteMembers& others, Loop loop) {
   return std::ranges::any_of(RankHolders(others), [loop](const RemoteMember* other) {
     return other->status.loop == loop && !other->status.has_finished;
   });
+}
+
+// The node ranks that train at the step of `own`, in ascending order. They include `own` itself,
+// and the ranks that have not been heard from yet.
+inline std::vector<uint32_t> TrainingRanks(const MemberPosition& own, const RemoteMembers& others) {
+  std::set<uint32_t> present = others.expected();
+  if (own.has_rank()) present.insert(own.node_rank);
+  for (const auto& [id, other] : others.all()) {
+    const MemberPosition& theirs = other.position();
+    if (!theirs.has_rank() || theirs.generation != own.generation) continue;
+    // A finished machine counts up to its last step.
+    const bool is_there = other.status.has_finished ? theirs.step >= own.step
+                                                    : other.is_present() && !other.status.hangs;
+    const bool has_begun = theirs.first_barrier <= std::max(own.passed_barrier, own.first_barrier);
+    if (is_there && has_begun) present.insert(theirs.node_rank);
+  }
+  return {present.begin(), present.end()};
 }
 
 }  // namespace weightmesh::collective
