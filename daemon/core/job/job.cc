@@ -20,7 +20,8 @@
 //   begun* once there is one. ends_at is one more than the step at which a trainer has finished, or
 //   0. `finished` has the machines whose launches have ended there. has_trained says that this
 //   machine has been in a started run. first_node is the first machine.
-// - others_: each other daemon's launch. knows_all says that it has heard how this launch ended.
+// - others_: each other daemon's launch. knows_our_end says that it has heard how this launch
+// ended.
 // - state_: what the own launcher is told. orders_: what operators have asked for.
 #include "daemon/core/job/job.h"
 
@@ -107,7 +108,7 @@ void Job::LaunchChanged(Launch launch) {
   if (!is_launched()) return;
   // The job goes on without an evicted machine, which may come back to it when it is admitted.
   if (state_.is_evicted) launch.has_finished = false;
-  NoteRuns();
+  RecordStartedRuns();
   // A trainer has just finished here, so the job ends at this machine's step.
   if (record_.has_trained && launch.trainers_finished > launch_.trainers_finished) {
     uint64_t progress = 0;
@@ -132,7 +133,7 @@ void Job::LaunchChanged(Launch launch) {
   // Tell all other daemons at once.
   std::set<NodeId> all;
   for (auto& [node, other] : others_) {
-    other.knows_all = false;
+    other.knows_our_end = false;
     all.insert(node);
   }
   context_->mesh().SpreadNews([&all] { return all; });
@@ -143,7 +144,7 @@ void Job::Tick() {
   if (!is_launched()) return;
   std::erase_if(
       others_, [this](const auto& entry) { return context_->mesh().Find(entry.first) == nullptr; });
-  NoteRuns();
+  RecordStartedRuns();
   ReopenIfTrainingGoesOn();
   NoteTrainingBeyondStop();
   WarnOfOtherRuns();
@@ -167,7 +168,7 @@ void Job::Steer(JobOrders orders) {
 
 // Derives the JobState for the launcher, and sends it if it has changed.
 void Job::NotifyLauncherOfChange() {
-  const std::map<NodeId, const Other*> present = Present();
+  const std::map<NodeId, const RemoteLaunch*> present = Present();
   const bool seems_over = record_.ends_at != 0 && !Trains();
   state_.is_over =
       seems_over && (record_.has_trained || context_->now() >= end_received_at_ + kNewsDelayMax);
@@ -197,7 +198,7 @@ bool Job::MustStay() {
   NotifyLauncherOfChange();
   const absl::Duration since_end = context_->now() - changed_at_;
   const bool all_know = std::ranges::all_of(Present(), [](const auto& entry) {
-    return entry.second != nullptr && (entry.second->machine == 0 || entry.second->knows_all);
+    return entry.second != nullptr && (entry.second->machine == 0 || entry.second->knows_our_end);
   });
   const bool others_may_call = launch_.opens && !has_begun() && !launch_.failure.empty() &&
                                others_.size() + 1 < launch_.replicas;
@@ -258,7 +259,7 @@ bool Job::Admit(const SyncMessage& message) {
       .trainers = theirs.trainers,
       .has_trained = theirs.has_trained,
       .has_finished = theirs.trainers == 0 && theirs.finished.contains(theirs.machine),
-      .knows_all = knows_end && (record_.failure.empty() || !theirs.failure.empty())};
+      .knows_our_end = knows_end && (record_.failure.empty() || !theirs.failure.empty())};
   // The sender may leave before the next tick.
   if (record_.has_trained && theirs.ends_at != 0) NotifyLauncherOfChange();
   return true;
@@ -322,8 +323,8 @@ bool Job::Recalls(NodeId node) const {
 }
 
 // The daemons that answer, with their launches. Null: that daemon's record has not come yet.
-std::map<NodeId, const Job::Other*> Job::Present() const {
-  std::map<NodeId, const Other*> present;
+std::map<NodeId, const Job::RemoteLaunch*> Job::Present() const {
+  std::map<NodeId, const RemoteLaunch*> present;
   for (const auto& [node, peer] : context_->mesh().peers()) {
     if (peer.silent()) continue;
     const auto found = others_.find(node);
@@ -335,7 +336,7 @@ std::map<NodeId, const Job::Other*> Job::Present() const {
 // --- how far the job is ---
 
 // Records the runs that have started, and whether a replica of this machine has been in one.
-void Job::NoteRuns() {
+void Job::RecordStartedRuns() {
   for (const auto& [run_id, run] : runs_) {
     if (!IsTraining(*run)) continue;
     AddUpTo(kJobRunsMax, {run->key()}, &record_.runs);
@@ -397,9 +398,10 @@ void Job::ReopenIfTrainingGoesOn() {
   for (const auto& [run_id, run] : runs_) {
     if (IsTraining(*run)) progress = std::max(progress, Progress(*run));
   }
-  // reached_ is how far the others came with their last steps. Only progress beyond that counts.
-  if (context_->now() < end_received_at_ + kLastStepsTime) reached_ = progress;
-  if (progress <= reached_ || progress < record_.ends_at || !Trains()) return;
+  // last_steps_progress_ is how far the others came with their last steps. Only progress beyond
+  // that counts.
+  if (context_->now() < end_received_at_ + kLastStepsTime) last_steps_progress_ = progress;
+  if (progress <= last_steps_progress_ || progress < record_.ends_at || !Trains()) return;
   outdated_end_ = std::exchange(record_.ends_at, 0);
   record_.finished.clear();
 }

@@ -90,13 +90,13 @@ class Job {
 
  private:
   // The launch of another daemon, as of its last sync.
-  struct Other {
+  struct RemoteLaunch {
     MachineId machine = 0;  // 0: that daemon has no launcher
     bool opens = false;     // it is the first machine
     uint32_t trainers = 0;
     bool has_trained = false;
     bool has_finished = false;
-    bool knows_all = false;  // it has received how this launch ended
+    bool knows_our_end = false;  // it has received how this launch ended
   };
 
   bool is_launched() const { return launch_.machine != 0; }  // by a launcher
@@ -105,7 +105,7 @@ class Job {
   // fixed set of machines, as under Slurm.
   bool has_open_settings() const { return is_launched() && !launch_.is_fixed && !has_begun(); }
   // The launches whose daemons answer. Null: its record has not come yet.
-  std::map<NodeId, const Other*> Present() const;
+  std::map<NodeId, const RemoteLaunch*> Present() const;
 
   // job.cc
   // These three take over what another daemon knows of the job's id, its end and a failure.
@@ -116,7 +116,7 @@ class Job {
   void MarkEnd(uint64_t ends_at);
   void ForgetFailure();
   // Records which runs have started, and whether this machine has trained in one.
-  void NoteRuns();
+  void RecordStartedRuns();
   // Takes back the job's end if the others train on.
   void ReopenIfTrainingGoesOn();
   void NotifyLauncherOfChange();
@@ -143,11 +143,11 @@ class Job {
   JobRecord record_;     // what other daemons are told, without failure_age
   JobState state_;       // what the own launcher is told
   JobState sent_state_;  // what it was told last
-  std::map<NodeId, Other> others_;
-  absl::Time end_received_at_;  // when this daemon learnt of record_.ends_at
-  uint64_t reached_ = 0;        // how far the others came within a few seconds after that
-  uint64_t outdated_end_ = 0;   // an earlier ends_at, beyond which the others have trained on
-  absl::Time failed_at_;        // of record_.failure
+  std::map<NodeId, RemoteLaunch> others_;
+  absl::Time end_received_at_;        // when this daemon learnt of record_.ends_at
+  uint64_t last_steps_progress_ = 0;  // how far the others came within a few seconds after that
+  uint64_t outdated_end_ = 0;         // an earlier ends_at, beyond which the others have trained on
+  absl::Time failed_at_;              // of record_.failure
   // When the last forgotten failure happened, so that others cannot bring it back.
   absl::Time forgotten_failure_at_ = absl::InfinitePast();
   absl::Time changed_at_ = absl::InfinitePast();     // of the launcher's last message

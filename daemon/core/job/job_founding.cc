@@ -84,7 +84,7 @@ std::string Job::Refusal(const std::string& run_id, const RunConfig& config) {
 // string.
 std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting) const {
   if (!is_launched() || run.config().is_transfer) return "";
-  const std::map<NodeId, const Other*> present = Present();
+  const std::map<NodeId, const RemoteLaunch*> present = Present();
   const absl::Duration listen_time = present.empty() ? kCalledWithin : kCalledSoonWithin;
   if (launch_.may_return && context_->now() < started_at_ + listen_time) {
     return "listens whether the job is running already";
@@ -184,7 +184,7 @@ std::string Job::WhyHopeless() const {
   const bool has_first_node =
       (launch_.opens && launch_.trainers > 0) ||
       std::ranges::any_of(Present(), [](const auto& entry) {
-        const Other* other = entry.second;
+        const RemoteLaunch* other = entry.second;
         return other == nullptr || other->machine == 0 || (other->opens && other->trainers > 0);
       });
   for (const auto& [run_id, run] : runs_) {
