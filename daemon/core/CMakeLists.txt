@@ -29,6 +29,7 @@ add_library(weightmesh_core STATIC
   consensus/staleness_tracker.cc
   job/job.cc
   job/job_founding.cc
+  job/replicated_job_record.cc
   mail/lanes.cc
   mail/mailbox.cc
   mail/mailboxes.cc

@@ -1,32 +1,18 @@
-// Keeps this daemon's record of its job: the job's id, its runs, and whether it has finished or
-// failed. A *launch* is one execution of `weightmesh run` on one machine, and a *job* is all
-// launches that train together. Its *first machine* (the one that `opens`) draws the id.
+// Follows how far this daemon's job has come, and tells its launcher. A *launch* is one execution
+// of `weightmesh run` on one machine, and a *job* is all launches that train together. The *first
+// machine* (the one that `opens`) starts the job, which has *begun* once one of its runs has
+// started.
 //
-// Nobody coordinates. The daemons merge each other's records, which arrive in every *sync* (their
-// status message), and each reports changes to its own launcher. The rules are:
-//
-// - Records with different ids are of one job, as after a restart, unless one job has finished.
-// - The job ends when a trainer finishes. If the others train on, it is open again.
-// - A failure holds until its machine starts again.
+// - The job ends when a trainer finishes. `ends_at`, which was 0, is then one more than its step.
+//   If the others train on, the job is open again.
 // - An operator's stop applies to the whole job, unless another run of it trains on.
 //
 // The daemon calls LaunchChanged, Admit and Steer as news comes from its launcher, other daemons
 // and operators, and Tick on a timer. Before it exits, it polls MustStay until that is false.
-// Without a launcher (machine 0, so !is_launched()) these do nothing. The state is:
-//
-// - launch_: the own launcher's last report. is_fixed means that no machine can be replaced or
-//   restarted, as under Slurm.
-// - record_: what other daemons are told. `runs` has the runs that have started, and the job *has
-//   begun* once there is one. ends_at is one more than the step at which a trainer has finished, or
-//   0. `finished` has the machines whose launches have ended there. has_trained says that this
-//   machine has been in a started run. first_node is the first machine.
-// - others_: each other daemon's launch. knows_our_end says that it has heard how this launch
-// ended.
-// - state_: what the own launcher is told. orders_: what operators have asked for.
+// `record_` is a read-only view of `replicated_`, which the daemons share.
 #include "daemon/core/job/job.h"
 
 #include <algorithm>
-#include <tuple>
 #include <utility>
 
 #include "daemon/core/steering/orders.h"
@@ -48,37 +34,38 @@ constexpr absl::Duration kLingerAfterFailure = absl::Seconds(3);
 // A finished daemon stays this long for a lost machine, which a supervisor may start again, to tell
 // it that the job is over.
 constexpr absl::Duration kLostMachineAwaited = absl::Seconds(15);
-// A failure's age is wrong by the delays of the messages that have carried it, up to about this.
-constexpr absl::Duration kAgeError = absl::Milliseconds(500);
-
-// Whether the launch of `next` belongs to a later job than `job`, which has finished. Only a first
-// machine draws an id, so after that of `job` has finished, another id is that of a new job.
-// REQUIRES: their ids differ.
-bool IsOfLaterJob(const JobRecord& next, const JobRecord& job) {
-  if (job.first_node_has_finished && next.id != 0) return true;
-  return job.finished.contains(next.machine) || job.finished.contains(next.first_node);
-}
-
-// Adds `more` to `all`, as far as its size limit allows.
-template <typename T>
-void AddUpTo(size_t size_max, const std::set<T>& more, std::set<T>* all) {
-  for (const T& each : more) {
-    if (all->size() < size_max) all->insert(each);
-  }
-}
 
 // Whether the run has started and trains a model. Some runs only serve to copy data.
 bool IsTraining(const Run& run) { return run.started() && !run.config().is_transfer; }
 
 // The highest step of the replicas of `run`, or only of those on `node`. For a run that counts no
 // steps it is the newest gossip round.
-uint64_t Progress(const Run& run, NodeId node = {}) {
+uint64_t Progress(const Run& run, NodeId node) {
   if (!run.config().counts_steps) return Value(run.newest_round());
   uint64_t step = 0;
   for (const auto& [id, member] : run.members()) {
     if (node.IsZero() || member.node == node) step = std::max(step, member.info.record.step);
   }
   return step;
+}
+
+uint64_t JobProgress(const RunTable& runs, NodeId node = {}) {
+  uint64_t progress = 0;
+  for (const auto& [run_id, run] : runs) {
+    if (IsTraining(*run)) progress = std::max(progress, Progress(*run, node));
+  }
+  return progress;
+}
+
+// Whether a replica on `node` has got past waiting: it has a first round, trains, has the run's
+// weights, or has left in order.
+bool HasTrainedOn(const Run& run, NodeId node) {
+  return std::ranges::any_of(run.members(), [node](const auto& entry) {
+    const ReplicaInfo& info = entry.second.info;
+    return entry.second.node == node &&
+           (info.active_from != kNoRound || TakesPart(info.state) || info.record.lineage != 0 ||
+            info.state == ReplicaState::kLeft);
+  });
 }
 
 }  // namespace
@@ -88,19 +75,7 @@ Job::Job(const Launch& launch, NodeContext* context, const RunTable* runs)
       runs_(*runs),
       started_at_(context->now()),
       launch_(launch),
-      record_(launch.known),
-      end_received_at_(started_at_),
-      failed_at_(started_at_) {
-  record_.machine = launch.machine;
-  record_.opens = launch.opens;
-  record_.trainers = launch.trainers;
-  record_.failure_age = {};
-  // The first machine draws the job's id, unless its previous daemon has left one.
-  if (!launch.opens || record_.id != 0) return;
-  record_.id = context->self().session;  // unique to this process
-  record_.first_node = launch.machine;
-  record_.replicas = launch.replicas;
-}
+      replicated_(launch, /*new_id=*/context->self().session, started_at_) {}
 
 // --- the launcher ---
 
@@ -111,24 +86,10 @@ void Job::LaunchChanged(Launch launch) {
   RecordStartedRuns();
   // A trainer has just finished here, so the job ends at this machine's step.
   if (record_.has_trained && launch.trainers_finished > launch_.trainers_finished) {
-    uint64_t progress = 0;
-    for (const auto& [run_id, run] : runs_) {
-      if (IsTraining(*run)) progress = std::max(progress, Progress(*run, context_->self().node_id));
-    }
-    MarkEnd(progress + 1);
+    replicated_.MarkEnd(JobProgress(runs_, context_->self().node_id) + 1, context_->now());
   }
-  if (launch.has_finished && record_.ends_at != 0) {
-    AddUpTo(kFinishedMachinesMax, {launch_.machine}, &record_.finished);
-  }
-  record_.first_node_has_finished |= launch.has_finished && launch_.opens && has_begun();
-  // Only the first failure is kept.
-  if (launch.failure != launch_.failure && record_.failure.empty()) {
-    record_.failure = launch.failure;
-    record_.failed_machine = launch_.machine;
-    failed_at_ = context_->now();
-  }
+  replicated_.LaunchChanged(launch_, launch, context_->now());
   launch_ = launch;
-  record_.trainers = launch.trainers;
   changed_at_ = context_->now();
   // Tell all other daemons at once.
   std::set<NodeId> all;
@@ -170,8 +131,8 @@ void Job::Steer(JobOrders orders) {
 void Job::NotifyLauncherOfChange() {
   const std::map<NodeId, const RemoteLaunch*> present = Present();
   const bool seems_over = record_.ends_at != 0 && !Trains();
-  state_.is_over =
-      seems_over && (record_.has_trained || context_->now() >= end_received_at_ + kNewsDelayMax);
+  state_.is_over = seems_over && (record_.has_trained ||
+                                  context_->now() >= replicated_.end_received_at() + kNewsDelayMax);
   const bool has_peer_record =
       std::ranges::any_of(present, [](const auto& entry) { return entry.second != nullptr; });
   // has_met tells the launcher that this daemon knows whether the job is over. awaits_next_job,
@@ -223,11 +184,7 @@ bool Job::AwaitsLostMachine() const {
 
 // --- other daemons ---
 
-JobRecord Job::Record() const {
-  JobRecord record = record_;
-  if (!record.failure.empty()) record.failure_age = context_->now() - failed_at_;
-  return record;
-}
+JobRecord Job::Record() const { return replicated_.ToSend(context_->now()); }
 
 // Merges the sender's record into this one. Returns false if the sender is of another job.
 bool Job::Admit(const SyncMessage& message) {
@@ -240,11 +197,8 @@ bool Job::Admit(const SyncMessage& message) {
   if (theirs.id != record_.id) {
     state_.awaits_next_job |= IsOfLaterJob(record_, theirs);
     if (IsOfLaterJob(record_, theirs) || IsOfLaterJob(theirs, record_)) return false;
-    MergeIdentity(theirs);
   }
-  AddUpTo(kJobRunsMax, theirs.runs, &record_.runs);
-  MergeEnd(theirs);
-  MergeFailure(theirs, message.uptime);
+  replicated_.Merge(theirs, message.uptime, context_->now());
   // A first machine that restarts would begin a second job unless it is called within seconds. So
   // its address is called regularly, until it has finished.
   if (theirs.opens) context_->mesh().KeepCalling(message.self.node_id);
@@ -263,56 +217,6 @@ bool Job::Admit(const SyncMessage& message) {
   // The sender may leave before the next tick.
   if (record_.has_trained && theirs.ends_at != 0) NotifyLauncherOfChange();
   return true;
-}
-
-// Both records are of one job, so they must settle on one id. That of a job that has begun wins, so
-// a first machine that restarts takes its earlier id again. Otherwise the lower one wins.
-void Job::MergeIdentity(const JobRecord& theirs) {
-  const auto preference = [](const JobRecord& record) {
-    return std::tuple(record.id == 0, record.runs.empty(), record.id);
-  };
-  if (preference(record_) < preference(theirs)) return;
-  record_.id = theirs.id;
-  record_.first_node = theirs.first_node;
-  record_.replicas = theirs.replicas;
-}
-
-void Job::MergeEnd(const JobRecord& theirs) {
-  record_.first_node_has_finished |= theirs.first_node_has_finished;
-  // An end that this daemon has already seen the others train beyond is old news.
-  if (theirs.ends_at <= outdated_end_) return;
-  MarkEnd(theirs.ends_at);
-  AddUpTo(kFinishedMachinesMax, theirs.finished, &record_.finished);
-}
-
-// Records the job's end, unless a later one is known.
-void Job::MarkEnd(uint64_t ends_at) {
-  if (ends_at <= record_.ends_at) return;
-  record_.ends_at = ends_at;
-  end_received_at_ = context_->now();
-}
-
-// Takes over a failure that the sender knows, unless it is old news or from an earlier launch of
-// this machine. Forgets the failure if the sender is the failed machine, and has started since.
-void Job::MergeFailure(const JobRecord& theirs, absl::Duration uptime) {
-  const absl::Time now = context_->now();
-  const absl::Time failed_at = now - theirs.failure_age;
-  const bool is_own_past = theirs.failed_machine == launch_.machine && failed_at < started_at_;
-  const bool is_news = failed_at > forgotten_failure_at_ + kAgeError && !is_own_past;
-  if (record_.failure.empty() && !theirs.failure.empty() && is_news) {
-    record_.failure = theirs.failure;
-    record_.failed_machine = theirs.failed_machine;
-    failed_at_ = failed_at;
-  }
-  if (theirs.machine == record_.failed_machine && now - uptime > failed_at_) ForgetFailure();
-}
-
-// The time is remembered, so that other daemons' records cannot bring this failure back.
-void Job::ForgetFailure() {
-  if (record_.failure.empty()) return;
-  record_.failure.clear();
-  record_.failed_machine = 0;
-  forgotten_failure_at_ = failed_at_;
 }
 
 // Whether another daemon that answers at the address of `node` may be the same machine, started
@@ -339,20 +243,12 @@ std::map<NodeId, const Job::RemoteLaunch*> Job::Present() const {
 void Job::RecordStartedRuns() {
   for (const auto& [run_id, run] : runs_) {
     if (!IsTraining(*run)) continue;
-    AddUpTo(kJobRunsMax, {run->key()}, &record_.runs);
-    record_.has_trained =
-        record_.has_trained || std::ranges::any_of(run->members(), [this](const auto& entry) {
-          const Member& member = entry.second;
-          // Any of these shows that the replica has got past waiting: it has a first round, trains,
-          // has the run's weights, or has left in order.
-          const bool has_joined = member.info.active_from != kNoRound;
-          return member.node == context_->self().node_id &&
-                 (has_joined || TakesPart(member.info.state) || member.info.record.lineage != 0 ||
-                  member.info.state == ReplicaState::kLeft);
-        });
+    replicated_.AddStartedRun(run->key());
+    if (!record_.has_trained && HasTrainedOn(*run, context_->self().node_id))
+      replicated_.MarkTrained();
   }
   // Once the job has begun it survives a failed machine, unless its machines are fixed.
-  if (has_begun() && !launch_.is_fixed) ForgetFailure();
+  if (has_begun() && !launch_.is_fixed) replicated_.ForgetFailure();
 }
 
 // Whether a reachable replica trains in `run`.
@@ -394,16 +290,12 @@ void Job::NoteTrainingBeyondStop() {
 // helps for an hour, and its machine may then join again.
 void Job::ReopenIfTrainingGoesOn() {
   if (record_.ends_at == 0) return;
-  uint64_t progress = 0;
-  for (const auto& [run_id, run] : runs_) {
-    if (IsTraining(*run)) progress = std::max(progress, Progress(*run));
-  }
-  // last_steps_progress_ is how far the others came with their last steps. Only progress beyond
-  // that counts.
-  if (context_->now() < end_received_at_ + kLastStepsTime) last_steps_progress_ = progress;
+  const uint64_t progress = JobProgress(runs_);
+  // The others may still take their last steps. Only progress beyond those counts.
+  if (context_->now() < replicated_.end_received_at() + kLastStepsTime)
+    last_steps_progress_ = progress;
   if (progress <= last_steps_progress_ || progress < record_.ends_at || !Trains()) return;
-  outdated_end_ = std::exchange(record_.ends_at, 0);
-  record_.finished.clear();
+  replicated_.ForgetEnd();
 }
 
 }  // namespace weightmesh

@@ -17,7 +17,7 @@
 // and operators, and Tick on a timer. Before it exits, it polls MustStay until that is false. A
 // *run* is a named group of replicas that train one model, and a job may have several.
 //
-// job.cc keeps the record, and job_founding.cc has the rules for starting runs.
+// job.cc follows the job's progress, and job_founding.cc has the rules for starting runs.
 #pragma once
 
 #include <cstddef>
@@ -28,6 +28,7 @@
 #include <vector>
 
 #include "absl/time/time.h"
+#include "daemon/core/job/replicated_job_record.h"
 #include "daemon/core/messages/job_record.h"
 #include "daemon/core/node/node_context.h"
 #include "daemon/core/run/run_table.h"
@@ -45,6 +46,8 @@ class Job {
  public:
   // `context` and `runs` must outlive this.
   Job(const Launch& launch, NodeContext* context, const RunTable* runs);
+  Job(const Job&) = delete;
+  Job& operator=(const Job&) = delete;
 
   // --- the launcher ---
 
@@ -108,13 +111,6 @@ class Job {
   std::map<NodeId, const RemoteLaunch*> Present() const;
 
   // job.cc
-  // These three take over what another daemon knows of the job's id, its end and a failure.
-  void MergeIdentity(const JobRecord& theirs);
-  void MergeEnd(const JobRecord& theirs);
-  void MergeFailure(const JobRecord& theirs, absl::Duration uptime);
-  // `ends_at` is one more than the step at which a trainer has finished.
-  void MarkEnd(uint64_t ends_at);
-  void ForgetFailure();
   // Records which runs have started, and whether this machine has trained in one.
   void RecordStartedRuns();
   // Takes back the job's end if the others train on.
@@ -139,17 +135,13 @@ class Job {
   NodeContext* const context_;
   const RunTable& runs_;
   const absl::Time started_at_;
-  Launch launch_;        // as the own launcher has last reported it
-  JobRecord record_;     // what other daemons are told, without failure_age
+  Launch launch_;                   // as the own launcher has last reported it
+  ReplicatedJobRecord replicated_;  // what the daemons tell each other
+  const JobRecord& record_ = replicated_.get();
   JobState state_;       // what the own launcher is told
   JobState sent_state_;  // what it was told last
   std::map<NodeId, RemoteLaunch> others_;
-  absl::Time end_received_at_;        // when this daemon learnt of record_.ends_at
-  uint64_t last_steps_progress_ = 0;  // how far the others came within a few seconds after that
-  uint64_t outdated_end_ = 0;         // an earlier ends_at, beyond which the others have trained on
-  absl::Time failed_at_;              // of record_.failure
-  // When the last forgotten failure happened, so that others cannot bring it back.
-  absl::Time forgotten_failure_at_ = absl::InfinitePast();
+  uint64_t last_steps_progress_ = 0;  // how far the others came just after the job's end
   absl::Time changed_at_ = absl::InfinitePast();     // of the launcher's last message
   absl::Time waits_since_ = absl::InfiniteFuture();  // since when a replica here waits for a start
   std::set<RunKey> warned_;                          // the runs of which WarnOfOtherRuns has warned
