@@ -17,7 +17,7 @@
 // 3. The reader gets PullAnswered and PullEnded, and passes the slot to its trainer, which returns
 //    it with another Note. The source gets SendEnded, and returns its slot.
 //
-// Each On for a transport event returns whether the event was for this mailbox. Follow runs on a
+// Each On for a transport event returns whether the event was for this mailbox. Tick runs on a
 // timer, also after Close, which sets replica_ to null. request_ has the number of slots in each
 // half and their size. queued_ has the datagrams that wait, and pulls_ and sends_ the transfers
 // that the transport has not ended. A *session* identifies one process of a daemon. A *site* is a
@@ -87,8 +87,8 @@ Mailbox::MailPeer* Mailbox::Find(uint64_t peer) {
   return found == peers_.end() ? nullptr : &found->second;
 }
 
-void Mailbox::Follow() {
-  if (replica_ != nullptr) FollowMembers();
+void Mailbox::Tick() {
+  if (replica_ != nullptr) UpdateMembers();
   EndHungTransfers();
   Advance();
 }
@@ -96,7 +96,7 @@ void Mailbox::Follow() {
 // Updates peers_ from the run's members, and tells the trainer if the membership has changed. A
 // daemon that is merely silent stays in it. The trainers divide the model among the members, so
 // otherwise every suspicion would move parts of it.
-void Mailbox::FollowMembers() {
+void Mailbox::UpdateMembers() {
   std::vector<mail::Member> membership;
   std::array<uint32_t, Lanes::kLocalities> replicas = {};
   const std::string& site = replica_->run().Find(replica_->replica())->info.site;
@@ -106,7 +106,7 @@ void Mailbox::FollowMembers() {
     const MailPeer* known = Find(id.low);
     if (known != nullptr &&
         (!is_there || known->node != member.node || known->session != member.session)) {
-      Drop(id.low);
+      DropPeer(id.low);
     }
     if (!is_there) continue;
     Lanes::Locality locality = Lanes::kOtherSite;
@@ -143,7 +143,7 @@ void Mailbox::FollowMembers() {
 
 // Forgets a peer, refuses its held requests and cancels the pulls from it. Its open transfers get
 // the peer 0, so that they do not count for a later replica with the same id.
-void Mailbox::Drop(uint64_t peer) {
+void Mailbox::DropPeer(uint64_t peer) {
   const auto dropped = peers_.extract(peer);
   for (const PullRequest& request : dropped.mapped().held) {
     // If no data can reach that daemon, an answer is pointless.
@@ -185,7 +185,7 @@ void Mailbox::EndHungTransfers() {
 }
 
 void Mailbox::Close() {
-  while (!peers_.empty()) Drop(peers_.begin()->first);
+  while (!peers_.empty()) DropPeer(peers_.begin()->first);
   replica_ = nullptr;
 }
 
@@ -267,7 +267,7 @@ void Mailbox::SendQueued() {
   for (const mail::Note& datagram : std::exchange(queued_, {})) {
     MailPeer* const reader = Find(datagram.peer);
     if (reader == nullptr) {  // it has gone, so the datagram is dropped
-      Return(datagram);
+      ReturnSlot(datagram);
       continue;
     }
     if (reader->held.empty() || !lanes_.Admit(&reader->lane_state, datagram.bytes)) {
@@ -288,7 +288,7 @@ void Mailbox::SendQueued() {
 
 // Gives a send slot back to the trainer. The note's size tells it how large the next datagram to
 // that reader should be.
-void Mailbox::Return(mail::Note datagram) {
+void Mailbox::ReturnSlot(mail::Note datagram) {
   datagram.kind = mail::Note::Kind::kSent;
   const MailPeer* const reader = Find(datagram.peer);
   datagram.bytes =
@@ -391,7 +391,7 @@ bool Mailbox::On(const SendEnded& event) {
   replica_->CountDatagram(reader->number, datagram.bytes, /*is_sent=*/true);
   // The time that it took adapts the send window.
   lanes_.Confirmed(&reader->lane_state, datagram.bytes, since, context_->now());
-  Return(datagram);
+  ReturnSlot(datagram);
   return true;
 }
 

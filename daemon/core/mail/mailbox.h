@@ -29,7 +29,7 @@ class Mailbox {
   Mailbox(const MailboxRequested& event, LocalReplica* replica, NodeContext* context);
 
   // Updates the members and checks the timeouts. Call it several times a second, also after Close.
-  void Follow();
+  void Tick();
   // Set while a script's collectives use the same link, whose queue must then be shorter.
   void SetShared(bool is_shared) { lanes_.SetShared(is_shared); }
   // The trainer hands over a slot, to be sent or to be filled again. Returns false if the note
@@ -79,13 +79,13 @@ class Mailbox {
 
   // A `peer` is the low half of a replica's id.
   MailPeer* Find(uint64_t peer);
-  void FollowMembers();
-  void Drop(uint64_t peer);
+  void UpdateMembers();
+  void DropPeer(uint64_t peer);
   void EndHungTransfers();
   void OpenPulls(uint64_t peer, MailPeer* source);
   void SendQueued();
   // Gives a slot for sending back to the trainer.
-  void Return(mail::Note datagram);
+  void ReturnSlot(mail::Note datagram);
 
   const AttachId attach_;
   const mail::Request request_;

@@ -66,7 +66,7 @@ void Mailboxes::End(AttachId attach, const std::string& reason) {
 void Mailboxes::Follow() {
   absl::Duration delay;
   for (auto& [attach, mailbox] : mailboxes_) {
-    mailbox.Follow();
+    mailbox.Tick();
     delay = std::max(delay, mailbox.longest_delay());
   }
   // The daemons' own calls wait in the same queues as datagrams, so their timeouts allow for that.
