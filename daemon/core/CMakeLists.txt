@@ -31,6 +31,8 @@ add_library(weightmesh_core STATIC
   job/job_founding.cc
   job/replicated_job_record.cc
   mail/lanes.cc
+  mail/mail_receiver.cc
+  mail/mail_sender.cc
   mail/mailbox.cc
   mail/mailboxes.cc
   mesh/broadcast_queue.cc
