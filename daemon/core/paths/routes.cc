@@ -18,11 +18,12 @@
 //
 // entries_ has an Entry for each callee. Calls take its `route`, which `works` if its last call or
 // trial was answered. `trials` has the routes that are being tried. A callee that was never reached
-// gets until grace_until to connect as a guest, and it counts as waiting here until guest_until.
-// Route::dials() is true for the first three routes, which need no tunnel, and a lower kind is
-// better. searches_ orders the scheduled searches by time. tunnel_trials_ has one element for each
-// trial through a tunnel. guests_ has the callees whose route is kGuest, and hosts_ those at which
-// this daemon waits. The caller sets calls_are_slow_ while the mesh is overloaded.
+// gets until first_contact_deadline to connect as a guest, and it counts as waiting here until
+// guest_until. Route::dials() is true for the first three routes, which need no tunnel, and a lower
+// kind is better. scheduled_searches_ orders the scheduled searches by time. open_tunnel_trials_
+// has one element for each trial through a tunnel. reached_as_guests_ has the callees whose route
+// is kGuest, and waiting_at_ those at which this daemon waits. The caller sets calls_are_slow_
+// while the mesh is overloaded.
 #include "daemon/core/paths/routes.h"
 
 #include <algorithm>
@@ -69,7 +70,7 @@ Routes::Entry* Routes::FindOrAdd(absl::Time now, const Callee& callee) {
     // the only detour to it.
     if (callee.node.IsZero() && !has_proxy_(callee.address)) return nullptr;
     entry = &entries_[callee];
-    entry->grace_until = now + kFirstRouteGrace;
+    entry->first_contact_deadline = now + kFirstRouteGrace;
     next_sweep_ = std::min(next_sweep_, now + kRouteSweepInterval);
   }
   entry->used_at = now;
@@ -82,13 +83,13 @@ Route Routes::Use(absl::Time now, const Callee& callee) {
   Entry* entry = FindOrAdd(now, callee);
   if (entry == nullptr) return {};  // the direct route
   // If this call is not answered soon, other routes are tried beside it.
-  if (!entry->works) SearchAt(now + kSearchDelay, callee, entry);
+  if (!entry->works) ScheduleSearch(now + kSearchDelay, callee, entry);
   return entry->route;
 }
 
 void Routes::Answered(const Callee& callee, const Route& route, RouteActions* actions) {
   Entry* entry = Find(callee);
-  if (entry != nullptr && entry->route == route) Works(callee, entry, route, actions);
+  if (entry != nullptr && entry->route == route) AdoptRoute(callee, entry, route, actions);
 }
 
 // No connection came about. Unlike a late answer, that starts a search even under overload.
@@ -102,35 +103,36 @@ bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
   Entry* entry = Find(callee);
   if (entry == nullptr || entry->route != route) return false;  // the route has changed since
   entry->works = false;
-  entry->pause = {};  // the pause between searches for a better route starts anew
+  entry->search_backoff = {};  // the pause between searches for a better route starts anew
   if (!std::exchange(entry->has_failed, true)) Search(now, callee, entry, actions);
   // A call to a seed is never held, so that a silent proxy does not delay the next one.
   if (callee.node.IsZero()) return false;
   // A daemon that was never reached may be about to connect as a guest.
-  const bool may_come = now < entry->grace_until;
-  if (may_come) SearchAt(now + kSearchDelay, callee, entry);
-  entry->holds_calls = may_come || !entry->trials.empty();
+  const bool may_connect_as_guest = now < entry->first_contact_deadline;
+  if (may_connect_as_guest) ScheduleSearch(now + kSearchDelay, callee, entry);
+  entry->holds_calls = may_connect_as_guest || !entry->open_trials.empty();
   return entry->holds_calls;
 }
 
 void Routes::TrialEnded(absl::Time now, const Callee& callee, const Route& route, bool answered,
                         RouteActions* actions) {
   Entry* entry = Find(callee);
-  if (entry == nullptr || entry->trials.erase(route) == 0) return;
-  if (!route.dials()) tunnel_trials_.erase(tunnel_trials_.find(callee));
+  if (entry == nullptr || entry->open_trials.erase(route) == 0) return;
+  if (!route.dials()) open_tunnel_trials_.erase(open_tunnel_trials_.find(callee));
   // The first answer wins. A later one replaces it only with a better route.
   if (answered && (!entry->works || route.kind < entry->route.kind)) {
-    Works(callee, entry, route, actions);
+    AdoptRoute(callee, entry, route, actions);
   }
-  if (entry->trials.empty()) {
-    SearchIsOver(now, callee, entry, actions);
-  } else if (!entry->works && now < entry->grace_until) {
-    SearchAt(now + kSearchDelay, callee, entry);
+  if (entry->open_trials.empty()) {
+    FinishSearch(now, callee, entry, actions);
+  } else if (!entry->works && now < entry->first_contact_deadline) {
+    ScheduleSearch(now + kSearchDelay, callee, entry);
   }
 }
 
 // Makes `route` the callee's route, and releases the held calls.
-void Routes::Works(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions) {
+void Routes::AdoptRoute(const Callee& callee, Entry* entry, const Route& route,
+                        RouteActions* actions) {
   const bool held_calls = std::exchange(entry->holds_calls, false);
   if (std::exchange(entry->route, route) != route || held_calls) {
     actions->push_back(RouteChanged{callee, route});
@@ -140,12 +142,12 @@ void Routes::Works(const Callee& callee, Entry* entry, const Route& route, Route
   // A callee that was once reached without the proxy is never tried through it.
   if (route.kind < Route::kProxy) entry->needs_no_proxy = true;
   if (route.kind == Route::kDirect) entry->was_refused = false;
-  entry->grace_until = absl::InfinitePast();
+  entry->first_contact_deadline = absl::InfinitePast();
   if (route.dials()) entry->guest_until = absl::InfinitePast();  // it need not wait here any more
   if (route.kind == Route::kGuest) {
-    guests_.insert(callee);
+    reached_as_guests_.insert(callee);
   } else {
-    guests_.erase(callee);
+    reached_as_guests_.erase(callee);
   }
   WaitIfAsked(callee, entry, actions);
 }
@@ -160,11 +162,11 @@ void Routes::AnsweredAtSeed(absl::Time now, const Callee& callee, const std::str
 // --- searches ---
 
 // Schedules a search, unless an earlier one is scheduled.
-void Routes::SearchAt(absl::Time time, const Callee& callee, Entry* entry) {
+void Routes::ScheduleSearch(absl::Time time, const Callee& callee, Entry* entry) {
   if (time >= entry->search_at) return;
-  searches_.erase({entry->search_at, callee});
+  scheduled_searches_.erase({entry->search_at, callee});
   entry->search_at = time;
-  searches_.emplace(time, callee);
+  scheduled_searches_.emplace(time, callee);
 }
 
 // The routes that a search should try. If a route works, only better ones qualify. In a mesh where
@@ -206,29 +208,30 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
 // Whether one more tunnel may be tried. Each costs up to three daemons a handshake, so under
 // overload more of them would only delay each other.
 bool Routes::HasRoomForTunnel(const Callee& callee) const {
-  if (!calls_are_slow_) return tunnel_trials_.count(callee) <= kRelaysPerSearch;
-  return !tunnel_trials_.contains(callee) && tunnel_trials_.size() < kSlowTunnelTrialsMax;
+  if (!calls_are_slow_) return open_tunnel_trials_.count(callee) <= kRelaysPerSearch;
+  return !open_tunnel_trials_.contains(callee) && open_tunnel_trials_.size() < kSlowTunnelTrialsMax;
 }
 
 void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions) {
   for (const Route& route : Candidates(now, callee, *entry)) {
     const bool is_tunnel = !route.dials();
-    if ((is_tunnel && !HasRoomForTunnel(callee)) || !entry->trials.insert(route).second) continue;
-    if (is_tunnel) tunnel_trials_.insert(callee);
+    if ((is_tunnel && !HasRoomForTunnel(callee)) || !entry->open_trials.insert(route).second)
+      continue;
+    if (is_tunnel) open_tunnel_trials_.insert(callee);
     // Under overload a trial through a tunnel gets the full timeout of a call.
     actions->push_back(TryRoute{callee, route, is_tunnel && calls_are_slow_});
   }
 }
 
 // All trials have ended. Schedules the next search, or lets the held calls fail.
-void Routes::SearchIsOver(absl::Time now, const Callee& callee, Entry* entry,
+void Routes::FinishSearch(absl::Time now, const Callee& callee, Entry* entry,
                           RouteActions* actions) {
   if (entry->works) {
     if (entry->route.kind == Route::kDirect) return;
-    entry->pause = std::clamp(2 * entry->pause, kDetourPauseMin, kDetourPauseMax);
-    SearchAt(now + entry->pause, callee, entry);
-  } else if (now < entry->grace_until) {
-    SearchAt(now + kSearchDelay, callee, entry);
+    entry->search_backoff = std::clamp(2 * entry->search_backoff, kDetourPauseMin, kDetourPauseMax);
+    ScheduleSearch(now + entry->search_backoff, callee, entry);
+  } else if (now < entry->first_contact_deadline) {
+    ScheduleSearch(now + kSearchDelay, callee, entry);
   } else if (std::exchange(entry->holds_calls, false)) {
     actions->push_back(SearchEnded{callee});
   }
@@ -241,7 +244,8 @@ void Routes::SearchIsOver(absl::Time now, const Callee& callee, Entry* entry,
 RouteHints Routes::HintsFor(const Callee& callee) const {
   const Route* route = Working(callee);
   return {.asks_to_wait = route == nullptr || !route->dials(),
-          .relays = relays_ && !guests_.empty()};  // relays_: this daemon is allowed to
+          .relays =
+              may_relay_ && !reached_as_guests_.empty()};  // may_relay_: this daemon is allowed to
 }
 
 void Routes::Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteActions* actions) {
@@ -261,7 +265,7 @@ void Routes::Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteA
 // Becomes the guest of `host`, if that has asked for it and can be dialed.
 void Routes::WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions) {
   const bool can_dial = entry->works && entry->route.dials();
-  if (!entry->asks_to_wait || !can_dial || !hosts_.insert(host).second) return;
+  if (!entry->asks_to_wait || !can_dial || !waiting_at_.insert(host).second) return;
   actions->push_back(WaitAt{host});
 }
 
@@ -270,7 +274,7 @@ void Routes::WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions
 void Routes::WaitEnded(const Callee& host, bool again, RouteActions* actions) {
   Entry* entry = Find(host);
   if (entry != nullptr && again) return actions->push_back(WaitAt{host});
-  hosts_.erase(host);
+  waiting_at_.erase(host);
   if (entry != nullptr) entry->asks_to_wait = false;
 }
 
@@ -284,7 +288,7 @@ bool Routes::GuestWaits(absl::Time now, const Callee& guest) {
   if (is_new || !entry->works) {
     // If calls to it have failed, the new route is tried at once. Otherwise the direct one gets its
     // head start.
-    SearchAt(entry->has_failed ? now : now + kSearchDelay, guest, entry);
+    ScheduleSearch(entry->has_failed ? now : now + kSearchDelay, guest, entry);
   }
   return true;
 }
@@ -334,7 +338,7 @@ std::vector<Callee> Routes::DropTunnels(NodeId node) {
     entry.route = {};
     entry.works = false;
     entry.was_refused = true;  // so that a search may follow even under overload
-    guests_.erase(callee);
+    reached_as_guests_.erase(callee);
     dropped.push_back(callee);
   }
   return dropped;
@@ -344,20 +348,20 @@ void Routes::Forget(const Callee& callee, RouteActions* actions) {
   const Entry* entry = Find(callee);
   if (entry == nullptr) return;
   actions->push_back(CalleeForgotten{callee});
-  searches_.erase({entry->search_at, callee});
+  scheduled_searches_.erase({entry->search_at, callee});
   relays_known_.erase(callee);
-  tunnel_trials_.erase(callee);
-  guests_.erase(callee);
+  open_tunnel_trials_.erase(callee);
+  reached_as_guests_.erase(callee);
   entries_.erase(callee);
 }
 
 void Routes::Tick(absl::Time now, RouteActions* actions) {
-  while (!searches_.empty() && searches_.begin()->first <= now) {
-    const Callee callee = searches_.extract(searches_.begin()).value().second;
+  while (!scheduled_searches_.empty() && scheduled_searches_.begin()->first <= now) {
+    const Callee callee = scheduled_searches_.extract(scheduled_searches_.begin()).value().second;
     Entry* entry = Find(callee);
     entry->search_at = absl::InfiniteFuture();
     Search(now, callee, entry, actions);
-    if (entry->trials.empty()) SearchIsOver(now, callee, entry, actions);
+    if (entry->open_trials.empty()) FinishSearch(now, callee, entry, actions);
   }
   if (now < next_sweep_) return;
   std::vector<Callee> unused;
@@ -369,7 +373,8 @@ void Routes::Tick(absl::Time now, RouteActions* actions) {
 }
 
 absl::Time Routes::next_deadline() const {
-  return searches_.empty() ? next_sweep_ : std::min(next_sweep_, searches_.begin()->first);
+  return scheduled_searches_.empty() ? next_sweep_
+                                     : std::min(next_sweep_, scheduled_searches_.begin()->first);
 }
 
 }  // namespace weightmesh

@@ -103,7 +103,7 @@ class Routes {
   using HasProxy = std::function<bool(const std::string& address)>;
   Routes(
       NodeId self, bool relays, HasProxy has_proxy = [](const std::string&) { return false; })
-      : self_(self), relays_(relays), has_proxy_(std::move(has_proxy)) {}
+      : self_(self), may_relay_(relays), has_proxy_(std::move(has_proxy)) {}
 
   // --- calls ---
 
@@ -164,17 +164,17 @@ class Routes {
  private:
   // What is known about the way to one callee.
   struct Entry {
-    Route route;                  // the one that calls take
-    bool works = false;           // its last call or probe was answered
-    absl::Time used_at;           // when it was last asked for; see kUnusedRouteKept
-    absl::Time grace_until;       // see kFirstRouteGrace; InfinitePast once it was reached
-    std::set<Route> trials;       // the routes whose probes are under way
-    bool has_failed = false;      // since it last worked
-    bool was_refused = false;     // since the direct route last worked
-    bool needs_no_proxy = false;  // a better route has worked once
-    bool holds_calls = false;     // failed calls wait for the end of the search
+    Route route;                        // the one that calls take
+    bool works = false;                 // its last call or probe was answered
+    absl::Time used_at;                 // when it was last asked for; see kUnusedRouteKept
+    absl::Time first_contact_deadline;  // see kFirstRouteGrace; InfinitePast once it was reached
+    std::set<Route> open_trials;        // the routes whose probes are under way
+    bool has_failed = false;            // since it last worked
+    bool was_refused = false;           // since the direct route last worked
+    bool needs_no_proxy = false;        // a better route has worked once
+    bool holds_calls = false;           // failed calls wait for the end of the search
     absl::Time search_at = absl::InfiniteFuture();  // of the next search
-    absl::Duration pause;                           // between searches for a better route
+    absl::Duration search_backoff;                  // between searches for a better route
     absl::Time guest_until = absl::InfinitePast();  // until when it counts as waiting here
     bool asks_to_wait = false;                      // it wants this daemon as its guest
     std::string seed_address;                       // for kSeed
@@ -184,26 +184,26 @@ class Routes {
   // Null if the table is full, or if that callee can have no detour.
   Entry* FindOrAdd(absl::Time now, const Callee& callee);
   // Schedules a search, unless an earlier one is scheduled.
-  void SearchAt(absl::Time time, const Callee& callee, Entry* entry);
+  void ScheduleSearch(absl::Time time, const Callee& callee, Entry* entry);
   // The routes that a search should try.
   std::vector<Route> Candidates(absl::Time now, const Callee& callee, const Entry& entry);
   bool HasRoomForTunnel(const Callee& callee) const;
   void Search(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
   // All probes have ended. Schedules the next search, or lets the held calls fail.
-  void SearchIsOver(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
+  void FinishSearch(absl::Time now, const Callee& callee, Entry* entry, RouteActions* actions);
   // Makes `route` the callee's route, and releases the held calls.
-  void Works(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions);
+  void AdoptRoute(const Callee& callee, Entry* entry, const Route& route, RouteActions* actions);
   void WaitIfAsked(const Callee& host, Entry* entry, RouteActions* actions);
 
   const NodeId self_;
-  const bool relays_;
+  const bool may_relay_;
   HasProxy has_proxy_;
   std::map<Callee, Entry> entries_;
-  std::set<std::pair<absl::Time, Callee>> searches_;  // by Entry::search_at
-  std::set<Callee> relays_known_;                     // the daemons that offer to relay
-  std::set<Callee> guests_;                           // whose route is kGuest
-  std::set<Callee> hosts_;                            // at which this daemon waits
-  std::multiset<Callee> tunnel_trials_;               // one element for each probe through a tunnel
+  std::set<std::pair<absl::Time, Callee>> scheduled_searches_;  // by Entry::search_at
+  std::set<Callee> relays_known_;                               // the daemons that offer to relay
+  std::set<Callee> reached_as_guests_;                          // whose route is kGuest
+  std::set<Callee> waiting_at_;                                 // at which this daemon waits
+  std::multiset<Callee> open_tunnel_trials_;  // one element for each probe through a tunnel
   bool calls_are_slow_ = false;
   uint64_t searches_begun_ = 0;                     // varies the choice of relays
   absl::Time next_sweep_ = absl::InfiniteFuture();  // when unused routes are next forgotten
