@@ -16,14 +16,8 @@
 // TrialEnded, and calls Tick at next_deadline(). It repeats held calls after RouteChanged, and
 // fails them after SearchEnded.
 //
-// entries_ has an Entry for each callee. Calls take its `route`, which `works` if its last call or
-// trial was answered. `trials` has the routes that are being tried. A callee that was never reached
-// gets until first_contact_deadline to connect as a guest, and it counts as waiting here until
-// guest_until. Route::dials() is true for the first three routes, which need no tunnel, and a lower
-// kind is better. scheduled_searches_ orders the scheduled searches by time. open_tunnel_trials_
-// has one element for each trial through a tunnel. reached_as_guests_ has the callees whose route
-// is kGuest, and waiting_at_ those at which this daemon waits. The caller sets calls_are_slow_
-// while the mesh is overloaded.
+// A callee's route `works` if its last call or trial was answered. A lower Route::kind is better,
+// and dials() is true for the first three, which need no tunnel.
 #include "daemon/core/paths/routes.h"
 
 #include <algorithm>
@@ -103,7 +97,7 @@ bool Routes::Failed(absl::Time now, const Callee& callee, const Route& route,
   Entry* entry = Find(callee);
   if (entry == nullptr || entry->route != route) return false;  // the route has changed since
   entry->works = false;
-  entry->search_backoff = {};  // the pause between searches for a better route starts anew
+  entry->search_backoff = {};
   if (!std::exchange(entry->has_failed, true)) Search(now, callee, entry, actions);
   // A call to a seed is never held, so that a silent proxy does not delay the next one.
   if (callee.node.IsZero()) return false;
@@ -169,11 +163,8 @@ void Routes::ScheduleSearch(absl::Time time, const Callee& callee, Entry* entry)
   scheduled_searches_.emplace(time, callee);
 }
 
-// The routes that a search should try. If a route works, only better ones qualify. In a mesh where
-// all daemons dial each other there is no guest and no relay, and so no candidate.
-std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, const Entry& entry) {
-  // Under overload a late answer is no reason for a detour. Only a refused connection is.
-  if (calls_are_slow_ && !entry.was_refused && entry.route.kind == Route::kDirect) return {};
+// A few of the relays that this daemon can reach, and others at each call.
+std::vector<Route> Routes::ChooseRelays(const Callee& callee) {
   std::vector<Route> relays;
   for (const Callee& relay : relays_known_) {
     const Route* to_relay = Working(relay);
@@ -188,7 +179,15 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
     return Hash64({salt, route.via.node.high, route.via.node.low});
   });
   if (relays.size() > kRelaysPerSearch) relays.resize(kRelaysPerSearch);
+  return relays;
+}
 
+// The routes that a search should try. If a route works, only better ones qualify. In a mesh where
+// all daemons dial each other there is no guest and no relay, and so no candidate.
+std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, const Entry& entry) {
+  // Under overload a late answer is no reason for a detour. Only a refused connection is.
+  if (calls_are_slow_ && !entry.was_refused && entry.route.kind == Route::kDirect) return {};
+  const std::vector<Route> relays = ChooseRelays(callee);
   std::vector<Route> routes = {Route{Route::kDirect}};
   if (!entry.seed_address.empty()) routes.push_back({Route::kSeed, {{}, entry.seed_address}});
   for (const std::string& address : {callee.address, entry.seed_address}) {
@@ -244,8 +243,7 @@ void Routes::FinishSearch(absl::Time now, const Callee& callee, Entry* entry,
 RouteHints Routes::HintsFor(const Callee& callee) const {
   const Route* route = Working(callee);
   return {.asks_to_wait = route == nullptr || !route->dials(),
-          .relays =
-              may_relay_ && !reached_as_guests_.empty()};  // may_relay_: this daemon is allowed to
+          .relays = may_relay_ && !reached_as_guests_.empty()};
 }
 
 void Routes::Hinted(absl::Time now, const Callee& from, RouteHints hints, RouteActions* actions) {

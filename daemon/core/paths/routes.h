@@ -185,6 +185,7 @@ class Routes {
   Entry* FindOrAdd(absl::Time now, const Callee& callee);
   // Schedules a search, unless an earlier one is scheduled.
   void ScheduleSearch(absl::Time time, const Callee& callee, Entry* entry);
+  std::vector<Route> ChooseRelays(const Callee& callee);
   // The routes that a search should try.
   std::vector<Route> Candidates(absl::Time now, const Callee& callee, const Entry& entry);
   bool HasRoomForTunnel(const Callee& callee) const;
