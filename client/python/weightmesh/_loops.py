@@ -54,7 +54,7 @@ class _StepWatch:
         self._iterations = self._training_iterations = 0
         self._sample: list[Array] | None = None
 
-    def has_warned(self, mesh: Mesh) -> bool:
+    def warn_if_stuck(self, mesh: Mesh) -> bool:
         """Call it after each iteration without a step. Returns whether it has logged a warning."""
         self._iterations += 1
         if monotonic() >= self._began_at + _IDLE_SECONDS_MAX:
@@ -143,7 +143,7 @@ class Loops:
                 iterations += 1
                 self._checkpointer.before_iteration()
                 yield mesh.steps
-                if self._awaits_first_step and watch.has_warned(mesh):
+                if self._awaits_first_step and watch.warn_if_stuck(mesh):
                     self._awaits_first_step = False
         finally:
             self.stop = None

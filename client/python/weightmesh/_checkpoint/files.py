@@ -96,7 +96,7 @@ class ZipCheckpoint(abc.ABC):
 
     def version(self, path: Location) -> ModelVersion | None:
         """The version of the checkpoint at `path`, or None if there is no readable one."""
-        return None if _is_no_file(path) else self._version_after(path, -math.inf)
+        return None if _is_folder_or_special(path) else self._version_after(path, -math.inf)
 
     @classmethod
     def header(cls, path: Location) -> Header:
@@ -116,7 +116,7 @@ class ZipCheckpoint(abc.ABC):
                 header = whole_header(path, cls._peek(path, zipfile.ZipFile(file)), changed_at)
                 return header, header.saved_at if isinstance(path, Url) else changed_at
 
-        if _is_no_file(path):  # a pipe would block
+        if _is_folder_or_special(path):  # a pipe would block
             raise foreign(path, "it is not a file")
         return read_file(path, parse, is_whole=False)
 
@@ -127,7 +127,7 @@ class ZipCheckpoint(abc.ABC):
 
         That is checked before the slow write, and again just before the commit.
         """
-        if _is_no_file(path):
+        if _is_folder_or_special(path):
             raise ValueError(f"{path} is a folder or a device. Name a file for the checkpoint")
         target = resolved(path)
         is_superseded = functools.partial(self._is_superseded, target, version, policy.since)
@@ -145,7 +145,7 @@ class ZipCheckpoint(abc.ABC):
 
     def read(self, path: Location) -> Checkpoint | None:
         """Loads the weights into the model, and returns the rest. None if the file is missing."""
-        if _is_no_file(path):
+        if _is_folder_or_special(path):
             cause = "it is not a file; only a model under FSDP2 is saved as a folder"
             raise FatalCheckpoint(*foreign(path, cause).args)
 
@@ -255,7 +255,7 @@ class ArrayFile(ZipCheckpoint):
             return decode(json.loads(members["outline"].item()), {"tensor": members.__getitem__})
 
 
-def _is_no_file(path: Location) -> bool:
+def _is_folder_or_special(path: Location) -> bool:
     """Whether `path` exists and is not a regular file, such as a folder or a pipe."""
     try:
         return not isinstance(path, Url) and not stat.S_ISREG(path.stat().st_mode)

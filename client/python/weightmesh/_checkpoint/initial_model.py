@@ -56,7 +56,7 @@ class InitialModel:
         self._writes = weights.holders.rank == 0
         self._is_group = weights.holders.count > 1
         self._reported: set[str] = set()  # the entries that have had their error
-        self._has_weighed_base = False
+        self._has_checked_base_size = False
         own = self._entries()
         self._names = set(own)
         self._buffers = set(buffers_of(self._module))
@@ -104,9 +104,9 @@ class InitialModel:
 
     def warn_if_mostly_base(self, state: Mapping[str, object], is_explicit: bool) -> None:
         """Warns once if most of the checkpoint is the base. `is_explicit`: called by Mesh.save."""
-        if self._has_weighed_base:
+        if self._has_checked_base_size:
             return
-        self._has_weighed_base = True
+        self._has_checked_base_size = True
         own = self._entries()
         self._drop_changed(own)
         base = _bytes([own[name] for name in self._names - self._kept])

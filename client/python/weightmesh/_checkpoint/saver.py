@@ -103,7 +103,7 @@ class Saver:
         self._find_header = functools.partial(find_header, header_reader(weights.model))
         # The ranks that write one checkpoint together: all under FSDP2, else only this one.
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks
-        # For `_watch_names`: the loop's stop, the true step and the path of the first late file.
+        # For `_warn_if_misnamed`: the loop's stop, the true step and the path of the first late file.
         self._misnamed: tuple[int, int, str] | None = None
         self._paths: set[str] = set()  # the paths saved up to that stop
         self._has_warned_misnamed = False
@@ -130,7 +130,7 @@ class Saver:
         is_past = stop.step < own.step and not stop.is_overrun
         find = functools.partial(stored_version, location, self._weights.model)
         found = self._weights.holders.on_first(find) if is_past else None
-        self._watch_names(str(location), stop.step, is_new_and_late=is_past and found is None)
+        self._warn_if_misnamed(str(location), stop.step, is_new_and_late=is_past and found is None)
         # Keep only a file from between the loop's stop and the present step.
         if found is None or not stop.step <= found.step < own.step:
             return False
@@ -270,7 +270,7 @@ class Saver:
 
         return write
 
-    def _watch_names(self, path: str, stop: int, is_new_and_late: bool) -> None:
+    def _warn_if_misnamed(self, path: str, stop: int, is_new_and_late: bool) -> None:
         """Warns once if files that are named after past stops receive the present model.
 
         A missing file is written even at a past stop, because the script may read it back. That is

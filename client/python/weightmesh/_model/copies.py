@@ -123,14 +123,14 @@ def _load_rounded(tensors: _Views, copies: _Views) -> None:
         size = _CACHED_ELEMENTS * torch.get_num_threads()
         for copy, values in zip(copies, _split(new, copies)):
             for parts in zip(copy.view(-1).split(size), values.view(-1).split(size)):
-                _renew(*parts)
+                _carry_rounding_error(*parts)
     else:  # on a GPU, and for small tensors, fewer operator calls matter more
         kept = _joined(copies, torch.float32, device)
-        _renew(kept, new)
+        _carry_rounding_error(kept, new)
         _copy_all(copies, _split(kept, copies))
 
 
-def _renew(kept: torch.Tensor, rounded: torch.Tensor) -> None:
+def _carry_rounding_error(kept: torch.Tensor, rounded: torch.Tensor) -> None:
     """Sets `kept` to the new value plus its own old rounding error, in place."""
     limits, new = torch.finfo(rounded.dtype), rounded.float()
     kept.sub_(kept.to(rounded.dtype)).nan_to_num_(0, 0, 0)  # only the rounding error remains

@@ -38,7 +38,7 @@ _log = logging.getLogger("weightmesh")
 
 # The steps at which the heap is searched for optimizers, which is too slow for every step. The
 # second search happens only if the first found none. Later optimizers are seen by their step hooks.
-_FIRST_SEARCH, _SECOND_SEARCH = 1, 64
+_FIRST_SEARCH_STEP, _SECOND_SEARCH_STEP = 1, 64
 # Another search follows after this many steps without an update. The interval then doubles.
 _IDLE_STEPS_MIN = 2
 # The steps of an optimizer at which its state is checked for copies of the weights. They are spread
@@ -85,7 +85,7 @@ class Optimizers:
 
     def watch(self, step: int) -> None:
         """Updates all observations. Call it in each Mesh.step, with `step` counted from 1."""
-        if step == _FIRST_SEARCH or (step == _SECOND_SEARCH and not self.tracked):
+        if step == _FIRST_SEARCH_STEP or (step == _SECOND_SEARCH_STEP and not self.tracked):
             self._search()
             # From now on a global step hook calls `note_call`.
             step_calls.listeners[id(self)] = self

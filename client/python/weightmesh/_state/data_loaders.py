@@ -65,9 +65,9 @@ class DataLoaders:
         self._positioned: set[StateKey] = set()  # these have read data, or loaded a position
         self._lock: FolderLock | UrlLock | None = None
         self._owns_file = True  # the loaders in the checkpoint are ours to continue
-        self._ranks = 1  # the number of processes that form this replica
-        self._fresh: dict[StateKey, object] = {}  # the states before a shared file was loaded
-        self._first: dict[StateKey, object] = {}  # the states before any file was loaded
+        self._rank_count = 1  # the number of processes that form this replica
+        self._before_shared_load: dict[StateKey, object] = {}  # states; see `before_join`
+        self._initial: dict[StateKey, object] = {}  # the states before any file was loaded
 
     def claim(self, lock: FolderLock | UrlLock, ranks: Ranks) -> None:
         """Decides whether this replica continues the loaders that a checkpoint has stored.
@@ -76,7 +76,7 @@ class DataLoaders:
         """
         # Only rank 0 takes the lock, and all ranks of the replica get its result.
         self._owns_file = ranks.on_first(lambda: self._take_lock(lock))
-        self._ranks = ranks.count
+        self._rank_count = ranks.count
 
     def _take_lock(self, lock: FolderLock | UrlLock) -> bool:
         """Whether this replica gets the file's loaders. It does if no lock applies."""
@@ -99,14 +99,14 @@ class DataLoaders:
     def keep_first(self) -> None:
         """Saves the initial states before a file is loaded, in case that file is rejected later."""
         for name, part in self._parts.items():
-            if name not in self._first and self._is_loader(name, state := part.state_dict()):
-                self._first[name] = copy.deepcopy(state)
+            if name not in self._initial and self._is_loader(name, state := part.state_dict()):
+                self._initial[name] = copy.deepcopy(state)
 
     def restore_initial(self) -> None:
         """Undoes the load of a rejected file."""
         self._positioned.clear()
-        self._fresh.clear()
-        for name, state in self._first.items():
+        self._before_shared_load.clear()
+        for name, state in self._initial.items():
             self._parts[name].load_state_dict(copy.deepcopy(state))
 
     def before_resume(self, states: Mapping[StateKey, object]) -> None:
@@ -115,21 +115,21 @@ class DataLoaders:
             return
         for name, part in self._parts.items():
             if self._is_loader(name, states.get(name)) and _order_of(states.get(name)):
-                self._fresh[name] = copy.deepcopy(part.state_dict())
+                self._before_shared_load[name] = copy.deepcopy(part.state_dict())
 
     def before_join(self) -> None:
         """Undoes the load of a shared file when this replica joins a job that is already running.
 
         The replica that has written the file may still be reading those batches.
         """
-        while self._fresh:
-            name, state = self._fresh.popitem()
+        while self._before_shared_load:
+            name, state = self._before_shared_load.popitem()
             self._parts[name].load_state_dict(state)
 
     def note_step(self) -> None:
         """Training has begun, so each loader now has a position of its own."""
-        self._fresh.clear()
-        self._first.clear()
+        self._before_shared_load.clear()
+        self._initial.clear()
         self._positioned.update(self._parts)
 
     def keeps_own(self, name: StateKey, state: object, is_from_peer: bool) -> bool:
@@ -152,7 +152,7 @@ class DataLoaders:
             return True
         self._positioned.add(name)
         # Within a replica all ranks load the state of rank 0, and so get the same order.
-        if is_from_peer or (has_order and self._ranks > 1):
+        if is_from_peer or (has_order and self._rank_count > 1):
             _log.warning(
                 "state[%r] has taken the place in the data of %s. Both read the same batches, "
                 "unless each has data or an order of its own: shuffle with mesh.seed",

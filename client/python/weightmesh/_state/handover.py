@@ -75,7 +75,7 @@ class Handover:
         self._blob_tries = Tries(RetryReason.NO_BLOB)  # counts the joins that found no blob
         # Frozen parameters have changed during a transfer, as those of an EMA teacher do. From then
         # on they are copied before they are sent.
-        self._has_moving_frozen = False
+        self._copies_frozen = False
         self.best_score: float | None = None  # the winner's in the last `take_best`
 
     # --- As a running replica ---
@@ -104,7 +104,7 @@ class Handover:
             transfer.describe(parts)
         return packed is not None
 
-    def _shortens(self) -> bool:
+    def _compresses_state(self) -> bool:
         """Whether to compress the optimizer's state (brief.py).
 
         That is done only with mixing="auto". There all machines have one release, so all can read
@@ -115,13 +115,13 @@ class Handover:
     def _snapshot(self, is_brief: bool) -> Packed | None:
         """Copies the state for a joiner, because training continues during the transfer."""
         shortener = None
-        if self._shortens():
+        if self._compresses_state():
             from .brief import Shortener  # it needs PyTorch
 
             shortener = Shortener(self._weights.finder(), is_brief)
         # Frozen parameters may be most of the model, and usually stay as they are, so they are sent
         # without a copy.
-        constant = () if self._has_moving_frozen else self._weights.frozen_names
+        constant = () if self._copies_frozen else self._weights.frozen_names
         try:
             values = {**self._weights.unmixed(), STATE: self._state.for_transfer(shortener)}
             return Packed(values, may_change=values.keys() - constant)
@@ -132,7 +132,7 @@ class Handover:
     def _end_send(self, error: Exception | None) -> None:
         """Called on the library's thread when a transfer to a joiner has ended."""
         if isinstance(error, InvalidTransfer):  # a tensor has changed while it was being sent
-            self._has_moving_frozen = True
+            self._copies_frozen = True
         if isinstance(error, TransferError):  # the joiner asks again
             _log.info("a replica that joins has not got the state: %s", error)
         elif error is not None:
@@ -173,7 +173,7 @@ class Handover:
         """The received values by name, with the compressed tensors of brief.py rebuilt."""
         weights = self._weights
         values = packed.received(weights.device_mesh)
-        if self._shortens():
+        if self._compresses_state():
             from .brief import fill_up, keys_of_weights
 
             values[_MASTERS] = set(keys_of_weights(values.get(STATE)))
