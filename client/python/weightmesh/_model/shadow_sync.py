@@ -52,7 +52,8 @@ def common_shadows(
 
     followers = {name: x.tensor for name, x in shadows.items() if not x.is_trained}
     codes = {name: _encode(x, shadows) for name, x in shadows.items() if x.is_trained}
-    best = broadcast(1 + steps if followers else 0, followers)
+    priority = (1 + steps) if followers else 0  # a replica without followers has the lowest
+    best = broadcast(priority, followers)
     return {**best, **_means(shadows, codes, replicas, broadcast)}
 
 
@@ -73,7 +74,8 @@ def _means(
         sent = {**own, **broadcast(priority, own)}
         if sent[_SENDER] is None:  # every replica with codes has had its turn
             break
-        token = None if sent[_SENDER] == token else token
+        if sent[_SENDER] == token:
+            token = None
         for name, (own_index, own_scale, own_difference) in codes.items():
             value = _decode(sent[name], shadows[name], shadows)
             if value is not None:
@@ -87,7 +89,8 @@ def _means(
 
 def _encode(shadow: Shadow, shadows: Shadows) -> list[object]:
     """Returns [parameter index, scale, int8 difference from that parameter]."""
-    parameter = shadows.parameters[shadow.parameter or 0]
+    assert shadow.parameter is not None  # only trained shadows are encoded, and each has one
+    parameter = shadows.parameters[shadow.parameter]
     difference = _on_host(shadow.tensor).reshape(-1) - _on_host(parameter).reshape(-1)
     scale = float(difference.nan_to_num_(0, 0, 0).abs().max()) / _CODE_MAX
     return [shadow.parameter, scale, difference.div_(scale or 1).round_().to(torch.int8)]

@@ -1,8 +1,8 @@
 """Compresses the optimizer state that a running copy of the model sends to one that joins late.
 
 Adam's state is at least twice as large as the model, and the *joiner* cannot train until it has
-arrived. So with mixing="auto" the sender replaces tensors by *stand-ins*: small descriptions from
-which the joiner rebuilds them. *Synced weights* are those that the joiner receives anyway.
+arrived. So with local_steps="auto" the sender replaces tensors by *stand-ins*: small descriptions
+from which the joiner rebuilds them. *Synced weights* are those that the joiner receives anyway.
 
 - A copy of synced weights, such as an optimizer's float32 master weights, always becomes a
   stand-in.

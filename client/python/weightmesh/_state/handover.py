@@ -27,7 +27,7 @@ from __future__ import annotations
 import json
 import logging
 import struct
-from typing import Any
+from typing import Any, NamedTuple
 
 from .._job import Job
 from .._model.weights import Weights
@@ -48,6 +48,14 @@ _NAMES = ".names"  # the value of `add_names` and `broadcast`
 _MASTERS = ".masters"  # the keys under which the sender's optimizer has float32 master weights
 
 
+class _StartOffer(NamedTuple):
+    """What one replica brings to the transfer at a run's start."""
+
+    priority: int
+    weights: dict[str, Any]  # its pretrained weights, where the run's have overwritten them
+    course: dict[str, Any] | None  # the saved state of its sync schedule
+
+
 class Handover:
     """Sends and receives the state of one Mesh.
 
@@ -65,7 +73,8 @@ class Handover:
         needs_job: bool,
     ) -> None:
         self._options = options
-        self._tracker, self._needs_job = tracker, needs_job
+        self._tracker = tracker
+        self._needs_job = needs_job
         self._weights = weights
         self._state = state
         self._fetched: Packed | None = None  # what a join's transfer has received
@@ -107,8 +116,8 @@ class Handover:
     def _compresses_state(self) -> bool:
         """Whether to compress the optimizer's state (brief.py).
 
-        That is done only with mixing="auto". There all machines have one release, so all can read
-        it.
+        That is done only with local_steps="auto". There all machines have one release, so all can
+        read it.
         """
         return self._options.has_global_model and self._weights.optimizers is not None
 
@@ -146,9 +155,10 @@ class Handover:
         record = read_blob(blob)
         if record is None:
             needs_blob = self._weights.has_unmixed or not self._state.is_empty or self._needs_job
-            # Wait for a blob if there is anything to get. `note_failure` returns False when the
-            # tries are used up, and the join then goes on without one.
-            return not needs_blob or not self._blob_tries.note_failure()
+            if not needs_blob:
+                return True
+            may_retry = self._blob_tries.note_failure()
+            return not may_retry  # after the last try the join goes on without a blob
         self._blob_tries = Tries(RetryReason.NO_BLOB)
         # "large" names the objects in `state` that did not fit into the blob.
         self._needs_transfer = self._weights.has_unmixed or bool(record["state"]["large"])
@@ -185,7 +195,8 @@ class Handover:
 
         `record` is the run's blob. `in_step` says that the script has yet to step its schedulers.
         """
-        packed, self._fetched = self._fetched or Packed({}), None
+        packed = self._fetched or Packed({})
+        self._fetched = None
         fetched = self._weights.holders.on_first(lambda: self._unpack(packed))
         large = fetched.pop(STATE, None) or {}  # the objects that were too large for the blob
         if self._weights.optimizers is not None:
@@ -226,44 +237,59 @@ class Handover:
         the weights. `may_differ` allows frozen parameters to differ between replicas.
 
         `pretrained` is given if the script has loaded trained weights without saying their step.
-        Then `step` is only SIGNAL_STEP, the optimizer with the most steps wins, and its weights are
-        sent too.
+        If `step` is then only the pseudo step SIGNAL_STEP, the optimizer with the most steps wins,
+        and its weights are sent too.
         """
-        priority = own_step
-        offered = {}  # our pretrained weights, where the run's have overwritten them
-        # SIGNAL_STEP is the pseudo step 1. `pretrained.taken` is our optimizer's step count.
         if pretrained is not None and step == SIGNAL_STEP:
-            offered = self._weights.holders.on_first(pretrained.replaced)
-            # Among equal optimizer counts, prefer the weights that all replicas have already.
-            tie_breaker = 0 if offered else 1
-            priority = step + 2 * pretrained.taken + tie_breaker
-            course = {"step": 0, TAKEN: pretrained.taken}
-        if replicas < 2 or not (self._weights.has_unmixed or step):  # nothing to exchange
-            self._weights.take(offered, is_expected=True)
-            self.has_set_weights = bool(offered)
-            return course
-        values = {**self._weights.unmixed(), **offered}
+            offer = self._pretrained_offer(pretrained)
+        else:
+            offer = _StartOffer(priority=own_step, weights={}, course=course)
+        has_values_to_exchange = self._weights.has_unmixed or step
+        if replicas < 2 or not has_values_to_exchange:
+            self._weights.take(offer.weights, is_expected=True)
+            self.has_set_weights = bool(offer.weights)
+            return offer.course
+
+        values = {**self._weights.unmixed(), **offer.weights}
         if step:
             # Only a replica whose weights have won offers its optimizers' state.
             values[STATE] = self._state.for_transfer() if own_step == step else {}
-            values[_COURSE] = course
-        received = self._copy(transfer_id, replicas, priority, values, takes_state=own_step < step)
+            values[_COURSE] = offer.course
+        is_behind = own_step < step
+        received = self._copy(transfer_id, replicas, offer.priority, values, takes_state=is_behind)
         state = received.pop(STATE, None)
-        record = received.pop(_COURSE, course)
-        if record and TAKEN in record:  # the winner is a pretrained replica
-            # What it has not sent is equal to our own offer. What neither has offered stays.
-            mixed = self._weights.unmixed(with_mixed=True).keys() - self._weights.unmixed().keys()
-            won = {name: received.pop(name, offered.get(name)) for name in mixed}
-            won = {name: tensor for name, tensor in won.items() if tensor is not None}
-            with self._weights.masters_follow():
-                self._weights.take(won, may_differ=True, is_expected=True)
-            self.has_set_weights = bool(won)
-            step = 0  # SIGNAL_STEP was not a real step
+        record = received.pop(_COURSE, offer.course)
+
+        has_pretrained_winner = record and TAKEN in record
+        if has_pretrained_winner:
+            self._take_pretrained(received, offer.weights)
         self._weights.take(received, may_differ)
-        if own_step < step:
+        # With a pretrained winner the run begins at step 0, and each replica keeps its `state`.
+        if is_behind and not has_pretrained_winner:
             with self._weights.masters_follow():
                 self._state.restore(state or {}, is_from_peer=True)
         return record
+
+    def _pretrained_offer(self, pretrained: Pretrained) -> _StartOffer:
+        """Ranks this replica by `pretrained.taken`, its optimizer's step count."""
+        overwritten = self._weights.holders.on_first(pretrained.replaced)
+        # Among equal optimizer counts, prefer the weights that all replicas have already.
+        tie_breaker = 0 if overwritten else 1
+        return _StartOffer(
+            priority=SIGNAL_STEP + 2 * pretrained.taken + tie_breaker,
+            weights=overwritten,
+            course={"step": 0, TAKEN: pretrained.taken},
+        )
+
+    def _take_pretrained(self, received: dict[str, Any], offered: dict[str, Any]) -> None:
+        """Loads the trained weights of a pretrained winner, and removes them from `received`."""
+        # What it has not sent is equal to our own offer. What neither has offered stays.
+        mixed = self._weights.unmixed(with_mixed=True).keys() - self._weights.unmixed().keys()
+        won = {name: received.pop(name, offered.get(name)) for name in mixed}
+        won = {name: tensor for name, tensor in won.items() if tensor is not None}
+        with self._weights.masters_follow():
+            self._weights.take(won, may_differ=True, is_expected=True)
+        self.has_set_weights = bool(won)
 
     def equalize(self, transfer_id: int, replicas: int, step: int) -> None:
         """After a consensus, copies the unaveraged tensors of the replica furthest ahead to all."""

@@ -7,7 +7,9 @@ Any other supported value is stored as the nearest plain one: a Counter as a dic
 as a number. So code that does not know weightmesh can use the result.
 
 The table `types` records what the converted values were. Its key is the value's number in a
-post-order walk: each container comes after its items, and each key before its value.
+post-order walk: each container comes after its items, and each key before its value. For
+example, {"a": {7}} becomes {"a": (7,)}. "a" has the number 0, and 7 the number 1, so `types` is
+{2: ("set",)}.
 
 PyTorch and NumPy are both optional, so this module imports them only for values that need them.
 
@@ -83,8 +85,10 @@ class Simplifier:
     """Makes values plain, and collects their `types`.
 
     If `uses_torch` is True, arrays become tensors on the CPU. If it is False, tensors become
-    arrays. If it is None, both stay as they are. With `copies` the result shares no memory with
-    the value.
+    arrays. If it is None, both stay as they are.
+
+    With `copies` the result shares no memory with the value, with two exceptions: a DTensor
+    outside the CPU is never copied, and no tensor is copied if `uses_torch` is None.
     """
 
     def __init__(self, uses_torch: bool | None, copies: bool = False) -> None:
@@ -98,7 +102,8 @@ class Simplifier:
     def simplify(self, value: object, path: str) -> Any:
         """Returns the plain form. Raises a TypeError that names an unsupported value by its `path`.
 
-        Functions in dicts are dropped, because objects.py restores them.
+        A mapping loses each entry whose value is callable, such as a function, a class or a module.
+        To restore such entries, the caller must first record them with a Split (objects.py).
         """
         plain, *kind = self._convert(value, path)
         number = next(self._numbers)
