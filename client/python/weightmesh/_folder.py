@@ -48,7 +48,9 @@ class FolderLock:
     - Preempted: another holder has removed its file. `_file` stays open until `take` or `release`.
     """
 
-    def __init__(self, folder: Path, name: str, on_beat: Callable[[], object] = list) -> None:
+    def __init__(
+        self, folder: Path, name: str, on_beat: Callable[[], object] = lambda: None
+    ) -> None:
         self._on_beat = on_beat
         self._folder, self._prefix = folder, f".weightmesh-{name}-"
         self._file: int | None = None  # while it is held
@@ -139,7 +141,8 @@ class FolderLock:
     def _hold(self, number: int) -> None:
         """Creates the file, and starts its heartbeat. Raises FileExistsError if another has it."""
         file = os.open(self._path(number), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o666)
-        self._file, self.number, self._released = file, number, threading.Event()
+        self._file, self.number = file, number
+        self._released = threading.Event()
         _held.add(self)
         locker = lock_domain(self._folder) if lock(file) else b"none"
         _beat(file, locker, 0)

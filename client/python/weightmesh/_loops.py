@@ -127,7 +127,8 @@ class Loops:
             # End the run here if no epoch was left, or if the script did not exhaust the last one,
             # as with `zip`.
             if mesh.steps >= total and (self.reached is None or self.reached.step < total):
-                self._end(mesh, LoopEnd(total, 0, self._is_overrun), total, is_epoch=True)
+                end = LoopEnd(step=total, iterations=0, is_overrun=self._is_overrun)
+                self._end(mesh, end, total, is_epoch=True)
             self._checkpointer.after_end()
 
     def _iterations(

@@ -55,7 +55,8 @@ class OuterOptimizer:
             self._options.chosen = _library.CHOOSE_RATE | _library.CHOOSE_MOMENTUM
         else:
             usual = _MOMENTUM_OF_FEW if local_steps <= _FEW_STEPS else _MOMENTUM
-            momentum, rate = usual if momentum is None else momentum, rate or _RATE
+            momentum = usual if momentum is None else momentum
+            rate = rate or _RATE
             self._options.outer_momentum, self._options.outer_rate = float(momentum), float(rate)
         self._rule = OuterRule()
 
@@ -114,7 +115,8 @@ class OuterOptimizer:
                 # A weight that the script has pruned to 0 must stay 0.
                 is_pruned = (values[n] == 0) & (slows[n] != 0)
                 changes[n][is_pruned] = velocities[n][is_pruned] = 0
-        is_chosen, rate = self._options.chosen, self._options.outer_rate
+        is_chosen = self._options.chosen  # by the library, because the user has given no values
+        rate = self._options.outer_rate
         momentum = self._options.outer_momentum
         _each("mul_", velocities, [step.momentum if is_chosen else momentum for step, _ in steps])
         _each("add_", velocities, changes)

@@ -54,7 +54,8 @@ class Capturer(Simplifier):
 
     def __init__(self, uses_torch: bool, capture: Capture, streams: bool) -> None:
         super().__init__(uses_torch, capture.copies)
-        self._substitute, self._streams = capture.substitute, streams and not capture.copies
+        self._substitute = capture.substitute
+        self._streams = streams and not capture.copies
 
     def _convert(self, value: Any, path: str) -> tuple[Any, ...]:
         """Returns a tuple whose first item is the value to store, as the base class expects."""

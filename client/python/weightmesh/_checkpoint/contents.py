@@ -56,7 +56,8 @@ class Contents:
         of `weights`, so it can run before they are loaded.
         """
         metadata = rest.state.get(MODEL, {})
-        base, buffers = metadata.get("base", {}), buffers_of(self._module)
+        base = metadata.get("base", {})
+        buffers = buffers_of(self._module)
         # Make both sides comparable. A buffer may still be None here, and the file has only
         # checksums for the base.
         own = {name: None for name in buffers if name in weights}
@@ -66,13 +67,14 @@ class Contents:
         # Buffers, and entries that hooks have added, may have other shapes than in the file.
         added = added_names(self._module, self.own)
         check_model(path, saved, own, {*buffers, *added})
-        hidden, parameters = metadata.get("hidden", {}), dict(self._module.named_parameters())
+        hidden = metadata.get("hidden", {})
+        parameters = dict(self._module.named_parameters())
         # Files of earlier releases have no "hidden" entry. A load hook may restore those
         # parameters.
         needed = {} if added else hidden_parameters(self._module, self.own)
         needed.update({name: parameters[name] for name in hidden if name in parameters})
         # Without such hooks, a trained parameter that the file lacks could not be restored.
-        if hidden or not has_own_loader(self._module, None):
+        if hidden or not has_own_loader(self._module, name=None):
             check_model(path, hidden, needed)
         differing = [name for name in base if whole_checksum(self.own[name]) != base[name]]
         if differing:

@@ -72,6 +72,7 @@ class Election:
             age = max(time.time() - found.saved_at, 0)
             is_new = self._seen and found not in self._seen  # it appeared during this election
             if is_new or age < self._every_seconds:
-                self.recent, self.write_seconds = found, age if is_new else 0
+                self.recent = found
+                self.write_seconds = age if is_new else 0
         self._seen.add(found)
         return self.recent is not None

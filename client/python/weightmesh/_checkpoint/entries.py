@@ -145,7 +145,8 @@ def read_header(path: Location, entries: object) -> ModelVersion:
 
 def whole_header(path: Location, entries: Any, changed_at: float) -> Header:
     """Like read_header, with the job and time. Old files lack a time, so `changed_at` is used."""
-    version, (job, saved_at) = read_header(path, entries), _job(entries)
+    version = read_header(path, entries)
+    job, saved_at = _job(entries)
     return Header(version, job or Job.of_run(version.run_id), saved_at or changed_at)
 
 

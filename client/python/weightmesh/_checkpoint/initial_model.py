@@ -123,12 +123,13 @@ class InitialModel:
 
     def warn_of_losses(self, state: Mapping[str, Any]) -> None:
         """Logs once for each entry that a resume would not restore. It changes nothing."""
-        own, left_out = self._entries(), state.get(MODEL, {}).get("base", ())
+        own = self._entries()
+        left_out = state.get(MODEL, {}).get("base", ())
         if self._ranks.rank > 0:
             return
         stored = {name: value for name, value in own.items() if name not in left_out}
-        # `unreadable` are the tensors that a safe torch.load would refuse.
-        unloaded, unreadable = self._find_unloaded(own), find_unreadable(stored, own)
+        unloaded = self._find_unloaded(own)
+        unreadable = find_unreadable(stored, own)  # the tensors that a safe torch.load would refuse
         gained_or_lost = (own.keys() - self._buffers - self._names) | (self._names - own.keys())
         changed = {name for name, now in unloaded.items() if now != self._unloaded.get(name, now)}
         new_code = set(self._restorer.lacks(Split(own, keeps_tensors=True)))
@@ -167,13 +168,17 @@ class InitialModel:
         """The checksums of computed entries, which load_state_dict would silently ignore."""
         # The entries that hooks or layers have added, beyond parameters and buffers.
         added = added_names(self._module, own)
-        # A computed entry has new memory in each state_dict, or none at all.
         again = self._module.state_dict() if added else {}
+
+        def is_computed(name: str) -> bool:
+            """A computed entry has new memory in each state_dict, or none at all."""
+            memory = memory_of(own[name])
+            return memory is None or memory != memory_of(again.get(name))
+
         return {
             name: checksum(own[name])
             for name in added
-            if (memory_of(own[name]) or 0) != memory_of(again.get(name))
-            and not has_own_loader(self._module, name)
+            if is_computed(name) and not has_own_loader(self._module, name)
         }
 
 

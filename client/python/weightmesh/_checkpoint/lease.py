@@ -53,7 +53,9 @@ class Lease:
         self._heartbeat: threading.Thread | None = None
 
     def wait(
-        self, is_needless: Callable[[], bool] = bool, on_wait: Callable[[], object] = bool
+        self,
+        is_needless: Callable[[], bool] = lambda: False,
+        on_wait: Callable[[], object] = lambda: None,
     ) -> bool:
         """Blocks until this object holds the lease, and returns True. Call `keep` next.
 
@@ -112,9 +114,10 @@ class Lease:
         On a disk a free lease is taken by exclusive creation. In a bucket, or when a lease has
         expired, the file is overwritten and read back.
         """
-        began, self._has_claimed = time.monotonic(), True
+        began = time.monotonic()
+        self._has_claimed = True
         try:
-            if not (is_lapsed or isinstance(self._file, Url)):
+            if not is_lapsed and not isinstance(self._file, Url):
                 make_folders(self._file.parent)
                 with open(self._file, "xb") as file:
                     file.write(self._next_content())

@@ -88,7 +88,8 @@ class Loader:
             return loaded
         step = options.start_step
         holds = Holding.WEIGHTS if step else Holding.NOTHING
-        return Start(step), Report(holds, step, step, is_quantized=options.is_quantized)
+        report = Report(holds, step=step, shared_step=step, is_quantized=options.is_quantized)
+        return Start(step), report
 
     def discard(self) -> None:
         """Resets what the run's weights and state will not replace: data loaders and `local`."""
@@ -114,7 +115,8 @@ class Loader:
         has_lost = (self.is_discarded or has_dropped) and not is_outranked
         if has_lost or report.problem:
             overwrite_guard.rejected = self._header
-        overwrite_guard.loaded, self._initial_local = self._header, None
+        overwrite_guard.loaded = self._header
+        self._initial_local = None
         if self._weights.ranks.rank > 0:
             return overwrite_guard
         # The job began with a request to start over, so the user expects the file to be dropped.
@@ -157,7 +159,8 @@ class Loader:
 
     def _read_file(self, named: Location, holds: Holding) -> tuple[Start, Report] | None:
         """Loads the file or its better fallback into the model and `state`. None: it is missing."""
-        weights, state, path = self._weights, self._state, self._best_file(named)
+        weights, state = self._weights, self._state
+        path = self._best_file(named)
         if path != named and not self._has_read_fallback and weights.ranks.rank == 0:
             _log.warning("this replica reads %s, which has more training than %s", path, named)
         self._has_read_fallback = path != named

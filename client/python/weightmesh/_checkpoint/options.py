@@ -56,14 +56,16 @@ def check_checkpoint_options(
         return None
     if not isinstance(path, (str, os.PathLike)):
         raise TypeError(f"checkpoint is {path!r}; it must be a path, such as 'run.pt'")
-    location, advice = locate(path), URL_ADVICE
+    location = locate(path)
+    advice = URL_ADVICE
     if is_sharded:
         refuse_shards_at_url(location)
     if not isinstance(location, Url):
         folder = os.path.dirname(os.path.realpath(location))
         if not os.path.isdir(folder):
             raise ValueError(f"the checkpoint {path} has no folder: make or mount {folder} first")
-        location, advice = location.absolute(), _SHARDS_ADVICE if is_sharded else _DISK_ADVICE
+        location = location.absolute()
+        advice = _SHARDS_ADVICE if is_sharded else _DISK_ADVICE
     try:
         _try_write(resolved(location), is_sharded)
     except OSError as error:

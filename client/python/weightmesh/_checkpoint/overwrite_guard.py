@@ -57,7 +57,9 @@ class OverwriteGuard:
         The caller holds the writer lock of `path`. `is_explicit` says that the script has called
         Mesh.save, so a move is expected, and is logged as information instead of a warning.
         """
-        if not path.exists() or not (isinstance(path, Url) or _has_content(path)):
+        if not path.exists():
+            return
+        if isinstance(path, Path) and not _has_content(path):
             return
         try:
             header = self._peek(path)
@@ -66,7 +68,8 @@ class OverwriteGuard:
         except (UnfitCheckpoint, OSError) as error:
             is_new = isinstance(path, Path) and path.stat().st_mtime > self._tracker.began_at
             # A new file that we may not read comes from a replica that runs as another user.
-            if not (is_new and isinstance(error, PermissionError)):
+            is_from_peer = is_new and isinstance(error, PermissionError)
+            if not is_from_peer:
                 self._move(path, "unusable", "is not a checkpoint of this job", is_explicit)
             return
         # A file that was written since this job began is judged by its run's name, not its job. A

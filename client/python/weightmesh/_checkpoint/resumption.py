@@ -151,7 +151,8 @@ class Resumption:
         record, run_id = read_blob(blob), tracker.run_id
         # We are ahead of the run, or cannot tell, so ask the library how many of our steps count.
         if record is None or self._claim.step > record["step"]:
-            (number, request, _), is_resumed = (record or {}).get("job", (Job(0), False))
+            job, is_resumed = (record or {}).get("job", (Job(0), False))
+            number, request, _ = job  # the fields of a Job; `request` is its start-over name
             began_with = Holding.CHECKPOINT if is_resumed else Holding.NOTHING
             run = Holder(holds=began_with, job=number, started_over=number_of(request))
             raise EnterAgain(count_steps(self._report.holder(run_id), run), request)
@@ -166,13 +167,17 @@ class Resumption:
         if self._claim is not None and self._claim.step == _START_OVER_STEP:
             if runs_request != self._start_over_name and self._weights.ranks.rank == 0:
                 _log.warning("this replica joins a run that trains, instead of starting over")
-            self._start_over_name, self._claim = "", None
+            self._start_over_name = ""
+            self._claim = None
         elif self._is_discounted():  # the quantized weights have won despite the discount
-            self._claim, self.needs_run_job = self._loaded, False
+            self._claim = self._loaded
+            self.needs_run_job = False
         elif self._report.problem:  # the file is unusable, so enter as a new replica
-            self._claim, self._outside_steps, self.needs_run_job = Start(0), 0, False
+            self._claim_nothing()
+            self.needs_run_job = False
         elif self._claim is not None:
-            self._outside_steps, self.needs_run_job = self._claim.step - counted, False
+            self._outside_steps = self._claim.step - counted
+            self.needs_run_job = False
             if not counted:
                 self._loader.discard()
 
@@ -196,7 +201,8 @@ class Resumption:
         Returns whether this replica yields. Raises EnterAgain if the daemons chose the wrong
         weights, TransferError if a founder is lost, and ValueError if the run must not start.
         """
-        self.needs_run_job, ranks = False, self._weights.ranks
+        self.needs_run_job = False
+        ranks = self._weights.ranks
         new_job = ranks.on_first(lambda: entry.start_id or secrets.randbits(64))
         own = self._report_entry(replica, step)
         tracker.request = self._options.start_over
@@ -267,23 +273,35 @@ class Resumption:
         """Sets what this founder claims at its next entry, so that the chosen weights win."""
         if choice.verdict == Verdict.BEGIN:
             self._warn_of_beginning(reports)
-            self._claim, self._outside_steps = Start(0), 0
+            self._claim_nothing()
         elif yields:
-            self._claim, self._outside_steps, self._needs_donor = Start(0), 0, True
+            self._claim_nothing()
+            self._needs_donor = True
         elif self._is_discounted():
             self._claim = self._loaded
         elif self._report.path:  # our file is still needed, but the entry has overwritten the model
-            self._claim, self._outside_steps, self._needs_donor = None, 0, False
+            self._claim = None
+            self._outside_steps = 0
+            self._needs_donor = False
         else:
             raise RuntimeError(_LOST_WEIGHTS)
 
+    def _claim_nothing(self) -> None:
+        """Makes the next entry that of a new replica."""
+        self._claim = Start(step=0)
+        self._outside_steps = 0
+
     def _start_over(self, job: Job, yields: bool) -> None:
         """Prepares the next entry, with which the new `job` begins."""
-        self._started_over, self._outside_steps, self._needs_donor = job.start_over, 0, False
+        self._started_over = job.start_over
+        self._outside_steps = 0
+        self._needs_donor = False
         self._claim = Start(0) if yields else self._loaded
         step = self._claim.step
         holds = Holding.NOTHING if yields else Holding.WEIGHTS
-        self._report = Report(holds, step, step, job.number, started_over=job.start_over)
+        self._report = Report(
+            holds, step=step, shared_step=step, job=job.number, started_over=job.start_over
+        )
 
     def _warn_of_beginning(self, reports: list[Report]) -> None:
         names = ", ".join(each.replica for each in reports if each.problem)
@@ -313,7 +331,9 @@ def _copy_state(replica: Replica, handover: Handover, entry: Result, step: int) 
     """After a start-over, replaces the optimizer state that was loaded from old files."""
     if entry.start_id:
         with replica.waiting:
-            handover.start(entry.start_id, replica.replicas(), step, entry.step, True, None)
+            handover.start(
+                entry.start_id, replica.replicas(), step, entry.step, may_differ=True, course=None
+            )
 
 
 def _set_job(tracker: VersionTracker, best: Report, new_number: int) -> None:

@@ -70,6 +70,14 @@ class LoopEnd(NamedTuple):
     is_overrun: bool  # the loop's body has called Mesh.step beyond `stop`
 
 
+class _MisnamedFile(NamedTuple):
+    """A file that the script saves after a finished loop, and that gets a later model."""
+
+    stop: int  # of that loop
+    step: int  # of the model in the file
+    path: str
+
+
 class SaveReason(enum.Enum):
     """Why a checkpoint is written. It decides how hard a failed write is retried."""
 
@@ -103,9 +111,8 @@ class Saver:
         self._find_header = functools.partial(find_header, header_reader(weights.model))
         # The ranks that write one checkpoint together: all under FSDP2, else only this one.
         self.writers: Ranks = Ranks() if weights.shard is None else weights.ranks
-        # For `_warn_if_misnamed`: the loop's stop, the true step and the path of the first late file.
-        self._misnamed: tuple[int, int, str] | None = None
-        self._paths: set[str] = set()  # the paths saved up to that stop
+        self._misnamed: _MisnamedFile | None = None  # the first such file
+        self._paths: set[str] = set()  # the paths saved up to that file's stop
         self._has_warned_misnamed = False
         name = replica.options.replica_name.decode()
         self._write_policy = WritePolicy(self._tracker, name, self.writers, self._find_header)
@@ -184,7 +191,9 @@ class Saver:
         state = self._state.for_checkpoint(self._weights.model, in_step)
         self._add_frozen_base(state, frozen, agreed=False, is_explicit=False)
         copies = goes_on and self._weights.shard is None
-        return self._prepare(path, state, reason, goes_on, copies, won_lease)
+        return self._prepare(
+            path, state, reason, is_global=goes_on, copies=copies, won_lease=won_lease
+        )
 
     def elect(self, path: Location, known_step: int, every_seconds: float) -> Election:
         """Starts the election of the replica that does a periodic write. Only rank 0 calls this.
@@ -236,8 +245,9 @@ class Saver:
         # an exact one.
         if not version.is_agreed and self.writers.holds_on_any(self._replica.is_quantized()):
             version = version._replace(is_quantized=True)
+        is_explicit = reason == SaveReason.EXPLICIT
         # A file that was written before `since` may be replaced, whatever its version.
-        is_explicit, since = reason == SaveReason.EXPLICIT, self._tracker.replaces_until()
+        since = self._tracker.replaces_until()
         make_room = functools.partial(self._overwrite_guard.make_room, is_explicit=is_explicit)
         # The state of the sync schedule.
         record = course.record() if course.has_local_steps else None
@@ -279,8 +289,8 @@ class Saver:
         if self._has_warned_misnamed or self._weights.ranks.rank > 0:
             return
         if self._misnamed is None and is_new_and_late:
-            self._misnamed = stop, self._tracker.step, path
-        if self._misnamed is None or stop == self._misnamed[0]:
+            self._misnamed = _MisnamedFile(stop, self._tracker.step, path)
+        if self._misnamed is None or stop == self._misnamed.stop:
             self._paths.add(path)
         elif path not in self._paths:
             self._has_warned_misnamed = True

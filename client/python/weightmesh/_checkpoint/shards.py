@@ -134,7 +134,7 @@ class ShardFolder:
 
         weights, rest = self._contents.to_store(rest)
         # Converts the values to plain ones. It may substitute the model that all replicas share.
-        capturer = Capturer(True, capture, streams=False)
+        capturer = Capturer(uses_torch=True, capture=capture, streams=False)
         ranks.on_all(lambda: entries.update(make_entries(weights, rest, capturer)))
         ranks.on_all(lambda: check_for_nan(path, entries["model"]))
         try:

@@ -43,11 +43,13 @@ class Upload:
             self._file = system.open(path, "wb", autocommit=not self._is_direct)
 
     def write(self, data: bytes) -> int:
-        rest, before = memoryview(data), self._size
+        rest = memoryview(data)
+        before = self._size
         while rest:
             piece = rest[: _PIECE_BYTES - self._size % _PIECE_BYTES]
             self._send(self._file.write, bytes(piece))
-            rest, self._size = rest[len(piece) :], self._size + len(piece)
+            rest = rest[len(piece) :]
+            self._size += len(piece)
         return self._size - before
 
     def commit(self, may_replace: Callable[[], bool]) -> bool:

@@ -106,4 +106,5 @@ class WritePolicy:
         if lease.wait(is_needless):
             lease.keep()
             return True
+        # With another version there, `model.write` decides without the lease which one stays.
         return found is None or found.version != version

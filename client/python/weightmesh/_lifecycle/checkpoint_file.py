@@ -82,7 +82,8 @@ class CheckpointFile:
         return self._writes.is_incomplete or self._saved != self._saver.progress()
 
     def mark_saved(self) -> None:
-        self._saved, self._lacks_local_steps = self._saver.progress(), False
+        self._saved = self._saver.progress()
+        self._lacks_local_steps = False
         self._known_step = self._saved.step
 
     def mark_outdated(self) -> None:
@@ -102,9 +103,9 @@ class CheckpointFile:
         In a DDP group no rank waits for another. Under FSDP2 this blocks until all have written.
         """
         if plan.write == WriteKind.LAST:
-            if not (self.is_behind() or self._lacks_local_steps):
+            if not self._needs_last_write():
                 self.wait()  # a running write has everything, unless it fails
-            if self.is_behind() or self._lacks_local_steps:
+            if self._needs_last_write():
                 self._start(plan, in_step)
         # Only rank 0 takes part in an election. For the other ranks `_start` writes nothing.
         elif plan.write == WriteKind.OWN or self._weights.holders.rank > 0:
@@ -147,6 +148,9 @@ class CheckpointFile:
                 "%s lacks the last steps: %s. Call mesh.leave() right after the training",
                 *(self._options.path, cause),
             )
+
+    def _needs_last_write(self) -> bool:
+        return self.is_behind() or self._lacks_local_steps
 
     def _end_election(self) -> None:
         election, self.election = self.election, None
@@ -205,7 +209,7 @@ class CheckpointFile:
     ) -> tuple[Save, bool]:
         """Returns the write, and whether the training may go on beside it."""
         if self._weights.holders.rank > 0:
-            return lambda _: None, False
+            return (lambda _: None), False
         arguments = self._options.path, self._options.frozen, reason, in_step, won_lease
         if reason != SaveReason.LAST:
             try:

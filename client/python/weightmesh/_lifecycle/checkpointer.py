@@ -102,7 +102,8 @@ class Checkpointer(CheckpointHooks):
 
     def before_iteration(self) -> None:
         """A loop is about to yield its next step, so the model and schedulers are at one step."""
-        self._steps_in_iteration, self._awaits_step = 0, False
+        self._steps_in_iteration = 0
+        self._awaits_step = False
         # The script may have stepped a scheduler since the last loop saved.
         is_outdated = self._ended_with not in (None, self._saver.progress())
         self._ended_with = None
@@ -111,7 +112,8 @@ class Checkpointer(CheckpointHooks):
     def after_step(self, in_loop: bool) -> None:
         """Saves or exits right after Mesh.step, unless the loop's next iteration will do that."""
         self._steps_in_iteration += 1
-        self._awaits_step, self._ended_with = not in_loop, None
+        self._awaits_step = not in_loop
+        self._ended_with = None
         # Ctrl-C must raise here, inside the loop's body, where the script can catch it. With
         # several ranks, that is possible only after they have agreed on it.
         is_interrupted = self._weights.ranks.count == 1 and signals.is_interrupted()
@@ -125,8 +127,10 @@ class Checkpointer(CheckpointHooks):
     def at_stop(self, is_epoch: bool) -> None:
         """A loop has reached its last step, and more training follows."""
         self._awaits_step = not is_epoch
-        if is_epoch and self._handle_boundary(Boundary.EPOCH_END).write:
-            self.file.mark_outdated()  # the script's end-of-epoch code may change any state
+        if is_epoch:
+            plan = self._handle_boundary(Boundary.EPOCH_END)
+            if plan.write:
+                self.file.mark_outdated()  # the script's end-of-epoch code may change any state
 
     def at_end(self, is_sure: bool) -> None:
         """A loop has ended that may be the last. `is_sure`: the script gave the run's length."""
@@ -194,8 +198,10 @@ class Checkpointer(CheckpointHooks):
             signal_number = signal.SIGTERM
         except KeyboardInterrupt:
             signal_number = signal.SIGINT
-        if signal_number or (self.writes.error is not None and not has_failed):
-            force_exit_code(128 + signal_number if signal_number else 1)
+        if signal_number:
+            force_exit_code(128 + signal_number)
+        elif self.writes.error is not None and not has_failed:
+            force_exit_code(1)
 
     # --- private methods ---
 
@@ -207,7 +213,8 @@ class Checkpointer(CheckpointHooks):
         if not self._is_open():
             return SavePlan()
         signals.hold(self)
-        controller, in_step = self._controller, boundary == Boundary.AFTER_STEP
+        controller = self._controller
+        in_step = boundary == Boundary.AFTER_STEP
         plan = controller.decide(boundary, is_outdated)
         if plan.averages or boundary == Boundary.RUN_END:
             self.file.cancel()  # an upload would compete with the average for the link

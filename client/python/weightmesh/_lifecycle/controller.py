@@ -68,7 +68,7 @@ class Controller:
         self,
         boundary: Boundary,
         is_outdated: bool = False,
-        at_next_save: Callable[[], bool] = bool,
+        at_next_save: Callable[[], bool] = lambda: False,
         **events: int,
     ) -> SavePlan:
         """Returns what to do at this boundary. All ranks get the same plan.
@@ -122,7 +122,7 @@ class Controller:
         self,
         sequel: Sequel,
         announce: Callable[[str], None],
-        release: Callable[[], object] = bool,
+        release: Callable[[], object] = lambda: None,
         make_exit: MakeExit = SystemExit,
     ) -> bool:
         """Waits for the write, and carries out the plan's `sequel`.

@@ -106,7 +106,9 @@ class Writes:
             except RuntimeError:  # Python may start no thread during its exit
                 write.cancellation.is_possible = False
             else:
-                write.thread, self._running, self.is_incomplete = thread, write, False
+                write.thread = thread
+                self._running = write
+                self.is_incomplete = False
                 return
         write.run(save)
         self._report(write)
@@ -117,8 +119,11 @@ class Writes:
         If another replica has written it, `saved` is its result, which is `age` seconds old and
         took `seconds` to write.
         """
-        self._began_at, self.seconds = monotonic() - age, seconds or self.seconds
-        self.saved, self.error, self.is_incomplete = saved or self.saved, None, False
+        self._began_at = monotonic() - age
+        self.seconds = seconds or self.seconds
+        self.saved = saved or self.saved
+        self.error = None
+        self.is_incomplete = False
         if saved is not None:
             self._operator.report_checkpoint(0, *saved)
 
@@ -138,7 +143,8 @@ class Writes:
     def _report(self, write: _Write) -> None:
         """Records the result of a finished write, tells the daemon, and logs a new error."""
         is_new_error = str(write.error) != str(self.error)
-        self.saved, self.error, self.seconds = write.saved or self.saved, write.error, write.seconds
+        self.saved = write.saved or self.saved
+        self.error, self.seconds = write.error, write.seconds
         self.is_incomplete = write.error is not None
         ticket = self._operator.poll_request().ticket if write.ticket is None else write.ticket
         if write.error is not None:

@@ -58,7 +58,8 @@ class GroupWeights(ModuleWeights):
         was_unchanged, self.is_unchanged = self.is_unchanged, False
         if was_unchanged:
             return
-        masters, views = self._masters(self._owners), []  # the optimizer's float32 copies, or None
+        masters = self._masters(self._owners)  # the optimizer's float32 copies, or None
+        views = []
         # A piece is a range of one tensor. If the sync wrote only some, only rank 0 knows which.
         is_whole = self._written is None
         pieces = self._all_pieces if is_whole else self.ranks.on_first(self._written_pieces)

@@ -62,7 +62,8 @@ class Shadows(Dict[str, Shadow]):
     ) -> None:
         """`optimizers` are searched too, whether or not they are among the `parts`."""
         self.parameters = [local_part(each).detach() for each in module.parameters()]
-        self._parts, self._states = parts, {name: x.state_dict() for name, x in parts.items()}
+        self._parts = parts
+        self._states = {name: x.state_dict() for name, x in parts.items()}
         for k, optimizer in enumerate(optimizers):  # not its state_dict, which may be a collective
             states = [getattr(optimizer, "state", {}).get(each) for each in module.parameters()]
             self._states[f".optimizer {k}"] = {"param_groups": (), "state": states}
@@ -72,7 +73,7 @@ class Shadows(Dict[str, Shadow]):
         # The model's own tensors are no shadows, and shared memory counts only once.
         seen = {each.data_ptr() for each in tensors if is_plain_tensor(each)}
         families = collections.defaultdict(list)
-        for path, tensor, is_trained in _leaves(self._states, (), False):
+        for path, tensor, is_trained in _leaves(self._states):
             if tensor.numel() and tensor.data_ptr() not in seen and path[-1] not in _FIRST_MOMENTS:
                 seen.add(tensor.data_ptr())
                 families[_family(path)].append((path, tensor, is_trained))
@@ -89,7 +90,7 @@ class Shadows(Dict[str, Shadow]):
                     written[self[name].part].append(target.copy_(value))
         for key in written.keys() & self._parts.keys():  # a state_dict may have returned copies
             part = self._parts[key]
-            present = {x.data_ptr() for _, x, _ in _leaves(part.state_dict(), (), False)}
+            present = {x.data_ptr() for _, x, _ in _leaves(part.state_dict())}
             if any(each.data_ptr() not in present for each in written[key]):
                 part.load_state_dict(self._states[key])
 
@@ -132,7 +133,7 @@ class Shadows(Dict[str, Shadow]):
 
 
 def _leaves(
-    value: object, path: _Path, is_trained: bool
+    value: object, path: _Path = (), is_trained: bool = False
 ) -> Iterator[tuple[_Path, torch.Tensor, bool]]:
     """Yields (path, tensor, whether it is within an optimizer's state) for a nested value."""
     if torch.is_tensor(value) and is_plain_tensor(local_part(value)):
@@ -150,7 +151,10 @@ def _leaves(
 
 
 def _family(path: _Path) -> _Path:
-    """A key that groups paths which differ only in their indices, or else in their last name."""
+    """A key that groups paths which differ only in their indices, or else in their last name.
+
+    ("adam", "state", 3, "z") gives ("adam", "state", "z"), and ("ema", "fc.bias") gives ("ema",).
+    """
     part, *keys = path
     names = tuple(key for key in keys if isinstance(key, str))
     has_index = len(names) < len(keys)

@@ -61,9 +61,8 @@ class ProcessGroupRanks(Ranks):
                 "this process is not in the group: make the Mesh on the ranks of the group"
             )
         self._group = group
-        self._first = dist.distributed_c10d.get_global_rank(
-            group, 0
-        )  # rank 0's number in the world
+        # Rank 0's number in the world.
+        self._first = dist.distributed_c10d.get_global_rank(group, 0)
         if group not in _gloo_groups:
             _gloo_groups[group] = _new_gloo_group(group, self.count)
         self.gloo = _gloo_groups[group]

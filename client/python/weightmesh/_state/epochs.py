@@ -182,7 +182,9 @@ class EpochSchedules:
 
     def forget_load(self) -> None:
         """Training has resumed, so later scheduler steps are real ones."""
-        self._loaded, self._repeated, self._is_resumed = {}, None, False
+        self._loaded = {}
+        self._repeated = None
+        self._is_resumed = False
 
     def _counts_steps(self, name: StateKey) -> bool:
         """Whether the scheduler is known to step with each optimizer step."""

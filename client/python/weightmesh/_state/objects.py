@@ -16,6 +16,10 @@ state_dict, such as "['groups'][0]". The kinds are:
 - "wrapper": a Tensor subclass that wraps other tensors. The details are its shape and stride.
 - "gaps": the details are [position, key] of each function that was removed from a dict.
 
+For example, {"lr": 0.1, "rule": abs} has the data {"lr": 0.1}, and these notes:
+
+    {"['rule']": ["function", "builtins.abs", {}], " (its functions)": ["gaps", "", [1, "rule"]]}
+
 The writer makes a Split. The loader makes a CodeRestorer from its own state_dict, and calls `join`.
 `lacks` lets the writer find out in advance what a loader would miss.
 """

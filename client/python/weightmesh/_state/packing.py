@@ -40,6 +40,7 @@ STATE = ""
 # All replicas must use the same number. With this many parts most tensors have one of their own, so
 # one changed tensor causes few others to be sent.
 PARTS = 1024
+_STATE_PART = 0
 _LENGTH = struct.Struct("<Q")
 _HUGE_BYTES_MIN = 4 << 20  # NumPy asks for huge pages from the same size on
 _MADV_HUGEPAGE = 14  # Linux's number
@@ -64,7 +65,7 @@ class Packed:
 
         def sink(part: int, size: int) -> Pieces | None:
             """Where to put the winner's `part` of `size` bytes. None: skip it."""
-            if part == 0 and not takes_state:
+            if part == _STATE_PART and not takes_state:
                 return None
             self._readers[part] = _Reader(size)
             return self._readers[part].pieces
@@ -227,7 +228,7 @@ def _host_copy(array: Array) -> Array:
 
 
 def _part_of(name: str) -> int:
-    return 0 if name == STATE else 1 + zlib.crc32(name.encode()) % (PARTS - 1)
+    return _STATE_PART if name == STATE else 1 + zlib.crc32(name.encode()) % (PARTS - 1)
 
 
 def _size(item: memoryview | Array) -> int:

@@ -82,7 +82,8 @@ def warn_of_copies(callbacks: Iterable[object], model: torch.nn.Module) -> list[
     """
     own = {each.data_ptr() for each in model.parameters()}
     trained = [each for each in model.parameters() if each.requires_grad]
-    shapes, without_copy = {each.shape for each in trained}, []
+    shapes = {each.shape for each in trained}
+    without_copy = []
     for callback in callbacks:
         found = [each for each in _tensors_in(callback, _DEPTH_MAX) if each.shape in shapes]
         copies = {each.data_ptr() for each in found} - own

@@ -147,7 +147,8 @@ class FrameworkReplica:
         callbacks: Iterable[object],
         run_steps: Callable[[], int],
     ) -> None:
-        options, (step, record) = settings.options, start
+        options = settings.options
+        step, record = start
         arguments = {**options, "state": {**state, **(options.get("state") or {})}}
         if ranks.count > 1:
             arguments.setdefault("group", torch.distributed.group.WORLD)

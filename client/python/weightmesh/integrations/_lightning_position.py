@@ -57,7 +57,7 @@ def position_at(step: int, known: Position, epoch_batches: float) -> Position:
     if steps == 0:
         return known
     if step == 0:
-        return Position(0, 0, 0, 0, 0, accumulation)
+        return known._replace(step=0, global_step=0, epoch=0, batch=0, total_batch=0)
     # With several optimizers, global_step grows faster than the step. Keep their ratio.
     global_step = round(known.global_step * step / known.step) if known.step else step
     if math.isinf(epoch_batches):
@@ -85,7 +85,8 @@ def max_epochs(trainer: pl.Trainer) -> int:
 
 def last_step(trainer: pl.Trainer, now: Position) -> float:
     """The step at which max_steps or max_epochs ends the training. Infinite if neither does."""
-    ends, batches = [math.inf], trainer.num_training_batches
+    ends = [math.inf]
+    batches = trainer.num_training_batches
     if trainer.max_steps >= 0:  # it counts in units of global_step
         ends.append(math.ceil(trainer.max_steps * max(now.step, 1) / max(now.global_step, 1)))
     if max_epochs(trainer) >= 0 and not math.isinf(batches):

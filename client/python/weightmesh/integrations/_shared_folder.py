@@ -26,6 +26,7 @@ _log = logging.getLogger("weightmesh")
 
 # A framework's bookkeeping about its files, such as which is the best. It is stored as JSON.
 Notes = Dict[str, Any]
+_RUN_ID, _SHARED_STEP = 0, 1  # indices into a ModelVersion, which JSON stores as a list
 
 
 class SharedFolder:
@@ -46,7 +47,9 @@ class SharedFolder:
 
         A save of a later step must be from an earlier job of the same name, so it is ignored.
         """
-        self._known = {kind: old for kind, old in self._known.items() if old["version"][1] > step}
+        self._known = {
+            kind: old for kind, old in self._known.items() if old["version"][_SHARED_STEP] > step
+        }
 
     def held(self) -> ContextManager[None]:
         """Keeps other replicas from saving during the block."""
@@ -68,7 +71,7 @@ class SharedFolder:
             saves = self._read()
             last = saves.get(kind)
             is_news = last != self._known.get(kind)
-            if last and is_news and last["version"][0] == version.run_id:
+            if last and is_news and last["version"][_RUN_ID] == version.run_id:
                 follow(last["notes"])
                 if not version.is_ahead_of(ModelVersion(*last["version"])):
                     # Warn if this replica has trained alone, because those steps are not saved.
