@@ -21,7 +21,7 @@ import fsspec
 import numpy
 
 from checkpoint.buckets import Bucket
-from checkpoint.saver_test import CheckpointTest, full_disk, new_model, stored
+from checkpoint.saver_test import EVERY_SECONDS, CheckpointTest, full_disk, new_model, stored
 from launcher.launcher_test import FIRST, LauncherTest, python
 from launcher.launches import eventually
 from meshes import SECONDS_MAX
@@ -99,12 +99,13 @@ class Urls(CheckpointTest):
                 self.assertEqual(len(system.ls(path, refresh=True)), 1)
 
     def test_a_broken_upload_keeps_the_object_and_the_training_goes_on(self):
+        # The upload has parts of 5 MiB (buckets.py), so this needs a second one, which is refused.
         state = {"large": Part(x=numpy.zeros(6 << 20, "b"))}
         with self.assertLogs("weightmesh", "ERROR") as logs, self.start(state=state) as mesh:
             self.learn(mesh)
             mesh.save(URL)
             BUCKET.refuses = "partNumber=2"
-            self.learn(mesh, seconds=600)
+            self.learn(mesh, seconds=EVERY_SECONDS)
             self.repeat(lambda: self.learn(mesh), until=lambda _: logs.output)
             self.assertEqual((BUCKET.names(), in_bucket()), (["run.npz"], (1, 1)))
             self.assertNotIn("Uploads", BUCKET.client.list_multipart_uploads(Bucket="runs"))
@@ -170,7 +171,7 @@ class Urls(CheckpointTest):
             BUCKET.holds_once = "partNumber"
             for epoch, steps in mesh.epochs(4, 1):
                 for _ in steps:
-                    self.learn(mesh, seconds=600)
+                    self.learn(mesh, seconds=EVERY_SECONDS)
                 if epoch == 0:
                     upload = mesh._checkpointer.writes._running.thread
                     eventually(lambda: not BUCKET.holds_once, str)
@@ -187,7 +188,7 @@ class Urls(CheckpointTest):
         with self.start() as mesh:
             with mock.patch.object(lease.Lease, "wait", lambda *_: answers.wait(SECONDS_MAX)):
                 for _ in range(3):
-                    self.learn(mesh, seconds=600)
+                    self.learn(mesh, seconds=EVERY_SECONDS)
                 self.assertFalse(mesh._checkpointer.file.election.is_over)
             answers.set()
 

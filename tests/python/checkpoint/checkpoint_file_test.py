@@ -73,7 +73,7 @@ class EitherKind:
 
     def test_the_record_of_the_course_comes_back(self):
         course = {"warm_up": 1000, "curve": [1.5, None]}
-        write_checkpoint(self.path, self.model(1), at_step(1, self.state(), course), 0.0)
+        write_checkpoint(self.path, self.model(1), at_step(1, self.state(), course), since=0.0)
         found = read_checkpoint(self.path, self.model(0))
         assert_same((found.state, found.course), (self.state(), course))
 
@@ -93,10 +93,10 @@ class EitherKind:
         bias = (model if isinstance(model, dict) else model.state_dict())["0.bias"]
         bias[1] = float("nan")
         with self.assertRaisesRegex(ValueError, "0.bias holds NaN"):
-            write_checkpoint(self.path, model, at_step(2, {}), 0)
+            write_checkpoint(self.path, model, at_step(2, {}), since=0)
         self.assert_holds(1)
         bias[1] = -float("inf")
-        self.assertTrue(write_checkpoint(self.path, model, at_step(2, {}), 0))
+        self.assertTrue(write_checkpoint(self.path, model, at_step(2, {}), since=0))
 
     def test_only_a_later_step_of_this_run_and_of_this_start_is_kept(self):
         since = time.time()
@@ -111,11 +111,11 @@ class EitherKind:
     def test_a_writer_that_is_overtaken_keeps_the_later_step(self):
         commit = _draft.Draft.commit
 
-        def overtake(draft, is_superseded):
+        def overtake(draft, may_replace):
             with mock.patch.object(_draft.Draft, "commit", commit):
                 self.assertTrue(self.write(6))
             self.assertTrue(draft.location.exists())
-            return commit(draft, is_superseded)
+            return commit(draft, may_replace)
 
         with mock.patch.object(_draft.Draft, "commit", overtake):
             self.assertFalse(self.write(5))

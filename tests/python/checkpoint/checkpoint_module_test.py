@@ -48,7 +48,7 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
         model(torch.randn(4, 2)).sum().backward()
         optimizer.step()
         state = {"adam": optimizer.state_dict(), **state_without_torch()}
-        write_checkpoint(self.path, model, at_step(3, state), 0)
+        write_checkpoint(self.path, model, at_step(3, state), since=0)
         found = torch.load(self.path)
         self.assertEqual([found[name] for name in ("format", "run_id", "step")], [1, "run", 3])
         assert_same(found["model"], model.state_dict())
@@ -73,7 +73,7 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
 
         saved, model = Unusual({numpy.int8(1)}), Unusual(None)
         address = model.a.data_ptr()
-        write_checkpoint(self.path, saved, at_step(1, {}), 0)
+        write_checkpoint(self.path, saved, at_step(1, {}), since=0)
         read_checkpoint(self.path, model)
         assert_same(model.state_dict(), saved.state_dict())
         self.assertEqual((model.a.data_ptr(), model.b.data_ptr()), (address, address))
@@ -82,14 +82,14 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
         trained, fresh = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
         trained.register_buffer("queue", torch.arange(5.0))
         fresh.register_buffer("queue", torch.zeros(0))
-        write_checkpoint(self.path, trained, at_step(3, {}), 0)
+        write_checkpoint(self.path, trained, at_step(3, {}), since=0)
         read_checkpoint(self.path, fresh)
         assert_same(fresh.state_dict(), trained.state_dict())
 
     def test_missing_and_extra_tensors_are_named(self):
-        write_checkpoint(self.path, network(1)[:1], at_step(1, {}), 0)
+        write_checkpoint(self.path, network(1)[:1], at_step(1, {}), since=0)
         self.assert_refused("another model: it lacks 1.weight")
-        write_checkpoint(self.path, network(1).append(torch.nn.PReLU()), at_step(1, {}), 0)
+        write_checkpoint(self.path, network(1).append(torch.nn.PReLU()), at_step(1, {}), since=0)
         self.assert_refused("another model: it has 2.weight")
 
     def test_other_files_of_pytorch_are_foreign_and_no_code_runs(self):
@@ -114,7 +114,7 @@ class Modules(checkpoint_file_test.EitherKind, unittest.TestCase):
 class Arrays(unittest.TestCase):
     def test_their_state_may_hold_tensors(self):
         path = self.enterContext(tempfile.TemporaryDirectory()) + "/model.npz"
-        write_checkpoint(path, {}, at_step(1, state_with_torch()), 0)
+        write_checkpoint(path, {}, at_step(1, state_with_torch()), since=0)
         assert_same(read_checkpoint(path, {}).state, state_with_torch())
 
     # PyTorch is installed here, so this test can show that it is not imported needlessly.

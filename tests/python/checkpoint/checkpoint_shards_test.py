@@ -68,7 +68,7 @@ class Shards(GroupsTest):
 
     def test_the_record_of_the_course_comes_back(self):
         def work(group, rank):
-            write_checkpoint(self.path, sharded(1), at_step(1, {}, {"warm_up": 1000}), 0.0)
+            write_checkpoint(self.path, sharded(1), at_step(1, {}, {"warm_up": 1000}), since=0.0)
             return read_checkpoint(self.path, sharded(0)).course
 
         self.assertEqual(self.run_groups(work, groups=1), [[{"warm_up": 1000}] * 2])
@@ -80,7 +80,7 @@ class Shards(GroupsTest):
             path = self.folder / str(rank // 2)
             save = mock.Mock(wraps=_checkpoint_shards.save)
             with mock.patch.object(_checkpoint_shards, "save", save):
-                write_checkpoint(path, saved, at_step(1, {}), 0.0)
+                write_checkpoint(path, saved, at_step(1, {}), since=0.0)
             self.assertIsNot(save.call_args.kwargs["process_group"], devices.get_group())
             with mock.patch.object(torch, "__version__", "2.6.0"):
                 if rank >= 2:
@@ -104,7 +104,7 @@ class Shards(GroupsTest):
             self.assertIsNone(read_checkpoint(self.path, models[1]))
             learn(models[0], saved)
             state = {"adam": saved.state_dict(), **state_without_torch()}
-            self.assertTrue(write_checkpoint(self.path, models[0], at_step(1, state), 0))
+            self.assertTrue(write_checkpoint(self.path, models[0], at_step(1, state), since=0))
             found = read_checkpoint(self.path, models[1]).state
             assert_same(found, state)
             fresh.load_state_dict(found["adam"])
@@ -174,13 +174,13 @@ class Shards(GroupsTest):
             if rank == 1:
                 model.state_dict()["0.bias"].to_local().fill_(float("nan"))
             with self.assertRaisesRegex(ValueError, "0.bias holds NaN"):
-                write_checkpoint(self.path, model, at_step(2, {}), 0)
+                write_checkpoint(self.path, model, at_step(2, {}), since=0)
             limits = resource.getrlimit(resource.RLIMIT_FSIZE)
             if rank == 1:
                 resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, limits[1]))
             try:
                 with self.assertRaisesRegex(OSError, "cannot write the checkpoint"):
-                    write_checkpoint(self.path, sharded(2, width=10_000), at_step(2, {}), 0)
+                    write_checkpoint(self.path, sharded(2, width=10_000), at_step(2, {}), since=0)
             finally:
                 resource.setrlimit(resource.RLIMIT_FSIZE, limits)
             self.assert_holds(1)

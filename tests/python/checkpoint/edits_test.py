@@ -66,8 +66,13 @@ class Edits(MeshTest):
         return model, state
 
     def train(self, built, stop, in_step=lambda step, groups: None, **options):
-        """Trains to `stop`, and returns each step's settings. No `options` means no Mesh."""
-        (model, state), found, self.runs = built, {}, self.runs + 1
+        """Trains to `stop`, and returns each step's settings. No `options` means no Mesh.
+
+        result[step][group] is [lr, weight_decay, *betas].
+        """
+        model, state = built
+        found = {}
+        self.runs += 1
         optimizer, scheduler = state["optimizer"], state.get("scheduler")
         mesh = mock.MagicMock(until=range)
         if options:
@@ -78,8 +83,10 @@ class Edits(MeshTest):
                 found[step] = [[x["lr"], x["weight_decay"], *x.get("betas", ())] for x in groups]
                 model(torch.ones(2)).sum().backward()
                 optimizer.step()
-                if scheduler:
-                    scheduler.step(*[1.0] * hasattr(scheduler, "patience"))
+                if hasattr(scheduler, "patience"):
+                    scheduler.step(1.0)  # a constant loss, and so a plateau
+                elif scheduler:
+                    scheduler.step()
                 in_step(step, groups)
                 mesh.step()
         return found
@@ -138,7 +145,8 @@ class Edits(MeshTest):
 
     def test_a_second_mesh_of_the_process_sees_no_edit(self):
         def change(step, groups):
-            groups[0]["lr"] /= 1 + (step == 2)
+            if step == 2:
+                groups[0]["lr"] /= 2
 
         built, path = self.build("none"), self.folder / "model"
         for each, stop in (built, 5), (built, 10), (self.build("none"), 15):

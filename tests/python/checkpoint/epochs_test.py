@@ -67,7 +67,7 @@ class Epochs(CheckpointTest):
             donor.watch()
         for moves, epoch in (0, 1), (1, 0):  # an old state; the script ends an epoch that is over
             state = State({"s": (schedule := Scheduler())})
-            state.load(donor.dump(False), {}, 2, False)
+            state.load(donor.dump(in_step=False), large={}, steps_since=2, in_step=False)
             schedule.last_epoch += moves
             state.epochs.begin_epoch(epoch)
             self.assertEqual(schedule.last_epoch, epoch)
@@ -82,9 +82,11 @@ class PastStops(CheckpointTest):
                 for _ in m.until(stop):
                     self.learn(m)
                     count = schedule.last_epoch
-                schedule.last_epoch += not saves_first
+                if not saves_first:
+                    schedule.last_epoch += 1
                 m.save(self.folder / name.format(stop))
-                schedule.last_epoch += saves_first
+                if saves_first:
+                    schedule.last_epoch += 1
         return count
 
     def test_the_file_of_a_past_stop_stays_and_a_missing_one_is_named(self):
@@ -128,16 +130,16 @@ class Part:
 class Readers(CheckpointTest):
     def test_a_joiner_keeps_a_loader_that_has_a_seed(self):
         own = Part(seed=0, position=0)
-        dump = State({"loader": Part(seed=5, position=9)}).dump(False)
+        dump = State({"loader": Part(seed=5, position=9)}).dump(in_step=False)
         with self.assertNoLogs("weightmesh", "WARNING"):
-            State({"loader": own}).load(dump, {}, 0, False)
+            State({"loader": own}).load(dump, large={}, steps_since=0, in_step=False)
         self.assertEqual(own.state, {"seed": 0, "position": 0})
 
     def test_a_mere_position_and_a_seed_among_other_state_travel_with_a_warning(self):
         for name, key in ("loader", "position"), ("progress", "seed"):
-            own, dump = Part(**{key: 0}), State({name: Part(**{key: 9})}).dump(False)
+            own, dump = Part(**{key: 0}), State({name: Part(**{key: 9})}).dump(in_step=False)
             with self.assertLogs("weightmesh", "WARNING") as logs:
-                State({name: own}).load(dump, {}, 0, False)
+                State({name: own}).load(dump, large={}, steps_since=0, in_step=False)
             self.assertEqual(own.state, {key: 9})
             self.assertIn("same batches", logs.output[0])
 

@@ -100,12 +100,12 @@ class Writer(DaemonTest):
                 self.assertEqual(self.ask(writer, successor), [False, True])
 
     def test_only_a_writer_of_another_run_is_worth_a_warning(self) -> None:
-        self.assertEqual(
-            self.ask(self.start(lambda: _writer.announce(VersionTracker("a", 0, 0)))), [True]
-        )
+        first = VersionTracker("a", shared_step=0, began_at=0)
+        self.assertEqual(self.ask(self.start(lambda: _writer.announce(first))), [True])
         self.enterContext(mock.patch.dict(_writer._folders))
         for run_id, expected in ("a", self.assertNoLogs), ("b", self.assertLogs):
-            own = mock.patch.object(_writer, "_tracker", VersionTracker(run_id, 0, 0))
+            tracker = VersionTracker(run_id, shared_step=0, began_at=0)
+            own = mock.patch.object(_writer, "_tracker", tracker)
             with own, expected("weightmesh"):
                 self.assertFalse(weightmesh.is_writer(self.folder))
 
@@ -140,7 +140,8 @@ class Writer(DaemonTest):
                 return folder.try_acquire(tracker)
 
         late, member = (
-            (_writer._Folder(self.folder), VersionTracker("run", 9, 0)) for _ in range(2)
+            (_writer._Folder(self.folder), VersionTracker("run", shared_step=9, began_at=0))
+            for _ in range(2)
         )
         self.addCleanup(_folder._release_all)
         self.assertTrue(ask(*late))

@@ -8,6 +8,7 @@ a replica that is there when the run begins, and a *joiner* comes later. To *sta
 ignore the checkpoints on request.
 """
 
+import collections
 import io
 import shutil
 import unittest
@@ -17,6 +18,9 @@ import numpy
 
 from checkpoint.checkpoint_samples import FOLDER
 from meshes import MeshTest, Scheduler, in_threads, move_step
+
+# How a replica begins, right after it has entered its run.
+Began = collections.namedtuple("Began", "step weight scheduler_count data_position")
 
 
 class Loader:
@@ -53,8 +57,7 @@ class JobTest(MeshTest):
 
         `only` has more options for some names.
 
-        Returns how each has begun: its step, its weight, its scheduler's count and its data
-        position.
+        Each letter of `names` is one name. Returns a Began for each.
         """
         options = {"run_id": self.new_run(), "replicas_min": len(names), **options}
 
@@ -62,7 +65,7 @@ class JobTest(MeshTest):
             mesh, weights, state = self.enter(name, **options, **(only or {}).get(name, {}))
             with mesh:
                 schedule, loader = state.values()
-                began = mesh.steps, float(weights[0]), schedule.last_epoch, loader.position
+                began = Began(mesh.steps, float(weights[0]), schedule.last_epoch, loader.position)
                 for _ in mesh.until(stop) if stop else ():
                     weights += gain
                     loader.position += 1
@@ -73,6 +76,8 @@ class JobTest(MeshTest):
         return in_threads(work, *names)
 
     def files(self):
+        """Each file's first weight. A file that was moved aside is named as "c.RUN-step-50"."""
+
         def weight(path):
             try:
                 return float(numpy.load(io.BytesIO(path.read_bytes()))["model.w"][0])
@@ -223,7 +228,7 @@ class Joiners(JobTest):
         self.far("b", gain=5, run_id="same")
         run, weights, _ = self.enter("a", run_id="same")
         self.assertEqual((self.join(run, "b"), weights[0]), (5, 5))
-        self.assertEqual([began[1] for began in self.job("ab")], [5, 5])
+        self.assertEqual([began.weight for began in self.job("ab")], [5, 5])
 
     def test_a_file_from_before_the_job_has_started_over_yields_and_is_kept(self):
         self.far("b", gain=-1, run_id="same")
@@ -238,7 +243,7 @@ class Joiners(JobTest):
             self.assertEqual(self.join(run, "b", start_over="late"), 10)
         self.assertIn("instead of starting over", "".join(log.output))
         restarted = self.job("ab", only={"b": {"start_over": "late"}})
-        self.assertEqual([began[1] for began in restarted], [10, 10])
+        self.assertEqual([began.weight for began in restarted], [10, 10])
 
 
 class StartingOver(JobTest):
@@ -251,8 +256,8 @@ class StartingOver(JobTest):
                 only = {"b": {"start_over": "second"}}
                 self.assertEqual(self.job("abc", 5, only=only, **options), [(0, 0, 0, 0)] * 3)
                 self.assertEqual({k: x for k, x in self.files().items() if "." in k}, old)
-                self.assertEqual({x[0] for x in self.job("abc", only=only, **options)}, {5})
-                self.assertEqual({x[0] for x in self.job("abc", start_over="3", **options)}, {0})
+                self.assertEqual({x.step for x in self.job("abc", only=only, **options)}, {5})
+                self.assertEqual({x.step for x in self.job("abc", start_over="3", **options)}, {0})
 
     def test_it_does_not_repeat_although_the_asking_replica_has_lost_its_file(self):
         only = {"a": {"start_over": "second"}}
@@ -265,7 +270,7 @@ class StartingOver(JobTest):
         for name, options, step in ("a", {}, 3), ("a", {}, 9), ("a", {"start_over": "2"}, 3):
             only = {k: {"resume": self.folder / "x", "checkpoint": self.folder / k} for k in "ab"}
             only[name].update(options)
-            self.assertEqual({began[0] for began in self.job("ab", 9, only=only)}, {step})
+            self.assertEqual({began.step for began in self.job("ab", 9, only=only)}, {step})
         self.assertEqual(sorted(self.files().values()), [30, 36, 36, 36, 36])
 
     def test_it_needs_a_name(self):

@@ -22,8 +22,9 @@ class Quantized(torch.nn.Module):
 
     def __init__(self, code=1, scale=1.0, offset=0, size=8):
         super().__init__()
-        self.weight = torch.nn.Parameter(torch.full([size], code, dtype=torch.uint8), False)
-        self.teacher = torch.nn.Parameter(torch.zeros(100_000), False)
+        codes = torch.full([size], code, dtype=torch.uint8)
+        self.weight = torch.nn.Parameter(codes, requires_grad=False)
+        self.teacher = torch.nn.Parameter(torch.zeros(100_000), requires_grad=False)
         self.adapter = torch.nn.Parameter(torch.randn(3))
         self.scale, self.offset = torch.tensor(scale), offset
 
@@ -45,7 +46,9 @@ class ModelTest(WarningTest):
         """Calls change(), saves twice, and returns the warnings of both saves."""
         with self.alone(model) as mesh:
             change()
-            return self.warnings_of(lambda: [mesh.save(self.path, False, **options) for _ in "ab"])
+            return self.warnings_of(
+                lambda: [mesh.save(self.path, average=False, **options) for _ in range(2)]
+            )
 
     def assert_resumes(self, fresh, saved):
         self.alone(fresh, resume=self.path).leave()
@@ -117,10 +120,10 @@ class Entries(ModelTest):
 
     def test_the_first_save_names_what_cannot_come_back(self):
         model = Quantized()
-        (told,) = self.save(model, lambda: setattr(model, "offset", 1))
-        self.assertIn("cannot restore the model's weight.packed: it has changed", told)
-        (told,) = self.save(model, lambda: model.register_buffer("late", torch.ones(1)))
-        self.assertIn("cannot restore the model's late: the model has gained", told)
+        (warning,) = self.save(model, lambda: setattr(model, "offset", 1))
+        self.assertIn("cannot restore the model's weight.packed: it has changed", warning)
+        (warning,) = self.save(model, lambda: model.register_buffer("late", torch.ones(1)))
+        self.assertIn("cannot restore the model's late: the model has gained", warning)
 
 
 class Base(ModelTest):
@@ -170,8 +173,8 @@ class Base(ModelTest):
 
     def test_a_large_one_is_told_once_unless_the_script_has_chosen(self):
         model = Quantized(size=20_000_000)
-        (told,) = self.save(model)
-        self.assertRegex(told, "20 MB are frozen.*frozen=False")
+        (warning,) = self.save(model)
+        self.assertRegex(warning, "20 MB are frozen.*frozen=False")
         self.assertEqual(self.save(model, frozen=True), [])
         self.assertIn("weight", self.stored())
         self.assertEqual(self.save(model, lambda: model.weight.data.add_(1)), [])

@@ -18,6 +18,8 @@ from meshes import SECONDS_MAX, MeshTest, Scheduler
 from weightmesh._checkpoint.files import ArrayFile
 from weightmesh._native.replica import Replica
 
+EVERY_SECONDS = 600  # the default of checkpoint_every; a step of this length makes a write due
+
 
 def new_model():
     return {"w": numpy.zeros(100, numpy.float32)}
@@ -66,7 +68,7 @@ class Keeper(CheckpointTest):
             found = []
             for _ in mesh.until(7):
                 found.append(self.written(mesh))
-                self.learn(mesh, seconds=200)
+                self.learn(mesh, seconds=EVERY_SECONDS // 3)
             self.assertEqual(found, [None, None, None, 3, 3, 3, 6])
             self.assertEqual(stored(self.path), (7, 7))
         with self.assertNoLogs("weightmesh", "WARNING"), self.start() as mesh:
@@ -106,7 +108,7 @@ class Keeper(CheckpointTest):
             with full_disk():
                 for _ in mesh.until(5):
                     self.assertEqual(self.written(mesh), 1)
-                    self.learn(mesh, seconds=600)
+                    self.learn(mesh, seconds=EVERY_SECONDS)
             for _ in mesh.until(7, total=10):
                 self.learn(mesh, seconds=60)
             self.assertEqual(self.written(mesh), 6)
@@ -137,7 +139,7 @@ class Keeper(CheckpointTest):
         first, second = Scheduler(), Scheduler()
         with self.assertRaises(KeyError), self.start(state={"s": first}) as mesh:
             for _ in range(4):
-                self.learn(mesh, seconds=200)
+                self.learn(mesh, seconds=EVERY_SECONDS // 3)
                 first.step()
             raise KeyError
         with self.start(state={"s": second}) as mesh:
@@ -164,10 +166,13 @@ class Keeper(CheckpointTest):
                     self.learn(mesh)
             return began, stored(self.path)[0]
 
-        found = [job(2, True), job(2, False), job(1, True), job(6, True)]
-        self.assertEqual(found, [(0, 2), (2, 4), (4, 4), (4, 4)])
+        # Each job gives the step at which it began, and the step that it leaves at `self.path`.
+        self.assertEqual(job(2, is_quantized=True), (0, 2))
+        self.assertEqual(job(2, is_quantized=False), (2, 4))
+        self.assertEqual(job(1, is_quantized=True), (4, 4))
+        self.assertEqual(job(6, is_quantized=True), (4, 4))  # step 10 goes to PATH.quantized
         with self.assertLogs("weightmesh", "WARNING"):  # the exact file lacks most of the training
-            self.assertEqual(job(1, False), (10, 11))
+            self.assertEqual(job(1, is_quantized=False), (10, 11))
 
     def test_resume_serves_only_for_the_first_start(self):
         with self.start(checkpoint=self.folder / "base") as mesh:

@@ -17,6 +17,7 @@ from meshes import PATIENT, SECONDS_MAX
 
 import weightmesh
 
+# `number` is a signal, which the script sends to itself during the third of its nine steps.
 PRELUDE = """
 import os, sys, threading, time, numpy
 from signal import *
@@ -36,10 +37,14 @@ def train(mesh, number=0):
     for _ in mesh.until(9):
         learn(mesh, number)
 """
+# Exit codes: 128 + N after an orderly exit for signal N, and -N if the signal ends the process.
 TERM, USR1, KILLED = 128 + signal.SIGTERM, 128 + signal.SIGUSR1, -signal.SIGTERM
 INTERRUPTED = -signal.SIGINT
+NO_FILE = False  # in place of the checkpoint's step
 # A line of script that removes the delays in the handling of Ctrl-C.
-HASTY = "from weightmesh._lifecycle import interrupt as i; i._DELAY_SECONDS_MIN=i._ECHO_SECONDS=0"
+NO_DELAYS = (
+    "from weightmesh._lifecycle import interrupt as i; i._DELAY_SECONDS_MIN=i._ECHO_SECONDS=0"
+)
 
 
 class Signals(CheckpointTest):
@@ -105,11 +110,11 @@ class Signals(CheckpointTest):
         loop = "mesh = start()", "for _ in mesh.until(9): learn(mesh); break"
         self.check(0, 1, *loop)
         self.check(KILLED, 1, *loop, "raise_signal(SIGTERM); print('on')")
-        self.check(1, False, *loop, "raise KeyError")
+        self.check(1, NO_FILE, *loop, "raise KeyError")
 
     def test_a_model_that_could_not_be_written_fails_the_script(self):
         patch = "ArrayFile._dump = lambda *_: os.close(-1)"
-        self.check(1, False, patch, "train(start()); print('on')", prints="on")
+        self.check(1, NO_FILE, patch, "train(start()); print('on')", prints="on")
 
     def test_a_closed_terminal_saves_unless_the_script_uses_that_signal(self):
         self.check(128 + signal.SIGHUP, 3, "train(start(), SIGHUP)")
@@ -135,14 +140,14 @@ class Signals(CheckpointTest):
         self.check(INTERRUPTED, 3, own, "train(mesh, SIGINT)")
 
     def test_ctrl_c_ends_a_step_that_hangs_and_a_loop_that_breaks(self):
-        loop = HASTY, "mesh = start()", "for step in mesh.until(9):"
+        loop = NO_DELAYS, "mesh = start()", "for step in mesh.until(9):"
         hang, leave = "raise_signal(SIGINT); time.sleep(600)", "raise_signal(SIGINT); break"
         self.check(INTERRUPTED, 2, *loop, f" if step == 2: {hang}", " learn(mesh)")
         self.check(INTERRUPTED, 1, *loop[1:], f" learn(mesh); {leave}", "time.sleep(600)")
 
     def test_a_second_ctrl_c_ends_the_write_and_leaves_the_earlier_file(self):
         slow = "ArrayFile._dump = lambda *_: raise_signal(SIGINT) or time.sleep(600)"
-        first = HASTY, "mesh = start(); learn(mesh); mesh.save(PATH)"
+        first = NO_DELAYS, "mesh = start(); learn(mesh); mesh.save(PATH)"
         self.check(INTERRUPTED, 1, *first, slow, "train(mesh, SIGINT)")
         self.assertEqual(list(self.folder.glob(f"*{self.path.name}*")), [self.path])
 

@@ -26,7 +26,7 @@ RARE = {"local_steps": 100, "local_steps_from": 0}
 
 
 def epochs(mesh):
-    return (turns for _, turns in mesh.epochs(4, 10))
+    return (iterations for _, iterations in mesh.epochs(4, 10))
 
 
 def stops(mesh):
@@ -34,14 +34,14 @@ def stops(mesh):
 
 
 class Steering(CheckpointTest):
-    def ask(self, *words):
+    def start_ctl(self, *words):
         command = BUILD / "bin/weightmeshctl", f"--daemon={self.daemon.address}", *words
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         return self.start_process(command, **pipes)
 
     def learn_until_answer(self, mesh, *words):
         """Runs weightmeshctl, and trains until it ends. Returns its exit code and its output."""
-        asked = self.ask(*words)
+        asked = self.start_ctl(*words)
         self.repeat(lambda: self.learn(mesh), until=lambda _: asked.poll() is not None)
         return asked.returncode, asked.stdout.read()
 
@@ -54,7 +54,7 @@ class Steering(CheckpointTest):
                 (saved,) = json.loads(text)["replicas"]
                 self.assertEqual(saved["path"], str(self.path))
                 self.assertEqual(stored(self.path), (int(saved["step"]),) * 2)
-            events = self.ask("events").communicate()[0]
+            events = self.start_ctl("events").communicate()[0]
         self.assertEqual(events.count("asks run job-1 for a checkpoint"), 2, events)
         self.assertIn(f"has saved step {saved['step']} to {self.path}", events)
 
@@ -72,7 +72,7 @@ class Steering(CheckpointTest):
                 code, text = self.learn_until_answer(mesh, "stop")
             self.assertEqual(code, 1)
             self.assertIn("No space", text)
-            asked = self.ask("stop")
+            asked = self.start_ctl("stop")
             with self.assertRaises(SystemExit) as raised:
                 self.repeat(lambda: self.learn(mesh), until=lambda _: False)
         self.assertEqual((raised.exception.code, asked.wait()), (STOPPED, 0))
@@ -83,10 +83,10 @@ class Steering(CheckpointTest):
             replica = mesh._replica
             replica.poll_request()
             self.learn(mesh)
-            waiting = self.ask("stop", "--at-next-save")
+            waiting = self.start_ctl("stop", "--at-next-save")
             self.repeat(replica.poll_request, until=lambda request: request.stops)
             self.assertTrue(replica.stops_at_next_save())
-            plain = self.ask("stop")
+            plain = self.start_ctl("stop")
             self.repeat(replica.poll_request, until=lambda _: not replica.stops_at_next_save())
             ticket, stops_now = replica.poll_request()
             self.assertTrue(stops_now)
@@ -95,20 +95,21 @@ class Steering(CheckpointTest):
             for asked in waiting, plain:
                 self.assertIn("repeats steps 151 to 247", asked.communicate()[0])
             replica.report_checkpoint(0, 248, "whole.pt")
-            self.assertIn("step 248; start the trainers again", self.ask("stop").communicate()[0])
+            output = self.start_ctl("stop").communicate()[0]
+            self.assertIn("step 248; start the trainers again", output)
 
     def stop_three(self, name, **options):
         """Replica k adds k in each step. Returns the step of the stop, and the saved weight."""
         paths = [self.folder / f"{name}-{k}.npz" for k in range(3)]
         asked = []
-        trains = threading.Barrier(3, action=lambda: asked.append(self.ask("stop")))
+        trains = threading.Barrier(3, action=lambda: asked.append(self.start_ctl("stop")))
 
         def work(k):
             model = new_model()
             mesh = self.mesh(model, f"r{k}", replicas_min=3, checkpoint=paths[k], **options)
             with self.assertRaises(SystemExit):
-                for turn, _ in enumerate(mesh.until(10**9)):
-                    if turn == 0:
+                for iteration, _ in enumerate(mesh.until(10**9)):
+                    if iteration == 0:
                         trains.wait()
                     model["w"] += k
                     mesh.step()
@@ -142,15 +143,15 @@ class Steering(CheckpointTest):
         """
         paths = [self.folder / f"{name}-{k}.npz" for k in range(len(steps))]
         asked = []
-        arrived = threading.Barrier(len(steps), action=lambda: asked.append(self.ask("stop")))
+        arrived = threading.Barrier(len(steps), action=lambda: asked.append(self.start_ctl("stop")))
 
         def work(k):
             schedule = Scheduler()
             options = {"run_id": name, "replicas_min": len(steps), "checkpoint": paths[k], **RARE}
             mesh = self.mesh(new_model(), f"r{k}", state={"s": schedule}, **options)
             with self.assertRaises(SystemExit):
-                for turns in loops(mesh):
-                    for _ in turns:
+                for iterations in loops(mesh):
+                    for _ in iterations:
                         mesh.step()
                         if mesh.steps == steps[k]:
                             arrived.wait()
@@ -166,8 +167,8 @@ class Steering(CheckpointTest):
         """Returns the scheduler's count in each step up to `last`."""
         schedule, counts = Scheduler(), {}
         with self.start(checkpoint=path, state={"s": schedule}, **RARE) as mesh:
-            for turns in loops(mesh):
-                for step in turns:
+            for iterations in loops(mesh):
+                for step in iterations:
                     counts[step] = schedule.last_epoch
                     mesh.step()
                     if step == last:
@@ -188,7 +189,7 @@ class Steering(CheckpointTest):
     def test_a_drained_daemon_is_shown_and_takes_its_trainer_back(self):
         with self.assertLogs("weightmesh", "WARNING"), self.start() as mesh:
             self.assertEqual(self.learn_until_answer(mesh, "drain")[0], 0)
-            self.assertIn("drained, this daemon", self.ask("topology").communicate()[0])
+            self.assertIn("drained, this daemon", self.start_ctl("topology").communicate()[0])
             code, text = self.learn_until_answer(mesh, "undrain")
             self.assertEqual(code, 0, text)
             self.repeat(lambda: self.learn(mesh), until=lambda _: mesh.status == "training")

@@ -17,7 +17,7 @@ from unittest import mock
 
 import numpy
 
-from checkpoint.saver_test import CheckpointTest, new_model, stored
+from checkpoint.saver_test import EVERY_SECONDS, CheckpointTest, new_model, stored
 from meshes import SECONDS_MAX, in_threads
 
 from weightmesh._checkpoint import capture, lease
@@ -61,8 +61,12 @@ class Writers(WritesTest):
                 return stored(self.path)[0]
             return 0
 
+        def wait_together(*arguments):
+            asked.wait()
+            return wait(*arguments)
+
         dumps = self.watch_dumps(fail)
-        with mock.patch.object(lease.Lease, "wait", lambda *x: (asked.wait(), wait(*x))[1]):
+        with mock.patch.object(lease.Lease, "wait", wait_together):
             return sorted(self.train([new_model() for _ in "abc"], work)), len(dumps)
 
     def test_one_replica_saves_and_the_others_wait_for_its_file(self):
@@ -89,7 +93,7 @@ class Writers(WritesTest):
         for mesh in meshes:
             self.addCleanup(mesh.leave)
         for step, alive in (1, meshes), (2, meshes), (3, meshes[1:]):
-            self.clock.seconds += 600
+            self.clock.seconds += EVERY_SECONDS
             for mesh in alive:
                 mesh.step()
                 mesh._checkpointer.file.wait()
@@ -120,7 +124,7 @@ class Costs(WritesTest):
 
     def test_only_a_write_beside_the_training_copies(self):
         copies, mesh = self.watch_dumps(self.is_copy), self.start()
-        self.learn(mesh, seconds=600)
+        self.learn(mesh, seconds=EVERY_SECONDS)
         signal.raise_signal(signal.SIGUSR1)
         with self.assertLogs("weightmesh"), self.assertRaises(SystemExit):
             self.learn(mesh)
@@ -128,11 +132,12 @@ class Costs(WritesTest):
 
     def test_without_room_for_a_copy_the_training_waits(self):
         self.assertTrue(0 < capture._free_bytes() < 2**50)
+        # The model has 400 bytes, and a copy may take only half of the free memory.
         self.enterContext(mock.patch.multiple(capture, _SMALL_BYTES=0, _free_bytes=lambda: 700))
         copies = self.watch_dumps(self.is_copy)
         with self.assertLogs("weightmesh", "WARNING") as logs, self.start() as mesh:
             for step in 1, 2:
-                self.learn(mesh, seconds=600)
+                self.learn(mesh, seconds=EVERY_SECONDS)
                 self.assertEqual(stored(self.path), (step, step))
         self.assertEqual((copies, len(logs.output)), ([False, False], 1))
 

@@ -40,14 +40,29 @@ class ScriptedMesh:
 
     run_id, seed, best_score, dropped_run = "run", 0, None, None
 
-    def __init__(self, joins=None, rejoins=(), stride=1, donor=None, name="a", **news):
+    def __init__(
+        self,
+        joins=None,
+        rejoins=(),
+        stride=1,
+        donor=None,
+        name="a",
+        is_due=(),
+        hears_stop=None,
+        replicas=1,
+        requests=(),
+    ):
         self.replica_name, self.seed = name, ord(name)
         self._joins, self._rejoins, self._stride, self._donor = joins, dict(rejoins), stride, donor
-        self._is_due, self._hears_stop = news.get("is_due", ()), news.get("hears_stop")
-        self._replicas = news.get("replicas", 1)
-        self._requests, self.reports = news.get("requests", {}), []
+        self._is_due, self._hears_stop = is_due, hears_stop
+        self._replicas = replicas
+        self._requests = dict(requests)
         self.should_stop = self.consensus_is_due = self.has_left = False
-        self.agreed, self.dumps, self.losses, self.totals = [], {}, [], set()
+        self.reports = []  # (ticket, step, path) of each checkpoint
+        self.agreed = []  # the step of each consensus
+        self.dumps = {}  # by step: the state_dicts of `state`
+        self.losses = []  # as given to `step`
+        self.totals = set()  # the lengths of the run that were given to `until`
 
     def __call__(self, model, record, state, start_step, **unused):
         self.given_record = record

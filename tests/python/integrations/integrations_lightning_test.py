@@ -135,18 +135,18 @@ class Lightning(FrameworkTest, Endings, Hooks):
     def assert_jumps_change_nothing(self, settings, scripts, callbacks=list, **more):
         """Returns the mesh and the result of a replica without jumps."""
         donor = ScriptedMesh()
-        quiet = self.scripted(donor, settings, callbacks=callbacks(), **more)
+        plain = self.scripted(donor, settings, callbacks=callbacks(), **more)
         for script in scripts:
             with self.subTest(script):
                 mesh = ScriptedMesh(donor=donor, **script)
                 found = self.scripted(mesh, settings, callbacks=callbacks(), **more)
-                self.assertEqual(found.steps, {k: quiet.steps[k] for k in found.steps})
-                self.assertEqual(found.end, quiet.end)
-                steps = quiet.steps if "stride" in script else found.steps
-                self.assertEqual(found.saved, {k: v for k, v in quiet.saved.items() if k in steps})
-                self.assertEqual(set(found.validated), set(quiet.validated) & set(steps))
+                self.assertEqual(found.steps, {k: plain.steps[k] for k in found.steps})
+                self.assertEqual(found.end, plain.end)
+                steps = plain.steps if "stride" in script else found.steps
+                self.assertEqual(found.saved, {k: v for k, v in plain.saved.items() if k in steps})
+                self.assertEqual(set(found.validated), set(plain.validated) & set(steps))
                 self.assertLessEqual(set(mesh.agreed), set(donor.agreed))
-        return donor, quiet
+        return donor, plain
 
     JUMPS = [
         {"joins": 13},
@@ -160,37 +160,37 @@ class Lightning(FrameworkTest, Endings, Hooks):
     ]
 
     def test_jumps_keep_what_happens_in_each_epoch(self):
-        mesh, quiet = self.assert_jumps_change_nothing(BY_EPOCH, self.JUMPS)
-        self.assertEqual([mesh.agreed, sorted(quiet.saved)], [[10, 20, 30, 40]] * 2)
+        mesh, plain = self.assert_jumps_change_nothing(BY_EPOCH, self.JUMPS)
+        self.assertEqual([mesh.agreed, sorted(plain.saved)], [[10, 20, 30, 40]] * 2)
 
     def test_jumps_keep_what_happens_after_so_many_steps(self):
         saving = {"save_top_k": -1, "every_n_train_steps": 7}
-        mesh, quiet = self.assert_jumps_change_nothing(BY_STEPS, self.JUMPS, saving=saving)
-        self.assertEqual(mesh.agreed, sorted({7, 14, 21, 28, 35, 38, *quiet.validated}))
+        mesh, plain = self.assert_jumps_change_nothing(BY_STEPS, self.JUMPS, saving=saving)
+        self.assertEqual(mesh.agreed, sorted({7, 14, 21, 28, 35, 38, *plain.validated}))
 
     def test_checkpoints_without_an_average_leave_the_consensus_to_validations(self):
         options, scripts = {"average_checkpoints": False}, [{"joins": 13}, {"stride": 3}]
         saving = {"save_top_k": -1, "every_n_train_steps": 7}
-        mesh, quiet = self.assert_jumps_change_nothing(
+        mesh, plain = self.assert_jumps_change_nothing(
             BY_STEPS, scripts, saving=saving, options=options
         )
-        self.assertEqual(sorted(quiet.saved), [7, 14, 21, 28, 35])
-        self.assertEqual(mesh.agreed, sorted({38, *quiet.validated}))
+        self.assertEqual(sorted(plain.saved), [7, 14, 21, 28, 35])
+        self.assertEqual(mesh.agreed, sorted({38, *plain.validated}))
         settings = {**BY_EPOCH, "limit_val_batches": 0}
-        mesh, quiet = self.assert_jumps_change_nothing(settings, [], options=options)
-        self.assertEqual([mesh.agreed, sorted(quiet.saved)], [[40], [10, 20, 30, 40]])
+        mesh, plain = self.assert_jumps_change_nothing(settings, [], options=options)
+        self.assertEqual([mesh.agreed, sorted(plain.saved)], [[40], [10, 20, 30, 40]])
 
     def test_a_joiner_unfreezes_what_the_others_have_unfrozen(self):
         scripts = [{"joins": 12}, {"joins": 15}, {"joins": 21}, {"rejoins": {5: 25}}]
-        _, quiet = self.assert_jumps_change_nothing(
+        _, plain = self.assert_jumps_change_nothing(
             BY_EPOCH, scripts, lambda: [BackboneFinetuning(1)], model=Tuned
         )
-        self.assertEqual(len(quiet.steps[40][2]), 2)
+        self.assertEqual(len(plain.steps[40][2]), 2)
 
     def test_manual_optimization_with_two_optimizers(self):
         scripts = [{"joins": 25}, {"stride": 4}]
-        mesh, quiet = self.assert_jumps_change_nothing({"max_steps": 100}, scripts, model=Manual)
-        self.assertEqual((mesh.steps, quiet.end[0]), (50, 100))
+        mesh, plain = self.assert_jumps_change_nothing({"max_steps": 100}, scripts, model=Manual)
+        self.assertEqual((mesh.steps, plain.end[0]), (50, 100))
 
     def test_a_replica_that_comes_at_the_end_does_not_train(self):
         for settings, end in (BY_EPOCH, 40), (BY_STEPS, 38):
@@ -202,11 +202,11 @@ class Lightning(FrameworkTest, Endings, Hooks):
     def test_a_resumed_replica_joins(self):
         for settings, saving in (BY_EPOCH, {}), (BY_STEPS, {"every_n_train_steps": 5}):
             donor = ScriptedMesh()
-            quiet = self.scripted(donor, settings, saving={"save_top_k": -1, **saving})
-            for path in sorted(quiet.folder.glob("*step=1*")):
+            plain = self.scripted(donor, settings, saving={"save_top_k": -1, **saving})
+            for path in sorted(plain.folder.glob("*step=1*")):
                 with self.subTest(settings=settings, path=path.name):
                     found = self.scripted(ScriptedMesh(25, donor=donor), settings, resume=path)
-                    self.assertEqual(found.steps, {k: v for k, v in quiet.steps.items() if k > 25})
+                    self.assertEqual(found.steps, {k: v for k, v in plain.steps.items() if k > 25})
 
     def test_an_early_stop_is_told_and_heard(self):
         mesh = ScriptedMesh()
@@ -347,7 +347,7 @@ class Lightning(FrameworkTest, Endings, Hooks):
         def work(k, rank):
             settings = {"max_epochs": 2, "devices": 2, "strategy": "ddp", "plugins": [Ranks(rank)]}
             loaders = [torch.utils.data.DataLoader(X, 2, True, num_workers=1)]
-            callbacks = [TimeLimit()] * ((k, rank) == (0, 1))
+            callbacks = [TimeLimit()] if (k, rank) == (0, 1) else []
             return self.fit(settings, k, (), callbacks, loaders=loaders, saving={"save_top_k": 0})
 
         stopped, others = self.run_groups(work, groups=2)
@@ -430,7 +430,7 @@ class Lightning(FrameworkTest, Endings, Hooks):
                 operator.begin()
 
         def fit(k):
-            callbacks = [LambdaCallback(on_train_batch_start=begin)] * (k == 0)
+            callbacks = [LambdaCallback(on_train_batch_start=begin)] if k == 0 else []
             return self.fit({"max_steps": 10**6}, k, callbacks=callbacks, ends=SystemExit)
 
         found = self.run_replicas(fit, 2)

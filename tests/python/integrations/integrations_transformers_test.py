@@ -159,7 +159,8 @@ class Transformers(FrameworkTest, Endings):
                     operator.begin()
 
         def fit(k):
-            return self.fit({"max_steps": 10**6}, k, callbacks=[Begin()][k:], ends=SystemExit)
+            callbacks = [Begin()] if k == 0 else []
+            return self.fit({"max_steps": 10**6}, k, callbacks=callbacks, ends=SystemExit)
 
         found = self.run_replicas(fit, 2)
         step = found[0].state.global_step
@@ -198,8 +199,8 @@ class Transformers(FrameworkTest, Endings):
             (BY_STEPS, [12, 24, 36, 38], [7, 14, 21, 28, 35, *last]),
         ]:
             donor = ScriptedMesh()
-            quiet = self.scripted(donor, settings)
-            self.assertEqual((quiet.saved, quiet.evaluated), (saved, evaluated))
+            plain = self.scripted(donor, settings)
+            self.assertEqual((plain.saved, plain.evaluated), (saved, evaluated))
             self.assertEqual(donor.agreed, sorted({*saved, *evaluated}))
             for script in [
                 {"joins": 13},
@@ -212,7 +213,7 @@ class Transformers(FrameworkTest, Endings):
                 with self.subTest(settings=settings, script=script):
                     mesh = ScriptedMesh(donor=donor, **script)
                     found = self.scripted(mesh, settings)
-                    self.assertEqual(found.steps, {k: quiet.steps[k] for k in found.steps})
+                    self.assertEqual(found.steps, {k: plain.steps[k] for k in found.steps})
                     self.assertEqual(found.state.global_step, saved[-1])
                     self.assertEqual(found.saved, [k for k in saved if k in found.steps])
                     self.assertEqual(set(found.evaluated), set(evaluated) & set(found.steps))
@@ -310,10 +311,8 @@ class Transformers(FrameworkTest, Endings):
     def test_a_callback_that_keeps_weights_is_named_once(self):
         class Ema(transformers.TrainerCallback):
             def on_step_end(self, args, state, control, model, **unused):
-                self.model, self.shadow = (
-                    model,
-                    {k: v.clone() for k, v in model.state_dict().items()},
-                )
+                self.model = model
+                self.shadow = {k: v.clone() for k, v in model.state_dict().items()}
 
         class Reader(transformers.TrainerCallback):
             def on_step_end(self, args, state, control, model, optimizer, **unused):

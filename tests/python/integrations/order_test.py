@@ -131,7 +131,9 @@ class Order(unittest.TestCase):
 
     def test_a_stream_is_wrapped_once_and_can_go_to_a_spawned_worker(self) -> None:
         made = data.DataLoader(Stream(), 4)
-        self.assertEqual([give_own_order(made, 1, 0, 2, False) for _ in range(2)], [True, False])
+        for changes in True, False:
+            found = give_own_order(made, seed=1, step=0, replicas=2, shuffles=False)
+            self.assertEqual(found, changes)
         self.assertEqual(list(pickle.loads(pickle.dumps(made.dataset))), list(made.dataset))
 
 

@@ -56,7 +56,8 @@ class Undeclared(MeshTest):
             state = optimizer.state[weight]
             state.update(first=weight.detach().float(), wide=weight.detach().float())
             for step in range(40):
-                state["wide"] += (step > 0) * (1 + int(mesh.replica_name[1])) / 8
+                if step > 0:  # 39 steps of 1/8 and 2/8, whose mean is 3/16
+                    state["wide"] += (1 + int(mesh.replica_name[1])) / 8
                 weight.data.copy_(state["wide"])
                 mesh.step()
             return state["wide"].mean().item(), state["first"].mean().item()
@@ -99,16 +100,17 @@ class MasterWeights(MeshTest):
 
     def test_older_masters_in_the_state_do_not_replace_the_weights_of_a_join(self):
         first, late = OldMaster(7), Trainer(1)
-        mesh = self.mesh(first.model, "first", **first.options(True))
+        mesh = self.mesh(first.model, "first", **first.options(in_state=True))
         with mesh, self.meanwhile(mesh.step):
-            self.mesh(late.model, "late", **late.options(True)).leave()
+            self.mesh(late.model, "late", **late.options(in_state=True)).leave()
         self.assertEqual(late.values(), ([7], [7]))
 
     def test_nor_those_of_a_rejoin(self):
         for in_place in True, False:
             young, trained = Trainer(1, in_place), OldMaster(7)
-            more = {"run_id": f"run-{in_place}", "start_step": 10**9, **trained.options(True)}
-            first = self.mesh(young.model, "young", run_id=more["run_id"], **young.options(True))
+            run_id = f"run-{in_place}"
+            more = {"run_id": run_id, "start_step": 10**9, **trained.options(in_state=True)}
+            first = self.mesh(young.model, "young", run_id=run_id, **young.options(in_state=True))
             with self.subTest(in_place), first:
                 first.step()
                 with self.mesh(trained.model, "trained", **more) as late, self.meanwhile(late.step):

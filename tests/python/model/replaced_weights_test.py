@@ -17,8 +17,8 @@ from ranks.groups import GroupsTest
 from meshes import in_threads
 from model.outside_test import WarningTest, learn
 
-# The warning, with its advice (the *cure*).
-CURE = "have replaced its own.*Give Mesh start_step"
+# The warning, with its advice.
+REPLACED_WARNING = "have replaced its own.*Give Mesh start_step"
 
 
 def linear(value):
@@ -89,7 +89,7 @@ class Replaced(WarningTest):
         for _ in range(7):
             learn(adam)
         (told,) = self.warnings_at_start(models)
-        self.assertRegex(told, CURE)
+        self.assertRegex(told, REPLACED_WARNING)
         self.assertIn("has taken 7 steps", told)
 
     def test_it_is_told_without_an_optimizer_and_in_each_mode(self):
@@ -98,12 +98,12 @@ class Replaced(WarningTest):
             for models in arrays, [linear(0).bfloat16(), linear(1).bfloat16()]:
                 with self.subTest(options):
                     (told,) = self.warnings_at_start(models, **options)
-                    self.assertRegex(told, CURE)
+                    self.assertRegex(told, REPLACED_WARNING)
 
-    def test_a_replica_that_joins_is_told_the_cure(self):
+    def test_a_replica_that_joins_is_told_the_advice(self):
         with self.mesh(linear(0), "first") as first, self.meanwhile(first.step):
             told = self.warnings_of(lambda: self.mesh(linear(1), "late").leave())
-        self.assertRegex(" ".join(told), CURE)
+        self.assertRegex(" ".join(told), REPLACED_WARNING)
 
     def test_checkpoints_of_one_step_that_differ_are_told(self):
         (told,) = self.warnings_at_start([linear(0), linear(1)], start_step=5)
@@ -115,7 +115,7 @@ class Replaced(WarningTest):
         for options in {"init": "own"}, {"start_step": 0}, {"resume": self.new_folder() / "none"}:
             self.assertEqual(self.warnings_at_start([linear(0), linear(1)], **options), [])
 
-    def test_with_the_cure_the_trained_weights_win(self):
+    def test_with_the_advice_the_trained_weights_win(self):
         models = [linear(0), linear(1)]
 
         def enter(k):

@@ -18,19 +18,19 @@ def network(dtype=torch.float32):
 
 
 def train_gan(mesh, models):
-    """Trains a generator (maker) and a discriminator (judge), and returns their averaged weights.
+    """Trains a generator and a discriminator, and returns their averaged weights.
 
     A mesh.step() falls between the generator's forward and backward pass, which must survive that.
     """
-    maker, judge = models
-    of_maker, of_judge = (torch.optim.SGD(each.parameters(), 0.01) for each in models)
+    generator, discriminator = models
+    generator_sgd, discriminator_sgd = (torch.optim.SGD(each.parameters(), 0.01) for each in models)
     for _ in range(6):
-        made = maker(torch.randn(4, 2).to(maker[0].weight.dtype))
-        judge(made.detach()).sum().backward()
-        of_judge.step()
+        made = generator(torch.randn(4, 2).to(generator[0].weight.dtype))
+        discriminator(made.detach()).sum().backward()
+        discriminator_sgd.step()
         mesh.step()
-        judge(made).sum().backward()
-        of_maker.step()
+        discriminator(made).sum().backward()
+        generator_sgd.step()
         mesh.step()
     mesh.consensus()
     return [value.tolist() for each in models for value in each.parameters()]

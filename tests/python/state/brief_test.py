@@ -51,14 +51,18 @@ class Handed:
             each.grad = gradient
         for _ in range(3):
             donor.step()
-        values = State({"o": donor}).for_transfer(brief.Shortener(lambda _: None, True))
+        shortener = brief.Shortener(find_weight=lambda _: None, is_brief=True)
+        values = State({"o": donor}).for_transfer(shortener)
+        # Do the library's work: copy part 0, which has the state, through a buffer.
         sender, received = Packed({STATE: values}).parts(), Packed({})
         self.bytes, receiver = sender.sizes[0], received.parts()
         wire = ctypes.create_string_buffer(self.bytes)
         receiver.wants(0, self.bytes)
-        for parts in sender, receiver:
-            parts.copy(parts is sender, 0, 0, ctypes.addressof(wire), self.bytes)
-        State({"o": self.joiner}).restore(brief.fill_up(received.received()[STATE], None), True)
+        whole = {"part": 0, "offset": 0, "address": ctypes.addressof(wire), "size": self.bytes}
+        sender.copy(reads=True, **whole)
+        receiver.copy(reads=False, **whole)
+        filled = brief.fill_up(received.received()[STATE], weight=None)
+        State({"o": self.joiner}).restore(filled, is_from_peer=True)
         self.exact, self.brief = donor.state[self.weights[0]], self.joiner.state[self.weights[1]]
 
 
@@ -67,8 +71,8 @@ class Moments(unittest.TestCase):
         self.assertTrue(handed.exact["exp_avg"].any())
         self.assertEqual(handed.brief.keys(), handed.exact.keys())
         for name, value in handed.exact.items():
-            expected = value * (name != "exp_avg")
-            limits = {"rtol": tolerance * (name in MOMENTS), "atol": 0}
+            expected = value * 0 if name == "exp_avg" else value
+            limits = {"rtol": tolerance if name in MOMENTS else 0, "atol": 0}
             torch.testing.assert_close(handed.brief[name], expected, **limits)
 
     def test_adam_and_its_kin_send_rows_and_columns(self) -> None:
@@ -155,12 +159,15 @@ class Joins(GroupsTest):
             return model, optimizer, {}
 
         size, ranks = self.join(make, is_brief, workers)
+        # Two exact moments of 200 x 100 floats take 160,000 bytes, and 300 means take 1,200.
         self.assertAlmostEqual(size, 2500 if is_brief else 162_000, delta=2000)
         for donor, joiner in ranks:
             for name, (kind, value) in donor.items():
-                value *= not (is_brief and name == "exp_avg")
+                if is_brief and name == "exp_avg":
+                    value *= 0
                 self.assertIs(joiner[name][0], kind)
-                torch.testing.assert_close(joiner[name][1], value, rtol=1e-5 * is_brief, atol=0)
+                tolerance = 1e-5 if is_brief else 0
+                torch.testing.assert_close(joiner[name][1], value, rtol=tolerance, atol=0)
 
     def test_without_the_request_the_moments_are_exact(self) -> None:
         self.assert_joins(lambda model: model, is_brief=False)

@@ -67,7 +67,11 @@ class JoinFaults(DaemonTest):
             self.assertEqual(trainer.stdout.readline(), b"trains\n")
 
     def join(self, fault):
-        """Calls fault(donor) when half of the state is sent. Returns the states received."""
+        """Calls fault(donor) when half of the state is sent.
+
+        Returns the bytes that the joiner's machine has received, as a multiple of STATE_BYTES.
+        That is about 1 if the transfer has resumed, and about 1.5 if it has begun again.
+        """
         moments, had_arrived = Moments(0), []
 
         def disturb():
@@ -76,7 +80,8 @@ class JoinFaults(DaemonTest):
                 surplus = self.machines.sent_bytes(1) - self.machines.sent_bytes(0)
                 if abs(surplus) > STATE_BYTES / 2:
                     had_arrived.append(len(moments.values) > 0)
-                    fault(int(surplus > 0))
+                    donor = 1 if surplus > 0 else 0
+                    fault(donor)
                 time.sleep(0.05)
 
         thread = threading.Thread(target=disturb)

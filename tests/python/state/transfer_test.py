@@ -196,7 +196,9 @@ class Values(TransferTest):
             parts, window = Packed({}).parts(), numpy.frombuffer(part, "u1")
             with self.subTest(cause), self.assertRaisesRegex(ValueError, cause):
                 parts.wants(1, len(part))
-                parts.copy(False, 1, 0, window.ctypes.data, len(part))
+                parts.copy(
+                    reads=False, part=1, offset=0, address=window.ctypes.data, size=len(part)
+                )
                 raise parts.error
 
 

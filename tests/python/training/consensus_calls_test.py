@@ -45,6 +45,11 @@ def agree(mesh, model, **options):
     return mesh.consensus(**options), mesh.steps, hash(model["w"].tobytes())
 
 
+def agree_at(mesh, model, stop):
+    train(mesh, model, stop)
+    return agree(mesh, model)
+
+
 class Meetings(MeshTest):
     def in_each_mode(self, count, work):
         for k, options in enumerate(({}, {"wire": "bf16"}, STREAMS)):
@@ -53,7 +58,7 @@ class Meetings(MeshTest):
     def test_one_call_too_many_shifts_no_later_one(self):
         def work(mesh, model):
             stops = [20, 60, 120] if mesh.replica_name == "r0" else [60, 120]
-            return [train(mesh, model, stop) or agree(mesh, model) for stop in stops]
+            return [agree_at(mesh, model, stop) for stop in stops]
 
         for odd, one, other in self.in_each_mode(3, work):
             self.assertEqual([result[:2] for result in one], [(True, 60), (True, 120)])
@@ -62,7 +67,7 @@ class Meetings(MeshTest):
     def test_one_call_too_few_shifts_no_later_one(self):
         def work(mesh, model):
             stops = [120] if mesh.replica_name == "r0" else [60, 120]
-            return [train(mesh, model, stop) or agree(mesh, model) for stop in stops]
+            return [agree_at(mesh, model, stop) for stop in stops]
 
         for odd, one, other in self.in_each_mode(3, work):
             self.assertEqual([result[:2] for result in one], [(True, 60), (True, 120)])
@@ -204,12 +209,13 @@ class Meetings(MeshTest):
             self.assertTrue(name != "c" or has_begun.wait(SECONDS_MAX))
             with self.mesh({"w": weights[name]}, name, **options) as mesh:
                 if name == "c":
-                    return has_joined.set() or bool(weights[name].all())
+                    has_joined.set()
+                    return bool(weights[name].all())
                 if name == "a":
                     mesh._waiting.touch = stall
                 return mesh.consensus()
 
-        weights = {name: numpy.full(1_500_000, 2 * (name == "b"), "f4") for name in "abc"}
+        weights = {name: numpy.full(1_500_000, 2 if name == "b" else 0, "f4") for name in "abc"}
         self.assertEqual(in_threads(work, *"abc"), [True] * 3)
 
     def test_either_survivor_of_two_is_the_run_and_is_told(self):

@@ -31,7 +31,8 @@ class GlobalModel(MeshTest):
             chance = numpy.random.default_rng(mesh.seed)
             for step in mesh.until(200):
                 own["w"] += 1e-4 * (1 + 5 * chance.standard_normal((96, 64), "f"))
-                own["w"][::2] *= step < 100
+                if step >= 100:
+                    own["w"][::2] *= 0  # prunes every second row
                 own["norm.running_var"] *= chance.uniform(0.8, 1, 64)
                 self.clock.seconds += 1000  # so long a step makes any link seem fast
                 mesh.step()
@@ -78,6 +79,7 @@ class GlobalModel(MeshTest):
 
         for sent, agreed in self.train([model(), model()], work, bandwidth_mbit=2e-4, **GLOBAL):
             self.assertTrue(agreed)
+            # 200 bit/s allow 250 bytes in a step of 10 s.
             self.assertTrue(125 < sent < 275, sent)
 
     def test_a_replica_that_is_behind_does_not_wait_for_the_link(self):
@@ -99,7 +101,7 @@ class GlobalModel(MeshTest):
     def test_the_wire_gives_the_bits_and_outer_values_give_the_gain(self):
         def work(mesh, own):
             for _ in mesh.until(200):
-                own["w"] += 1 + mesh.replica_name.endswith("1")
+                own["w"] += 2 if mesh.replica_name.endswith("1") else 1  # 300 in all, on average
                 self.clock.seconds += 1000
                 mesh.step()
             return mesh._replica.look().bits, mesh.consensus(), own["w"].mean() / 300

@@ -22,6 +22,7 @@ from meshes import MeshTest
 from weightmesh._model.tables import find_tables
 
 STEPS = 160  # so the momentum lasts 10 steps
+GAIN = 2**0.5 + 1.5  # expected for the four noisy replicas of OuterStep.trained
 FUSED = {"fused": True} if torch.__version__ >= "2.4" else {}
 
 
@@ -89,7 +90,7 @@ class OuterStep(MeshTest):
 
         table = torch.nn.Embedding(16, 24)
         self.enterContext(mock.patch("weightmesh._model.tables._ROWS_MIN", 16))
-        for size, layer, regime, is_level in (
+        for size, layer, regime, is_orthogonalized in (
             (0.01, None, "adaptive", True),
             (10, None, "adaptive", False),
             (0.009, table, "adaptive", False),
@@ -103,9 +104,10 @@ class OuterStep(MeshTest):
             gain = float(moved.norm() / move.norm()) / STEPS
             if size > 10:  # in pretraining, so slow a move keeps its progress and not its length
                 gain = float((moved * move).sum() / move.square().sum()) / STEPS
-            self.assertAlmostEqual(gain, 2**0.5 + 1.5, delta=0.3)
+            self.assertAlmostEqual(gain, GAIN, delta=0.3)
             values = singular_values(moved)
-            self.assertEqual(values[0] / values[-1] < 4, is_level)  # 10 if not orthogonalized
+            condition_number = values[0] / values[-1]  # 10 if not orthogonalized
+            self.assertEqual(condition_number < 4, is_orthogonalized)
 
     def test_rows_of_a_table_that_nobody_trains_only_decay(self) -> None:
         def work(mesh: Any, table: Any) -> Any:
@@ -152,8 +154,9 @@ class OuterStep(MeshTest):
                 yield from (optimizer.step() for _ in range(count))
 
         before, after = self.trained(learn, 1, regime="adaptive")
-        gain = float((before.weight.norm() / after.weight.norm()).log()) / 0.12
-        self.assertAlmostEqual(gain, 0.75 + 0.25 * (2**0.5 + 1.5), delta=0.15)
+        inner_decay = 0.12  # the sum of lr * weight_decay over all steps
+        gain = float((before.weight.norm() / after.weight.norm()).log()) / inner_decay
+        self.assertAlmostEqual(gain, 0.75 + 0.25 * GAIN, delta=0.15)
 
 
 class SharedMoments(MeshTest):

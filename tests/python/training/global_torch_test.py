@@ -160,8 +160,8 @@ class Unanswered(GlobalTest):
 
         def work(name: str) -> None:
             model, masters = build()
-            terms = {"state": {"m": masters}, "master_weights": {model[0]: masters[0]}.get, **AUTO}
-            with self.mesh(model, name, replicas_min=2, **terms) as mesh:
+            options = {"state": {"m": masters}, "master_weights": {model[0]: masters[0]}.get}
+            with self.mesh(model, name, replicas_min=2, **options, **AUTO) as mesh:
                 for value in (*model.parameters(), *masters):
                     value.data -= 2
                 before = values(model.state_dict()), [value._version for value in model]
@@ -190,8 +190,8 @@ class Unanswered(GlobalTest):
 
         def work(name: str) -> Any:
             model, path = matrix(), folder / name
-            terms = {"checkpoint": path, "checkpoint_every": 0, "bandwidth_mbit": 1e-9, **AUTO}
-            with self.mesh(model, name, replicas_min=2, **terms) as mesh:
+            options = {"checkpoint": path, "checkpoint_every": 0, "bandwidth_mbit": 1e-9, **AUTO}
+            with self.mesh(model, name, replicas_min=2, **options) as mesh:
                 self.steps(mesh, 5, lambda _: model[0].data.add_(1))
                 mesh._checkpointer.file.wait()
                 timed = torch.load(path)["model"]["0"]
@@ -212,7 +212,7 @@ class Loads(GlobalTest):
             student, teacher = model
 
             def move(_: int) -> None:
-                student[0].data += 0.01 * (mesh.replica_name == "r0")
+                student[0].data += 0.01 if mesh.replica_name == "r0" else 0.0
                 teacher.load_state_dict(student.state_dict())
 
             self.steps(mesh, 200, move)
@@ -224,13 +224,13 @@ class Loads(GlobalTest):
                 models = [
                     torch.nn.ModuleList([matrix(), matrix().requires_grad_(False)]) for _ in "ab"
                 ]
-                terms = {
+                options = {
                     "local_steps": steps,
                     "fragments": fragments,
                     "local_steps_from": 0,
                     **plain,
                 }
-                for moved in self.train(models, work, run_id=str(steps), **terms):
+                for moved in self.train(models, work, run_id=str(steps), **options):
                     self.assertAlmostEqual(moved, 1, delta=0.2)
 
     def test_a_rollback_of_one_layer_stays_and_leaves_the_other_its_momentum(self) -> None:
@@ -240,7 +240,7 @@ class Loads(GlobalTest):
             def move(step: int) -> None:
                 if step == 100:
                     model[1].load_state_dict(matrix().state_dict())
-                for layer, mean in zip(model, (1, step < 100)):
+                for layer, mean in zip(model, (1, 1 if step < 100 else 0)):
                     layer[0].data += 1e-4 * (mean + 5 * torch.randn(64, 64, generator=dice))
 
             self.steps(mesh, 200, move)
@@ -264,6 +264,7 @@ class Loads(GlobalTest):
         with self.mesh(model, "r", **AUTO) as mesh, self.assertNoLogs("weightmesh", "WARNING"):
             self.steps(mesh, 70, move)
         moved = (model[0] - matrix()[0]).detach()
+        # The rates add up to 50 * 1e-5 + 20 * 1e-1, so no step was dropped.
         torch.testing.assert_close(moved, -2.0005 * model[0].grad, atol=1e-3, rtol=0)
 
     def test_a_script_that_overwrites_the_weights_is_told(self) -> None:

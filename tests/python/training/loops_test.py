@@ -3,8 +3,7 @@
 One kind never calls mesh.step, and must get a warning. The other has its own counter, and may train
 past the end of the run.
 
-A *turn* is one iteration of the loop. The replicas run in this process with a real daemon. "Told"
-in a test's name means that the user gets a message.
+The replicas run in this process with a real daemon.
 """
 
 import itertools
@@ -20,37 +19,38 @@ END = 400
 
 
 class WithoutStep(MeshTest):
-    def turn(self, turns, trains, step_every=None):
-        """Runs a loop that calls mesh.step() every `step_every` turns.
+    def run_loop(self, iterations, trains, step_every=None):
+        """Runs a loop that calls mesh.step() every `step_every` iterations.
 
-        A turn takes one fake second.
+        An iteration takes one fake second.
         """
         model, seconds = torch.nn.Linear(2, 2), itertools.count()
         self.enterContext(mock.patch("weightmesh._loops.monotonic", lambda: next(seconds)))
         with self.mesh(model, "r", start_step=0) as mesh:
-            for turn, _ in zip(range(1, turns + 1), mesh.until(300)):
-                model.bias.data += trains
-                if step_every and turn % step_every == 0:
+            for iteration, _ in zip(range(1, iterations + 1), mesh.until(300)):
+                if trains:
+                    model.bias.data += 1
+                if step_every and iteration % step_every == 0:
                     mesh.step()
 
-    def test_a_loop_that_trains_is_told_once_within_seconds(self):
+    def test_a_loop_that_trains_is_warned_once_within_seconds(self):
         with self.assertLogs("weightmesh", "WARNING") as logs:
-            self.turn(50, trains=True)
+            self.run_loop(50, trains=True)
         self.assertEqual(len(logs.output), 1)
         self.assertIn("repeated step 0 for 8 iterations", logs.output[0])
 
-    def test_any_loop_is_told_after_many_turns(self):
+    def test_any_loop_is_warned_after_many_iterations(self):
         with self.assertLogs("weightmesh", "WARNING") as logs:
-            self.turn(1001, trains=False)
+            self.run_loop(1001, trains=False)
         self.assertIn("only mesh.step() advances it", logs.output[0])
 
     def test_gradient_accumulation_is_no_fault(self):
         with self.assertNoLogs("weightmesh", "WARNING"):
-            self.turn(1500, trains=False, step_every=128)
+            self.run_loop(1500, trains=False, step_every=128)
 
 
 class OwnCounter(MeshTest):
-    def ends_with(self, make_scheduler, steps_first):
+    def ends_with(self, make_scheduler, scheduler_first):
         """Lets a replica find its daemon late in the run, so that its step jumps as after a pause.
 
         Returns its step, its scheduler's step, its rate and its checkpoint's step at the end.
@@ -64,13 +64,16 @@ class OwnCounter(MeshTest):
             state = {"optimizer": optimizer, "scheduler": scheduler}
             options.update(state=state, run_id=folder.name, checkpoint=folder / name)
             mesh = self.mesh(model, name, **options)
-            calls = [optimizer.step, *[scheduler.step, mesh.step][:: 1 if steps_first else -1]]
+            if scheduler_first:
+                calls = optimizer.step, scheduler.step, mesh.step
+            else:
+                calls = optimizer.step, mesh.step, scheduler.step
             return mesh, scheduler, lambda: [call() for call in calls]
 
-        first, _, first_turn = enter("first")
-        late, scheduler, turn = enter("late", socket_path=folder / "socket")
+        first, _, first_iteration = enter("first")
+        late, scheduler, iteration = enter("late", socket_path=folder / "socket")
         for _ in range(END - 50):
-            first_turn()
+            first_iteration()
         (folder / "socket").symlink_to(self.daemon.socket)
         has_joined = threading.Event()
 
@@ -78,15 +81,17 @@ class OwnCounter(MeshTest):
             if not has_joined.is_set():
                 first._replica.exchange(first._training.course)  # it counts no step
             elif first.steps < END:
-                first_turn()
+                first_iteration()
             else:
                 first.leave()
 
         with self.meanwhile(go_on), late:
-            turns = self.repeat(turn, lambda _: late.steps >= END - 50 or has_joined.wait(0.2))
+            iterations = self.repeat(
+                iteration, until=lambda _: late.steps >= END - 50 or has_joined.wait(0.2)
+            )
             has_joined.set()
-            for _ in range(END - len(turns)):
-                turn()
+            for _ in range(END - len(iterations)):
+                iteration()
         rate = scheduler.optimizer.param_groups[0]["lr"]
         return late.steps, scheduler.last_epoch, rate, torch.load(folder / "late")["step"]
 
@@ -94,14 +99,14 @@ class OwnCounter(MeshTest):
         def linear(optimizer):
             return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: END - step)
 
-        for steps_first in True, False:
-            self.assertEqual(self.ends_with(linear, steps_first), (END, END, 0, END))
+        for scheduler_first in True, False:
+            self.assertEqual(self.ends_with(linear, scheduler_first), (END, END, 0, END))
 
     def test_a_scheduler_that_cannot_pass_its_end_raises_no_error(self):
         def one_cycle(optimizer):
             return torch.optim.lr_scheduler.OneCycleLR(optimizer, 1, total_steps=END)
 
-        step, count, rate, _ = self.ends_with(one_cycle, steps_first=True)
+        step, count, rate, _ = self.ends_with(one_cycle, scheduler_first=True)
         self.assertEqual((step, count, round(rate, 4)), (END, END - 1, 0))
 
 

@@ -54,22 +54,25 @@ class Arithmetic(MeshTest):
         options = {"local_steps": every, "fragments": fragments, "local_steps_from": first}
         self.train(models, lambda *both: train(*both, steps), outer_momentum=0.85, **options)
 
-        x = numpy.stack([start(), start()]).astype(float)
-        s, flying = x[0].copy(), None
+        weights = numpy.stack([start(), start()]).astype(float)  # one row for each replica
+        outer = weights[0].copy()  # the outer optimizer's state
+        in_flight = None
         for step in range(1, steps + 1):
-            x += [update(k, step - 1) for k in range(2)]
-            if flying is not None:
-                part, y = flying
-                w = y.mean(0)
-                e = w - s[part]
+            weights += [update(k, step - 1) for k in range(2)]
+            if in_flight is not None:
+                part, sent = in_flight
+                mean = sent.mean(0)
+                change = mean - outer[part]
                 if step < first:
-                    s[part], x[:, part] = w, x[:, part] + w - y
+                    outer[part] = mean
+                    weights[:, part] = weights[:, part] + mean - sent
                 else:
-                    s[part], x[:, part] = s[part] + 0.55 * e, w + 0.40 * e
-            turn = step % fragments
-            part = slice(SIZE * turn // fragments, SIZE * (turn + 1) // fragments)
-            flying = part, x[:, part].copy()
-        numpy.testing.assert_allclose([model["w"] for model in models], x, atol=1e-5)
+                    outer[part] += 0.55 * change
+                    weights[:, part] = mean + 0.40 * change
+            fragment = step % fragments
+            part = slice(SIZE * fragment // fragments, SIZE * (fragment + 1) // fragments)
+            in_flight = part, weights[:, part].copy()
+        numpy.testing.assert_allclose([model["w"] for model in models], weights, atol=1e-5)
 
     def test_rounds_are_spread_evenly_over_the_local_steps(self):
         models = [{"w": start()}, {"w": start()}]
@@ -106,7 +109,7 @@ class Arithmetic(MeshTest):
         self.assertLess(distance(models), 1e-3)
 
     def test_weights_that_stay_out_of_reach_are_told_once(self):
-        def told(other, run_id):
+        def warnings(other, run_id):
             def work(mesh, _model):
                 for _ in range(150):
                     mesh.step()
@@ -119,8 +122,8 @@ class Arithmetic(MeshTest):
             return sum("out of the wire's reach" in line for line in logs.output)
 
         # The sample in a header shows a distance at once, but hardly that of a few weights.
-        self.assertEqual(told(start(2), "all"), 0)
-        self.assertEqual(told(start() + (numpy.arange(SIZE) % 499 == 7).astype("f"), "few"), 2)
+        self.assertEqual(warnings(start(2), "all"), 0)
+        self.assertEqual(warnings(start() + (numpy.arange(SIZE) % 499 == 7).astype("f"), "few"), 2)
 
     def test_wrong_settings_name_the_cure(self):
         for options, text in (

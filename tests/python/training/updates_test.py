@@ -46,7 +46,7 @@ class Trained(unittest.TestCase):
         self.module = torch.nn.Linear(4, 4)
         for value in self.module.parameters():
             value.grad = torch.ones_like(value)
-        self.weights = ModuleWeights(self.module, False, None)
+        self.weights = ModuleWeights(self.module, frozen=False, master_weights=None)
         self.addCleanup(self.weights.release)
         self.weights.sum_decays()
 
@@ -70,6 +70,7 @@ class Trained(unittest.TestCase):
 
     def assert_rates(self, rates: list[float], *updates: Any) -> None:
         """Asserts the learning rates that the decay sums of the weight and the bias reflect."""
+        # Ten steps with a weight decay of 0.1 add exactly the rate to a sum.
         before, after = self.train(*updates), self.train(*updates)
         self.assertEqual([round(new - old, 6) for new, old in zip(after, before)], rates)
 
@@ -87,7 +88,8 @@ class Followed(Trained):
         master = self.module.weight.detach().clone().requires_grad_()
         master.grad = torch.ones_like(master)
         self.module.bfloat16()
-        self.weights = ModuleWeights(self.module, False, {self.module.weight: master}.get)
+        masters = {self.module.weight: master}
+        self.weights = ModuleWeights(self.module, frozen=False, master_weights=masters.get)
         self.addCleanup(self.weights.release)
         self.weights.sum_decays()
         self.weights.load()  # as Mesh does when it enters a run
