@@ -56,6 +56,10 @@ class Unusual(DdpTest):
         for reason in "copied them earlier", "another thread", "have not come":
             self.assertRegex(launch.errors(), rf"the save at unusual_scripts.py:\d+ .*{reason}")
 
+    def test_an_average_that_all_ranks_miss_is_reported_although_the_step_has_had_one(self):
+        launch = self.ddp("--local=2", UNUSUAL, "saves_unrelated_swaps")
+        self.assert_ends(launch, 0, "instead of the average, because rank 1 has swapped")
+
     def test_uneven_inputs_without_join_run_with_a_warning(self):
         self.assert_ends(self.ddp("--local=2", UNUSUAL, "has_uneven_inputs"), 0, "10 and 13 steps")
         self.assertEqual(self.assert_equal_on([0, 1], "last")[0][0], 3)

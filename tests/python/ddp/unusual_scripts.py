@@ -168,6 +168,15 @@ def saves_each_ranks_position():
     assert (state["own"], state["loader"]) == (0, {f"rank{RANK}": 7 + RANK})
 
 
+def saves_unrelated_swaps():
+    """After an average, all ranks swap in weights that are too unlike to be averaged."""
+    model = trained_counter().eval()
+    weight = model.module.weight
+    live, weight.data = weight.data, torch.full_like(weight, 100.0 ** (RANK + 1))
+    torch.save(weight, f"swapped{RANK}.pt")
+    weight.data = live
+
+
 def saves_an_early_copy():
     """The copy precedes the save's average, which must cause a warning."""
     model = trained_counter()

@@ -23,8 +23,7 @@ from .models import Models
 from .replica import Replica
 from .reports import Reports
 from .rescue import Rescue
-from .voter import STILL_DIFFERENT, TOO_EXPENSIVE, AverageRequest, Voter
-from .votes import AT_DIFFERENT_LINES
+from .voter import TOO_EXPENSIVE, AverageRequest, Voter
 from .weight_sample import WeightSample
 
 _OTHER_THREAD = "it runs on another thread. Give that thread a copy of the state_dict"
@@ -79,8 +78,7 @@ class Averager:
             self._patterns.on_save(self.watch.updates)
         # If this step has had its average, a single rank may do with those weights what it likes,
         # as under torchrun. Only an obstacle that concerns all ranks is then worth a warning.
-        concerns_all = obstacle in (TOO_EXPENSIVE, AT_DIFFERENT_LINES, STILL_DIFFERENT)
-        if access == Access.HINT or (self.has_averaged and not concerns_all):
+        if access == Access.HINT or (self.has_averaged and not self.voter.concerns_all(obstacle)):
             return ""
         if obstacle:
             place = f"{access.value} at {site}" if site.frames else access.value

@@ -70,6 +70,7 @@ class _Outcome(NamedTuple):
     obstacle: str = ""
     # Some rank has requested the average and is not ending, so it may request another.
     has_other_requester: bool = False
+    is_unanimous: bool = False  # all ranks have requested it at one line, and go on afterwards
 
 
 class Voter:
@@ -125,6 +126,12 @@ class Voter:
             if not tries_again:
                 break
         return obstacle
+
+    def concerns_all(self, obstacle: str) -> bool:
+        """Whether this obstacle to the last request has also kept the others from their average."""
+        if obstacle in (TOO_EXPENSIVE, AT_DIFFERENT_LINES, STILL_DIFFERENT):
+            return True
+        return obstacle != RANKS_HAVE_GONE_ON and self._outcome.is_unanimous
 
     def hold_vote(self, has_reset: bool = False) -> None:
         """Makes all ranks exchange their votes, and so their Proposals, without a request.
@@ -229,7 +236,12 @@ class Voter:
         # have a `site`.
         if key.step == step:
             are_final = [each.is_final for each in votes.values() if each.site is not None]
-            self._outcome = _Outcome(obstacle, has_other_requester=not all(are_final))
+            sites = {each.site for each in votes.values()}
+            self._outcome = _Outcome(
+                obstacle,
+                has_other_requester=not all(are_final),
+                is_unanimous=len(sites) == 1 and not all(are_final),
+            )
             if any(are_final) and not obstacle:
                 self._peer_has_left_at = step
 
