@@ -144,6 +144,17 @@ class Votes(unittest.TestCase):
             votes = [Vote.decode(each.encode()) for each in (asks._replace(edit=edit), other)]
             self.assertEqual(not obstacle_at(5, *votes), may, name)
 
+    def test_moving_averages_at_one_line_are_averaged_however_clearly_each_leads_back(self):
+        def swapped(backward_share):
+            edit = Edit(1, 8, residual_share=1, residual_distance=8, backward_share=backward_share)
+            return Vote(step=5, edit=edit, last_move=0.1, site=7)
+
+        self.assertEqual(obstacle_at(5, swapped(0.95), swapped(0.8)), "")
+        noise = swapped(0)
+        self.assertIn("rank 0 has swapped", obstacle_at(5, swapped(0.95), noise))
+        lookahead = swapped(0.8)._replace(last_edit=swapped(0.8).edit)
+        self.assertIn("rank 0 has swapped", obstacle_at(5, swapped(0.95), lookahead))
+
     def test_the_ranks_of_one_machine_must_have_made_the_same_edit(self):
         votes = {k: Vote(5, rewrite(2 + k), last_move=1) for k in range(2)}
         self.assertEqual(find_obstacle(votes, step=5, attempt=0, local_world_size=1), "")

@@ -173,6 +173,9 @@ def find_obstacle(votes: Mapping[int, Vote], step: int, attempt: int, local_worl
     common = Edit._make(map(min, zip(*edits))) if edits else Edit()  # the minimum of each field
     is_one_line = len({vote.site for vote in votes.values()}) == 1
     ratio = _DISTANCE_RATIO_AT_ONE_LINE_MAX if is_one_line else _DISTANCE_RATIO_MAX
+    if is_one_line and all(x.may_be_swapped and x.edit.leads_back for x in votes.values()):
+        # No rank has live weights, so it does not matter whose swap leads back more clearly.
+        common = common._replace(backward_share=max(x.edit.backward_share for x in votes.values()))
     for rank, vote in votes.items():
         edit = vote.edit
         # A rank at another step is compared with what it usually does.
