@@ -200,6 +200,19 @@ class Patterns(unittest.TestCase):
         self.assertEqual(self.averaged(Access.HINT, saves, saves), saves)
         self.assertEqual(self.averaged(Access.HINT, range(30), saves), [0, 1])
 
+    def test_all_ranks_keep_a_gather_for_as_long_as_one_of_them_saves_it(self):
+        ranks, averaged = [AccessPatterns(), AccessPatterns()], [[], []]
+        for update in range(10, 200, 10):
+            for patterns, found in zip(ranks, averaged):
+                if not patterns.recurs(Access.HINT, "a.py:1", update):
+                    found.append(update)
+            if any(each.expects_save(Access.HINT, "a.py:1") for each in ranks):
+                for each in ranks:
+                    each.on_expected_save("a.py:1")
+            if update <= 50:
+                ranks[0].on_save(update)
+        self.assertEqual(averaged, [[10, 20, 30, 40, 50, 60, 70]] * 2)
+
     def test_a_budget_that_recovers_within_a_step_waits_for_the_next(self):
         budget = TimeBudget()
         # The budget starts at 5 s, and 0.1 s is free. The debt of 0.9 s takes 9 s to refill.

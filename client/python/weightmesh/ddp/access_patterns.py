@@ -43,6 +43,8 @@ class _History:
 
     last_update: int  # the number of optimizer updates at the last access
     repeats: int = 0  # how often the access has closely followed the one before
+    previous_update: int | None = None  # `last_update` of the access before the last
+    saved_update: int | None = None  # `last_update` of the latest access that a save has followed
 
 
 class AccessPatterns:
@@ -60,6 +62,8 @@ class AccessPatterns:
         """
         history = self._histories.setdefault((access, site), _History(update))
         gap = update - history.last_update
+        if gap > 0:
+            history.previous_update = history.last_update
         history.last_update = update
         may_have_gaps = access == Access.HINT or history.repeats >= _REPEATS_MIN
         gap_max = _NEAR_UPDATES if may_have_gaps else 1
@@ -80,6 +84,20 @@ class AccessPatterns:
             is_new = history.last_update >= since_update and history.repeats < _REPEATS_MIN
             if access == Access.HINT and is_new:
                 history.repeats = 0
+                history.saved_update = history.last_update
+
+    def expects_save(self, access: Access, site: Hashable) -> bool:
+        """Whether this rank has saved after the previous time that it made this recorded access."""
+        history = self._histories[access, site]
+        return history.saved_update is not None and history.saved_update == history.previous_update
+
+    def on_expected_save(self, site: Hashable) -> None:
+        """Resets the count of a recorded hint, because some rank expects to save after it.
+
+        All ranks gather a sharded model, but only one writes it. The others must not come to ignore
+        that gather, or they would copy their weights before the average.
+        """
+        self._histories[Access.HINT, site].repeats = 0
 
 
 class TimeBudget:

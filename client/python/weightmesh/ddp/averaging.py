@@ -42,9 +42,9 @@ class Averager:
         self._passes = agent.passes  # counts the script's steps
         self._equalizer = Equalizer(agent, models, replica)
         self.watch, self.backups = self._equalizer.watch, self._equalizer.backups
-        self.voter = Voter(agent, replica, self._equalizer, reports, rescue)
-        self._first_step = self._passes.step
         self._patterns = AccessPatterns()  # recognizes lines that run every few steps
+        self.voter = Voter(agent, replica, self._equalizer, reports, rescue, self._patterns)
+        self._first_step = self._passes.step
         # The obstacle of the last refused request, by its site, step and digest of the weights.
         self._refused: dict[tuple[int, int, str | None], str] = {}
 
@@ -71,7 +71,13 @@ class Averager:
             return ""
         # Swapped weights cross the link unquantized, and often after an average of the live ones.
         is_costly = access in (Access.HINT, Access.EVALUATION) and self.watch.may_be_swapped(now)
-        obstacle = self._average_if_needed(AverageRequest(access, site, recurs or is_costly), now)
+        request = AverageRequest(
+            access,
+            site,
+            is_budgeted=recurs or is_costly,
+            expects_save=self._patterns.expects_save(access, site.frames),
+        )
+        obstacle = self._average_if_needed(request, now)
         # The script may have copied the weights for this save at a hint in the same step, so that
         # hint must keep getting its average.
         if access == Access.SAVE and obstacle != TOO_EXPENSIVE:

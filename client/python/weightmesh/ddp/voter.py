@@ -20,7 +20,7 @@ import time
 from typing import Callable, NamedTuple
 
 from . import module_sync
-from .access_patterns import Access, TimeBudget
+from .access_patterns import Access, AccessPatterns, TimeBudget
 from .agent_client import AgentClient
 from .call_site import CallSite
 from .daemon_client import Op
@@ -62,6 +62,7 @@ class AverageRequest(NamedTuple):
     access: Access
     site: CallSite
     is_budgeted: bool = False  # the average is optional, and counts against the TimeBudget
+    expects_save: bool = False  # it is a hint, which a save has followed the last time
 
 
 class _Outcome(NamedTuple):
@@ -83,7 +84,9 @@ class Voter:
         equalizer: Equalizer,
         reports: Reports,
         rescue: Rescue,
+        patterns: AccessPatterns,
     ) -> None:
+        self._patterns = patterns
         self._agent, self._replica, self._equalizer = agent, replica, equalizer
         self._passes, self._reports, self._rescue = agent.passes, reports, rescue
         self._budget = TimeBudget()  # limits the time that optional averages take
@@ -208,6 +211,7 @@ class Voter:
             mesh_step=self._replica.steps,
             has_reset=self._reset_step == key.step,
             wants_buffers=self._wants_buffers,
+            expects_save=request is not None and request.expects_save,
             proposal=self.propose(),
         )
         # A restored backup is not reported as an edit, because `backups` will repair it.
@@ -232,6 +236,9 @@ class Voter:
             next_step = max(each.step for each in votes.values()) + 1 if goes_on else None
             self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
             obstacle = self._act_on(key, votes, request)
+        if request is not None and request.access == Access.HINT:
+            if any(each.expects_save and each.site == request.site.id for each in votes.values()):
+                self._patterns.on_expected_save(request.site.frames)
         # A vote for another step says nothing about this rank's own request. Only the requesters
         # have a `site`.
         if key.step == step:

@@ -135,6 +135,7 @@ class Vote(NamedTuple):
     mesh_step: int = 0  # the step that its background syncs have reached
     has_reset: bool = False  # it has replaced its weights for good, at the step of the average
     wants_buffers: bool = False  # those of the lowest rank, also without an average
+    expects_save: bool = False  # the last time, a save has followed its request at this line
     proposal: Proposal = Proposal()
 
     @property
