@@ -201,9 +201,12 @@ void SyncPlanner::Resume(uint64_t step, const weightmesh_record* record) {
       has_same_settings && !settings_.is_auto() ? known.marks[MaxRegisters::kLocalSteps] : 0;
   // With "auto", `warm_up_steps` holds the kind of training (see Record).
   calls_.LoadRegime(has_same_settings ? known.warm_up_steps : 0);
-  // A run with local_steps_from or without fragments has not watched the learning rate.
-  const bool lacks_last_rise = step > 0 && known.warm_up_steps == 0 && !has_same_settings;
-  fragments_.Load(known.warm_up_steps, lacks_last_rise);
+  // A run with "auto", with local_steps_from or without fragments has not watched the learning
+  // rate.
+  const bool was_auto = known.local_steps == WEIGHTMESH_LOCAL_STEPS_AUTO;
+  const uint64_t last_rise = was_auto ? 0 : known.warm_up_steps;
+  const bool lacks_last_rise = step > 0 && last_rise == 0 && !has_same_settings;
+  fragments_.Load(last_rise, lacks_last_rise);
 }
 
 // Counts a step of the trainer. On a slow replica it stands for several steps of the run. That

@@ -198,6 +198,18 @@ TEST_F(CourseTest, AResumeWithoutARecordFindsAWarmUpThatGoesOn) {
   EXPECT_PRED_FORMAT2(testing::IsSubstring, "still rises in step 310", notices_);
 }
 
+TEST_F(CourseTest, FixedLocalStepsDoNotTakeTheRegimeOfAnAutoCheckpointForItsWarmUp) {
+  warm_up_steps_ = 1000;
+  record_.step = options_.start_step = 300;
+  record_.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
+  record_.warm_up_steps = WEIGHTMESH_PRETRAINING;  // where "auto" stores its regime
+  given_.record = &record_;
+  GiveNumbers();
+  Found();
+  TrainTo(310);
+  EXPECT_EQ(TrainToEndOfStart(), 4000u);
+}
+
 TEST_F(CourseTest, ALaterRiseOfTheRateIsNoWarmUp) {
   GiveNumbers();
   Found();
