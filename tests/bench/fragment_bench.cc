@@ -61,7 +61,7 @@ class StreamingSubject {
 
   // Times publish and mix of every fragment once. Before each pass, other fragments' weights go
   // through the caches, as they would in the trainer's steps.
-  void Stream(const client::OuterStep& step, FragmentTimes* times) {
+  void TimePasses(const client::OuterStep& step, FragmentTimes* times) {
     std::vector<client::Delivery> deliveries;
     for (uint32_t row = 0; row < model_.arena.rows(); ++row) {
       deliveries.push_back({Bytes(1 + row / kFragmentSegments), kFragmentKey});
@@ -71,13 +71,13 @@ class StreamingSubject {
     for (uint32_t fragment = 0; fragment < kFragments; ++fragment) {
       client::Move move;
       client::ReachCount reach;
-      Train(fragment);
+      EvictFromCaches(fragment);
       TimeOnCpu(&times->publish, [&] {
         Require(streamer_->Publish(fragment, kFragmentKey, {&tensor_}, Bytes(0), &move).ok());
       });
       for (uint32_t nth = 1; nth <= kFragmentPeers; ++nth)
         std::copy(Bytes(0), Bytes(1), Bytes(nth));
-      Train(fragment);
+      EvictFromCaches(fragment);
       TimeOnCpu(&times->mix, [&] {
         const client::OuterStep outer[] = {step};
         Require(streamer_->Apply(deliveries, 1.0f / 3, outer, {&tensor_}, results, &reach).ok());
@@ -86,19 +86,19 @@ class StreamingSubject {
     }
   }
 
-  // Like Stream, but times the baseline loops.
-  void Loop(FragmentTimes* times) {
+  // Like TimePasses, but times the baseline loops.
+  void TimeBaselines(FragmentTimes* times) {
     const size_t bytes = WireBytes(model_.wire, count_) / 4 * 4;
     for (uint32_t fragment = 0; fragment < kFragments; ++fragment) {
       float* const x = tensor_ + fragment * count_;
       float* const s = streamer_->outer_buffer() + fragment * count_;
-      Train(fragment);
+      EvictFromCaches(fragment);
       TimeOnCpu(&times->publish,
                 [&] { StreamFragmentPublish(x, s, count_, y_.data(), Words(0), bytes); });
       for (uint32_t nth = 1; nth <= kFragmentPeers; ++nth)
         std::copy(Bytes(0), Bytes(1), Bytes(nth));
       std::copy_n(x, count_, y_.begin());
-      Train(fragment);
+      EvictFromCaches(fragment);
       TimeOnCpu(&times->mix,
                 [&] { StreamFragmentMix(y_.data(), Words(1), Words(2), bytes, count_, s, x); });
     }
@@ -106,7 +106,7 @@ class StreamingSubject {
 
  private:
   // Evicts `fragment` from the caches, by changing every cache line of the next five fragments.
-  void Train(uint32_t fragment) {
+  void EvictFromCaches(uint32_t fragment) {
     for (uint32_t k = 1; k <= kFragments / 2; ++k) {
       float* const x = tensor_ + (fragment + k) % kFragments * count_;
       for (size_t i = 0; i < count_; i += 16) x[i] += 1e-4f;
@@ -156,9 +156,9 @@ int Main(int argc, char** argv) {
     FragmentTimes adding;
     FragmentTimes loop;
     for (int k = 0; k < (options.smoke ? 1 : 3); ++k) {
-      subject.Stream(kReplacingStep, &ours);
-      subject.Stream(kAddingStep, &adding);
-      subject.Loop(&loop);
+      subject.TimePasses(kReplacingStep, &ours);
+      subject.TimePasses(kAddingStep, &adding);
+      subject.TimeBaselines(&loop);
     }
     const auto add = [&](const char* pass, double seconds, double loop_seconds) {
       if (!is_wanted(pass)) return;

@@ -28,7 +28,7 @@ namespace {
 constexpr absl::Duration kMeanTime = absl::Seconds(3);
 
 // The ways in which a minority replica departs from the majority's calls.
-enum Habit : uint8_t {
+enum Deviation : uint8_t {
   kOneTooMany,
   kTwice,
   kOneTooFew,
@@ -36,7 +36,7 @@ enum Habit : uint8_t {
   kJoins,
   kByTheClock,
   kDies,
-  kHabits
+  kDeviations
 };
 
 class CallingJob {
@@ -114,16 +114,16 @@ CallScript UsualScript(uint64_t epoch, absl::Duration step_time) {
   return script;
 }
 
-void AddWithHabit(CallScript script, Habit habit, CounterRng* rng, CallingJob* job) {
+void AddWithDeviation(CallScript script, Deviation deviation, CounterRng* rng, CallingJob* job) {
   const uint64_t stop = script.epoch * (1 + rng->Below(script.steps / script.epoch / 2));
-  if (habit == kOneTooMany) script.extra_call = 1 + rng->Below(script.steps - 1);
-  if (habit == kTwice) script.extra_call = stop;
-  if (habit == kOneTooFew) script.left_out_call = stop;
-  if (habit == kLate) script.late_call = stop;
-  if (habit == kByTheClock) script.period = script.step_time * (10 + rng->Below(80));
-  if (habit == kDies) script.dies_in_call = stop;
+  if (deviation == kOneTooMany) script.extra_call = 1 + rng->Below(script.steps - 1);
+  if (deviation == kTwice) script.extra_call = stop;
+  if (deviation == kOneTooFew) script.left_out_call = stop;
+  if (deviation == kLate) script.late_call = stop;
+  if (deviation == kByTheClock) script.period = script.step_time * (10 + rng->Below(80));
+  if (deviation == kDies) script.dies_in_call = stop;
   script.keeps_past_stops = rng->Below(2) == 0;
-  job->Add(script, habit == kJoins ? stop - rng->Below(12) : 0);
+  job->Add(script, deviation == kJoins ? stop - rng->Below(12) : 0);
 }
 
 // Expects equal weights from all successful calls of one step, and no wait beyond the limit.
@@ -160,11 +160,11 @@ void ExpectMajorityLosesNothing(uint64_t seed) {
   // Beside a machine that pauses alone, those that wait for it skip steps, with or without calls.
   bool pauses_alone = false;
   for (uint64_t k = 0; k < odd; ++k) {
-    const auto habit = static_cast<Habit>(rng.Below(kHabits));
-    absl::StrAppend(&habits, " ", habit);
-    pauses_alone |=
-        habit == kLate || (habit != kDies && script.validation + script.writing > absl::Seconds(3));
-    AddWithHabit(script, habit, &rng, &job);
+    const auto deviation = static_cast<Deviation>(rng.Below(kDeviations));
+    absl::StrAppend(&habits, " ", deviation);
+    pauses_alone |= deviation == kLate ||
+                    (deviation != kDies && script.validation + script.writing > absl::Seconds(3));
+    AddWithDeviation(script, deviation, &rng, &job);
   }
   const bool has_ended = job.Play();
   SCOPED_TRACE(habits + "; " + job.Describe());
@@ -301,7 +301,7 @@ TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
     CallingJob job(seed);
     for (uint64_t k = 0; k <= seed % 2; ++k) job.Add(script);
     script.keeps_past_stops = cause == kFromTheStart;
-    script.skipped_turns = cause == kUnevenEpoch ? 3 : 0;
+    script.skipped_iterations = cause == kUnevenEpoch ? 3 : 0;
     script.extra_call = cause == kExtraCall ? 190 : 0;
     script.late_call = cause == kPause ? 180 : 0;
     job.Add(script, cause == kLastEpoch ? 220 : cause < kExtraCall ? 100 : 0);

@@ -23,7 +23,7 @@ constexpr size_t kWorldReplicasMax = 7;
 // Bounds the rounds within one step: one regular round, and two for each replica that joins.
 constexpr uint64_t kRoundsInAStepMax = 1 + 2 * kWorldReplicasMax;
 
-weightmesh_event Happening(weightmesh_event_kind kind) {
+weightmesh_event EventOfKind(weightmesh_event_kind kind) {
   weightmesh_event event = {};
   event.kind = kind;
   return event;
@@ -41,7 +41,7 @@ weightmesh_record RecordOf(const SyncPlanner& course, uint64_t step) {
 
 // The seed picks the sync mode: every step, fixed local steps, fragments, or "auto".
 CourseWorld::CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas)
-    : chance_(seed), tally_(tally), more_replicas_(more_replicas) {
+    : random_(seed), tally_(tally), more_replicas_(more_replicas) {
   switch (seed % 8) {
     case 0:  // every step exchanges
       break;
@@ -65,7 +65,7 @@ CourseWorld::CourseWorld(uint64_t seed, CourseTally* tally, size_t more_replicas
 std::string CourseWorld::Run() {
   Found(0, std::nullopt);
   uint64_t rounds_in_step = 0;
-  while (broken_.empty()) {
+  while (violation_.empty()) {
     for (Replica& replica : replicas_) Train(&replica);
     const auto is_due = [](const Replica& replica) { return replica.plan.is_round_due != 0; };
     const uint64_t step = history_.back().step;
@@ -85,7 +85,7 @@ std::string CourseWorld::Run() {
       Found(record.step, record);
     }
   }
-  return broken_;
+  return violation_;
 }
 
 // Starts the run anew at `step`. With a `record`, this is a resume from a checkpoint.
@@ -97,7 +97,7 @@ void CourseWorld::Found(uint64_t step, const std::optional<weightmesh_record>& r
   if (step == 0) stop_ = 1 + Below(400);
   for (Replica& replica : replicas_) {
     replica.course = SyncPlanner(settings_, step, record.has_value() ? &*record : nullptr);
-    weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_ENTRY);
+    weightmesh_event event = EventOfKind(WEIGHTMESH_EVENT_AFTER_ENTRY);
     event.has_founded = 1;
     event.step = step;
     SubmitOutcome(&replica, event);
@@ -115,12 +115,12 @@ void CourseWorld::Join(uint64_t rounds_before) {
   replica.course = SyncPlanner(settings_, 0, nullptr);
   replica.has_joined = true;
   replica.marks = weights.marks;
-  const weightmesh_record told = RecordOf(replicas_.front().course, weights.step);
-  weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_ENTRY);
+  const weightmesh_record record = RecordOf(replicas_.front().course, weights.step);
+  weightmesh_event event = EventOfKind(WEIGHTMESH_EVENT_AFTER_ENTRY);
   event.rejoined = 1;
   event.step = weights.step;
   event.rounds_before = rounds_before;
-  event.record = &told;
+  event.record = &record;
   SubmitOutcome(&replica, event);
 }
 
@@ -153,7 +153,7 @@ void CourseWorld::DisturbDaemons() {
     Replica& replica = alone_.emplace_back();
     replica.course = SyncPlanner(settings_, 0, nullptr);
     replica.is_alone = true;
-    SubmitOutcome(&replica, Happening(WEIGHTMESH_EVENT_AFTER_ENTRY));
+    SubmitOutcome(&replica, EventOfKind(WEIGHTMESH_EVENT_AFTER_ENTRY));
   } else if (Below(300) == 0 && more_replicas_ == 0) {
     RestartDaemons();
   } else if (Below(10) == 0 && !alone_.empty() && history_.size() > 1 &&
@@ -168,7 +168,7 @@ void CourseWorld::LoseDaemon(size_t number) {
   Replica& replica = alone_.emplace_back(replicas_[number]);
   replicas_.erase(replicas_.begin() + static_cast<ptrdiff_t>(number));
   replica.is_alone = true;
-  replica.heard.reset();
+  replica.received.reset();
   StepAlone(&replica);
 }
 
@@ -178,7 +178,7 @@ void CourseWorld::RestartDaemons() {
   while (replicas_.size() > 1) LoseDaemon(1);
   Replica& first = replicas_.front();
   first.is_alone = true;
-  first.heard.reset();
+  first.received.reset();
   for (uint64_t steps = 1 + Below(40); steps > 0; --steps) StepAlone(&first);
   first.is_alone = false;
   history_.assign(1, {first.plan.step, first.marks});
@@ -190,7 +190,7 @@ void CourseWorld::StepAlone(Replica* replica) {
   Train(replica);
   const bool is_round = replica->plan.is_round_due != 0;
   weightmesh_event event =
-      Happening(is_round ? WEIGHTMESH_EVENT_BEFORE_ROUND : WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
+      EventOfKind(is_round ? WEIGHTMESH_EVENT_BEFORE_ROUND : WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
   event.train_seconds = std::exchange(replica->train_seconds, 0);
   Submit(replica, event);
   event.kind = is_round ? WEIGHTMESH_EVENT_AFTER_ROUND : WEIGHTMESH_EVENT_AFTER_CONSENSUS;
@@ -200,7 +200,7 @@ void CourseWorld::StepAlone(Replica* replica) {
           "a replica that is alone keeps its step, and trains on");
   Require(replica->plan.consensus_is_due == 0, "nobody waits for a replica that is alone");
   Replica next = *replica;
-  Submit(&next, Happening(WEIGHTMESH_EVENT_STEP));
+  Submit(&next, EventOfKind(WEIGHTMESH_EVENT_STEP));
   Require(next.plan.is_round_due != 0 && next.plan.skipped == 0,
           "a replica that is alone takes every step, and looks for its run after each");
 }
@@ -220,8 +220,8 @@ void CourseWorld::Return(uint64_t rounds_before) {
 
 // Takes steps until a round is due or the replica reaches the stop.
 void CourseWorld::Train(Replica* replica) {
-  while (broken_.empty() && replica->plan.is_round_due == 0 && replica->plan.step < stop_) {
-    weightmesh_event step = Happening(WEIGHTMESH_EVENT_STEP);
+  while (violation_.empty() && replica->plan.is_round_due == 0 && replica->plan.step < stop_) {
+    weightmesh_event step = EventOfKind(WEIGHTMESH_EVENT_STEP);
     step.has_loss = 1;
     step.loss = 2 + 3 * std::exp(-static_cast<double>(replica->plan.step) / 60) +
                 static_cast<double>(Below(100)) / 1000;
@@ -229,7 +229,7 @@ void CourseWorld::Train(Replica* replica) {
     Submit(replica, step);
     tally_->skipped_steps += replica->plan.skipped;
     if ((replica->course.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) == 0) continue;
-    weightmesh_event call = Happening(WEIGHTMESH_EVENT_BEFORE_ROUND);
+    weightmesh_event call = EventOfKind(WEIGHTMESH_EVENT_BEFORE_ROUND);
     call.train_seconds = std::exchange(replica->train_seconds, 0);
     Submit(replica, call);
     call.kind = WEIGHTMESH_EVENT_AFTER_ROUND;
@@ -247,12 +247,12 @@ void CourseWorld::Round() {
   std::vector<bool> exchanges;
   for (Replica& replica : replicas_) {
     exchanges.push_back(replica.plan.is_round_due != 0);
-    weightmesh_event event = Happening(exchanges.back() ? WEIGHTMESH_EVENT_BEFORE_ROUND
-                                                        : WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
+    weightmesh_event event = EventOfKind(exchanges.back() ? WEIGHTMESH_EVENT_BEFORE_ROUND
+                                                          : WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
     event.train_seconds = replica.train_seconds;
     Submit(&replica, event);
     replica.marks.Raise(replica.plan.marks);
-    if (replica.heard.has_value()) replica.marks.Raise(replica.heard->marks.values());
+    if (replica.received.has_value()) replica.marks.Raise(replica.received->marks.values());
     published.push_back(replica.returns_to.value_or(Published{replica.plan.step, replica.marks}));
     replica.marks = published.back().marks;
   }
@@ -264,14 +264,14 @@ void CourseWorld::Round() {
   }
   history_.push_back(published[0]);
   CompareSettled();
-  const std::vector<Published> heard = Hear(published);
+  const std::vector<Published> received = PullFromPeers(published);
   for (size_t k = 0; k < replicas_.size(); ++k) {
     Replica& replica = replicas_[k];
-    const Published& arrived = heard[k];
+    const Published& arrived = received[k];
     const std::optional<Published> mixed =
-        is_delayed ? std::exchange(replica.heard, arrived) : arrived;
+        is_delayed ? std::exchange(replica.received, arrived) : arrived;
     if (!exchanges[k]) continue;
-    weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_ROUND);
+    weightmesh_event event = EventOfKind(WEIGHTMESH_EVENT_AFTER_ROUND);
     event.step = published[k].step;
     weightmesh_record record;
     if (std::exchange(replica.returns_to, std::nullopt).has_value()) {
@@ -298,21 +298,22 @@ void CourseWorld::Round() {
 
 // Returns what each replica receives. The replicas form a ring, and each pulls from the next two. A
 // world with `more_replicas` reshuffles the ring in each round.
-std::vector<CourseWorld::Published> CourseWorld::Hear(const std::vector<Published>& published) {
+std::vector<CourseWorld::Published> CourseWorld::PullFromPeers(
+    const std::vector<Published>& published) {
   std::vector<size_t> cycle(published.size());
   std::iota(cycle.begin(), cycle.end(), 0);
   for (size_t k = 1; more_replicas_ != 0 && k < cycle.size(); ++k) {
     std::swap(cycle[k], cycle[Below(k + 1)]);
   }
-  std::vector<Published> heard(published.size());
+  std::vector<Published> received(published.size());
   for (size_t k = 0; k < cycle.size(); ++k) {
     for (const size_t distance : {1, 2}) {
       const Published& source = published[cycle[(k + distance) % cycle.size()]];
-      heard[cycle[k]].step = std::max(heard[cycle[k]].step, source.step);
-      heard[cycle[k]].marks.Raise(source.marks.values());
+      received[cycle[k]].step = std::max(received[cycle[k]].step, source.step);
+      received[cycle[k]].marks.Raise(source.marks.values());
     }
   }
-  return heard;
+  return received;
 }
 
 // Plays the consensus at a stop. Its rounds pass every mark to every replica.
@@ -320,7 +321,7 @@ void CourseWorld::Consensus() {
   ++tally_->consensuses;
   MaxRegisters all;
   for (Replica& replica : replicas_) {
-    Submit(&replica, Happening(WEIGHTMESH_EVENT_BEFORE_CONSENSUS));
+    Submit(&replica, EventOfKind(WEIGHTMESH_EVENT_BEFORE_CONSENSUS));
     Require(replica.plan.advice == WEIGHTMESH_AGREE, "all replicas take part in the consensus");
     all.Raise(replica.plan.marks);
     all.Raise(replica.marks.values());
@@ -329,9 +330,9 @@ void CourseWorld::Consensus() {
   history_.assign(1, {stop_, all});
   for (Replica& replica : replicas_) {
     replica.marks = all;
-    replica.heard.reset();
+    replica.received.reset();
     replica.train_seconds = 0;
-    weightmesh_event event = Happening(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
+    weightmesh_event event = EventOfKind(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
     event.step = event.heard_step = stop_;
     event.round = round_;
     SubmitOutcome(&replica, event);
@@ -393,13 +394,13 @@ void CourseWorld::CompareSettled() {
   }
 }
 
-void CourseWorld::Require(bool holds, const char* promise) {
-  if (holds || !broken_.empty()) return;
-  broken_ = "round " + std::to_string(round_) + ", stop " + std::to_string(stop_) +
-            ", broken: " + promise + ". Step, local steps and rounds of each replica:";
+void CourseWorld::Require(bool holds, const char* invariant) {
+  if (holds || !violation_.empty()) return;
+  violation_ = "round " + std::to_string(round_) + ", stop " + std::to_string(stop_) +
+               ", broken: " + invariant + ". Step, local steps and rounds of each replica:";
   for (const Replica& replica : replicas_) {
-    broken_ += " " + std::to_string(replica.plan.step) + "/" +
-               std::to_string(replica.plan.local_steps) + "/" + std::to_string(replica.rounds);
+    violation_ += " " + std::to_string(replica.plan.step) + "/" +
+                  std::to_string(replica.plan.local_steps) + "/" + std::to_string(replica.rounds);
   }
 }
 

@@ -52,9 +52,9 @@ class CourseWorld : private CourseDriver::Trainer {
     weightmesh_plan plan = {};
     double step_seconds = 1;
     double train_seconds = 0;
-    MaxRegisters marks;              // as its library keeps them
-    std::optional<Published> heard;  // received in the round that is still in flight
-    uint64_t rounds = 0;             // since it entered the run
+    MaxRegisters marks;                 // as its library keeps them
+    std::optional<Published> received;  // received in the round that is still in flight
+    uint64_t rounds = 0;                // since it entered the run
     bool has_joined = false;
     bool is_alone = false;
     // The weights that a replica which was alone takes over in its next call.
@@ -66,7 +66,7 @@ class CourseWorld : private CourseDriver::Trainer {
     bool IsSettled() const { return !has_joined || rounds >= 3; }
   };
 
-  uint64_t Below(uint64_t end) { return chance_() % end; }
+  uint64_t Below(uint64_t end) { return random_() % end; }
   void Found(uint64_t step, const std::optional<weightmesh_record>& record);
   void Join(uint64_t rounds_before);
   void Disturb();
@@ -78,14 +78,14 @@ class CourseWorld : private CourseDriver::Trainer {
   void Train(Replica* replica);
   void Round();
   void Consensus();
-  std::vector<Published> Hear(const std::vector<Published>& published);
+  std::vector<Published> PullFromPeers(const std::vector<Published>& published);
   void Submit(Replica* replica, weightmesh_event event);
   void SubmitOutcome(Replica* replica, weightmesh_event event);
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
   void CompareSettled();
-  void Require(bool holds, const char* promise);
+  void Require(bool holds, const char* invariant);
 
-  std::mt19937_64 chance_;
+  std::mt19937_64 random_;
   CourseTally* const tally_;
   const size_t more_replicas_;
   CourseSettings settings_;
@@ -102,7 +102,7 @@ class CourseWorld : private CourseDriver::Trainer {
   Replica* driven_ = nullptr;      // the replica whose event Submit is applying
   weightmesh_record record_ = {};  // the planner state that `driven_` has asked for
   uint64_t followed_step_ = 0;     // the step of `driven_`, before it skips any
-  std::string broken_;
+  std::string violation_;
 };
 
 }  // namespace weightmesh::client

@@ -29,14 +29,14 @@ using StepSeconds = std::function<double(size_t replica, uint64_t step)>;
 // published the round before, as it would with real daemons.
 class TimedRun : private CourseDriver::Trainer {
  public:
-  struct Terms {
+  struct Options {
     size_t replicas = 3;
     uint64_t local_steps = 2;  // a stride is a quarter of these
     uint64_t seed = 0;
   };
 
-  TimedRun(const Terms& terms, StepSeconds seconds)
-      : terms_(terms), seconds_(std::move(seconds)), replicas_(terms.replicas) {
+  TimedRun(const Options& options, StepSeconds seconds)
+      : options_(options), seconds_(std::move(seconds)), replicas_(options.replicas) {
     CourseSettings settings;
     settings.local_steps = WEIGHTMESH_LOCAL_STEPS_AUTO;
     settings.fragments = 10;
@@ -94,7 +94,7 @@ class TimedRun : private CourseDriver::Trainer {
   void Round() {
     std::vector<size_t> cycle(replicas_.size());
     std::iota(cycle.begin(), cycle.end(), 0);
-    for (size_t k = 1; k < cycle.size(); ++k) std::swap(cycle[k], cycle[chance_() % (k + 1)]);
+    for (size_t k = 1; k < cycle.size(); ++k) std::swap(cycle[k], cycle[random_() % (k + 1)]);
     std::vector<Published> before;
     before.reserve(cycle.size());
     for (const size_t k : cycle) before.push_back(replicas_[k].published);
@@ -124,17 +124,17 @@ class TimedRun : private CourseDriver::Trainer {
     event.kind = kind;
     event.has_stop = event.in_mesh = 1;
     event.stop = kTimedSteps;
-    event.replicas = terms_.replicas;
-    event.local_steps = terms_.local_steps;
+    event.replicas = options_.replicas;
+    event.local_steps = options_.local_steps;
     ASSERT_TRUE(CourseDriver(&replica->course, &replica->plan, this).Apply(event).ok());
   }
 
   Status OnStage(weightmesh_stage /*stage*/, weightmesh_event* /*event*/) override { return {}; }
 
-  const Terms terms_;
+  const Options options_;
   const StepSeconds seconds_;
   std::vector<Replica> replicas_;
-  std::mt19937_64 chance_{terms_.seed};
+  std::mt19937_64 random_{options_.seed};
 };
 
 // Repeats a run for fast and slow links, and for each offset of the change between two choices of
@@ -144,9 +144,9 @@ void ForEachRun(size_t replicas, const std::function<double(size_t, int64_t)>& s
   for (const uint64_t local_steps : {2, 8, 24, 90}) {
     for (uint64_t seed = 0; seed < 6; ++seed) {
       SCOPED_TRACE(testing::Message() << local_steps << " local steps, seed " << seed);
-      std::mt19937_64 chance(seed);
+      std::mt19937_64 random(seed);
       const auto seconds = [&](size_t replica, uint64_t step) {
-        const double noise = 0.98 + static_cast<double>(chance() % 41) / 1000;
+        const double noise = 0.98 + static_cast<double>(random() % 41) / 1000;
         return noise *
                seconds_since_change(replica, static_cast<int64_t>(step - kChangeStep - 11 * seed));
       };
@@ -223,9 +223,9 @@ TEST(SlowdownTest, PausesAndUnevenBatchesAreNoSlowness) {
       takes_all);
   ForEachRun(
       3, [](size_t, int64_t age) { return age % 16 == 0 ? 3 : kFastSeconds; }, takes_all);
-  std::mt19937_64 chance(1);
+  std::mt19937_64 random(1);
   ForEachRun(
-      3, [&](size_t, int64_t) { return 1 + static_cast<double>(chance() % 1000) / 1000; },
+      3, [&](size_t, int64_t) { return 1 + static_cast<double>(random() % 1000) / 1000; },
       takes_all);
 }
 

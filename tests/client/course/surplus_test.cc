@@ -2,9 +2,8 @@
 // paused and then jumped to the run's step. The loop has extra iterations left, which must not take
 // the step beyond the run's end (client/src/course/surplus.h).
 //
-// The test drives one real sync planner, and invents the other replicas. A *turn* is one iteration
-// of the loop. The others end in one of three ways: they leave, they wait for an exact average (a
-// *consensus*), or they fall silent.
+// The test drives one real sync planner, and invents the other replicas. The others end in one of
+// three ways: they leave, they wait for an exact average (a *consensus*), or they fall silent.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -16,7 +15,7 @@
 namespace weightmesh::client {
 namespace {
 
-CourseSettings Given(uint64_t local_steps, uint64_t fragments) {
+CourseSettings SettingsWith(uint64_t local_steps, uint64_t fragments) {
   CourseSettings settings;
   settings.local_steps = local_steps;
   settings.fragments = fragments;
@@ -24,7 +23,7 @@ CourseSettings Given(uint64_t local_steps, uint64_t fragments) {
   return settings;
 }
 
-// The others take one step in each turn of this replica, until they reach their last step.
+// The others take one step in each iteration of this replica, until they reach their last step.
 class SurplusTest : public testing::TestWithParam<CourseSettings>, private CourseDriver::Trainer {
  protected:
   enum class End : uint8_t { kLeave, kConsensus, kSilence };
@@ -33,7 +32,7 @@ class SurplusTest : public testing::TestWithParam<CourseSettings>, private Cours
     weightmesh_event entry = {};
     entry.in_mesh = entry.has_founded = 1;
     Submit(WEIGHTMESH_EVENT_AFTER_ENTRY, entry);
-    Turn(100);
+    Iterate(100);
   }
 
   void Pause(uint64_t steps) {
@@ -41,8 +40,8 @@ class SurplusTest : public testing::TestWithParam<CourseSettings>, private Cours
     has_paused_ = true;
   }
 
-  void Turn(uint64_t turns) {
-    for (; turns > 0; --turns) {
+  void Iterate(uint64_t iterations) {
+    for (; iterations > 0; --iterations) {
       const bool have_ended = others_step_ >= others_end_;
       others_step_ += have_ended ? 0 : 1;
       Submit(WEIGHTMESH_EVENT_STEP, {});
@@ -55,7 +54,7 @@ class SurplusTest : public testing::TestWithParam<CourseSettings>, private Cours
     event.in_mesh = 1;
     event.replicas = 3;
     std::ranges::copy(plan_.marks, event.marks);
-    if ((course_.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) != 0)
+    if ((planner_.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) != 0)
       return Submit(WEIGHTMESH_EVENT_AFTER_ROUND, event);
     const uint64_t earlier = std::exchange(published_step_, others_step_);
     if (std::exchange(has_paused_, false)) {
@@ -76,7 +75,7 @@ class SurplusTest : public testing::TestWithParam<CourseSettings>, private Cours
 
   void Submit(weightmesh_event_kind kind, weightmesh_event event) {
     event.kind = kind;
-    ASSERT_TRUE(CourseDriver(&course_, &plan_, this).Apply(event).ok());
+    ASSERT_TRUE(CourseDriver(&planner_, &plan_, this).Apply(event).ok());
   }
 
   Status OnStage(weightmesh_stage stage, weightmesh_event* /*event*/) override {
@@ -84,7 +83,7 @@ class SurplusTest : public testing::TestWithParam<CourseSettings>, private Cours
     return {};
   }
 
-  SyncPlanner course_{GetParam(), 0, nullptr};
+  SyncPlanner planner_{GetParam(), 0, nullptr};
   weightmesh_plan plan_ = {};
   uint64_t others_step_ = 0;
   uint64_t others_end_ = 400;
@@ -96,10 +95,10 @@ class SurplusTest : public testing::TestWithParam<CourseSettings>, private Cours
 
 TEST_P(SurplusTest, EndsAtItsOwnCountIfTheOthersLeave) {
   Pause(224);
-  Turn(50);
+  Iterate(50);
   EXPECT_EQ(plan_.step, 374u);
   EXPECT_EQ(notices_, "");
-  Turn(250);
+  Iterate(250);
   EXPECT_EQ(plan_.step, 400u);
   EXPECT_PRED_FORMAT2(testing::IsSubstring, "loop over mesh.until", notices_);
 }
@@ -107,18 +106,18 @@ TEST_P(SurplusTest, EndsAtItsOwnCountIfTheOthersLeave) {
 TEST_P(SurplusTest, StaysAtTheStepOfTheirConsensus) {
   end_ = End::kConsensus;
   Pause(60);
-  Turn(20);
+  Iterate(20);
   Pause(100);
-  Turn(140);
+  Iterate(140);
   EXPECT_EQ(plan_.step, 400u);
-  Turn(140);
+  Iterate(140);
   EXPECT_EQ(plan_.step, 400u);
 }
 
 TEST_P(SurplusTest, GoesOnToItsOwnEndIfTheOthersDieEarly) {
   others_end_ = 250;
   Pause(100);
-  Turn(300);
+  Iterate(300);
   EXPECT_EQ(plan_.step, 400u);
 }
 
@@ -126,44 +125,44 @@ TEST_P(SurplusTest, TakesTheStepOfTheOthersAgainIfTheyGoOn) {
   others_end_ = 250;
   end_ = GetParam().is_auto() ? End::kSilence : End::kLeave;
   Pause(100);
-  Turn(90);
+  Iterate(90);
   EXPECT_LE(plan_.step, 250u);
   others_step_ = 290;
   others_end_ = 400;
-  Turn(20);
+  Iterate(20);
   EXPECT_EQ(plan_.step, 310u);
-  Turn(190);
+  Iterate(190);
   EXPECT_EQ(plan_.step, 400u);
 }
 
 TEST_P(SurplusTest, ALoopWithoutAJumpCountsEveryStep) {
   others_end_ = 150;
   end_ = End::kConsensus;
-  Turn(300);
+  Iterate(300);
   EXPECT_EQ(plan_.step, 400u);
   EXPECT_EQ(notices_, "");
 }
 
 TEST_P(SurplusTest, OnlyTheCallThatTheRunHasHadIsSkippedAndARetryLoopEnds) {
   Pause(60);
-  Turn(20);
+  Iterate(20);
   weightmesh_event over = {};
   over.marks[MaxRegisters::kConsensus] = MaxRegisters::ConsensusAt(150) + 1;
   Submit(WEIGHTMESH_EVENT_MARKS, over);
-  Turn(30);
+  Iterate(30);
   for (int call = 0; call < 5; ++call) {
     Submit(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, {});
     EXPECT_EQ(plan_.advice, call < 4 ? WEIGHTMESH_LOOP_LAGS : WEIGHTMESH_AGREE);
   }
   EXPECT_PRED_FORMAT2(testing::IsSubstring, "have had that of step 150", notices_);
-  Turn(7);
+  Iterate(7);
   Submit(WEIGHTMESH_EVENT_BEFORE_CONSENSUS, {});
   EXPECT_EQ(plan_.advice, WEIGHTMESH_AGREE);
 }
 
 INSTANTIATE_TEST_SUITE_P(Courses, SurplusTest,
-                         testing::Values(Given(0, 0), Given(4, 0), Given(8, 4),
-                                         Given(WEIGHTMESH_LOCAL_STEPS_AUTO, 10)));
+                         testing::Values(SettingsWith(0, 0), SettingsWith(4, 0), SettingsWith(8, 4),
+                                         SettingsWith(WEIGHTMESH_LOCAL_STEPS_AUTO, 10)));
 
 }  // namespace
 }  // namespace weightmesh::client

@@ -24,8 +24,8 @@ constexpr int kNever = 0;
 constexpr size_t kTensors = 8;
 
 // One test case. Each step of the replicas has a common part, and a part of their own.
-struct Scene {
-  SameDataOptions terms;
+struct Scenario {
+  SameDataOptions options;
   double own_share = 1e-6;  // the replica's own part of a step; tiny means the same batches
   double step = 1e-3;       // the weights have the size 0.1
   float drift = 0;          // a common step that is the same in all rounds
@@ -55,33 +55,35 @@ float OnWire(WireFormat wire, float value) {
 
 class TwoReplicas {
  public:
-  TwoReplicas(const Scene& scene, uint32_t seed) : scene_(scene), random_(seed) {
+  TwoReplicas(const Scenario& scenario, uint32_t seed) : scenario_(scenario), random_(seed) {
     for (auto& [own, peer, own_moves, peer_moves] : tensors_) {
-      for (size_t i = 0; i < scene.weights; ++i) {
+      for (size_t i = 0; i < scenario.weights; ++i) {
         const float value = Normal(0.1);
-        own.push_back(scene.starts_in_bf16 ? RoundToBf16(value) : value);
+        own.push_back(scenario.starts_in_bf16 ? RoundToBf16(value) : value);
       }
       peer = own;
-      own_moves = peer_moves = std::vector<float>(scene.weights);
+      own_moves = peer_moves = std::vector<float>(scenario.weights);
     }
   }
 
   // Returns the round in which the watch reports the same data, or kNever.
   int Train() {
-    SameDataWatch watch(scene_.terms);
-    for (int round = 1; round <= scene_.rounds || watch.is_first_session(); ++round) {
+    SameDataWatch watch(scenario_.options);
+    for (int round = 1; round <= scenario_.rounds || watch.is_first_session(); ++round) {
       watched_rounds_ += watch.is_watching() ? 1 : 0;
       for (size_t k = 0; k < kTensors; ++k) {
-        if (k % scene_.terms.fragments == round % scene_.terms.fragments) Turn(k, round, &watch);
+        if (k % scenario_.options.fragments == round % scenario_.options.fragments)
+          TrainAndAverage(k, round, &watch);
       }
-      if (watch.EndRound({static_cast<uint64_t>(round), scene_.echo, IsAhead(round)})) return round;
+      if (watch.EndRound({static_cast<uint64_t>(round), scenario_.echo, IsAhead(round)}))
+        return round;
     }
     return kNever;
   }
   int watched_rounds() const { return watched_rounds_; }
 
  private:
-  bool IsAhead(int round) const { return scene_.is_often_ahead && round % 2 == 0; }
+  bool IsAhead(int round) const { return scenario_.is_often_ahead && round % 2 == 0; }
 
   // The sum of four uniform numbers is near enough, and much faster than std::normal_distribution.
   float Normal(double size) {
@@ -91,26 +93,27 @@ class TwoReplicas {
     return static_cast<float>(size * sum * (std::numbers::sqrt3 / 65536));
   }
 
-  void Turn(size_t k, int round, SameDataWatch* watch) {
+  void TrainAndAverage(size_t k, int round, SameDataWatch* watch) {
     auto& [own, peer, own_moves, peer_moves] = tensors_[k];
     const std::vector<float> before = own;
-    double share = k < scene_.noisy_tensors ? 1 : scene_.own_share;
-    if (k < scene_.common_tensors || round < scene_.own_share_from) share = 0;
-    const bool differs = round <= scene_.different_rounds || IsAhead(round);
+    double share = k < scenario_.noisy_tensors ? 1 : scenario_.own_share;
+    if (k < scenario_.common_tensors || round < scenario_.own_share_from) share = 0;
+    const bool differs = round <= scenario_.different_rounds || IsAhead(round);
     if (differs) share = 1;
-    const double step = round > scene_.idle_rounds ? scene_.step : 0;
+    const double step = round > scenario_.idle_rounds ? scenario_.step : 0;
     for (size_t i = 0; i < own.size(); ++i) {
-      const float common =
-          scene_.drift + Normal(differs ? 0 : step) + (round == 1 ? Normal(scene_.first_jump) : 0);
+      const float common = scenario_.drift + Normal(differs ? 0 : step) +
+                           (round == 1 ? Normal(scenario_.first_jump) : 0);
       for (const auto& [x, move] :
            {std::pair(&own[i], &own_moves[i]), {&peer[i], &peer_moves[i]}}) {
-        *move = scene_.momentum * *move + common + Normal(share * step);
-        *x += k < scene_.decaying_tensors ? -1e-3f * *x : *move;
+        *move = scenario_.momentum * *move + common + Normal(share * step);
+        *x += k < scenario_.decaying_tensors ? -1e-3f * *x : *move;
       }
     }
     std::vector<float> pulls(own.size());
     for (size_t i = 0; i < own.size(); ++i) {
-      pulls[i] = (OnWire(scene_.terms.wire, peer[i]) - OnWire(scene_.terms.wire, own[i])) / 2;
+      pulls[i] =
+          (OnWire(scenario_.options.wire, peer[i]) - OnWire(scenario_.options.wire, own[i])) / 2;
     }
     if (watch->is_watching()) watch->See(k, {before, own, pulls});
     for (size_t i = 0; i < own.size(); ++i) {
@@ -119,7 +122,7 @@ class TwoReplicas {
     }
   }
 
-  const Scene scene_;
+  const Scenario scenario_;
   std::mt19937_64 random_;
   std::array<std::array<std::vector<float>, 4>, kTensors> tensors_;
   int watched_rounds_ = 0;
@@ -127,18 +130,18 @@ class TwoReplicas {
 
 constexpr uint32_t kDataSeeds = 5;
 
-void ExpectFinding(Scene scene, int round_max) {
-  scene.rounds = round_max;
+void ExpectFinding(Scenario scenario, int round_max) {
+  scenario.rounds = round_max;
   for (uint32_t seed = 0; seed < kDataSeeds; ++seed) {
-    const int round = TwoReplicas(scene, seed).Train();
+    const int round = TwoReplicas(scenario, seed).Train();
     EXPECT_NE(round, kNever) << "seed " << seed;
     EXPECT_LE(round, round_max) << "seed " << seed;
   }
 }
 
-void ExpectNone(const Scene& scene) {
+void ExpectNone(const Scenario& scenario) {
   for (uint32_t seed = 0; seed < kDataSeeds; ++seed) {
-    EXPECT_EQ(TwoReplicas(scene, seed).Train(), kNever) << "seed " << seed;
+    EXPECT_EQ(TwoReplicas(scenario, seed).Train(), kNever) << "seed " << seed;
   }
 }
 
@@ -146,95 +149,97 @@ TEST(SameDataWatchTest, EveryWireTellsRoundingFromData) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
     for (const uint32_t fragments : {1U, 4U}) {
       SCOPED_TRACE(testing::Message() << static_cast<int>(wire) << ", " << fragments);
-      const SameDataOptions terms = {.wire = wire, .fragments = fragments};
-      ExpectFinding({.terms = terms, .own_share = 0}, 12);
-      ExpectFinding({.terms = terms, .own_share = 1e-5}, 12);
-      ExpectNone({.terms = terms, .own_share = 1});
-      ExpectNone({.terms = terms, .own_share = 0.1});
+      const SameDataOptions options = {.wire = wire, .fragments = fragments};
+      ExpectFinding({.options = options, .own_share = 0}, 12);
+      ExpectFinding({.options = options, .own_share = 1e-5}, 12);
+      ExpectNone({.options = options, .own_share = 1});
+      ExpectNone({.options = options, .own_share = 0.1});
     }
   }
 }
 
 TEST(SameDataWatchTest, HalfPrecisionIsRoundingToo) {
-  ExpectFinding({.terms = {}, .own_share = 5e-3}, 3);
+  ExpectFinding({.options = {}, .own_share = 5e-3}, 3);
 }
 
 // This is how Adam moves far from the optimum, with large batches.
 TEST(SameDataWatchTest, AMoveThatRepeatsItselfHidesNoDifference) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
-    ExpectNone({.terms = {.wire = wire}, .own_share = 1, .step = 1e-6, .drift = 1e-3f});
+    ExpectNone({.options = {.wire = wire}, .own_share = 1, .step = 1e-6, .drift = 1e-3f});
   }
-  ExpectFinding({.terms = {}, .own_share = 0, .step = 0, .drift = 1e-3f}, 3);
+  ExpectFinding({.options = {}, .own_share = 0, .step = 0, .drift = 1e-3f}, 3);
 }
 
 TEST(SameDataWatchTest, AWireThatHidesTheStepsIsNoEvidence) {
-  ExpectNone({.terms = {.wire = WireFormat::kInt8}, .own_share = 1, .step = 1e-6});
-  ExpectNone(
-      {.terms = {.wire = WireFormat::kBf16}, .own_share = 1, .step = 1e-6, .starts_in_bf16 = true});
+  ExpectNone({.options = {.wire = WireFormat::kInt8}, .own_share = 1, .step = 1e-6});
+  ExpectNone({.options = {.wire = WireFormat::kBf16},
+              .own_share = 1,
+              .step = 1e-6,
+              .starts_in_bf16 = true});
 }
 
 TEST(SameDataWatchTest, ItWaitsForTheFirstSteps) {
-  ExpectFinding({.terms = {}, .idle_rounds = 200}, 203);
-  ExpectNone({.terms = {}, .step = 0});
+  ExpectFinding({.options = {}, .idle_rounds = 200}, 203);
+  ExpectNone({.options = {}, .step = 0});
 }
 
 TEST(SameDataWatchTest, SmallModelsNeedMoreRounds) {
-  ExpectFinding({.terms = {}, .weights = 4}, 60);
-  ExpectNone({.terms = {}, .own_share = 0.1, .weights = 4, .own_share_from = 4});
+  ExpectFinding({.options = {}, .weights = 4}, 60);
+  ExpectNone({.options = {}, .own_share = 0.1, .weights = 4, .own_share_from = 4});
 }
 
 TEST(SameDataWatchTest, SomeTensorsMayMislead) {
-  ExpectFinding({.terms = {}, .noisy_tensors = 2}, 3);
-  ExpectNone({.terms = {}, .own_share = 1, .common_tensors = 5});
-  ExpectNone({.terms = {}, .own_share = 1, .decaying_tensors = 7});
+  ExpectFinding({.options = {}, .noisy_tensors = 2}, 3);
+  ExpectNone({.options = {}, .own_share = 1, .common_tensors = 5});
+  ExpectNone({.options = {}, .own_share = 1, .decaying_tensors = 7});
 }
 
 // Adam's first steps have only the signs of the gradient.
 TEST(SameDataWatchTest, TwoEqualStepsProveNothing) {
-  ExpectNone({.terms = {}, .own_share = 0.1, .own_share_from = 3});
+  ExpectNone({.options = {}, .own_share = 0.1, .own_share_from = 3});
 }
 
 TEST(SameDataWatchTest, ItFindsBatchesThatBecomeEqualLater) {
-  ExpectFinding({.terms = {}, .different_rounds = 200}, 270);
-  ExpectFinding({.terms = {.fragments = 4}, .different_rounds = 800}, 1080);
-  ExpectFinding({.terms = {.is_lockstep = false}, .different_rounds = 200}, 270);
-  ExpectFinding({.terms = {}, .idle_rounds = 600}, 760);
+  ExpectFinding({.options = {}, .different_rounds = 200}, 270);
+  ExpectFinding({.options = {.fragments = 4}, .different_rounds = 800}, 1080);
+  ExpectFinding({.options = {.is_lockstep = false}, .different_rounds = 200}, 270);
+  ExpectFinding({.options = {}, .idle_rounds = 600}, 760);
 }
 
 // Adam's second moments remember the different batches for thousands of steps.
 TEST(SameDataWatchTest, OptimizersWithDifferentPastsDoNotHideThem) {
   for (const float momentum : {0.0f, 0.9f}) {
-    ExpectFinding({.terms = {}, .own_share = 0.2, .momentum = momentum, .different_rounds = 100},
+    ExpectFinding({.options = {}, .own_share = 0.2, .momentum = momentum, .different_rounds = 100},
                   150);
   }
 }
 
 TEST(SameDataWatchTest, DropoutDoesNotHideThem) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
-    ExpectFinding({.terms = {.wire = wire}, .own_share = 0.6, .momentum = 0.9f}, 50);
-    ExpectNone({.terms = {.wire = wire}, .own_share = 1, .momentum = 0.9f, .rounds = 200});
+    ExpectFinding({.options = {.wire = wire}, .own_share = 0.6, .momentum = 0.9f}, 50);
+    ExpectNone({.options = {.wire = wire}, .own_share = 1, .momentum = 0.9f, .rounds = 200});
   }
 }
 
 TEST(SameDataWatchTest, TheEchoOfItsOwnMoveIsNoEvidence) {
-  ExpectNone({.terms = {}, .own_share = 0.6, .momentum = 0.9f, .echo = 0.5, .rounds = 200});
+  ExpectNone({.options = {}, .own_share = 0.6, .momentum = 0.9f, .echo = 0.5, .rounds = 200});
 }
 
 TEST(SameDataWatchTest, PeersThatAreBehindAreNoEvidence) {
-  ExpectFinding({.terms = {}, .momentum = 0.9f, .is_often_ahead = true}, 50);
+  ExpectFinding({.options = {}, .momentum = 0.9f, .is_often_ahead = true}, 50);
 }
 
 TEST(SameDataWatchTest, ItSeldomLooksAtAHealthyRun) {
-  TwoReplicas replicas({.terms = {}, .own_share = 3, .weights = 64, .rounds = 30000}, 0);
+  TwoReplicas replicas({.options = {}, .own_share = 3, .weights = 64, .rounds = 30000}, 0);
   EXPECT_EQ(replicas.Train(), kNever);
   EXPECT_LT(replicas.watched_rounds(), 500);
 }
 
 TEST(SameDataWatchTest, WithoutLockstepTheFirstRoundDecides) {
-  const SameDataOptions terms = {.is_lockstep = false};
-  ExpectFinding({.terms = terms}, 1);
-  ExpectNone({.terms = terms, .own_share = 1});
-  ExpectNone({.terms = terms, .own_share = 1, .step = 1e-5, .first_jump = 0.2});
+  const SameDataOptions options = {.is_lockstep = false};
+  ExpectFinding({.options = options}, 1);
+  ExpectNone({.options = options, .own_share = 1});
+  ExpectNone({.options = options, .own_share = 1, .step = 1e-5, .first_jump = 0.2});
 }
 
 }  // namespace

@@ -35,11 +35,11 @@ class Training {
   using Script = std::function<void(std::vector<float>*)>;
 
   // A turn covers the share `pull` of the way to `best`.
-  Training(const OuterOptions& terms, uint32_t seed, float pull, float noise)
-      : terms_(terms), random_(seed), pull_(pull), noise_(noise) {
+  Training(const OuterOptions& options, uint32_t seed, float pull, float noise)
+      : options_(options), random_(seed), pull_(pull), noise_(noise) {
     rule_.Add("layer", kPartSamplesMax);
     for (float& value : x) value = Noise();
-    best = s_ = left_ = x;
+    best = s_ = after_last_sync_ = x;
   }
 
   // Trains for one turn, and returns the chosen outer step. The script `before` edits the weights
@@ -54,12 +54,13 @@ class Training {
     for (size_t i = 0; i < x.size(); ++i) {
       measure.move = std::max(measure.move, std::abs(y[i] - s_[i]));
     }
-    const OuterStep step = rule_.Choose(0, terms_, {left_, y, x, measure, steps, is_trained});
+    const OuterStep step =
+        rule_.Choose(0, options_, {after_last_sync_, y, x, measure, steps, is_trained});
     for (size_t i = 0; i < x.size(); ++i) {
       StepWeight({0.5f, 0.5f, kLargestFp32}, step, step.rate == 1, step.replaces != 0, y[i], 0,
                  &s_[i], &x[i]);
     }
-    left_ = x;
+    after_last_sync_ = x;
     if (const char* const warning = rule_.TakeWarning()) warnings.emplace_back(warning);
     return step;
   }
@@ -97,13 +98,13 @@ class Training {
     }
   }
 
-  const OuterOptions terms_;
+  const OuterOptions options_;
   std::mt19937 random_;
   const float pull_;
   const float noise_;
   OuterRule rule_;
   std::vector<float> s_;
-  std::vector<float> left_;
+  std::vector<float> after_last_sync_;
 };
 
 TEST(OuterRuleTest, TheGainFollowsTheLocalStepsAndVanishesAtOne) {

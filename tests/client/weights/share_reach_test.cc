@@ -39,7 +39,7 @@ std::vector<size_t> NeighboursIn(const std::vector<size_t>& cycle, size_t own) {
 
 // The root of the mean square distance between the slow replica and another one. In each round all
 // take a random step, and the slow one's data pull it away by `pull_size`.
-double DistanceOfSlow(WireFormat wire, float pull_size, bool tells_shares) {
+double DistanceOfSlow(WireFormat wire, float pull_size, bool knows_shares) {
   const FragmentedModel model = MakeFragmentedModel({{kParameters}}, wire);
   std::mt19937 random(5);
   const std::vector<float> start = NoiseOf(kParameters, 0.3f, &random);
@@ -47,7 +47,7 @@ double DistanceOfSlow(WireFormat wire, float pull_size, bool tells_shares) {
   std::deque<StreamReplica> replicas;
   for (size_t k = 0; k < kReplicas; ++k) replicas.emplace_back(&model, k, start);
   StreamReplica& slow = replicas.back();
-  slow.halvings = tells_shares ? kHalvings : 0;
+  slow.halvings = knows_shares ? kHalvings : 0;
   double sum = 0;
   for (int round = 1; round <= kRounds; ++round) {
     const std::vector<size_t> cycle = CycleOf(round);
@@ -75,9 +75,9 @@ double DistanceOfSlow(WireFormat wire, float pull_size, bool tells_shares) {
 
 TEST(ShareReach, KeepsTheSlowReplicaAboutAsNearAsFp32Does) {
   for (const float pull : {0.0f, 5e-4f, 1e-2f}) {
-    const double exact = DistanceOfSlow(WireFormat::kFp32, pull, /*tells_shares=*/true);
-    EXPECT_LT(DistanceOfSlow(WireFormat::kMod4, pull, /*tells_shares=*/true), 1.3 * exact) << pull;
-    EXPECT_GT(DistanceOfSlow(WireFormat::kMod4, pull, /*tells_shares=*/false), 2 * exact) << pull;
+    const double exact = DistanceOfSlow(WireFormat::kFp32, pull, /*knows_shares=*/true);
+    EXPECT_LT(DistanceOfSlow(WireFormat::kMod4, pull, /*knows_shares=*/true), 1.3 * exact) << pull;
+    EXPECT_GT(DistanceOfSlow(WireFormat::kMod4, pull, /*knows_shares=*/false), 2 * exact) << pull;
   }
 }
 

@@ -20,9 +20,9 @@ constexpr size_t kSiteSize = 8;
 constexpr size_t kSiteParameters = 2048;
 
 // Returns the RMS distance between the sites' mean weights, over the last half of the rounds. In
-// each round a replica takes a step that is common to its site, and a random one. `tells_sites`
+// each round a replica takes a step that is common to its site, and a random one. `knows_sites`
 // says whether the encoder knows about the sites.
-double DistanceOfSites(WireFormat wire, size_t peers, bool tells_sites) {
+double DistanceOfSites(WireFormat wire, size_t peers, bool knows_sites) {
   constexpr int kRounds = 160;
   const FragmentedModel model = MakeFragmentedModel({{kSiteParameters}}, wire);
   std::mt19937 random(5);
@@ -32,7 +32,7 @@ double DistanceOfSites(WireFormat wire, size_t peers, bool tells_sites) {
   std::vector<StreamReplica*> cycle;
   for (size_t k = 0; k < 2 * kSiteSize; ++k) {
     cycle.push_back(&replicas.emplace_back(&model, k, start));
-    if (tells_sites) cycle.back()->site = k < kSiteSize ? 1 : 2;
+    if (knows_sites) cycle.back()->site = k < kSiteSize ? 1 : 2;
   }
   double sum = 0;
   for (int round = 0; round < kRounds; ++round) {
@@ -60,10 +60,10 @@ double DistanceOfSites(WireFormat wire, size_t peers, bool tells_sites) {
 
 TEST(SiteReach, KeepsTheSitesAboutAsNearAsFp32Does) {
   for (const size_t peers : {1, 2}) {
-    const double exact = DistanceOfSites(WireFormat::kFp32, peers, /*tells_sites=*/true);
-    EXPECT_LT(DistanceOfSites(WireFormat::kMod8, peers, /*tells_sites=*/true), 1.05 * exact);
-    EXPECT_LT(DistanceOfSites(WireFormat::kMod4, peers, /*tells_sites=*/true), 1.3 * exact);
-    EXPECT_GT(DistanceOfSites(WireFormat::kMod4, peers, /*tells_sites=*/false), 2 * exact);
+    const double exact = DistanceOfSites(WireFormat::kFp32, peers, /*knows_sites=*/true);
+    EXPECT_LT(DistanceOfSites(WireFormat::kMod8, peers, /*knows_sites=*/true), 1.05 * exact);
+    EXPECT_LT(DistanceOfSites(WireFormat::kMod4, peers, /*knows_sites=*/true), 1.3 * exact);
+    EXPECT_GT(DistanceOfSites(WireFormat::kMod4, peers, /*knows_sites=*/false), 2 * exact);
   }
 }
 

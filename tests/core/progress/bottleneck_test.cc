@@ -37,7 +37,7 @@ class BottleneckTest : public ::testing::Test {
     for (PacedReplica& each : replicas_) each.pace.*field = value;
   }
   Pace& c() { return replicas_[2].pace; }
-  std::string Found(Bottleneck::Kind kind, const std::string& machine) {
+  std::string ExpectBottleneck(Bottleneck::Kind kind, const std::string& machine) {
     const Bottleneck found = FindBottlenecks(replicas_).front();
     EXPECT_EQ(found.kind, kind) << found.finding;
     EXPECT_EQ(found.machine, machine) << found.finding;
@@ -49,127 +49,128 @@ class BottleneckTest : public ::testing::Test {
 };
 
 TEST_F(BottleneckTest, AHealthyRunHasNoneAndAnUnmeasuredOneIsUnknown) {
-  Found(Bottleneck::kNone, "");
+  ExpectBottleneck(Bottleneck::kNone, "");
   c() = {};  // as from an earlier release
-  Found(Bottleneck::kNone, "");
+  ExpectBottleneck(Bottleneck::kNone, "");
   SetAll(&Pace::steps_per_second, 0);
-  Found(Bottleneck::kUnknown, "");
+  ExpectBottleneck(Bottleneck::kUnknown, "");
 }
 
 TEST_F(BottleneckTest, OldFiguresOfTheOthersDoNotBlameATrainerThatPausesWithThem) {
   c() = {.run_step = 60};
   c().idle_seconds = 20;
   replicas_[0].pace.run_step = 62;
-  Found(Bottleneck::kUnknown, "");
+  ExpectBottleneck(Bottleneck::kUnknown, "");
   replicas_[0].pace.run_step = 140;
-  Found(Bottleneck::kSlowTrainer, "c");
+  ExpectBottleneck(Bottleneck::kSlowTrainer, "c");
 }
 
 TEST_F(BottleneckTest, ATrainerForWhichOthersWaitGoesBeforeRareSyncs) {
   SetAll(&Pace::local_steps, 20);
   SetAll(&Pace::wait_share, 0.6);
-  Found(Bottleneck::kLink, "");
+  ExpectBottleneck(Bottleneck::kLink, "");
   c().wait_share = 0;
   constexpr char kText[] =
       "limited by a slow trainer on c: its step takes 250 ms instead of 100, and the others wait "
       "60 % of the time";
-  EXPECT_EQ(Found(Bottleneck::kSlowTrainer, "c"), kText);
+  EXPECT_EQ(ExpectBottleneck(Bottleneck::kSlowTrainer, "c"), kText);
   replicas_.erase(replicas_.begin());
-  EXPECT_EQ(Found(Bottleneck::kSlowTrainer, "c"), kText) << "of two";
+  EXPECT_EQ(ExpectBottleneck(Bottleneck::kSlowTrainer, "c"), kText) << "of two";
 }
 
 TEST_F(BottleneckTest, ASlightlySlowTrainerIsNoSlowLink) {
   replicas_[0].pace.wait_share = replicas_[1].pace.wait_share = 0.15;
-  Found(Bottleneck::kSlowTrainer, "c");
+  ExpectBottleneck(Bottleneck::kSlowTrainer, "c");
   c().owner_share = 0.9;
-  Found(Bottleneck::kOwner, "c");
+  ExpectBottleneck(Bottleneck::kOwner, "c");
 }
 
 TEST_F(BottleneckTest, ATrainerThatSkipsStepsComesAfterThem) {
   c().steps_per_second = 1;
-  Found(Bottleneck::kSlowTrainer, "c");
+  ExpectBottleneck(Bottleneck::kSlowTrainer, "c");
   SetAll(&Pace::local_steps, 8);  // the owners wait for its updates
-  Found(Bottleneck::kSlowTrainer, "c");
+  ExpectBottleneck(Bottleneck::kSlowTrainer, "c");
   SetAll(&Pace::local_steps, 30);
-  Found(Bottleneck::kLink, "");
+  ExpectBottleneck(Bottleneck::kLink, "");
 }
 
 TEST_F(BottleneckTest, OneTrainerHangsOrAllPause) {
   c() = {.steps = 40, .idle_seconds = 30};
-  Found(Bottleneck::kSlowTrainer, "c");
+  ExpectBottleneck(Bottleneck::kSlowTrainer, "c");
   replicas_[1].pace = c();
-  EXPECT_EQ(Found(Bottleneck::kUnknown, ""), "most trainers have made no step for 30 s");
+  EXPECT_EQ(ExpectBottleneck(Bottleneck::kUnknown, ""), "most trainers have made no step for 30 s");
 }
 
 TEST_F(BottleneckTest, CollectivesAreToBlameOnlyIfAllWaitInThem) {
   SetAll(&Pace::collective_share, 0.5);
-  Found(Bottleneck::kCollectives, "");
+  ExpectBottleneck(Bottleneck::kCollectives, "");
   c().collective_share = 0.01;
-  Found(Bottleneck::kSlowTrainer, "c");
+  ExpectBottleneck(Bottleneck::kSlowTrainer, "c");
   SetAll(&Pace::steps_per_second, 1000);  // half a millisecond is not worth a line
-  Found(Bottleneck::kNone, "");
+  ExpectBottleneck(Bottleneck::kNone, "");
 }
 
 TEST_F(BottleneckTest, RareSyncsHaveTheCauseThatExplainsThem) {
   SetAll(&Pace::local_steps, 20);
   SetAll(&Pace::cap_steps, 5);
   SetAll(&Pace::encoding_steps, 6);
-  EXPECT_EQ(Found(Bottleneck::kLink, ""), "limited by the links: a weight syncs every 20 steps");
+  EXPECT_EQ(ExpectBottleneck(Bottleneck::kLink, ""),
+            "limited by the links: a weight syncs every 20 steps");
   c().owner_share = 0.9;
-  Found(Bottleneck::kOwner, "c");
+  ExpectBottleneck(Bottleneck::kOwner, "c");
   c().encoding_steps = 18;
-  Found(Bottleneck::kEncoding, "c");
+  ExpectBottleneck(Bottleneck::kEncoding, "c");
   SetAll(&Pace::cap_steps, 19);
-  Found(Bottleneck::kBandwidthCap, "");
+  ExpectBottleneck(Bottleneck::kBandwidthCap, "");
 }
 
 TEST_F(BottleneckTest, FiguresOfTheFirstStepsDoNotHideRareSyncs) {
   replicas_[0].pace.run_step = replicas_[1].pace.run_step = 3;
   c().local_steps = 40;
   c().run_step = 40;
-  Found(Bottleneck::kLink, "");
+  ExpectBottleneck(Bottleneck::kLink, "");
   replicas_[0].pace.run_step = 38;
-  Found(Bottleneck::kNone, "");
+  ExpectBottleneck(Bottleneck::kNone, "");
 }
 
 TEST_F(BottleneckTest, AStarvedDaemonIsNoSlowLink) {
   c().is_starved = true;
-  Found(Bottleneck::kNone, "");
+  ExpectBottleneck(Bottleneck::kNone, "");
   SetAll(&Pace::local_steps, 20);
-  Found(Bottleneck::kOwner, "c");
+  ExpectBottleneck(Bottleneck::kOwner, "c");
   replicas_[0].pace.is_starved = true;
-  EXPECT_EQ(Found(Bottleneck::kOwner, ""),
+  EXPECT_EQ(ExpectBottleneck(Bottleneck::kOwner, ""),
             "limited by the processors: a weight syncs every 20 steps");
 }
 
 TEST_F(BottleneckTest, NamesALinkThatIsSlowInEitherDirection) {
   replicas_[0].is_left_out = true;
-  Found(Bottleneck::kLink, "a");
+  ExpectBottleneck(Bottleneck::kLink, "a");
   SetAll(&Pace::local_steps, 20);
   c().best_link_rate = 1e4;
   c().slow_node = 2;
-  Found(Bottleneck::kLink, "c");
+  ExpectBottleneck(Bottleneck::kLink, "c");
   replicas_[0].pace.slow_node = 2;
-  Found(Bottleneck::kLink, "b");
+  ExpectBottleneck(Bottleneck::kLink, "b");
 }
 
 TEST_F(BottleneckTest, GossipLosesTimeToWaitsOrToPasses) {
   SetAll(&Pace::local_steps, 0);
-  Found(Bottleneck::kNone, "");
+  ExpectBottleneck(Bottleneck::kNone, "");
   SetAll(&Pace::wait_share, 0.2);
-  Found(Bottleneck::kLink, "");
+  ExpectBottleneck(Bottleneck::kLink, "");
   SetAll(&Pace::encoding_share, 0.3);
-  Found(Bottleneck::kEncoding, "");
+  ExpectBottleneck(Bottleneck::kEncoding, "");
 }
 
 TEST_F(BottleneckTest, IdleLinksAreNotBlamedForRareSyncs) {
   SetAll(&Pace::local_steps, 20);
   for (PacedReplica& each : replicas_) each.pace.link_load = {.busy_share = 0.1};
-  Found(Bottleneck::kNone, "");
+  ExpectBottleneck(Bottleneck::kNone, "");
   SetAll(&Pace::wait_share, 0.3);
-  Found(Bottleneck::kUnknown, "");
+  ExpectBottleneck(Bottleneck::kUnknown, "");
   c().link_load = {.busy_share = 0.9};
-  Found(Bottleneck::kLink, "");
+  ExpectBottleneck(Bottleneck::kLink, "");
 }
 
 // The same machines under --ddp, with two ranks each.
@@ -220,7 +221,7 @@ TEST_F(DdpBottleneckTest, NamesTheMachinesForWhichTheOthersWait) {
     Pause(activities);
     EXPECT_EQ(Blamed(), blamed) << activities;
   }
-  EXPECT_EQ(Found(Bottleneck::kSlowTrainer, "c"),
+  EXPECT_EQ(ExpectBottleneck(Bottleneck::kSlowTrainer, "c"),
             "limited by a stalled trainer on c (ranks 4 to 5): it has made no step for 30 s, and "
             "the others wait for it");
 }
@@ -247,13 +248,14 @@ TEST_F(DdpBottleneckTest, BlamesALinkOnlyIfItIsBusyAndSlow) {
     SCOPED_TRACE(activities);
     Pause(activities);
     SetLoads(kFast, kSlow);
-    EXPECT_THAT(Found(Bottleneck::kLink, "c"), ::testing::HasSubstr("all machines wait for it"));
+    EXPECT_THAT(ExpectBottleneck(Bottleneck::kLink, "c"),
+                ::testing::HasSubstr("all machines wait for it"));
     SetLoads(kSlowToC, kFast);
-    Found(Bottleneck::kLink, "c");
+    ExpectBottleneck(Bottleneck::kLink, "c");
     SetLoads(kSlow, kSlow);
-    Found(Bottleneck::kCollectives, "");
+    ExpectBottleneck(Bottleneck::kCollectives, "");
     SetLoads(kFast, {.busy_share = 1, .awaited_share = 0.1, .best_rate = 1e4});
-    Found(Bottleneck::kCollectives, "");
+    ExpectBottleneck(Bottleneck::kCollectives, "");
   }
 }
 
@@ -261,7 +263,8 @@ TEST_F(DdpBottleneckTest, NamesBothEndsOfTheOnlyLink) {
   SetAll(&Pace::collective_share, 0.6);
   SetLoads(kFast, kSlow);
   replicas_.erase(replicas_.begin());
-  EXPECT_THAT(Found(Bottleneck::kCollectives, ""), ::testing::HasSubstr("link between b and c"));
+  EXPECT_THAT(ExpectBottleneck(Bottleneck::kCollectives, ""),
+              ::testing::HasSubstr("link between b and c"));
 }
 
 TEST_F(DdpBottleneckTest, FindsASlowLinkBesideASlowTrainer) {

@@ -29,8 +29,8 @@ class RunScalarsTest : public testing::Test {
   RunScalarsTest() { harness_.StartRun(2); }
 
   // Delivers a sync from node k, whose replica reports `scalars`.
-  void Tell(uint32_t k, std::vector<ReportedScalar> scalars,
-            ReplicaState state = ReplicaState::kActive) {
+  void ReceiveFrom(uint32_t k, std::vector<ReportedScalar> scalars,
+                   ReplicaState state = ReplicaState::kActive) {
     SyncMessage message = harness_.MessageOf(k, state, {0, 1, 2}, true);
     message.runs[0].replicas[0].scalars = std::move(scalars);
     harness_.Step(SyncReceived{message});
@@ -52,8 +52,8 @@ class RunScalarsTest : public testing::Test {
 
 TEST_F(RunScalarsTest, EachNameHasTheMeanOfThoseThatReportIt) {
   EXPECT_THAT(Report({}), IsEmpty());
-  Tell(1, {{"loss", 100}});
-  Tell(1, {{"loss", 2}, {"accuracy", 0.5}});
+  ReceiveFrom(1, {{"loss", 100}});
+  ReceiveFrom(1, {{"loss", 2}, {"accuracy", 0.5}});
   const auto means = ElementsAre(FieldsAre("accuracy", 0.5, 1U), FieldsAre("loss", 1.5, 2U));
   EXPECT_THAT(Report({{"loss", 1}}), means);
   EXPECT_THAT(Shown(), means);
@@ -61,7 +61,7 @@ TEST_F(RunScalarsTest, EachNameHasTheMeanOfThoseThatReportIt) {
 
 TEST_F(RunScalarsTest, TheOwnNumbersWaitForTheNextSync) {
   const absl::Time deadline = harness_.core().next_deadline();
-  Tell(1, {{"loss", 2}});
+  ReceiveFrom(1, {{"loss", 2}});
   Report({{"loss", 1}});
   EXPECT_EQ(harness_.actions.size(), 1U) << "only ShowScalars";
   EXPECT_EQ(harness_.core().next_deadline(), deadline);
@@ -69,18 +69,18 @@ TEST_F(RunScalarsTest, TheOwnNumbersWaitForTheNextSync) {
 }
 
 TEST_F(RunScalarsTest, OneNanShowsInTheMean) {
-  Tell(1, {{"loss", std::nan("")}});
+  ReceiveFrom(1, {{"loss", std::nan("")}});
   EXPECT_THAT(Report({{"loss", 1}}), ElementsAre(FieldsAre("loss", IsNan(), 2U)));
 }
 
 TEST_F(RunScalarsTest, ReplicasThatAreGoneDoNotCount) {
-  Tell(1, {{"loss", 2}});
-  Tell(2, {{"loss", 6}});
+  ReceiveFrom(1, {{"loss", 2}});
+  ReceiveFrom(2, {{"loss", 6}});
   EXPECT_THAT(Report({{"loss", 1}}), ElementsAre(FieldsAre("loss", 3, 3U)));
   harness_.Step(LinkDown{CoreHarness::NodeOf(2), "reset"});
   EXPECT_THAT(Shown(), ElementsAre(FieldsAre("loss", 1.5, 2U)));
-  Tell(2, {{"loss", 6}});
-  Tell(1, {{"loss", 2}}, ReplicaState::kLeft);
+  ReceiveFrom(2, {{"loss", 6}});
+  ReceiveFrom(1, {{"loss", 2}}, ReplicaState::kLeft);
   EXPECT_THAT(Shown(), ElementsAre(FieldsAre("loss", 3.5, 2U)));
   harness_.Step(TrainerGone{CoreHarness::kAttach});
   EXPECT_THAT(Shown(), ElementsAre(FieldsAre("loss", 6, 1U)));
@@ -92,8 +92,8 @@ TEST_F(RunScalarsTest, TheNamesOfOneReplicaDoNotDisplaceACommonOne) {
   for (uint32_t k = 0; k < control_page::kScalarsMax; ++k) {
     AddScalar(absl::StrCat("a", k), 0, &many);
   }
-  Tell(1, many);
-  Tell(2, {{"loss", 3}});
+  ReceiveFrom(1, many);
+  ReceiveFrom(2, {{"loss", 3}});
   const std::vector<RunScalar> means = Report({{"loss", 1}});
   ASSERT_EQ(means.size(), control_page::kScalarsMax);
   EXPECT_THAT(means.back(), FieldsAre("loss", 2, 2U));

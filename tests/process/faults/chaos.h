@@ -79,47 +79,48 @@ class Chaos {
 
   // A strike against replica k or its daemon. Replica 0 and its daemon are only paused, because
   // that daemon is the seed of the others.
-  enum class Blow { kKillTrainer, kKillDaemon, kDrain, kPauseTrainer, kPauseDaemon };
-  static const char* NameOf(Blow blow) {
-    switch (blow) {
-      case Blow::kKillTrainer:
+  enum class FaultKind { kKillTrainer, kKillDaemon, kDrain, kPauseTrainer, kPauseDaemon };
+  static const char* NameOf(FaultKind fault) {
+    switch (fault) {
+      case FaultKind::kKillTrainer:
         return "trainer killed";
-      case Blow::kKillDaemon:
+      case FaultKind::kKillDaemon:
         return "daemon killed";
-      case Blow::kDrain:
+      case FaultKind::kDrain:
         return "daemon drained";
-      case Blow::kPauseTrainer:
+      case FaultKind::kPauseTrainer:
         return "trainer paused";
-      case Blow::kPauseDaemon:
+      case FaultKind::kPauseDaemon:
         return "daemon paused";
     }
     return "?";
   }
 
-  void Strike(int k, Blow blow) {
+  void Strike(int k, FaultKind fault) {
     std::printf("%6.1f s  replica %d: %s\n", absl::ToDoubleSeconds(absl::Now() - begun_), k,
-                NameOf(blow));
-    switch (blow) {
-      case Blow::kKillTrainer:
+                NameOf(fault));
+    switch (fault) {
+      case FaultKind::kKillTrainer:
         run_.trainer(k).Signal(SIGKILL);
         run_.trainer(k).Wait();
         trainer_runs_[k] = false;
         away_[k] = true;
         return;
-      case Blow::kKillDaemon:  // the trainer trains on, and joins again when the daemon is back
+      case FaultKind::kKillDaemon:  // the trainer trains on, and joins again when the daemon is
+                                    // back
         mesh_.Kill(k);
-        mesh_has_[k] = false;
+        daemon_runs_[k] = false;
         away_[k] = true;
         return;
-      case Blow::kDrain:
+      case FaultKind::kDrain:
         EXPECT_EQ(mesh_.Kill(k, SIGTERM), 0) << "daemon " << k;
         EXPECT_TRUE(run_.Result(k).drained) << "replica " << k;
-        mesh_has_[k] = trainer_runs_[k] = false;
+        daemon_runs_[k] = trainer_runs_[k] = false;
         away_[k] = true;
         return;
-      case Blow::kPauseTrainer:
+      case FaultKind::kPauseTrainer:
         return Pause(&run_.trainer(k));
-      case Blow::kPauseDaemon:
+      case FaultKind::kPauseDaemon:
         return Pause(&mesh_.daemon(k).child());
     }
   }
@@ -132,9 +133,9 @@ class Chaos {
 
   void BringBack(int k) {
     std::printf("%6.1f s  replica %d: back\n", absl::ToDoubleSeconds(absl::Now() - begun_), k);
-    if (!mesh_has_[k]) mesh_.Restart(k);
+    if (!daemon_runs_[k]) mesh_.Restart(k);
     if (!trainer_runs_[k]) run_.Join(k);
-    mesh_has_[k] = trainer_runs_[k] = true;
+    daemon_runs_[k] = trainer_runs_[k] = true;
     away_[k] = false;
   }
 
@@ -148,7 +149,7 @@ class Chaos {
     } else {
       EXPECT_TRUE(!settles || run_.AwaitState(k, v1::REPLICA_STATE_ACTIVE)) << "replica " << k;
       const bool only_pauses = k == 0 || away >= kAwayMax || !IsActive(k);
-      Strike(k, static_cast<Blow>(only_pauses ? 3 + rng_.Below(2) : rng_.Below(5)));
+      Strike(k, static_cast<FaultKind>(only_pauses ? 3 + rng_.Below(2) : rng_.Below(5)));
     }
     absl::SleepFor(until - absl::Now());
   }
@@ -162,7 +163,7 @@ class Chaos {
   absl::Time begun_ = absl::Now();
   std::vector<bool> away_ = std::vector<bool>(kReplicas, false);
   std::vector<bool> trainer_runs_ = std::vector<bool>(kReplicas, true);
-  std::vector<bool> mesh_has_ = std::vector<bool>(kReplicas, true);
+  std::vector<bool> daemon_runs_ = std::vector<bool>(kReplicas, true);
 };
 
 }  // namespace weightmesh

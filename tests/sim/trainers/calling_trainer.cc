@@ -10,7 +10,7 @@
 // - kAveraging: take one round of the average, and then meet again.
 //
 // `keeper_` is the library's StepKeeper, which tracks the version of the weights. *Marks* are
-// numbers that travel with the weights. Ring posts an event to the daemon.
+// numbers that travel with the weights.
 #include "tests/sim/trainers/calling_trainer.h"
 
 #include <algorithm>
@@ -60,14 +60,15 @@ void CallingTrainer::Apply(const weightmesh_event& event) {
 
 // Tells `keeper_` how many replicas the run has. The daemon does not count this replica before its
 // first round, so it is added here.
-void CallingTrainer::Look() {
+void CallingTrainer::UpdateMembership() {
   const bool is_uncounted = arena_->active_from > Next(arena_->newest_round);
   keeper_.See(lineage(), std::max(replicas() + (is_uncounted ? 1 : 0), 1U), is_apart());
 }
 
 void CallingTrainer::BeginTraining() {
   // The library rejoins within a round, which tells the planner that the loop has not jumped.
-  const bool is_in_loop = script_.counts_itself && stop_ != 0 && doing_ == Doing::kTraining;
+  const bool is_in_loop =
+      script_.counts_itself && stop_ != 0 && script_state_ == ScriptState::kTraining;
   weightmesh_event event =
       EventOf(is_in_loop ? WEIGHTMESH_EVENT_AFTER_ROUND : WEIGHTMESH_EVENT_AFTER_ENTRY);
   (joins_ ? event.rejoined : event.has_founded) = 1;
@@ -78,13 +79,14 @@ void CallingTrainer::BeginTraining() {
   step_ends_at_ = now_ + script_.step_time;
   meetings_ = 0;
   keeper_.Attach();
-  Look();
+  UpdateMembership();
   caller_.is_unchanged = false;
   if (stop_ == 0) {
     stop_ = script_.epoch * (script_.keeps_past_stops ? 1 : model_.step / script_.epoch + 1);
     saved_at_ = now_;
   }
-  if (doing_ == Doing::kMeeting || doing_ == Doing::kAveraging) Meet(/*first=*/true);
+  if (script_state_ == ScriptState::kMeeting || script_state_ == ScriptState::kAveraging)
+    RequestMeeting(/*first=*/true);
 }
 
 void CallingTrainer::Poll(absl::Duration now) {
@@ -93,12 +95,12 @@ void CallingTrainer::Poll(absl::Duration now) {
   if (now < paused_until_) return;
   if (phase_ == Phase::kCollecting) {
     if (arena_->collected_round == round_) EndRound();
-  } else if (doing_ == Doing::kTraining) {
+  } else if (script_state_ == ScriptState::kTraining) {
     FollowScript();
-  } else if (doing_ == Doing::kValidating) {
+  } else if (script_state_ == ScriptState::kValidating) {
     BeginCall(stop_);
-  } else if (doing_ == Doing::kAveraging) {
-    Meet(/*first=*/false);
+  } else if (script_state_ == ScriptState::kAveraging) {
+    RequestMeeting(/*first=*/false);
   } else if (arena_->page.meetings >= meetings_) {
     EndMeeting();
   }
@@ -107,13 +109,13 @@ void CallingTrainer::Poll(absl::Duration now) {
 // Does the script's next action: it ends, begins a call, or takes a step.
 void CallingTrainer::FollowScript() {
   const bool is_extra = script_.extra_call != 0 && model_.step >= script_.extra_call;
-  ends_loop_ = script_.counts_itself ? turns_ >= script_.epoch : model_.step >= stop_;
+  ends_loop_ = script_.counts_itself ? iterations_ >= script_.epoch : model_.step >= stop_;
   if (stop_ > script_.steps) {
     Kill();
   } else if (ends_loop_ && stop_ == script_.left_out_call) {
     stop_ += script_.epoch;
   } else if (ends_loop_) {
-    doing_ = Doing::kValidating;
+    script_state_ = ScriptState::kValidating;
     if (model_.step > stop_) return;
     PauseUntil(now_ + script_.validation + absl::Seconds(stop_ == script_.late_call ? 85 : 0));
   } else if (is_extra || now_ >= saved_at_ + script_.period) {
@@ -121,7 +123,7 @@ void CallingTrainer::FollowScript() {
     BeginCall(model_.step);
   } else if (now_ >= step_ends_at_) {
     ++steps_taken_;
-    ++turns_;
+    ++iterations_;
     ++model_.training;
     model_.origin += rng_.Unit();
     caller_.is_unchanged = false;
@@ -142,9 +144,9 @@ void CallingTrainer::EndRound() {
   }
   phase_ = Phase::kComputing;
   step_ends_at_ = now_ + script_.step_time;
-  Look();
+  UpdateMembership();
   keeper_.Mixed(arena_->page.heard, model_.step);
-  if (doing_ != Doing::kTraining) return;
+  if (script_state_ != ScriptState::kTraining) return;
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ROUND);
   event.round = Value(round_);
   event.heard_step = arena_->page.heard.step;
@@ -157,23 +159,23 @@ void CallingTrainer::BeginCall(uint64_t stop) {
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
   event.stop = stop;
   Apply(event);
-  if (plan_.advice == WEIGHTMESH_AGREE) return Meet(/*first=*/true);
+  if (plan_.advice == WEIGHTMESH_AGREE) return RequestMeeting(/*first=*/true);
   EndCall(plan_.advice == WEIGHTMESH_ALREADY_EQUAL);
 }
 
 // Asks the daemon how the consensus goes on. `first` begins a new attempt.
-void CallingTrainer::Meet(bool first) {
+void CallingTrainer::RequestMeeting(bool first) {
   if (first) {
     caller_ = {true, model_.step, keeper_.stop(), 0, caller_.is_unchanged};
     called_at_ = now_;
     first_round_ = kNoRound;
   }
   const uint64_t digest = Hash64({std::bit_cast<uint64_t>(model_.origin)});
-  Ring(MeetingRequested{attach_, first, ConsensusWay::kTree, digest,
-                        std::max<uint64_t>(caller_.step, 1), caller_.stop,
-                        client::TermsOf(caller_)});
+  PostToDaemon(MeetingRequested{attach_, first, ConsensusWay::kTree, digest,
+                                std::max<uint64_t>(caller_.step, 1), caller_.stop,
+                                client::TermsOf(caller_)});
   ++meetings_;
-  doing_ = Doing::kMeeting;
+  script_state_ = ScriptState::kMeeting;
 }
 
 // Acts on the daemon's answer: takes another round, or concludes the call by the library's rules.
@@ -186,8 +188,8 @@ void CallingTrainer::EndMeeting() {
     if (page.all_have_met && has_begun && caller_.step == script_.dies_in_call) return Kill();
     const Round round = std::max(arena_->next_round, Next(round_));
     if (!has_begun) first_round_ = round;
-    Ring(AgreementWanted{attach_, round, 0, !has_begun});
-    doing_ = Doing::kAveraging;
+    PostToDaemon(AgreementWanted{attach_, round, 0, !has_begun});
+    script_state_ = ScriptState::kAveraging;
     return Publish();
   }
   CallReport& report = calls_.back();
@@ -202,16 +204,16 @@ void CallingTrainer::EndMeeting() {
   if (conclusion.status.ok()) keeper_.Agreed(conclusion.step);
   Apply(event);
   report.is_half = conclusion.is_half;
-  conclusion.is_early ? Meet(/*first=*/true) : EndCall(conclusion.status.ok());
+  conclusion.is_early ? RequestMeeting(/*first=*/true) : EndCall(conclusion.status.ok());
 }
 
 void CallingTrainer::EndCall(bool has_agreed) {
   calls_.back().has_agreed = has_agreed;
   calls_.back().model = model_;
-  doing_ = Doing::kTraining;
+  script_state_ = ScriptState::kTraining;
   if (ends_loop_ && (script_.counts_itself || model_.step == stop_))
     PauseUntil(now_ + script_.writing);
-  if (ends_loop_) stop_ += script_.epoch, turns_ = 0;
+  if (ends_loop_) stop_ += script_.epoch, iterations_ = 0;
   saved_at_ = now_;
   step_ends_at_ = std::max(now_, paused_until_) + script_.step_time;
 }

@@ -3,8 +3,8 @@
 // each. A CallScript describes that script and its irregularities. The library's real planner and
 // rules decide what each call does, and a CallReport records the result.
 //
-// A *stop* is the step at which the script's current loop ends. A *turn* is one iteration of that
-// loop. In a *meeting*, the trainer waits for its daemon to say who takes part in the average.
+// A *stop* is the step at which the script's current loop ends. In a *meeting*, the trainer waits
+// for its daemon to say who takes part in the average.
 #pragma once
 
 #include <cstdint>
@@ -27,10 +27,10 @@ struct CallScript {
   absl::Duration period = absl::InfiniteDuration();  // between timed calls
   // A joiner still visits the stops that the run has passed.
   bool keeps_past_stops = false;
-  // The script tells the library no stop. It counts `epoch` turns before each call by itself, also
-  // after a join.
+  // The script tells the library no stop. It counts `epoch` iterations before each call by itself,
+  // also after a join.
   bool counts_itself = false;
-  uint64_t skipped_turns = 0;  // turns that it leaves out of its first epoch
+  uint64_t skipped_iterations = 0;  // iterations that it leaves out of its first epoch
   // The step at which each irregularity happens, or 0 for never.
   uint64_t extra_call = 0;
   uint64_t left_out_call = 0;
@@ -58,7 +58,7 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   uint64_t shared_step() const;
 
  private:
-  enum class Doing : uint8_t { kTraining, kValidating, kMeeting, kAveraging };
+  enum class ScriptState : uint8_t { kTraining, kValidating, kMeeting, kAveraging };
 
   client::Status OnStage(weightmesh_stage /*stage*/, weightmesh_event* /*event*/) override {
     return {};
@@ -67,11 +67,11 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   void TakeStep() override {}
   weightmesh_event EventOf(weightmesh_event_kind kind) const;
   void Apply(const weightmesh_event& event);
-  void Look();
+  void UpdateMembership();
   void FollowScript();
   void EndRound();
   void BeginCall(uint64_t stop);
-  void Meet(bool first);
+  void RequestMeeting(bool first);
   void EndMeeting();
   void EndCall(bool has_agreed);
 
@@ -79,9 +79,9 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   CounterRng rng_;
   client::SyncPlanner planner_;
   weightmesh_plan plan_ = {};
-  Doing doing_ = Doing::kTraining;
-  uint64_t stop_ = 0;                       // the end of the current loop
-  uint64_t turns_ = script_.skipped_turns;  // taken in the current loop
+  ScriptState script_state_ = ScriptState::kTraining;
+  uint64_t stop_ = 0;                                 // the end of the current loop
+  uint64_t iterations_ = script_.skipped_iterations;  // taken in the current loop
   uint64_t steps_taken_ = 0;
   absl::Duration saved_at_;
   std::vector<CallReport> calls_;

@@ -5,7 +5,7 @@
 // In a gossip *round*, each replica publishes its weights, pulls its peers' weights and averages
 // (*mixes*) them. The model is two numbers, each in its own *segment*. The *arena* is the memory
 // that a trainer shares with its daemon. It has *slots* for published weights, an inbox for pulled
-// ones, and a control page. Ring posts an event to the daemon, and `keeper_` is the library's
+// ones, and a control page. `keeper_` is the library's
 // record of the weights' version.
 #include "tests/sim/trainers/step_trainer.h"
 
@@ -70,7 +70,7 @@ void StepTrainer::Poll(absl::Duration now) {
 }
 
 void StepTrainer::Kill() {
-  if (phase_ != Phase::kOutside && phase_ != Phase::kDead) Ring(TrainerGone{attach_});
+  if (phase_ != Phase::kOutside && phase_ != Phase::kDead) PostToDaemon(TrainerGone{attach_});
   phase_ = Phase::kDead;
 }
 
@@ -97,7 +97,7 @@ void StepTrainer::Enter() {
     request.copy_segment_bytes = request.segment_bytes;
   }
   phase_ = Phase::kAttaching;
-  Ring(std::move(request));
+  PostToDaemon(std::move(request));
 }
 
 void StepTrainer::Detach(absl::Duration pause) {
@@ -159,7 +159,7 @@ void StepTrainer::Copy() {
 void StepTrainer::Collect(Round round) {
   round_ = round;
   waits_until_ = now_ + arena_->collect_wait;
-  Ring(CollectRequested{attach_, round});
+  PostToDaemon(CollectRequested{attach_, round});
 }
 
 std::vector<std::optional<double>> StepTrainer::TakeDelivered() {
@@ -191,7 +191,7 @@ void StepTrainer::CatchUp() {
   if (lacks_some && !arena_->page.keeps_weights) {
     return Collect(std::max(arena_->next_round, Next(round_)));
   }
-  Ring(CaughtUp{attach_});
+  PostToDaemon(CaughtUp{attach_});
   waits_until_ = now_ + 2 * arena_->collect_wait;
   phase_ = Phase::kAwaitingRound;
 }
@@ -237,20 +237,20 @@ void StepTrainer::Publish() {
     if (now_ < waits_until_) return;
     phase_ = Phase::kComputing;
     round_ = round;
-    return Ring(PublishSkipped{attach_, round});
+    return PostToDaemon(PublishSkipped{attach_, round});
   }
   const auto slot = static_cast<uint32_t>(oldest - arena_->words.data());
   for (uint32_t k = 0; k < founding_.segments; ++k) {
     arena_->snapshots[slot][k] = Sealed(arena_->replica, round, k, Weights()[k]);
   }
   *oldest = SlotWord(Value(round), SlotState::kHeld);
-  Ring(Published{attach_,
-                 round,
-                 SlotId{slot},
-                 {.step = model_.step, .marks = keeper_.own().marks},
-                 false,
-                 0,
-                 keeper_.stop()});
+  PostToDaemon(Published{attach_,
+                         round,
+                         SlotId{slot},
+                         {.step = model_.step, .marks = keeper_.own().marks},
+                         false,
+                         0,
+                         keeper_.stop()});
   Collect(round);
   phase_ = Phase::kCollecting;
 }

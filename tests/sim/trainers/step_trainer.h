@@ -87,7 +87,7 @@ class StepTrainer : public AttachedTrainer {
   // Reports the delivered segments to the daemon as mixed, and returns their values.
   std::vector<std::optional<double>> TakeDelivered();
   std::vector<double> Weights() const { return {model_.origin, model_.training}; }
-  void Ring(Event event) { node_->Post(absl::ZeroDuration(), std::move(event)); }
+  void PostToDaemon(Event event) { node_->Post(absl::ZeroDuration(), std::move(event)); }
 
   SimNode* const node_;
   const std::string run_id_;

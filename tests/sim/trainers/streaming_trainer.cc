@@ -4,7 +4,7 @@
 //
 // Poll repeats a cycle: publish a fragment, compute for one stride, collect the peers' copies of
 // that fragment, and average (*mix*). Each *segment* of a fragment is modelled by one number. The
-// *arena* is the memory that a trainer shares with its daemon. Ring posts an event to the daemon.
+// *arena* is the memory that a trainer shares with its daemon.
 #include "tests/sim/trainers/streaming_trainer.h"
 
 #include <gtest/gtest.h>
@@ -22,7 +22,7 @@ StreamingTrainer::StreamingTrainer(SimNode* node, AttachRequested request, doubl
       weights_(size_t{request_.founding.config.cycle_rounds()} * request_.founding.segments,
                value) {
   request_.attach = node_->OpenAttach(this);
-  Ring(request_);
+  PostToDaemon(request_);
 }
 
 absl::Duration StreamingTrainer::OnAdmitted(std::shared_ptr<SimArena> arena) {
@@ -37,7 +37,8 @@ void StreamingTrainer::OnRefused(attach::ReplyCode /*code*/, const std::string& 
 void StreamingTrainer::Poll(absl::Duration now) {
   if (!has_started_ || was_cut_off_ || request_.joins || now < computes_until_) return;
   if (is_in_flight_) {
-    if (!std::exchange(is_collecting_, true)) Ring(CollectRequested{request_.attach, round_});
+    if (!std::exchange(is_collecting_, true))
+      PostToDaemon(CollectRequested{request_.attach, round_});
     if (arena_->collected_round != round_) return;
     Mix();
   }
@@ -71,7 +72,7 @@ void StreamingTrainer::Publish() {
   *oldest = control_page::SlotWord(Value(round_), control_page::SlotState::kHeld);
   Published published{request_.attach, round_, SlotId{slot_}};
   published.peers_max = peers_max_;
-  Ring(published);
+  PostToDaemon(published);
   is_in_flight_ = true;
 }
 

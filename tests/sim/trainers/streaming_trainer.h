@@ -48,7 +48,7 @@ class StreamingTrainer final : public AttachedTrainer {
   void Publish();
   void Mix();
   double& Weight(uint32_t segment);
-  void Ring(Event event) { node_->Post(absl::ZeroDuration(), std::move(event)); }
+  void PostToDaemon(Event event) { node_->Post(absl::ZeroDuration(), std::move(event)); }
 
   SimNode* const node_;
   AttachRequested request_;

@@ -70,7 +70,7 @@ class ScriptedAgent {
     ++position.connections;
     attach_ = node_.OpenWindow(nullptr, [this](const Action& action) {
       node_.process().PostToSelf({}, [this, answer = std::get<AnswerAgent>(action).answer] {
-        if (!is_over) Take(*answer);
+        if (!is_over) OnAnswer(*answer);
       });
     });
     is_entering_ = true;
@@ -110,10 +110,10 @@ class ScriptedAgent {
     Sleep(script.setup_time, [this] { Begin(); });
   }
   void Begin() {
-    Put({RequestType::kBegin}, script.is_joinable ? "memo" : "", [this] { Step(); });
+    SendRequest({RequestType::kBegin}, script.is_joinable ? "memo" : "", [this] { Step(); });
   }
   void Join() {
-    Put({RequestType::kJoin}, "", [this] {
+    SendRequest({RequestType::kJoin}, "", [this] {
       step = last.key.step;
       count_ = std::stoull(last.values.begin()->second);
       Begin();
@@ -121,7 +121,7 @@ class ScriptedAgent {
   }
   void Step() {
     if (step >= script.steps) {
-      return Put({RequestType::kFinish}, "", [this] {
+      return SendRequest({RequestType::kFinish}, "", [this] {
         has_finished = true;
         Kill();
       });
@@ -132,24 +132,25 @@ class ScriptedAgent {
         IsDue(script.gathers_every) ? Gather([this] { Evaluate(); }) : Evaluate();
       });
     };
-    IsDue(script.barriers_every) ? Put({RequestType::kBarrier, {count_}}, "", train) : train();
+    IsDue(script.barriers_every) ? SendRequest({RequestType::kBarrier, {count_}}, "", train)
+                                 : train();
   }
   void Evaluate() {
     const Key key{count_, Purpose::kAverage, step};
     if (!(IsDue(script.averages_every) || step == script.steps) || results.contains(key))
       return Step();
-    Put({RequestType::kGather, key}, ValueOf(position.node_rank, key),
-        [this] { Sleep(script.evaluation_time, [this] { Step(); }); });
+    SendRequest({RequestType::kGather, key}, ValueOf(position.node_rank, key),
+                [this] { Sleep(script.evaluation_time, [this] { Step(); }); });
   }
   void Gather(const Then& then) {
-    Put({.type = RequestType::kGather, .key = {count_}, .source = script.source},
-        ValueOf(position.node_rank, {count_}), [this, then, begun = sim_.elapsed()] {
-          if (++count_ % script.block != 0 && count_ % script.block < script.pieces)
-            return Gather(then);
-          count_ += script.block - script.pieces;
-          waits.push_back(sim_.elapsed() - begun);
-          then();
-        });
+    SendRequest({.type = RequestType::kGather, .key = {count_}, .source = script.source},
+                ValueOf(position.node_rank, {count_}), [this, then, begun = sim_.elapsed()] {
+                  if (++count_ % script.block != 0 && count_ % script.block < script.pieces)
+                    return Gather(then);
+                  count_ += script.block - script.pieces;
+                  waits.push_back(sim_.elapsed() - begun);
+                  then();
+                });
   }
   bool IsDue(uint64_t every) const { return every != 0 && step % every == 0; }
 
@@ -159,35 +160,38 @@ class ScriptedAgent {
       if (!is_over) std::exchange(then_, nullptr)();
     });
   }
-  void Put(RequestOptions options, std::string value, Then then) {
+  void SendRequest(RequestOptions options, std::string value, Then then) {
     options.step = step;
     options.step_us = absl::ToInt64Microseconds(script.step_time);
     options.timeout_ms = script.timeout_ms;
     options.restarts = script.restarts ? 1 : 0;
     options.saved_step = script.saved_step;
-    open_.emplace_back(Request{.options = options, .value = std::move(value)}, std::move(then));
-    Send(open_.back().first);
+    open_requests_.emplace_back(Request{.options = options, .value = std::move(value)},
+                                std::move(then));
+    Send(open_requests_.back().first);
   }
   void Send(const Request& request) {
     node_.Post({}, AgentRequested{attach_, std::make_shared<const Request>(request)});
   }
-  void Take(const Answer& answer) {
+  void OnAnswer(const Answer& answer) {
     if (answer.type == AnswerType::kNotice) return notices.push_back(answer.text);
     last = answer;
     position = answer.position;
     present = answer.present;
     if (answer.type >= AnswerType::kRefused) return Kill();
     if (std::exchange(is_entering_, false)) {
-      return open_.empty() ? std::exchange(then_, nullptr)() : Send(open_.back().first);
+      return open_requests_.empty() ? std::exchange(then_, nullptr)()
+                                    : Send(open_requests_.back().first);
     }
     const bool is_join_state = answer.key.purpose == Purpose::kJoinState;
     if (answer.type == AnswerType::kGatherFirst) {
-      return Put({RequestType::kGather, answer.key},
-                 is_join_state ? absl::StrCat(count_) : ValueOf(position.node_rank, answer.key),
-                 [this] { Send(open_.back().first); });
+      return SendRequest(
+          {RequestType::kGather, answer.key},
+          is_join_state ? absl::StrCat(count_) : ValueOf(position.node_rank, answer.key),
+          [this] { Send(open_requests_.back().first); });
     }
-    const auto [request, then] = std::move(open_.back());
-    open_.pop_back();
+    const auto [request, then] = std::move(open_requests_.back());
+    open_requests_.pop_back();
     if (request.options.type == RequestType::kGather && !is_join_state)
       results[answer.key] = answer.values;
     if (answer.key.purpose == Purpose::kAverage) averages.push_back(answer.key);
@@ -203,7 +207,7 @@ class ScriptedAgent {
   std::vector<std::pair<Request, Then>>
       // The open requests, as a stack: an interrupting gather lies on top of the interrupted
       // request.
-      open_;
+      open_requests_;
 };
 
 }  // namespace weightmesh::collective

@@ -30,15 +30,15 @@ class SteeredTrainer final : public StepTrainer {
   void Poll(absl::Duration now) override {
     if (phase_ == Phase::kComputing && arena_->leaves_at != kNoRound &&
         arena_->next_round >= arena_->leaves_at) {
-      Ring(LeaveRequested{attach_});
-      Ring(TrainerGone{attach_});
+      PostToDaemon(LeaveRequested{attach_});
+      PostToDaemon(TrainerGone{attach_});
       Detach(absl::Seconds(1));
     }
     StepTrainer::Poll(now);
     if (!is_steerable || phase_ != Phase::kComputing || now < paused_until_) return;
     if (std::exchange(reported_in_, attach_) != attach_) {
       report_.answered = 0;
-      Ring(TrainerReported{attach_, report_});
+      PostToDaemon(TrainerReported{attach_, report_});
     }
     const steering::Request request = arena_->page.request;
     if (request.ticket <= report_.answered) return;
@@ -49,7 +49,7 @@ class SteeredTrainer final : public StepTrainer {
     report_.step = model_.step;
     report_.path = name_ + ".pt";
     report_.error = disk_error;
-    Ring(TrainerReported{attach_, report_});
+    PostToDaemon(TrainerReported{attach_, report_});
     if (request.stops && disk_error.empty()) Kill();
   }
 
