@@ -61,7 +61,12 @@ class CallingJob {
     options.run.round_deadline = absl::Seconds(5);
     options.run.replicas_min = std::ranges::count(machines_, 0U, &Machine::joins_at);
     Simulator sim(options);
-    const FoundingRecord founding = {options.run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
+    const FoundingRecord founding = {.config = options.run,
+                                     .schema_digest = Digest{1, 2},
+                                     .weights_digest = kWeightsCopied,
+                                     .start_round = kNoRound,
+                                     .parameters = 2,
+                                     .segments = 2};
     sim.StartNodes();
     for (bool runs = true; runs;) {
       if (sim.elapsed() > absl::Minutes(20)) return false;
@@ -146,7 +151,7 @@ uint64_t NumberOfVariable(const char* name, uint64_t usual) {
 
 void ExpectMajorityLosesNothing(uint64_t seed) {
   CounterRng rng(seed);
-  CallScript script = UsualScript(20 * (1 + rng.Below(4)), absl::Milliseconds(100));
+  CallScript script = UsualScript(/*epoch=*/20 * (1 + rng.Below(4)), absl::Milliseconds(100));
   if (rng.Below(3) == 0) script.step_time = absl::Seconds(1);
   if (rng.Below(3) == 0) script.local_steps = 4;
   if (rng.Below(4) == 0) script.validation = absl::Seconds(rng.Below(30));
@@ -194,8 +199,8 @@ TEST(Calls, TwoThatPauseTogetherCostOneDeadline) { ExpectMajorityLosesNothing(30
 // The average moves an early caller 30 steps on. Its slow checkpoint write must not be taken for
 // the duration of those steps.
 TEST(Calls, APauseAfterSkippedStepsDoesNotDragTheRunBack) {
-  CallScript script = UsualScript(120, absl::Milliseconds(100));
-  CallingJob job(1);
+  CallScript script = UsualScript(/*epoch=*/120, absl::Milliseconds(100));
+  CallingJob job(/*seed=*/1);
   job.Add(script);
   job.Add(script);
   script.extra_call = 90;
@@ -210,7 +215,7 @@ TEST(Calls, AllMaySaveByTheirOwnClocks) {
     CounterRng rng(seed);
     CallingJob job(seed);
     for (uint64_t k = 0; k < 2 + seed % 4; ++k) {
-      CallScript script = UsualScript(240, absl::Milliseconds(100));
+      CallScript script = UsualScript(/*epoch=*/240, absl::Milliseconds(100));
       script.period = absl::Seconds(6 + rng.Unit());
       job.Add(script, k == 3 ? 1 + rng.Below(100) : 0);
     }
@@ -227,9 +232,9 @@ TEST(Calls, AllMaySaveByTheirOwnClocks) {
 
 TEST(Calls, TheRunWaitsTenSecondsForOneThatHasPassedUnlessItsStopIsNear) {
   for (const bool is_near : {false, true}) {
-    CallScript script = UsualScript(80, absl::Milliseconds(is_near ? 300 : 1000));
+    CallScript script = UsualScript(/*epoch=*/80, absl::Milliseconds(is_near ? 300 : 1000));
     script.writing = absl::Minutes(2);
-    CallingJob job(1);
+    CallingJob job(/*seed=*/1);
     job.Add(script);
     job.Add(script);
     script.left_out_call = 80;
@@ -246,7 +251,7 @@ TEST(Calls, TheRunWaitsTenSecondsForOneThatHasPassedUnlessItsStopIsNear) {
 TEST(Calls, LoopsOfDifferentLengthsEndWithOneModel) {
   for (const auto& ends :
        {std::vector<uint64_t>{30, 200, 210}, {100, 100, 160}, {20, 200}, {90, 91, 92, 93}}) {
-    CallingJob job(1);
+    CallingJob job(/*seed=*/1);
     double mean = 0;
     for (const uint64_t end : ends) {
       CallScript script = UsualScript(end, absl::Milliseconds(100));
@@ -266,7 +271,7 @@ TEST(Calls, LoopsOfDifferentLengthsEndWithOneModel) {
 
 // Epochs of 60 steps, in loops that name no stop.
 CallScript CountingScript(uint64_t local_steps, absl::Duration step_time) {
-  CallScript script = UsualScript(60, step_time);
+  CallScript script = UsualScript(/*epoch=*/60, step_time);
   script.local_steps = local_steps;
   script.counts_itself = true;
   return script;
@@ -296,7 +301,8 @@ TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
   enum Cause : uint8_t { kLastEpoch, kFromTheStart, kUnevenEpoch, kExtraCall, kPause, kCauses };
   for (uint64_t seed = 0; seed < uint64_t{8} * kCauses; ++seed) {
     const uint64_t cause = seed / 8;
-    CallScript script = CountingScript(seed & 4, absl::Milliseconds(700));
+    // The seed's three low bits vary the local steps, the write's duration and the run's size.
+    CallScript script = CountingScript(/*local_steps=*/seed & 4, absl::Milliseconds(700));
     script.writing = absl::Seconds((seed & 2) != 0 ? 20 : 0);
     CallingJob job(seed);
     for (uint64_t k = 0; k <= seed % 2; ++k) job.Add(script);
@@ -304,7 +310,10 @@ TEST(Calls, ALoopThatOutlastsItsRunNeitherAgreesNorOutranksTheLastModel) {
     script.skipped_iterations = cause == kUnevenEpoch ? 3 : 0;
     script.extra_call = cause == kExtraCall ? 190 : 0;
     script.late_call = cause == kPause ? 180 : 0;
-    job.Add(script, cause == kLastEpoch ? 220 : cause < kExtraCall ? 100 : 0);
+    uint64_t joins_at = 0;
+    if (cause == kLastEpoch) joins_at = 220;
+    if (cause == kFromTheStart || cause == kUnevenEpoch) joins_at = 100;
+    job.Add(script, joins_at);
     ASSERT_TRUE(job.Play());
     SCOPED_TRACE(job.Describe());
     const CallReport& last = job.trainer(0).calls().back();
@@ -327,7 +336,7 @@ TEST(Calls, AJoinerThatIsNotLateCarriesTheRunOnAfterTheFoundersHaveLeft) {
   for (const bool counts_itself : {false, true}) {
     CallScript script = CountingScript(0, absl::Milliseconds(100));
     script.counts_itself = counts_itself;
-    CallingJob job(1);
+    CallingJob job(/*seed=*/1);
     job.Add(script);
     job.Add(script);
     script.steps += script.epoch;

@@ -327,9 +327,9 @@ TEST(SimCollective, ALateMachineIsRefusedWithTheCauseAndDisturbsNobody) {
   for (const bool is_joinable : {false, true}) {
     Job job({.steps = 400, .is_joinable = is_joinable});
     job.RunTo(5);
-    const ScriptedAgent& spare = job.Add(4);
+    const ScriptedAgent& spare = job.Add(/*node=*/4);
     job.script.ranks = 2;
-    const ScriptedAgent& unfit = job.Add(4);
+    const ScriptedAgent& unfit = job.Add(/*node=*/4);
     job.Finish();
     EXPECT_EQ(spare.last.type, AnswerType::kExcluded);
     EXPECT_THAT(spare.last.text, HasSubstr(is_joinable ? "no rank is free" : "cannot be moved"));
@@ -375,9 +375,10 @@ TEST(SimCollective, MachinesThatReturnWaitWithoutALimitUntilAllRestart) {
     job.RunTo(3);
     job.KillMachine(2);
     job.agents[3].Kill();
-    const ScriptedAgent& first = job.Return(4, 0);
+    const ScriptedAgent& first = job.Return(/*node=*/4, /*saved_step=*/0);
     EXPECT_FALSE(job.MayRestartSoon(0));
-    const ScriptedAgent& second = job.Return(3, 0, seed % 2 == 0 ? 3 : kNone);
+    const ScriptedAgent& second =
+        job.Return(/*node=*/3, /*saved_step=*/0, seed % 2 == 0 ? 3 : kNone);
     job.sim.RunFor(absl::Minutes(seed % 4 == 0 ? 11 : 1));
     EXPECT_TRUE(job.agents[0].last.may_restart && job.agents[1].last.may_restart);
     EXPECT_FALSE(first.position.has_rank() || second.position.has_rank());
@@ -396,8 +397,8 @@ TEST(SimCollective, TheCandidateWithTheNewestCheckpointTakesSeat0UnlessAnotherAs
     job.RunTo(3);
     for (const size_t k : {0, 3}) job.agents[k].Kill();
     const bool asks = seed % 2 == 0;
-    const ScriptedAgent& older = job.Return(0, 1, asks ? 0 : kNone);
-    const ScriptedAgent& newer = job.Return(3, 2);
+    const ScriptedAgent& older = job.Return(/*node=*/0, /*saved_step=*/1, asks ? 0 : kNone);
+    const ScriptedAgent& newer = job.Return(/*node=*/3, /*saved_step=*/2);
     EXPECT_TRUE(job.MayRestartSoon(1));
     job.Restart({1, 2}, seed);
     job.ExpectNewWorld();
@@ -411,12 +412,12 @@ TEST(SimCollective, NobodyRestartsWithANodeRank0ThatLacksTheCheckpoint) {
     job.RunTo(3);
     job.agents[0].Kill();
     job.agents[2].script.saved_step = 0;
-    ScriptedAgent& empty = job.Return(4, 0, requested_rank);
+    ScriptedAgent& empty = job.Return(/*node=*/4, /*saved_step=*/0, requested_rank);
     EXPECT_FALSE(job.MayRestartSoon(1));
     EXPECT_TRUE(job.agents[2].last.may_restart) << "it knows of no checkpoint";
     EXPECT_THAT(empty.notices, ElementsAre(HasSubstr("lacks the script's checkpoint of step 2")));
     if (requested_rank == 0) empty.Kill();
-    const ScriptedAgent& cured = job.Return(0, 2, requested_rank);
+    const ScriptedAgent& cured = job.Return(/*node=*/0, /*saved_step=*/2, requested_rank);
     EXPECT_TRUE(job.MayRestartSoon(1));
     if (requested_rank != 0) empty.Kill();
     job.Restart({1, 2, 3}, 1);
@@ -435,17 +436,17 @@ TEST(SimCollective, AMachineThatHangsPreventsARestart) {
 TEST(SimCollective, ARestartableLoopRefusesOnlyMachinesThatDoNotFit) {
   Job job(kRestartable);
   job.RunTo(3);
-  const ScriptedAgent& spare = job.Add(4);
+  const ScriptedAgent& spare = job.Add(/*node=*/4);
   job.sim.RunFor(absl::Minutes(1));
   EXPECT_THAT(spare.last.text, HasSubstr("no rank is free"));
   EXPECT_THAT(spare.notices, IsEmpty());
   job.agents[3].Kill();
-  const ScriptedAgent& rival = job.Add(4, 1);
+  const ScriptedAgent& rival = job.Add(/*node=*/4, /*requested_rank=*/1);
   EXPECT_FALSE(job.MayRestartSoon(0));
-  const ScriptedAgent& fit = job.Add(3);
+  const ScriptedAgent& fit = job.Add(/*node=*/3);
   job.sim.RunFor(absl::Minutes(1));
   job.script.machines = 5;
-  const ScriptedAgent& unfit = job.Add(4, 0);
+  const ScriptedAgent& unfit = job.Add(/*node=*/4, /*requested_rank=*/0);
   EXPECT_TRUE(job.MayRestartSoon(0));
   EXPECT_THAT(rival.last.text, HasSubstr("has the node rank 1"));
   EXPECT_THAT(unfit.last.text, HasSubstr("--nnodes 4"));
@@ -462,7 +463,7 @@ TEST(SimCollective, AMachineThatFailsBeforeTheFirstStepWaitsForTheNextWorld) {
     job.sim.RunFor(absl::Seconds(5));
     job.agents[k].Kill();
     job.script.setup_time = {};
-    const ScriptedAgent& fixed = job.Return(k, 0);
+    const ScriptedAgent& fixed = job.Return(k, /*saved_step=*/0);
     job.sim.RunFor(absl::Minutes(11));
     job.Restart({1, 2 - k, 3}, k);
     job.ExpectNewWorld();

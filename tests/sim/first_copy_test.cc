@@ -13,7 +13,7 @@ namespace {
 
 // A model of 10 MB takes 8 s over a link of 10 Mbit/s. Trainers do not change their weights.
 SimOptions CopyOptions(uint32_t replicas) {
-  SimOptions options = OptionsOf({replicas, 10e6, 10});
+  SimOptions options = OptionsOf({.replicas = replicas, .model_bytes = 10e6, .mbit = 10});
   options.copies_first = true;
   return options;
 }

@@ -35,7 +35,7 @@ std::span<const float> EndOf(GlobalWorld* world) {
 
 TEST(SimGlobalScript, WeightsThatAllReplicasSetStay) {
   for (const uint64_t site : {0, 1}) {
-    GlobalWorld world(4, 1, 4096, {site, 2 * site});
+    GlobalWorld world(/*count=*/4, /*seed=*/1, /*parameters=*/4096, {site, 2 * site});
     world.RunFor(10);
     for (auto& [id, replica] : world.replicas) {
       std::ranges::fill(replica.x, -5000);
@@ -52,7 +52,8 @@ TEST(SimGlobalScript, NothingThatARollbackDiscardsComesBack) {
   for (const uint64_t site : {0, 1}) {
     for (const Odd odd : {Odd::kNone, Odd::kLate, Odd::kSkips}) {
       SCOPED_TRACE(testing::Message() << "site " << site << ", " << static_cast<int>(odd));
-      GlobalWorld world(5, 1, 1 << 14, {site, 2 * site}, /*tensors=*/2);
+      GlobalWorld world(/*count=*/5, /*seed=*/1, /*parameters=*/1 << 14, {site, 2 * site},
+                        /*tensors=*/2);
       if (odd != Odd::kNone) world.replicas.at(1).delay = 2;
       world.learn = [&](PeerId id, std::vector<float>& x) {
         const std::span<float> second = std::span(x).last(x.size() / 2);
@@ -105,7 +106,8 @@ TEST(SimGlobalScript, ASpikeThatIsOnItsWayDoesNotSurviveARollback) {
     for (uint64_t seed = 1; seed <= 7; ++seed) {
       SCOPED_TRACE(testing::Message() << "links " << int{links} << ", seed " << seed);
       const uint64_t site = links == kTwoSites ? 1 : 0;
-      GlobalWorld world(4, seed, 1 << 13, {site, 2 * site}, /*tensors=*/1, /*owners=*/16);
+      GlobalWorld world(/*count=*/4, seed, /*parameters=*/1 << 13, {site, 2 * site}, /*tensors=*/1,
+                        /*owners=*/16);
       for (auto& [id, replica] : world.replicas) {
         replica.delay = links == kDistant ? 0.3 * static_cast<double>(id) : 0;
         replica.uplink_rate = links == kDistant ? INFINITY : 1500;
@@ -120,7 +122,7 @@ TEST(SimGlobalScript, ASpikeThatIsOnItsWayDoesNotSurviveARollback) {
 
 TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
   const auto progress = [](uint64_t every, const uint8_t* tensors) {
-    GlobalWorld world(4, 1, 4096, {0}, /*tensors=*/2);
+    GlobalWorld world(/*count=*/4, /*seed=*/1, /*parameters=*/4096, /*places=*/{0}, /*tensors=*/2);
     world.learn = [&](PeerId id, std::vector<float>& x) {
       AddNoisyStep(&world, x);
       if (world.step % every == 0) world.replicas.at(id).updater.NoteSet(tensors);
@@ -140,7 +142,7 @@ TEST(SimGlobalScript, ALoadThatLeavesTheWeightsNearlyAsTheyWereChangesNothing) {
 
 TEST(SimGlobalScript, AReplicaThatOverwritesItsWeightsIsToldAndNoOtherIs) {
   for (const bool loads : {false, true}) {
-    GlobalWorld world(4, 1);
+    GlobalWorld world(/*count=*/4, /*seed=*/1);
     std::vector<float> masters(4096, 1);
     world.learn = [&](PeerId id, std::vector<float>& x) {
       AddNoisyStep(&world, id == 1 ? masters : x);
@@ -154,7 +156,7 @@ TEST(SimGlobalScript, AReplicaThatOverwritesItsWeightsIsToldAndNoOtherIs) {
 
 // Its every step takes back as much as the mean with an idle replica has changed.
 TEST(SimGlobalScript, AReplicaThatPullsItsOwnWayIsNotTold) {
-  GlobalWorld world(2, 1);
+  GlobalWorld world(/*count=*/2, /*seed=*/1);
   world.learn = [](PeerId id, std::vector<float>& x) {
     for (float& weight : x) weight += id == 1 ? 1 : 0;
   };
@@ -163,7 +165,7 @@ TEST(SimGlobalScript, AReplicaThatPullsItsOwnWayIsNotTold) {
 }
 
 TEST(SimGlobalScript, AReplicaThatHearsNothingOfTheOthersIsTold) {
-  GlobalWorld world(4, 1);
+  GlobalWorld world(/*count=*/4, /*seed=*/1);
   world.RunFor(5);
   world.replicas.at(1).downlink_rate = 1e-3;
   world.replicas.at(1).side = 1;  // and no daemon tells of it
@@ -175,11 +177,12 @@ TEST(SimGlobalScript, AReplicaThatHearsNothingOfTheOthersIsTold) {
 // if the library has seen the earlier peak, or is told the rate.
 TEST(SimGlobalScript, AWarmRestartIsNoBadBatch) {
   for (const bool is_reported : {false, true}) {
-    GlobalWorld world(2, 1, 1024);
+    GlobalWorld world(/*count=*/2, /*seed=*/1, /*parameters=*/1024);
     const auto rate = [&] {
-      return world.step >= 2400 ? 1
-             : is_reported      ? 1e-3
-                                : std::pow(1e-3, static_cast<double>(world.step) / 2400);
+      constexpr uint64_t kRestartStep = 2400;  // after 480 s
+      if (world.step >= kRestartStep) return 1.0;
+      if (is_reported) return 1e-3;
+      return std::pow(1e-3, static_cast<double>(world.step) / kRestartStep);
     };
     world.learn = [&](PeerId, std::vector<float>& x) {
       world.terms.learning_rate = is_reported ? rate() : 0;

@@ -59,7 +59,8 @@ TEST(SimGlobal, AfterAnyFaultsAllHaveOneModelWithMostOfTheTraining) {
   for (uint64_t seed = (TestSeed() - 1) * kWorlds; seed < TestSeed() * kWorlds; ++seed) {
     SCOPED_TRACE(seed);
     const std::vector<uint64_t> sites[] = {{0}, {1, 2}, {0}, {1, 2, 1, 0, 3, 2}};
-    GlobalWorld world(2 + seed % 7 + seed % 2 * 3, seed, 4096, sites[seed % 4]);
+    GlobalWorld world(/*count=*/2 + seed % 7 + seed % 2 * 3, seed, /*parameters=*/4096,
+                      sites[seed % 4]);
     for (int k = 0; k < 6; ++k) {
       world.RunFor(1 + 10 * world.Uniform());
       world.Disturb();
@@ -93,7 +94,7 @@ TEST(SimGlobal, HundredsOfReplicasOutliveAnOwnerAndTakeAJoiner) {
 }
 
 TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
-  GlobalWorld world(5, TestSeed(), 1 << 15);
+  GlobalWorld world(/*count=*/5, TestSeed(), /*parameters=*/1 << 15);
   world.replicas.at(1).delay = 3;
   world.RunFor(60);
   GlobalWorld::Replica& other = world.replicas.at(2);
@@ -103,7 +104,7 @@ TEST(SimGlobal, AReplicaThatIsAlwaysLateOwnsNothingAndHoldsNobodyUp) {
 }
 
 TEST(SimGlobal, ADownlinkThatCannotCarryTheStepsTakesItsTurnsAndGetsTheConsensus) {
-  GlobalWorld world(5, TestSeed(), 1 << 16);
+  GlobalWorld world(/*count=*/5, TestSeed(), /*parameters=*/1 << 16);
   GlobalWorld::Replica& slow = world.replicas.at(1);
   slow.downlink_rate = 1000;  // a quantized model takes a minute, and an exact segment 16 s
   world.RunFor(500);
@@ -114,7 +115,7 @@ TEST(SimGlobal, ADownlinkThatCannotCarryTheStepsTakesItsTurnsAndGetsTheConsensus
 }
 
 TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
-  GlobalWorld world(5, TestSeed(), 1 << 16);
+  GlobalWorld world(/*count=*/5, TestSeed(), /*parameters=*/1 << 16);
   for (auto& [id, replica] : world.replicas) replica.downlink_rate = 8000;
   world.RunFor(20);
   const auto owns = [&] {
@@ -134,7 +135,8 @@ TEST(SimGlobal, OnAFullLinkAReplicaOwnsAgainAfterAHangAndAfterASlowSpell) {
 
 TEST(SimGlobal, ALinkThatFallsToATenthSoonLosesItsSegmentsAndNoOtherDoes) {
   for (const uint32_t count : {3, 5}) {
-    GlobalWorld world(count, TestSeed(), 1 << 17, {0}, 1, /*owners=*/32);
+    GlobalWorld world(count, TestSeed(), /*parameters=*/1 << 17, /*places=*/{0}, /*tensors=*/1,
+                      /*owners=*/32);
     world.datagram_bytes = 4000;
     for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = 64000;
     world.RunFor(30);
@@ -151,7 +153,8 @@ TEST(SimGlobal, ALinkThatFallsToATenthSoonLosesItsSegmentsAndNoOtherDoes) {
 TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
   constexpr double kRate = 16000;
   for (const bool starts_late : {true, false}) {
-    GlobalWorld world(5, TestSeed(), 1 << 18, {0}, 1, /*owners=*/256);
+    GlobalWorld world(/*count=*/5, TestSeed(), /*parameters=*/1 << 18, /*places=*/{0},
+                      /*tensors=*/1, /*owners=*/256);
     world.datagram_bytes = 1000;
     for (auto& [id, each] : world.replicas) each.downlink_rate = each.uplink_rate = kRate;
     GlobalWorld::Replica& late = world.replicas.at(1);
@@ -171,9 +174,11 @@ TEST(SimGlobal, WithManySegmentsALateStartOrASlowSpellLeavesNobodyOutForGood) {
 
 TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
   for (const uint32_t backlog_ms : {0, 250}) {
-    GlobalWorld world(16, TestSeed(), 1 << 14);
-    for (auto& [id, each] : world.replicas)
-      each.backlog_ms = backlog_ms, world.ShowMembership(&each);
+    GlobalWorld world(/*count=*/16, TestSeed(), /*parameters=*/1 << 14);
+    for (auto& [id, each] : world.replicas) {
+      each.backlog_ms = backlog_ms;
+      world.ShowMembership(&each);
+    }
     world.replicas.at(1).delay = 3;
     world.RunFor(30);
     EXPECT_EQ(world.replicas.at(1).protocol.context().counts.late_updates == 0, backlog_ms != 0);
@@ -181,7 +186,7 @@ TEST(SimGlobal, OverloadedOwnersWaitForTheLastReplicas) {
 }
 
 TEST(SimGlobal, ThePassesKeepToTheirShareOfAStepAlthoughOneWasQuick) {
-  GlobalWorld world(2, TestSeed());
+  GlobalWorld world(/*count=*/2, TestSeed());
   Schedule& schedule = world.replicas.at(1).updater.schedule();
   for (const double seconds : {0.095, 0.06, 0.095, 3.0, 0.095}) schedule.NoteCost(seconds, 4096);
   world.RunFor(1);
@@ -190,7 +195,7 @@ TEST(SimGlobal, ThePassesKeepToTheirShareOfAStepAlthoughOneWasQuick) {
 
 TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
   for (const PeerId slow_links : {1, 5}) {
-    GlobalWorld world(5, TestSeed(), 1 << 16);
+    GlobalWorld world(/*count=*/5, TestSeed(), /*parameters=*/1 << 16);
     world.terms.run_steps = 100;
     for (PeerId id = 1; id <= slow_links; ++id) world.replicas.at(id).delay = 2;
     world.RunFor(3);
@@ -201,7 +206,7 @@ TEST(SimGlobal, AShortRunWaitsForASlowLinkButNotForOneSlowOwner) {
 }
 
 TEST(SimGlobal, AReplicaKnowsOfAConsensusAtItsStepUntilItTrainsOn) {
-  GlobalWorld world(3, TestSeed());
+  GlobalWorld world(/*count=*/3, TestSeed());
   world.RunFor(3);
   Protocol& caller = world.replicas.at(1).protocol;
   const Context& other = world.replicas.at(2).protocol.context();
@@ -216,7 +221,7 @@ TEST(SimGlobal, AReplicaKnowsOfAConsensusAtItsStepUntilItTrainsOn) {
 
 TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSize) {
   for (const std::vector<uint64_t>& sites : {std::vector<uint64_t>{1, 2}, {1, 2, 2, 2}}) {
-    GlobalWorld world(16, TestSeed(), 1 << 14, sites);
+    GlobalWorld world(/*count=*/16, TestSeed(), /*parameters=*/1 << 14, sites);
     world.uplink_delay = 1;
     world.learn = [&](PeerId id, std::vector<float>& x) {
       const auto others = static_cast<float>(sites.size() - 1);
@@ -232,7 +237,7 @@ TEST(SimGlobal, ASegmentCrossesASlowUplinkOnceEachWayAndBothSitesCountByTheirSiz
 
 TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
   const auto gain = [](const std::vector<uint64_t>& sites) {
-    GlobalWorld world(16, TestSeed(), 4096, sites);
+    GlobalWorld world(/*count=*/16, TestSeed(), /*parameters=*/4096, sites);
     world.learn = [&](PeerId, std::vector<float>& x) {
       for (float& weight : x) weight += static_cast<float>(1 + 30 * (world.Uniform() - 0.5));
     };
@@ -246,7 +251,7 @@ TEST(SimGlobal, SitesGetTheGainOfAllTheirReplicas) {
 }
 
 TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
-  GlobalWorld world(4, TestSeed());
+  GlobalWorld world(/*count=*/4, TestSeed());
   world.RunFor(10);
   EXPECT_EQ(world.RunConsensus([&] { world.Kill(2); }), 0);
   ExpectTraining(&world, 0.95, 1.02);
@@ -254,7 +259,7 @@ TEST(SimGlobal, AConsensusFailsWithoutAMemberAndTheNextLosesNothing) {
 
 TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
   for (const float wild : {NAN, INFINITY, 1e9F, 100.0F}) {
-    GlobalWorld world(4, TestSeed(), 4096, {0, 1});
+    GlobalWorld world(/*count=*/4, TestSeed(), /*parameters=*/4096, /*places=*/{0, 1});
     world.RunFor(10);
     for (float& weight : world.replicas.at(3).x) weight += wild;
     world.RunFor(10);
@@ -263,7 +268,7 @@ TEST(SimGlobal, NeitherNanNorAWildUpdateEntersTheModel) {
 }
 
 TEST(SimGlobal, AJoinerKnowsHowFarTheWeightsHaveOnceMoved) {
-  GlobalWorld world(2, TestSeed(), 1 << 14);
+  GlobalWorld world(/*count=*/2, TestSeed(), /*parameters=*/1 << 14);
   world.learn = [&](PeerId, std::vector<float>& x) {
     const double size = 0.1 * std::pow(0.9, world.step) + 1e-4;
     for (float& weight : x) weight += static_cast<float>(size * (world.Uniform() - 0.5));

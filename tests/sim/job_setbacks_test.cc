@@ -49,7 +49,7 @@ TEST(JobSetbacks, AStopReachesAMachineThatLoadsOrJoinsAndTheSameLinesResume) {
     std::vector<SimLaunch*> all = Train(&machines, 2, {.replicas = 2});
     all.push_back(&machines.Start({.machine = 2,
                                    .replicas = 2,
-                                   .model = {3, 1, 3},
+                                   .model = {.step = 3, .origin = 1, .training = 3},
                                    .before = 2 * kSecond,
                                    .is_steerable = true}));
     machines.Run(tenths * kSecond / 10);
@@ -68,9 +68,9 @@ TEST(JobSetbacks, AStopReachesAMachineThatLoadsOrJoinsAndTheSameLinesResume) {
 
 TEST(JobSetbacks, ATrainerThatRestartsAtAStopTrainsNoMore) {
   for (const uint32_t restarting : {0U, 1U}) {
-    LaunchedMachines machines(1);
+    LaunchedMachines machines(/*seed=*/1);
     const std::vector<SimLaunch*> all = Train(&machines, 2, {});
-    all[restarting]->RestartTrainer({3, 1, 3}, absl::Hours(1));
+    all[restarting]->RestartTrainer({.step = 3, .origin = 1, .training = 3}, absl::Hours(1));
     machines.Run(3 * kSecond);
     Stop(*all[restarting]);
     ASSERT_TRUE(AwaitEnd(&machines, all));
@@ -79,7 +79,7 @@ TEST(JobSetbacks, ATrainerThatRestartsAtAStopTrainsNoMore) {
 }
 
 TEST(JobSetbacks, AJobWhoseStopHasFailedTakesNewMachinesAndFinishes) {
-  LaunchedMachines machines(1);
+  LaunchedMachines machines(/*seed=*/1);
   const Line line = {.steps = 200, .disk_error = "the disk is full"};
   std::vector<SimLaunch*> all = Train(&machines, 2, line);
   Stop(*all[0]);

@@ -68,7 +68,7 @@ TEST(Job, EachMachineComesBackAsANewNodeHoweverLongItWasAway) {
 }
 
 TEST(Job, AMachineComesBackAlthoughTheOneInItsLineIsGone) {
-  LaunchedMachines machines(1);
+  LaunchedMachines machines(/*seed=*/1);
   const std::vector<SimLaunch*> all = Train(&machines, 3, {.replicas = 3});
   all[0]->Kill();
   all[2]->Kill();
@@ -108,8 +108,9 @@ TEST(Job, WithoutALauncherOnlyASeedComesBackAsANewNode) {
 }
 
 TEST(Job, AMachineThatJoinsWaitsForTheTrainerOfTheFirstOne) {
-  LaunchedMachines machines(1);
-  SimLaunch& first = machines.Start({.model = {500, 1024, 500}, .before = 30 * kSecond});
+  LaunchedMachines machines(/*seed=*/1);
+  SimLaunch& first = machines.Start(
+      {.model = {.step = 500, .origin = 1024, .training = 500}, .before = 30 * kSecond});
   SimLaunch& quick = machines.Start({.machine = 1});
   EXPECT_FALSE(machines.Run(29 * kSecond, [&] { return quick.has_trained(); }));
   ASSERT_TRUE(machines.Mix({&first, &quick}, 10 * kSecond));
@@ -117,14 +118,14 @@ TEST(Job, AMachineThatJoinsWaitsForTheTrainerOfTheFirstOne) {
 }
 
 TEST(Job, AFirstMachineMayOnlyRelayForOthers) {
-  LaunchedMachines machines(1);
+  LaunchedMachines machines(/*seed=*/1);
   machines.Start({.replicas = 2, .before = absl::Hours(1)});
   const std::vector<SimLaunch*> all = {&machines.Start({.machine = 1, .replicas = 2}),
                                        &machines.Start({.machine = 2, .replicas = 2})};
   ASSERT_TRUE(machines.Mix(all, 15 * kSecond));
   for (SimLaunch* launch : all) launch->RestartTrainer({}, kSecond);
   EXPECT_FALSE(machines.Mix(all, 30 * kSecond));
-  all[0]->RestartTrainer({40, 1024, 40}, kSecond);
+  all[0]->RestartTrainer({.step = 40, .origin = 1024, .training = 40}, kSecond);
   EXPECT_TRUE(machines.Mix(all, 15 * kSecond));
 }
 
@@ -132,10 +133,11 @@ TEST(Job, AFirstMachineMayOnlyRelayForOthers) {
 // has gone.
 TEST(Job, AMachineThatComesAsTheJobEndsNeverTrainsAlone) {
   int too_late = 0;
-  for (const StepModel checkpoint : {StepModel{}, StepModel{10, 1, 10}}) {
+  for (const StepModel checkpoint :
+       {StepModel{}, StepModel{.step = 10, .origin = 1, .training = 10}}) {
     for (int tenths = 0; tenths < 80; tenths += 3) {
       SCOPED_TRACE(absl::StrCat("step ", checkpoint.step, ", ", tenths, " tenths"));
-      LaunchedMachines machines(1);
+      LaunchedMachines machines(/*seed=*/1);
       SimLaunch& first = machines.Start({.steps = 30, .after = 3 * kSecond});
       machines.Run(10 * kSecond, [&] { return first.has_trained() && StepOf(first) >= 15; });
       SimLaunch& late = machines.Start(
@@ -151,7 +153,7 @@ TEST(Job, AMachineThatComesAsTheJobEndsNeverTrainsAlone) {
 
 TEST(Job, AMachineThatWasLostShortlyBeforeTheEndIsToldOfItAndRunsNoTrainer) {
   for (const uint32_t lost : {0U, 1U}) {
-    LaunchedMachines machines(1);
+    LaunchedMachines machines(/*seed=*/1);
     const std::vector<SimLaunch*> all = Train(&machines, 2, {.steps = 60});
     machines.Run(20 * kSecond, [&] { return StepOf(*all[0]) >= 55; });
     all[lost]->Kill();
@@ -183,11 +185,12 @@ TEST(Job, JobsThatFollowEachOtherShareNothing) {
           const bool is_idle = own.empty() || own.back()->is_gone();
           are_done &= is_idle && own.size() == kJobs;
           if (!is_idle || own.size() == kJobs) continue;
-          own.push_back(&machines.Start({.machine = machine,
-                                         .replicas = replicas,
-                                         .steps = 100,
-                                         .model = {0, static_cast<double>(1U << own.size()), 0},
-                                         .after = (machine == slow ? 6 : 0) * kSecond}));
+          own.push_back(&machines.Start(
+              {.machine = machine,
+               .replicas = replicas,
+               .steps = 100,
+               .model = {.step = 0, .origin = static_cast<double>(1U << own.size()), .training = 0},
+               .after = (machine == slow ? 6 : 0) * kSecond}));
         }
         return are_done;
       }));
@@ -203,7 +206,7 @@ TEST(Job, JobsThatFollowEachOtherShareNothing) {
 }
 
 TEST(Job, TheFirstMachinesNextJobStaysApartFromOneThatGoesOn) {
-  LaunchedMachines machines(1);
+  LaunchedMachines machines(/*seed=*/1);
   SimLaunch& first = machines.Start({.replicas = 2, .steps = 20});
   SimLaunch& other = machines.Start({.machine = 1, .replicas = 2});
   ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&first})));
@@ -216,7 +219,7 @@ TEST(Job, TheFirstMachinesNextJobStaysApartFromOneThatGoesOn) {
 
 // As in a new container. The other machine still evaluates the finished job's model.
 TEST(Job, TheNextJobMayComeFromAFirstMachineWithAnotherIdentity) {
-  LaunchedMachines machines(1);
+  LaunchedMachines machines(/*seed=*/1);
   SimLaunch& first = machines.Start({.replicas = 2, .steps = 20});
   machines.Start({.machine = 1, .replicas = 2, .steps = 20, .after = absl::Minutes(1)});
   ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&first})));
@@ -227,7 +230,7 @@ TEST(Job, TheNextJobMayComeFromAFirstMachineWithAnotherIdentity) {
 }
 
 TEST(Job, AMachineThatHasHelpedForAWhileMayHelpAgain) {
-  LaunchedMachines machines(1);
+  LaunchedMachines machines(/*seed=*/1);
   SimLaunch& first = machines.Start({});
   SimLaunch& helper = machines.Start({.machine = 1, .steps = 30});
   ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&helper})));
@@ -235,12 +238,12 @@ TEST(Job, AMachineThatHasHelpedForAWhileMayHelpAgain) {
 }
 
 TEST(Job, TheMachinesThatAreLeftResumeFromACheckpointButNotFromNothing) {
-  LaunchedMachines machines(1);
+  LaunchedMachines machines(/*seed=*/1);
   const std::vector<SimLaunch*> all = Train(&machines, 3, {.replicas = 3});
   all[0]->Kill();
   for (const uint32_t k : {1U, 2U}) all[k]->RestartTrainer({}, kSecond);
   EXPECT_FALSE(machines.Run(30 * kSecond, [&] { return all[1]->trains() || all[2]->trains(); }));
-  all[2]->RestartTrainer({40, 1024, 40}, kSecond);
+  all[2]->RestartTrainer({.step = 40, .origin = 1024, .training = 40}, kSecond);
   ASSERT_TRUE(machines.Mix({all[1], all[2]}, kComesBackWithin));
   EXPECT_EQ(OriginOf(*all[1]), 1024);
 }
@@ -267,7 +270,7 @@ TEST(Job, ATrainerThatFailsBeforeTheStartEndsTheWaitOfFixedMachines) {
 
 TEST(Job, AFailureCountsNoMoreIfItsMachineIsBackOrNotNeeded) {
   for (const uint32_t replicas : {1U, 3U}) {
-    LaunchedMachines machines(1);
+    LaunchedMachines machines(/*seed=*/1);
     SimLaunch& first = machines.Start({.replicas = replicas, .before = 5 * kSecond});
     SimLaunch& failed = machines.Start({.machine = 1, .replicas = replicas, .fails = true});
     ASSERT_TRUE(machines.Run(3 * kSecond, AreGone({&failed})));
@@ -281,7 +284,7 @@ TEST(Job, AFailureCountsNoMoreIfItsMachineIsBackOrNotNeeded) {
 
 TEST(Job, AMachineThatDiesBeforeTheStartEndsTheWaitOnlyIfNoneCanReplaceIt) {
   for (const bool is_fixed : {false, true}) {
-    LaunchedMachines machines(1);
+    LaunchedMachines machines(/*seed=*/1);
     SimLaunch& first = machines.Start({.replicas = 2, .is_fixed = is_fixed});
     SimLaunch& other =
         machines.Start({.machine = 1, .replicas = 2, .before = 9 * kSecond, .is_fixed = is_fixed});
@@ -294,7 +297,7 @@ TEST(Job, AMachineThatDiesBeforeTheStartEndsTheWaitOnlyIfNoneCanReplaceIt) {
 
 TEST(Job, MachinesThatWaitInDifferentRunsAreTold) {
   for (const uint32_t replicas : {1U, 2U}) {
-    LaunchedMachines machines(1);
+    LaunchedMachines machines(/*seed=*/1);
     SimLaunch& first = machines.Start({.replicas = replicas, .run_id = "monday"});
     SimLaunch& other = machines.Start({.machine = 1, .replicas = replicas, .run_id = "tuesday"});
     machines.Run(10 * kSecond);

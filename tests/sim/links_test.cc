@@ -173,7 +173,10 @@ TEST(LinksTest, TheCornersTrain) {
   for (double bytes : {1e3, 30e9}) {
     for (double mbit : {5.0, 100e3}) {
       for (int64_t ms : {0, 600}) {
-        const Setting setting{2, bytes, mbit, absl::Milliseconds(ms)};
+        const Setting setting{.replicas = 2,
+                              .model_bytes = bytes,
+                              .mbit = mbit,
+                              .round_trip = absl::Milliseconds(ms)};
         if (setting.model_time() < absl::Hours(1)) ExpectTraining(setting, OptionsOf(setting));
       }
     }
@@ -182,7 +185,8 @@ TEST(LinksTest, TheCornersTrain) {
 
 // The most extreme corner of the ranges.
 TEST(LinksTest, ARoundMayTakeHalfADay) {
-  const Setting setting{2, 30e9, 5, absl::Milliseconds(600)};
+  const Setting setting{
+      .replicas = 2, .model_bytes = 30e9, .mbit = 5, .round_trip = absl::Milliseconds(600)};
   Warnings warnings;
   Simulator sim(OptionsOf(setting));
   sim.Watch(&warnings);
@@ -193,7 +197,7 @@ TEST(LinksTest, ARoundMayTakeHalfADay) {
 }
 
 TEST(LinksTest, ASegmentMayTakeLongerThanTheDeadline) {
-  const Setting setting{4, 500e6, 20};
+  const Setting setting{.replicas = 4, .model_bytes = 500e6, .mbit = 20};
   SimOptions options = OptionsOf(setting);
   options.segments = 18;
   options.segment_bytes = 500'000'000 / 18;
@@ -201,7 +205,8 @@ TEST(LinksTest, ASegmentMayTakeLongerThanTheDeadline) {
 }
 
 TEST(LinksTest, TheWindowFillsAFarLink) {
-  const Setting setting{4, 100e6, 100, absl::Milliseconds(150)};
+  const Setting setting{
+      .replicas = 4, .model_bytes = 100e6, .mbit = 100, .round_trip = absl::Milliseconds(150)};
   Simulator sim(OptionsOf(setting));
   sim.StartAll();
   ASSERT_TRUE(RunRounds(&sim, 2, absl::Minutes(1)));
@@ -210,7 +215,7 @@ TEST(LinksTest, TheWindowFillsAFarLink) {
 
 TEST(LinksTest, ALinkMayBecomeTenTimesSlower) {
   Warnings warnings;
-  Simulator sim(OptionsOf({3, 100e6, 100}));
+  Simulator sim(OptionsOf({.replicas = 3, .model_bytes = 100e6, .mbit = 100}));
   sim.Watch(&warnings);
   sim.StartAll();
   sim.RunFor(absl::Seconds(12));
@@ -221,24 +226,25 @@ TEST(LinksTest, ALinkMayBecomeTenTimesSlower) {
 }
 
 TEST(LinksTest, ADeadPeerCostsAFewSeconds) {
-  const Setting setting{4, 100e6, 20, absl::Milliseconds(50)};
+  const Setting setting{
+      .replicas = 4, .model_bytes = 100e6, .mbit = 20, .round_trip = absl::Milliseconds(50)};
   Simulator sim(OptionsOf(setting));
   sim.StartAll();
   ASSERT_TRUE(RunRounds(&sim, 3, absl::Minutes(3)));
   const absl::Duration usual = sim.trainer(0).longest_exchange();
   sim.RunFor(setting.model_time() / 2);
   sim.node(3).Stop();
-  ASSERT_TRUE(RunRounds(&sim, 2, absl::Minutes(3), 3));
+  ASSERT_TRUE(RunRounds(&sim, 2, absl::Minutes(3), /*trainers=*/3));
   EXPECT_LE(sim.trainer(0).longest_exchange(), usual + absl::Seconds(4));
   EXPECT_EQ(sim.ledger().ArrivedShare(0, 3), 1);
 }
 
 TEST(LinksTest, AStoppedTrainerIsWaitedForOnce) {
-  Simulator sim(OptionsOf({2, 1e6, 100}));
+  Simulator sim(OptionsOf({.replicas = 2, .model_bytes = 1e6, .mbit = 100}));
   sim.StartAll();
   ASSERT_TRUE(RunRounds(&sim, 3, absl::Minutes(1)));
   sim.trainer(1).Stop();
-  EXPECT_TRUE(RunRounds(&sim, 20, absl::Seconds(9), 1));
+  EXPECT_TRUE(RunRounds(&sim, 20, absl::Seconds(9), /*trainers=*/1));
   sim.RunFor(absl::Seconds(20));
   EXPECT_THAT(ShortfallAt(&sim, 0), HasSubstr("late for the exchange"));
   sim.trainer(1).Resume();
@@ -249,12 +255,16 @@ TEST(LinksTest, AStoppedTrainerIsWaitedForOnce) {
 TEST(LinksTest, ATricklingPeerDoesNotHoldTheRest) {
   for (Mode mode : {Mode::kLockstep, Mode::kOverlap, Mode::kAsync}) {
     SCOPED_TRACE(ModeName(mode));
-    const Setting setting{4, 100e6, 1000, absl::Milliseconds(1), mode};
+    const Setting setting{.replicas = 4,
+                          .model_bytes = 100e6,
+                          .mbit = 1000,
+                          .round_trip = absl::Milliseconds(1),
+                          .mode = mode};
     SimOptions options = OptionsOf(setting);
     options.links[3].bytes_a_second /= 200;  // its third of a round would take 160 s
     Simulator sim(options);
     sim.StartAll();
-    EXPECT_TRUE(RunRounds(&sim, 20, 20 * 5 * setting.model_time(), 3));
+    EXPECT_TRUE(RunRounds(&sim, 20, 20 * 5 * setting.model_time(), /*trainers=*/3));
     EXPECT_GE(MixesOfSegments(sim, 0).first, 4U);
     EXPECT_THAT(ShortfallAt(&sim, 0), HasSubstr("% of the others' weights arrive"));
     EXPECT_EQ(sim.Audit(), "");
@@ -262,8 +272,13 @@ TEST(LinksTest, ATricklingPeerDoesNotHoldTheRest) {
 }
 
 TEST(LinksTest, UnderAHardDeadlineTheSegmentsTakeTurnsAndTheConsensusCoversAll) {
-  for (const Setting& setting : {Setting{2, 14e6, 20}, Setting{5, 40e6, 20},
-                                 Setting{3, 40e6, 20, absl::Milliseconds(100), Mode::kOverlap}}) {
+  for (const Setting& setting : {Setting{.replicas = 2, .model_bytes = 14e6, .mbit = 20},
+                                 Setting{.replicas = 5, .model_bytes = 40e6, .mbit = 20},
+                                 Setting{.replicas = 3,
+                                 .model_bytes = 40e6,
+                                 .mbit = 20,
+                                 .round_trip = absl::Milliseconds(100),
+                                 .mode = Mode::kOverlap}}) {
     SCOPED_TRACE(setting.replicas);
     SimOptions options = OptionsOf(setting);
     options.follows_progress = false;
@@ -288,7 +303,7 @@ TEST(LinksTest, UnderAHardDeadlineTheSegmentsTakeTurnsAndTheConsensusCoversAll) 
 
 // Each site's replicas become equal, and see only each other.
 TEST(LinksTest, TwoSitesWithoutDataBetweenThemDoNotAgree) {
-  SimOptions options = OptionsOf({2, 1e9, 0.01});
+  SimOptions options = OptionsOf({.replicas = 2, .model_bytes = 1e9, .mbit = 0.01});
   options.replicas_per_node = 3;
   options.segments = 18;
   options.follows_progress = false;
@@ -302,7 +317,11 @@ TEST(LinksTest, TwoSitesWithoutDataBetweenThemDoNotAgree) {
 
 TEST(LinksTest, StepsDoNotWaitForASlowLink) {
   for (Mode mode : {Mode::kOverlap, Mode::kAsync}) {
-    const Setting setting{2, 8e6, 10, absl::Milliseconds(20), mode};
+    const Setting setting{.replicas = 2,
+                          .model_bytes = 8e6,
+                          .mbit = 10,
+                          .round_trip = absl::Milliseconds(20),
+                          .mode = mode};
     Simulator sim(OptionsOf(setting));
     sim.StartAll();
     sim.RunFor(absl::Seconds(25));
@@ -312,7 +331,8 @@ TEST(LinksTest, StepsDoNotWaitForASlowLink) {
 }
 
 TEST(LinksTest, AJoinAndADrainTakeAsLongAsTheLinkNeeds) {
-  const Setting setting{3, 100e6, 10, absl::Milliseconds(100)};
+  const Setting setting{
+      .replicas = 3, .model_bytes = 100e6, .mbit = 10, .round_trip = absl::Milliseconds(100)};
   SimOptions options = OptionsOf(setting);
   options.run.replicas_min = 2;
   Simulator sim(options);
@@ -323,9 +343,11 @@ TEST(LinksTest, AJoinAndADrainTakeAsLongAsTheLinkNeeds) {
   SimTrainer& joiner = sim.AddTrainer(2, 2, [](TrainerOptions* trainer) { trainer->joins = true; });
   joiner.Start();
   ASSERT_TRUE(sim.RunUntil([&] { return joiner.steps() == 2; }, 12 * setting.model_time()));
-  sim.node(2).Post(absl::ZeroDuration(), DrainRequested{absl::Seconds(10), false, true});
+  sim.node(2).Post(absl::ZeroDuration(), DrainRequested{.deadline = absl::Seconds(10),
+                                                        .leaves_mesh = false,
+                                                        .follows_progress = true});
   ASSERT_TRUE(sim.RunUntil([&] { return joiner.IsDone(); }, 4 * setting.model_time()));
-  ASSERT_TRUE(RunRounds(&sim, 2, 3 * setting.model_time(), 2));
+  ASSERT_TRUE(RunRounds(&sim, 2, 3 * setting.model_time(), /*trainers=*/2));
   EXPECT_EQ(sim.ledger().ArrivedShare(0, 3), 1);
   EXPECT_EQ(sim.StatisticsOf(0).redirects, 0U);
   EXPECT_EQ(sim.Audit(), "");

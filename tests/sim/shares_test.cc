@@ -33,7 +33,11 @@ constexpr uint32_t kSlow = 1;
 // The link of machine kSlow is `slower` times slower than the others.
 SimOptions OneSlow(double slower, uint32_t replicas = 8, Mode mode = Mode::kLockstep,
                    double model_bytes = 2e6) {
-  SimOptions options = OptionsOf({replicas, model_bytes, 100, absl::Milliseconds(1), mode});
+  SimOptions options = OptionsOf({.replicas = replicas,
+                                  .model_bytes = model_bytes,
+                                  .mbit = 100,
+                                  .round_trip = absl::Milliseconds(1),
+                                  .mode = mode});
   options.links[kSlow].bytes_a_second /= slower;
   options.step = absl::Milliseconds(10);
   options.step_jitter = 0.1;
@@ -94,7 +98,7 @@ void ExpectAllTrainingIsKept(const Simulator& sim) {
 }
 
 TEST(Shares, ASlowLinkDoesNotSetThePaceInEitherDirection) {
-  Simulator equal(OneSlow(1));
+  Simulator equal(OneSlow(/*slower=*/1));
   const double usual = SettledRoundSeconds(&equal);
   for (const auto& [slower, sending_part] : {std::pair(10.0, 1.0), {1, 0.1}, {10, 10}, {4, 1}}) {
     SCOPED_TRACE(absl::StrCat(slower, " ", sending_part));
@@ -115,7 +119,9 @@ TEST(Shares, AnyMinorityOfSlowLinksKeepsTheMeanAndStarvesNobody) {
   for (uint64_t seed = 1; seed <= 18; ++seed) {
     SCOPED_TRACE(seed);
     CounterRng rng(seed);
-    SimOptions options = OneSlow(1, 3 + static_cast<uint32_t>(rng.Below(10)), Mode::kLockstep, 1e6);
+    SimOptions options =
+        OneSlow(/*slower=*/1, /*replicas=*/3 + static_cast<uint32_t>(rng.Below(10)),
+                Mode::kLockstep, /*model_bytes=*/1e6);
     options.seed = options.run.seed = seed;
     options.run.schedule = static_cast<ScheduleKind>(1 + seed % 3);
     options.run.round_deadline = absl::Seconds(60);  // no stragglers before the shares fall
@@ -151,14 +157,15 @@ TEST(Shares, EqualLinksAndTheOptionGiveTheSameBits) {
 }
 
 TEST(Shares, OnlyASlowLinkThatCostsTimeHasASmallerShare) {
-  SimOptions far = OneSlow(1, 6, Mode::kLockstep, 1e5);
+  SimOptions far = OneSlow(/*slower=*/1, /*replicas=*/6, Mode::kLockstep, /*model_bytes=*/1e5);
   far.links[kSlow].delay = absl::Milliseconds(100);
-  SimOptions slow_trainer = OneSlow(1, 6);
+  SimOptions slow_trainer = OneSlow(/*slower=*/1, /*replicas=*/6);
   slow_trainer.slowness = {1, 100};
-  SimOptions long_steps = OneSlow(4, 6);
+  SimOptions long_steps = OneSlow(/*slower=*/4, /*replicas=*/6);
   long_steps.step = absl::Seconds(20);
   long_steps.step_jitter = 0;
-  for (const SimOptions& options : {far, slow_trainer, long_steps, OneSlow(10, 2)}) {
+  for (const SimOptions& options :
+       {far, slow_trainer, long_steps, OneSlow(/*slower=*/10, /*replicas=*/2)}) {
     Simulator sim(options);
     sim.StartAll();
     RunRounds(&sim, 30);
@@ -167,7 +174,7 @@ TEST(Shares, OnlyASlowLinkThatCostsTimeHasASmallerShare) {
 }
 
 TEST(Shares, LinksThatChangeTogetherKeepTheirShares) {
-  Simulator sim(OneSlow(1, 12));
+  Simulator sim(OneSlow(/*slower=*/1, /*replicas=*/12));
   sim.StartAll();
   for (const double slower : {1, 10, 1, 5}) {
     for (uint32_t k = 0; k < sim.nodes(); ++k) sim.network().SetRate(k, kUsualRate / slower);
@@ -180,7 +187,7 @@ TEST(Shares, LinksThatChangeTogetherKeepTheirShares) {
 TEST(Shares, TheShareDoesNotFlapAndRecoversWithTheLink) {
   for (const auto& [slower, replicas] : {std::pair(4.0, 8U), {8, 4}, {10, 11}}) {
     SCOPED_TRACE(replicas);
-    Simulator sim(OneSlow(1, replicas));
+    Simulator sim(OneSlow(/*slower=*/1, replicas));
     sim.StartAll();
     RunRounds(&sim, 20);
     CounterRng rng(replicas);
@@ -204,7 +211,7 @@ TEST(Shares, OverlapAndAsyncFollowThem) {
   for (const Mode mode : {Mode::kOverlap, Mode::kAsync}) {
     for (const auto& [slower, sending_part] : {std::pair(10.0, 1.0), {1, 0.1}, {10, 10}}) {
       SCOPED_TRACE(absl::StrCat(ModeName(mode), " ", slower, " ", sending_part));
-      SimOptions options = OneSlow(slower, 6, mode);
+      SimOptions options = OneSlow(slower, /*replicas=*/6, mode);
       options.links[kSlow].sending_part = sending_part;
       options.step = absl::Milliseconds(300);
       options.step_jitter = 0.02;
@@ -226,7 +233,7 @@ TEST(Shares, OverlapAndAsyncFollowThem) {
 
 TEST(Shares, ALinkThatIsTooSlowToHelpIsNamedOnce) {
   Warnings warnings;
-  Simulator sim(OneSlow(80, 5, Mode::kLockstep, 0.5e6));
+  Simulator sim(OneSlow(/*slower=*/80, /*replicas=*/5, Mode::kLockstep, /*model_bytes=*/0.5e6));
   sim.Watch(&warnings);
   SettledRoundSeconds(&sim);
   EXPECT_EQ(Seen(&sim).share_period, 18U);
@@ -239,11 +246,13 @@ TEST(Shares, ALinkThatIsTooSlowToHelpIsNamedOnce) {
 SimOptions SitesWithUplinks(const std::vector<std::pair<uint32_t, double>>& sizes_and_mbit) {
   uint32_t nodes = 0;
   for (const auto& [size, mbit] : sizes_and_mbit) nodes += size;
-  SimOptions options = OptionsOf({nodes, 2e6, 1000});
+  SimOptions options = OptionsOf({.replicas = nodes, .model_bytes = 2e6, .mbit = 1000});
   for (const auto& [size, mbit] : sizes_and_mbit) {
     const std::string name = absl::StrCat("site", options.sites.size());
     options.sites.insert(options.sites.end(), size, name);
-    options.uplinks[name] = {mbit * 1e6 / 8, absl::Milliseconds(2), absl::Milliseconds(30)};
+    options.uplinks[name] = {.bytes_a_second = mbit * 1e6 / 8,
+                             .delay = absl::Milliseconds(2),
+                             .queue_max = absl::Milliseconds(30)};
   }
   return options;
 }
@@ -267,7 +276,7 @@ TEST(Shares, ADistantSiteTakesASmallerShareAndEqualSitesDoNot) {
 }
 
 TEST(Shares, TheRestTrainOnAfterEachDeathAndTheLastTwoHaveWholeShares) {
-  Simulator sim(OneSlow(10, 5));
+  Simulator sim(OneSlow(/*slower=*/10, /*replicas=*/5));
   SettledRoundSeconds(&sim);
   for (const uint32_t victim : {4, 3, 2}) {
     EXPECT_THAT(SlowOnes(&sim), ElementsAre(kSlow));
@@ -296,7 +305,7 @@ class SlowDonations : public Observer {
 
 TEST(Shares, AJoinerHasFastDonorsAndAnOlderOneEndsTheShares) {
   for (const bool knows_shares : {true, false}) {
-    SimOptions options = OneSlow(10, 5);
+    SimOptions options = OneSlow(/*slower=*/10, /*replicas=*/5);
     options.run.replicas_min = 4;
     SlowDonations donations;
     Simulator sim(options);
@@ -322,7 +331,8 @@ TEST(Shares, AJoinerHasFastDonorsAndAnOlderOneEndsTheShares) {
 // The slow machine would need 160 s to pass on its part of the initial weights.
 TEST(Shares, AStartDoesNotWaitForAMachineThatSendsSlowly) {
   for (const uint32_t holders : {1, 2, 4}) {
-    SimOptions options = OneSlow(1, 6, Mode::kLockstep, 40e6);
+    SimOptions options =
+        OneSlow(/*slower=*/1, /*replicas=*/6, Mode::kLockstep, /*model_bytes=*/40e6);
     options.links[kSlow].sending_part = 0.02;
     options.copies_first = true;
     options.equal_trainers = holders;
@@ -336,7 +346,7 @@ TEST(Shares, AStartDoesNotWaitForAMachineThatSendsSlowly) {
 
 TEST(Shares, AConsensusHasAllTrainingAndItsTreeMovesOneModelEachWayOverASlowLink) {
   for (const ConsensusWay way : {ConsensusWay::kTree, ConsensusWay::kGossip}) {
-    SimOptions options = OneSlow(10, 7);
+    SimOptions options = OneSlow(/*slower=*/10, /*replicas=*/7);
     options.agree_after = 30;
     options.way = way;
     Simulator sim(options);
@@ -359,7 +369,7 @@ TEST(Shares, AConsensusHasAllTrainingAndItsTreeMovesOneModelEachWayOverASlowLink
 }
 
 TEST(Shares, EachSegmentOfEachFragmentHasItsTurn) {
-  SimOptions options = OneSlow(10, 5);
+  SimOptions options = OneSlow(/*slower=*/10, /*replicas=*/5);
   options.segments = 15;
   options.segment_bytes = 20'000;
   options.run.replicas_min = 5;
@@ -373,7 +383,12 @@ TEST(Shares, EachSegmentOfEachFragmentHasItsTurn) {
     AttachRequested request;
     request.run_id = "run";
     request.replica_name = sim.trainer(k).name();
-    request.founding = {options.run, Digest{1, 2}, Digest{}, kNoRound, 1000, options.segments};
+    request.founding = {.config = options.run,
+                        .schema_digest = Digest{1, 2},
+                        .weights_digest = Digest{},
+                        .start_round = kNoRound,
+                        .parameters = 1000,
+                        .segments = options.segments};
     request.segment_bytes.assign(options.segments, options.segment_bytes);
     request.start_timeout = kLimit;
     request.follows_progress = true;

@@ -36,11 +36,17 @@ constexpr absl::Duration kLimit = absl::Hours(1);
 SimOptions SitesOf(const std::vector<uint32_t>& sizes, uint32_t unnamed = 0,
                    Mode mode = Mode::kLockstep, double model_bytes = 0.9e6) {
   const uint32_t nodes = std::accumulate(sizes.begin(), sizes.end(), unnamed);
-  SimOptions options = OptionsOf({nodes, model_bytes, 1000, absl::Microseconds(200), mode});
+  SimOptions options = OptionsOf({.replicas = nodes,
+                                  .model_bytes = model_bytes,
+                                  .mbit = 1000,
+                                  .round_trip = absl::Microseconds(200),
+                                  .mode = mode});
   for (size_t site = 0; site < sizes.size(); ++site) {
     const std::string name = absl::StrCat("site", site);
     options.sites.insert(options.sites.end(), sizes[site], name);
-    options.uplinks[name] = {20e6 / 8, absl::Milliseconds(5), absl::Milliseconds(30)};
+    options.uplinks[name] = {.bytes_a_second = 20e6 / 8,
+                             .delay = absl::Milliseconds(5),
+                             .queue_max = absl::Milliseconds(30)};
   }
   return options;
 }
@@ -110,7 +116,7 @@ TEST(Sites, ASegmentCrossesEachUplinkOnceForEachPeer) {
 
 TEST(Sites, OverlapAndAsyncCrossOnceInARoundToo) {
   for (const Mode mode : {Mode::kOverlap, Mode::kAsync}) {
-    SimOptions options = SitesOf({5, 3}, 1, mode);
+    SimOptions options = SitesOf({5, 3}, /*unnamed=*/1, mode);
     options.step = absl::Milliseconds(500);
     options.step_jitter = 0.05;
     options.rounds = 20;
@@ -127,7 +133,7 @@ TEST(Sites, OverlapAndAsyncCrossOnceInARoundToo) {
 // A ring all-reduce sends 2(n - 1)/n models over the uplink.
 TEST(Sites, TwoSitesOfEightBeatARingAllReduceOnlyWithTheirNames) {
   for (const bool names_sites : {true, false}) {
-    SimOptions options = SitesOf({8, 8}, 0, Mode::kLockstep, 2e6);
+    SimOptions options = SitesOf({8, 8}, /*unnamed=*/0, Mode::kLockstep, /*model_bytes=*/2e6);
     options.names_sites = names_sites;
     options.step = absl::Milliseconds(1);
     Simulator sim(options);
@@ -145,7 +151,7 @@ TEST(Sites, TwoSitesOfEightBeatARingAllReduceOnlyWithTheirNames) {
 // less over the uplink than others, and must wait for them in the next round.
 TEST(Sites, AllWaitAsLongAsTheUplinkNeeds) {
   for (const Mode mode : {Mode::kLockstep, Mode::kOverlap}) {
-    SimOptions options = SitesOf({6, 3}, 0, mode, 40e6);
+    SimOptions options = SitesOf({6, 3}, /*unnamed=*/0, mode, /*model_bytes=*/40e6);
     options.segments = 60;
     options.segment_bytes = 40'000'000 / 60;
     options.step = absl::Seconds(1);
@@ -163,14 +169,14 @@ TEST(Sites, PullsAroundADeadMachineStillCrossOnce) {
   sim.StartAll();
   ASSERT_TRUE(RunToStep(&sim, 3));
   sim.node(6).Kill();
-  ASSERT_TRUE(RunToStep(&sim, 30, 6));
+  ASSERT_TRUE(RunToStep(&sim, 30, /*trainers=*/6));
   EXPECT_EQ(CheckOneReader(sim.ledger(), {0, 1, 2, 3, 4, 5}, Round{8}, Round{28}), "");
   EXPECT_LE(sim.network().bytes_into_site(0), 32 * ModelBytes(sim));
   EXPECT_EQ(sim.Audit(), "");
 }
 
 TEST(Sites, EveryDaemonShowsTheBytesThatHaveCrossed) {
-  SimOptions options = SitesOf({3, 2}, 1);
+  SimOptions options = SitesOf({3, 2}, /*unnamed=*/1);
   options.copies_first = true;
   options.step = absl::Seconds(10);
   Simulator sim(options);
@@ -191,14 +197,14 @@ TEST(Sites, EveryDaemonShowsTheBytesThatHaveCrossed) {
 // --- releases and schedules without sites ---
 
 TEST(Sites, AllIgnoreThemInExactlyTheRoundsOfAReplicaThatCannotFollow) {
-  SimOptions options = SitesOf({4, 4}, 1);
+  SimOptions options = SitesOf({4, 4}, /*unnamed=*/1);
   options.run.replicas_min = 8;
   Simulator sim(options);
   Warnings warnings;
   sim.Watch(&warnings);
   const auto models_a_round = [&sim] {
     const uint64_t before = sim.network().bytes_into_site(0);
-    EXPECT_TRUE(RunToStep(&sim, sim.trainer(0).steps() + 10, 8));
+    EXPECT_TRUE(RunToStep(&sim, sim.trainer(0).steps() + 10, /*trainers=*/8));
     return static_cast<double>(sim.network().bytes_into_site(0) - before) / ModelBytes(sim) / 10;
   };
   StartAllButTheLast(&sim);
@@ -265,7 +271,7 @@ TEST(Sites, AConsensusEndsOnlyWhenAllSitesAreNear) {
   for (const Mode mode : {Mode::kLockstep, Mode::kOverlap, Mode::kAsync}) {
     for (const bool together : {false, true}) {
       SCOPED_TRACE(absl::StrCat(ModeName(mode), " ", together));
-      SimOptions options = SitesOf({12, 10}, 0, mode);
+      SimOptions options = SitesOf({12, 10}, /*unnamed=*/0, mode);
       options.links.clear();
       options.uplinks.clear();
       options.segments = 1;
@@ -301,7 +307,7 @@ TEST(Sites, AConsensusEndsOnlyWhenAllSitesAreNear) {
 
 // In some steps of the exact mean a replica only waits, for much longer than a round deadline.
 TEST(Sites, TheExactMeanWaitsForTheUplink) {
-  SimOptions options = SitesOf({4, 4}, 0, Mode::kLockstep, 20e6);
+  SimOptions options = SitesOf({4, 4}, /*unnamed=*/0, Mode::kLockstep, /*model_bytes=*/20e6);
   options.segments = 20;
   options.segment_bytes = 1'000'000;
   options.agree_after = 2;
@@ -318,7 +324,7 @@ TEST(Sites, ReplicasThatWaitForAConsensusKeepToTheSitesWhileOneTrains) {
   sim.StartAll();
   ASSERT_TRUE(RunToStep(&sim, 2));
   for (uint32_t k = 1; k < 8; ++k) sim.trainer(k).Agree(1e-6, kLimit);
-  ASSERT_TRUE(RunToStep(&sim, 30, 1));
+  ASSERT_TRUE(RunToStep(&sim, 30, /*trainers=*/1));
   EXPECT_LE(sim.network().bytes_into_site(0), 31 * ModelBytes(sim));
   EXPECT_EQ(sim.ledger().ArrivedShare(0, 8), 1);
 }
@@ -327,7 +333,7 @@ TEST(Sites, ReplicasThatWaitForAConsensusKeepToTheSitesWhileOneTrains) {
 
 TEST(Sites, TheFirstWeightsEnterEachSiteOnce) {
   for (const uint32_t holders : {1, 5}) {
-    SimOptions options = SitesOf({4, 3, 5}, 2, Mode::kLockstep, 20e6);
+    SimOptions options = SitesOf({4, 3, 5}, /*unnamed=*/2, Mode::kLockstep, /*model_bytes=*/20e6);
     options.copies_first = true;
     options.equal_trainers = holders;
     options.step = absl::Minutes(1);
@@ -346,7 +352,7 @@ TEST(Sites, TheFirstWeightsEnterEachSiteOnce) {
 
 TEST(Sites, TheStartSurvivesTheDeathOfAnyFounder) {
   for (uint32_t victim = 0; victim < 5; ++victim) {
-    SimOptions options = SitesOf({2, 3}, 0, Mode::kLockstep, 10e6);
+    SimOptions options = SitesOf({2, 3}, /*unnamed=*/0, Mode::kLockstep, /*model_bytes=*/10e6);
     options.copies_first = true;
     options.step = absl::Minutes(10);
     Simulator sim(options);
@@ -373,7 +379,7 @@ TEST(Sites, AJoinerTakesTheWeightsFromItsOwnSite) {
   options.run.replicas_min = 7;
   Simulator sim(options);
   StartAllButTheLast(&sim);
-  ASSERT_TRUE(RunToStep(&sim, 5, 7));
+  ASSERT_TRUE(RunToStep(&sim, 5, /*trainers=*/7));
   const SimTrainer& joiner = JoinOnTheLast(&sim);
   ASSERT_TRUE(sim.RunUntil([&] { return Trains(joiner); }, kLimit));
   EXPECT_GE(TrafficOfTheLast(&sim).from_own_site, ModelBytes(sim));
@@ -381,14 +387,14 @@ TEST(Sites, AJoinerTakesTheWeightsFromItsOwnSite) {
 }
 
 TEST(Sites, AJoinerDoesNotKeepOldWeightsOfATrainerThatHangsAtItsSite) {
-  SimOptions options = SitesOf({5, 2}, 0, Mode::kOverlap);
+  SimOptions options = SitesOf({5, 2}, /*unnamed=*/0, Mode::kOverlap);
   options.run.replicas_min = 6;
   options.step = absl::Milliseconds(500);
   Simulator sim(options);
   StartAllButTheLast(&sim);
-  ASSERT_TRUE(RunToStep(&sim, 5, 6));
+  ASSERT_TRUE(RunToStep(&sim, 5, /*trainers=*/6));
   sim.trainer(5).Stop();
-  ASSERT_TRUE(RunToStep(&sim, 15, 5));
+  ASSERT_TRUE(RunToStep(&sim, 15, /*trainers=*/5));
   const SimTrainer& joiner = JoinOnTheLast(&sim);
   ASSERT_TRUE(sim.RunUntil([&] { return Trains(joiner); }, kLimit));
   EXPECT_GE(TrafficOfTheLast(&sim).from_other_sites, ModelBytes(sim) * 9 / 10);
@@ -411,7 +417,12 @@ TEST(Sites, FragmentsCrossOnceForEachPeerAndAJoinerGetsDonorsOfItsSite) {
     AttachRequested request;
     request.run_id = "run";
     request.replica_name = absl::StrCat("replica ", k);
-    request.founding = {options.run, Digest{1, 2}, Digest{}, kNoRound, 1000, options.segments};
+    request.founding = {.config = options.run,
+                        .schema_digest = Digest{1, 2},
+                        .weights_digest = Digest{},
+                        .start_round = kNoRound,
+                        .parameters = 1000,
+                        .segments = options.segments};
     request.segment_bytes.assign(options.segments, options.segment_bytes);
     request.start_timeout = kLimit;
     request.follows_progress = true;

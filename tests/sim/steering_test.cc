@@ -55,7 +55,7 @@ size_t Alive(const SteeredMesh& mesh) {
 
 TEST(Steering, EachCheckpointIsWrittenOnceThoughCallsAreLostAndRepeated) {
   for (uint64_t seed = 1; seed <= 6; ++seed) {
-    SteeredMesh mesh(seed, 6);
+    SteeredMesh mesh(seed, /*nodes=*/6);
     Train(&mesh, 5);
     mesh.sim().Lose(0, 0.05);
     mesh.sim().Disorder(absl::Milliseconds(50), 0.2);
@@ -73,7 +73,7 @@ TEST(Steering, EachCheckpointIsWrittenOnceThoughCallsAreLostAndRepeated) {
 }
 
 TEST(Steering, AStopReachesALargeMeshInTime) {
-  SteeredMesh mesh(1, 48);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/48);
   Train(&mesh, 47);
   mesh.Run(kActionTime);
   EXPECT_THAT(States(mesh.Ask(47, SteerAction::kStop)), AllOf(SizeIs(47), Each(kSaved)));
@@ -81,7 +81,7 @@ TEST(Steering, AStopReachesALargeMeshInTime) {
 
 TEST(Steering, AStopCanBeRepeatedAndSparesTheRunThatResumes) {
   for (uint64_t seed = 1; seed <= 6; ++seed) {
-    SteeredMesh mesh(seed, 4);
+    SteeredMesh mesh(seed, /*nodes=*/4);
     Train(&mesh, 4);
     const uint64_t other = mesh.Call(3, SteerAction::kStop);
     EXPECT_THAT(States(mesh.Ask(0, SteerAction::kStop)), AllOf(SizeIs(4), Each(kSaved)));
@@ -99,7 +99,7 @@ TEST(Steering, AStopCanBeRepeatedAndSparesTheRunThatResumes) {
 TEST(Steering, OnlyALaterPlainStopOverridesOneAtTheNextSave) {
   for (uint64_t seed = 1; seed <= 4; ++seed) {
     SCOPED_TRACE(seed);
-    SteeredMesh mesh(seed, 3);
+    SteeredMesh mesh(seed, /*nodes=*/3);
     Train(&mesh, 3);
     EXPECT_EQ(mesh.Ask(0, SteerAction::kStop)->replicas.at(1).resume_step, std::nullopt);
     mesh.Run(kActionTime);
@@ -119,7 +119,7 @@ TEST(Steering, OnlyALaterPlainStopOverridesOneAtTheNextSave) {
 
 // The third machine starts after ordinary orders would have expired, and has no trainer.
 TEST(Steering, AStopAtTheNextSaveHoldsUntilThatSave) {
-  SteeredMesh mesh(1, 0, /*spare=*/3);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/0, /*spare=*/3);
   const auto launch = [&mesh](uint32_t node) {
     mesh.sim().node(node).SetSeeds({World::AddressOf(0)});
     mesh.sim().node(node).SetLaunch(
@@ -145,17 +145,17 @@ TEST(Steering, AStopAtTheNextSaveHoldsUntilThatSave) {
 }
 
 TEST(Steering, AStopAlsoEndsATrainerThatJoinsMeanwhile) {
-  SteeredMesh mesh(1, 4);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/4);
   Train(&mesh, 3);
   mesh.trainers()[2]->PauseUntil(mesh.sim().elapsed() + absl::Seconds(8));
   mesh.Call(0, SteerAction::kStop);
   mesh.Run(absl::Seconds(1));
-  mesh.Start(3, 3);
+  mesh.Start(/*node=*/3, /*founders=*/3);
   EXPECT_TRUE(mesh.Run(absl::Minutes(1), [&] { return Alive(mesh) == 0; }));
 }
 
 TEST(Steering, AStopReachesAMachineThatWasCutOff) {
-  SteeredMesh mesh(1, 4);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/4);
   Train(&mesh, 4);
   mesh.sim().Part([](uint32_t a, uint32_t b) { return (a == 3) != (b == 3); });
   EXPECT_THAT(States(mesh.Ask(0, SteerAction::kStop)), ElementsAre(kSaved, kSaved, kSaved, kLost));
@@ -166,7 +166,7 @@ TEST(Steering, AStopReachesAMachineThatWasCutOff) {
 }
 
 TEST(Steering, ATrainerThatCannotSaveTrainsOnUntilTheNextStop) {
-  SteeredMesh mesh(1, 2);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
   Train(&mesh, 2);
   mesh.trainers()[1]->disk_error = "no space";
   const absl::StatusOr<SteerResult> result = mesh.Ask(0, SteerAction::kStop);
@@ -179,10 +179,10 @@ TEST(Steering, ATrainerThatCannotSaveTrainsOnUntilTheNextStop) {
 }
 
 TEST(Steering, ATrainerThatTakesNoRequestsIsNamedAndPreventsAStop) {
-  SteeredMesh mesh(1, 2);
-  mesh.Start(0, 2);
-  mesh.Start(1, 2).is_steerable = false;
-  mesh.Start(1, 1, 0, "plain").is_steerable = false;
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
+  mesh.Start(/*node=*/0, /*founders=*/2);
+  mesh.Start(/*node=*/1, /*founders=*/2).is_steerable = false;
+  mesh.Start(/*node=*/1, /*founders=*/1, /*step=*/0, "plain").is_steerable = false;
   mesh.Run(kActionTime);
   EXPECT_THAT(States(mesh.Ask(0, SteerAction::kCheckpoint, "run")), ElementsAre(kSaved, kUnable));
   EXPECT_THAT(Problem(mesh.Ask(0, SteerAction::kStop, "run")),
@@ -195,7 +195,7 @@ TEST(Steering, ATrainerThatTakesNoRequestsIsNamedAndPreventsAStop) {
 }
 
 TEST(Steering, ADaemonOfAnEarlierReleaseIsNamed) {
-  SteeredMesh mesh(1, 2);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
   Train(&mesh, 2);
   for (const SteerAction action :
        {SteerAction::kStop, SteerAction::kEvict, SteerAction::kUndrain}) {
@@ -208,8 +208,9 @@ TEST(Steering, ADaemonOfAnEarlierReleaseIsNamed) {
 }
 
 TEST(Steering, TheShardsOfARunAreSteeredTogetherAndOtherRunsAreNot) {
-  SteeredMesh mesh(1, 2);
-  for (const char* run_id : {"gpt#0", "gpt#1", "gpt2"}) mesh.Start(1, 1, 0, run_id);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
+  for (const char* run_id : {"gpt#0", "gpt#1", "gpt2"})
+    mesh.Start(/*node=*/1, /*founders=*/1, /*step=*/0, run_id);
   mesh.Run(kActionTime);
   EXPECT_THAT(States(mesh.Ask(0, SteerAction::kStop, "gpt")), ElementsAre(kSaved, kSaved));
   mesh.Run(kActionTime);
@@ -217,7 +218,7 @@ TEST(Steering, TheShardsOfARunAreSteeredTogetherAndOtherRunsAreNot) {
 }
 
 TEST(Steering, CallsWaitForALimitedTimeAndAreLimitedInNumber) {
-  SteeredMesh mesh(1, 2);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
   Train(&mesh, 2);
   mesh.trainers()[1]->PauseUntil(mesh.sim().elapsed() + absl::Seconds(30));
   uint64_t last = 0;
@@ -228,7 +229,7 @@ TEST(Steering, CallsWaitForALimitedTimeAndAreLimitedInNumber) {
 }
 
 TEST(Steering, ADaemonThatEndsAnswersItsStopFirst) {
-  SteeredMesh mesh(1, 2);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/2);
   Train(&mesh, 2);
   mesh.trainers()[1]->PauseUntil(mesh.sim().elapsed() + absl::Seconds(5));
   const uint64_t call = mesh.Call(0, SteerAction::kStop);
@@ -239,7 +240,7 @@ TEST(Steering, ADaemonThatEndsAnswersItsStopFirst) {
 }
 
 TEST(Steering, AnEvictedDaemonStaysOutAlsoAfterARestartUntilItIsAdmitted) {
-  SteeredMesh mesh(1, 4);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/4);
   Train(&mesh, 4);
   const SteeredTrainer& first = *mesh.trainers()[0];
   for (const uint32_t node : {0, 1}) {
@@ -260,7 +261,7 @@ TEST(Steering, AnEvictedDaemonStaysOutAlsoAfterARestartUntilItIsAdmitted) {
 }
 
 TEST(Steering, AnEvictedMachineIsKnownByItsLaunchAndDoesNotFinishTheJob) {
-  SteeredMesh mesh(1, 0, /*spare=*/3);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/0, /*spare=*/3);
   const auto launch = [&mesh](uint32_t node, const Launch& given) {
     mesh.sim().node(node).SetSeeds({World::AddressOf(1)});
     mesh.sim().node(node).SetLaunch(given);
@@ -284,7 +285,7 @@ TEST(Steering, AnEvictedMachineIsKnownByItsLaunchAndDoesNotFinishTheJob) {
 }
 
 TEST(Steering, AMachineThatIsCutOffIsEvictedWhenItComesBack) {
-  SteeredMesh mesh(1, 3);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/3);
   Train(&mesh, 3);
   mesh.sim().Part([](uint32_t a, uint32_t b) { return (a == 2) != (b == 2); });
   EXPECT_THAT(Problem(mesh.Ask(0, SteerAction::kEvict, "replica 2")), HasSubstr("does not answer"));
@@ -297,7 +298,7 @@ TEST(Steering, AMachineThatIsCutOffIsEvictedWhenItComesBack) {
 }
 
 TEST(Steering, AnUndrainReachesItsDaemonAndSparesALaterDrain) {
-  SteeredMesh mesh(1, 3);
+  SteeredMesh mesh(/*seed=*/1, /*nodes=*/3);
   Train(&mesh, 3);
   const SteeredTrainer& first = *mesh.trainers()[0];
   for (int turn = 0; turn < 2; ++turn) {

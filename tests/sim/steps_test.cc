@@ -34,7 +34,12 @@ class Machines {
  public:
   Machines(uint64_t seed, uint32_t count, uint32_t replicas_min, uint32_t spares = 0)
       : sim_(OptionsOf(seed, count + spares)), trainers_(count) {
-    founding_ = {sim_.options().run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
+    founding_ = {.config = sim_.options().run,
+                 .schema_digest = Digest{1, 2},
+                 .weights_digest = kWeightsCopied,
+                 .start_round = kNoRound,
+                 .parameters = 2,
+                 .segments = 2};
     founding_.config.replicas_min = replicas_min;
     sim_.StartNodes();
   }
@@ -128,9 +133,9 @@ class Machines {
 
 TEST(Steps, TheFounderWithTheNewestCheckpointWins) {
   for (uint32_t best = 0; best < 3; ++best) {
-    Machines machines(best + 1, 3, 3);
-    machines.StartTrainer(best, {300, 1024, 300});
-    machines.StartTrainer((best + 1) % 3, {200, 512, 200});
+    Machines machines(best + 1, /*count=*/3, /*replicas_min=*/3);
+    machines.StartTrainer(best, {.step = 300, .origin = 1024, .training = 300});
+    machines.StartTrainer((best + 1) % 3, {.step = 200, .origin = 512, .training = 200});
     machines.StartTrainer((best + 2) % 3);
     ASSERT_TRUE(machines.Reunite(absl::Seconds(5)));
     for (uint32_t k = 0; k < 3; ++k) {
@@ -141,21 +146,21 @@ TEST(Steps, TheFounderWithTheNewestCheckpointWins) {
 }
 
 TEST(Steps, AJoinerWithANewerCheckpointBringsItsWeights) {
-  Machines machines(1, 3, 2);
+  Machines machines(/*seed=*/1, /*count=*/3, /*replicas_min=*/2);
   for (uint32_t k = 0; k < 2; ++k) machines.StartTrainer(k);
   machines.Run(absl::Seconds(5));
-  machines.StartTrainer(2, {1000, 1024, 1000});
+  machines.StartTrainer(2, {.step = 1000, .origin = 1024, .training = 1000});
   ASSERT_TRUE(machines.Reunite(absl::Seconds(10)));
   for (uint32_t k = 0; k < 3; ++k) EXPECT_GE(machines.trainer(k).model().training, 1000);
 }
 
 TEST(Steps, ACheckpointOfAnotherRunBeginsARunAndReplacesNone) {
-  const StepModel foreign = {1000, 1024, 1000, /*outside_steps=*/1000};
-  const StepModel own = {200, 512, 200};
+  const StepModel foreign = {.step = 1000, .origin = 1024, .training = 1000, .outside_steps = 1000};
+  const StepModel own = {.step = 200, .origin = 512, .training = 200};
   for (uint32_t k = 0; k < 9; ++k) {
     const bool joins = k / 3 == 0;
     const bool meets_own = k / 3 == 1;
-    Machines machines(k + 1, 3, joins ? 2 : 3);
+    Machines machines(k + 1, /*count=*/3, joins ? 2 : 3);
     machines.StartTrainer((k + 1) % 3, meets_own ? own : StepModel{});
     machines.StartTrainer((k + 2) % 3);
     machines.Run(absl::Seconds(5));
@@ -191,7 +196,7 @@ TEST(Steps, OnlyAPartWithLessThanHalfIsApart) {
 
 TEST(Steps, ARunThatShrinksStaysTheRun) {
   for (const bool ends_are_reported : {true, false}) {
-    Machines machines(1, 5, 5);
+    Machines machines(/*seed=*/1, /*count=*/5, /*replicas_min=*/5);
     machines.StartTrainers();
     machines.Run(absl::Seconds(5));
     for (uint32_t k = 0; k < 3; ++k) {
@@ -204,7 +209,7 @@ TEST(Steps, ARunThatShrinksStaysTheRun) {
 }
 
 TEST(Steps, AReplicaThatHasMissedTheEndIsApartUntilItHasTrainedFurther) {
-  Machines machines(1, 3, 3);
+  Machines machines(/*seed=*/1, /*count=*/3, /*replicas_min=*/3);
   machines.StartTrainers();
   machines.Run(absl::Seconds(5));
   machines.trainer(0).PauseUntil(absl::Seconds(20));
@@ -216,7 +221,7 @@ TEST(Steps, AReplicaThatHasMissedTheEndIsApartUntilItHasTrainedFurther) {
 }
 
 TEST(Steps, AReplicaWhosePartnerEndsDuringItsReturnIsApart) {
-  Machines machines(1, 2, 2);
+  Machines machines(/*seed=*/1, /*count=*/2, /*replicas_min=*/2);
   machines.StartTrainers();
   machines.Run(absl::Seconds(5));
   StepTrainer& late = machines.trainer(0);
@@ -231,7 +236,7 @@ TEST(Steps, AReplicaWhosePartnerEndsDuringItsReturnIsApart) {
 
 TEST(Steps, TrainersFoundTheRunAgainSoonAfterAllDaemonsHaveRestarted) {
   for (uint64_t seed = 1; seed <= 20; ++seed) {
-    Machines machines(seed, 5, 5);
+    Machines machines(seed, /*count=*/5, /*replicas_min=*/5);
     machines.StartTrainers();
     machines.Run(absl::Seconds(5));
     for (uint32_t k = 0; k < 5; ++k) machines.sim().node(k).Kill();
@@ -244,7 +249,7 @@ TEST(Steps, TrainersFoundTheRunAgainSoonAfterAllDaemonsHaveRestarted) {
 }
 
 TEST(Steps, AFastLonerTakesTheWeightsOfThoseThatTrainedOnTogether) {
-  Machines machines(1, 3, 3);
+  Machines machines(/*seed=*/1, /*count=*/3, /*replicas_min=*/3);
   machines.StartTrainer(0, {}, kPollTime);
   for (uint32_t k = 1; k < 3; ++k) machines.StartTrainer(k);
   machines.Run(absl::Seconds(5));
@@ -258,7 +263,7 @@ TEST(Steps, AFastLonerTakesTheWeightsOfThoseThatTrainedOnTogether) {
 }
 
 TEST(Steps, AFounderWithALongFirstStepDoesNotMixItsInitialWeights) {
-  Machines machines(1, 3, 3);
+  Machines machines(/*seed=*/1, /*count=*/3, /*replicas_min=*/3);
   machines.StartTrainers();
   ASSERT_TRUE(machines.Run(absl::Seconds(5), [&] { return machines.trainer(0).lineage() != 0; }));
   machines.trainer(0).PauseUntil(machines.sim().elapsed() + absl::Seconds(20));
@@ -271,7 +276,7 @@ TEST(Steps, AFounderWithALongFirstStepDoesNotMixItsInitialWeights) {
 TEST(Steps, ANewMachineTakesTheNameOfOneThatHasVanished) {
   for (uint32_t seed = 1; seed <= 20; ++seed) {
     SCOPED_TRACE(absl::StrCat("seed ", seed));
-    Machines machines(seed, 3, 3, /*spares=*/1);
+    Machines machines(seed, /*count=*/3, /*replicas_min=*/3, /*spares=*/1);
     machines.StartTrainers();
     ASSERT_TRUE(machines.Reunite(absl::Seconds(5)));
     machines.sim().node(2).Kill();

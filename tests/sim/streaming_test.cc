@@ -40,7 +40,12 @@ class StreamingRun {
     AttachRequested request;
     request.run_id = "run";
     request.replica_name = absl::StrCat("replica ", k);
-    request.founding = {sim_.options().run, Digest{1, 2}, Digest{}, kNoRound, 1000, kSegments};
+    request.founding = {.config = sim_.options().run,
+                        .schema_digest = Digest{1, 2},
+                        .weights_digest = Digest{},
+                        .start_round = kNoRound,
+                        .parameters = 1000,
+                        .segments = kSegments};
     request.segment_bytes.assign(kSegments, kFragmentBytes / kSegments);
     request.start_timeout = absl::Minutes(10);
     request.follows_progress = true;

@@ -117,18 +117,19 @@ TEST(SimTransfer, ItResumesAfterALinkWasDownHalfway) {
 }
 
 TEST(SimTransfer, AReaderNamesASourceThatDiesOrHangs) {
-  for (int fault = 0; fault < 4; ++fault) {
+  enum { kTrainerDies, kTrainerHangs, kDaemonDies, kAllDataFails, kFaultKinds };
+  for (int fault = 0; fault < kFaultKinds; ++fault) {
     SCOPED_TRACE(fault);
     Transfer transfer(OptionsOf({.replicas = 2}));
     transfer.BeginAll(kBytes);
     transfer.sim.RunFor(absl::Seconds(2));
-    if (fault == 0) transfer.members[0].Kill();
-    if (fault == 1) transfer.members[0].Hang();
-    if (fault == 2) transfer.sim.node(0).Kill();
+    if (fault == kTrainerDies) transfer.members[0].Kill();
+    if (fault == kTrainerHangs) transfer.members[0].Hang();
+    if (fault == kDaemonDies) transfer.sim.node(0).Kill();
     SimFaults no_data;
     no_data.fail.rate = 1;
-    if (fault == 3) transfer.sim.Inject(no_data);
-    EXPECT_LT(transfer.Finish(), absl::Seconds(fault == 0 ? 1 : 40));
+    if (fault == kAllDataFails) transfer.sim.Inject(no_data);
+    EXPECT_LT(transfer.Finish(), absl::Seconds(fault == kTrainerDies ? 1 : 40));
     EXPECT_THAT(transfer.members[1].end().value().message, HasSubstr("replica member 2 has left"));
   }
 }

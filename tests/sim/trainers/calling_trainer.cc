@@ -3,14 +3,14 @@
 // client/src/consensus/consensus.cc does.
 //
 // A *consensus* is an exact average of all replicas, and a *stop* is the step at which a loop ends.
-// Poll moves through these states:
-// - kTraining: take steps and gossip rounds, until the script wants a consensus.
-// - kValidating: pause, as a script that evaluates its model, and then begin the call.
-// - kMeeting: wait for the daemon to say whether to average (further) or to end the call.
-// - kAveraging: take one round of the average, and then meet again.
 //
-// `keeper_` is the library's StepKeeper, which tracks the version of the weights. *Marks* are
-// numbers that travel with the weights.
+// StepTrainer's `phase_` covers the entry into the run, and each exchange of weights (a *round*).
+// The script acts only between those, in Phase::kComputing; AdvanceScript lists its states. In a
+// *meeting*, the daemon says whether a consensus needs another round.
+//
+// `arena_` is the memory that is shared with the daemon, and `caller_` the input of the library's
+// rules for a consensus. `keeper_` is the library's StepKeeper, which tracks the version of the
+// weights. *Marks* are numbers that travel with the weights.
 #include "tests/sim/trainers/calling_trainer.h"
 
 #include <algorithm>
@@ -53,7 +53,8 @@ weightmesh_event CallingTrainer::EventOf(weightmesh_event_kind kind) const {
 // Gives an event to the real planner, and adopts the step and the marks of its new plan.
 void CallingTrainer::Apply(const weightmesh_event& event) {
   (void)client::CourseDriver(&planner_, &plan_, this).Apply(event);
-  StepRecord record{.step = model_.step = plan_.step};
+  model_.step = plan_.step;
+  StepRecord record{.step = model_.step};
   std::ranges::copy(plan_.marks, record.marks.begin());
   keeper_.Set(record);
 }
@@ -65,6 +66,7 @@ void CallingTrainer::UpdateMembership() {
   keeper_.See(lineage(), std::max(replicas() + (is_uncounted ? 1 : 0), 1U), is_apart());
 }
 
+// Runs after each entry into the run. If a rejoin has interrupted a consensus, that begins anew.
 void CallingTrainer::BeginTraining() {
   // The library rejoins within a round, which tells the planner that the loop has not jumped.
   const bool is_in_loop =
@@ -81,7 +83,7 @@ void CallingTrainer::BeginTraining() {
   keeper_.Attach();
   UpdateMembership();
   caller_.is_unchanged = false;
-  if (stop_ == 0) {
+  if (stop_ == 0) {  // the first entry
     stop_ = script_.epoch * (script_.keeps_past_stops ? 1 : model_.step / script_.epoch + 1);
     saved_at_ = now_;
   }
@@ -93,16 +95,22 @@ void CallingTrainer::Poll(absl::Duration now) {
   if (phase_ != Phase::kComputing && phase_ != Phase::kCollecting) return StepTrainer::Poll(now);
   now_ = now;
   if (now < paused_until_) return;
-  if (phase_ == Phase::kCollecting) {
-    if (arena_->collected_round == round_) EndRound();
-  } else if (script_state_ == ScriptState::kTraining) {
-    FollowScript();
-  } else if (script_state_ == ScriptState::kValidating) {
-    BeginCall(stop_);
-  } else if (script_state_ == ScriptState::kAveraging) {
-    RequestMeeting(/*first=*/false);
-  } else if (arena_->page.meetings >= meetings_) {
-    EndMeeting();
+  if (phase_ == Phase::kComputing) return AdvanceScript();
+  if (arena_->collected_round == round_) EndRound();
+}
+
+// REQUIRES: no round is open, and the trainer does not pause.
+void CallingTrainer::AdvanceScript() {
+  switch (script_state_) {
+    case ScriptState::kTraining:
+      return FollowScript();
+    case ScriptState::kValidating:  // the evaluation at the loop's end is over
+      return BeginCall(stop_);
+    case ScriptState::kMeeting:  // waits until the daemon has answered all requests
+      if (arena_->page.meetings >= meetings_) EndMeeting();
+      return;
+    case ScriptState::kAveraging:  // one round of the consensus is over
+      return RequestMeeting(/*first=*/false);
   }
 }
 
@@ -115,23 +123,33 @@ void CallingTrainer::FollowScript() {
   } else if (ends_loop_ && stop_ == script_.left_out_call) {
     stop_ += script_.epoch;
   } else if (ends_loop_) {
-    script_state_ = ScriptState::kValidating;
-    if (model_.step > stop_) return;
-    PauseUntil(now_ + script_.validation + absl::Seconds(stop_ == script_.late_call ? 85 : 0));
+    BeginValidation();
   } else if (is_extra || now_ >= saved_at_ + script_.period) {
     if (is_extra) script_.extra_call = 0;
     BeginCall(model_.step);
   } else if (now_ >= step_ends_at_) {
-    ++steps_taken_;
-    ++iterations_;
-    ++model_.training;
-    model_.origin += rng_.Unit();
-    caller_.is_unchanged = false;
-    step_ends_at_ = now_ + script_.step_time;
-    keeper_.set_stop(script_.counts_itself ? 0 : stop_);
-    Apply(EventOf(WEIGHTMESH_EVENT_STEP));
-    if (plan_.is_round_due != 0) Publish();
+    TrainOneStep();
   }
+}
+
+// Pauses as a script that evaluates its model. A stop that the model has passed gets no pause.
+void CallingTrainer::BeginValidation() {
+  script_state_ = ScriptState::kValidating;
+  if (model_.step > stop_) return;
+  const absl::Duration delay = stop_ == script_.late_call ? kLateCallDelay : absl::ZeroDuration();
+  PauseUntil(now_ + script_.validation + delay);
+}
+
+void CallingTrainer::TrainOneStep() {
+  ++steps_taken_;
+  ++iterations_;
+  ++model_.training;
+  model_.origin += rng_.Unit();
+  caller_.is_unchanged = false;
+  step_ends_at_ = now_ + script_.step_time;
+  keeper_.set_stop(script_.counts_itself ? 0 : stop_);
+  Apply(EventOf(WEIGHTMESH_EVENT_STEP));
+  if (plan_.is_round_due != 0) Publish();
 }
 
 // Averages the values that have arrived into the model, or copies them if the daemon says so.
@@ -155,7 +173,7 @@ void CallingTrainer::EndRound() {
 }
 
 void CallingTrainer::BeginCall(uint64_t stop) {
-  calls_.push_back({stop});
+  calls_.push_back({.called_at = stop});
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_BEFORE_CONSENSUS);
   event.stop = stop;
   Apply(event);
@@ -166,14 +184,22 @@ void CallingTrainer::BeginCall(uint64_t stop) {
 // Asks the daemon how the consensus goes on. `first` begins a new attempt.
 void CallingTrainer::RequestMeeting(bool first) {
   if (first) {
-    caller_ = {true, model_.step, keeper_.stop(), 0, caller_.is_unchanged};
+    caller_ = {.counts_steps = true,
+               .step = model_.step,
+               .stop = keeper_.stop(),
+               .timeout_ms = 0,
+               .is_unchanged = caller_.is_unchanged};
     called_at_ = now_;
     first_round_ = kNoRound;
   }
   const uint64_t digest = Hash64({std::bit_cast<uint64_t>(model_.origin)});
-  PostToDaemon(MeetingRequested{attach_, first, ConsensusWay::kTree, digest,
-                                std::max<uint64_t>(caller_.step, 1), caller_.stop,
-                                client::TermsOf(caller_)});
+  PostToDaemon(MeetingRequested{.attach = attach_,
+                                .first = first,
+                                .way = ConsensusWay::kTree,
+                                .digest = digest,
+                                .step = std::max<uint64_t>(caller_.step, 1),
+                                .stop = caller_.stop,
+                                .terms = client::TermsOf(caller_)});
   ++meetings_;
   script_state_ = ScriptState::kMeeting;
 }
@@ -194,17 +220,19 @@ void CallingTrainer::EndMeeting() {
   }
   CallReport& report = calls_.back();
   report.longest_wait = std::max(report.longest_wait, now_ - called_at_);
-  if (state == ConsensusState::kUnchanged) return EndCall(true);
+  if (state == ConsensusState::kUnchanged) return EndCall(/*has_agreed=*/true);
   const client::Conclusion conclusion =
       client::Conclude(caller_, {state, Worse(page.meeting.census, keeper_.census())},
                        page.agreed_replicas, page.agreed_step);
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_CONSENSUS);
   event.agreed_step = conclusion.step;
-  event.has_agreed = caller_.is_unchanged = conclusion.status.ok();
+  event.has_agreed = conclusion.status.ok();
+  caller_.is_unchanged = conclusion.status.ok();
   if (conclusion.status.ok()) keeper_.Agreed(conclusion.step);
   Apply(event);
   report.is_half = conclusion.is_half;
-  conclusion.is_early ? RequestMeeting(/*first=*/true) : EndCall(conclusion.status.ok());
+  if (conclusion.is_early) return RequestMeeting(/*first=*/true);
+  EndCall(conclusion.status.ok());
 }
 
 void CallingTrainer::EndCall(bool has_agreed) {
@@ -213,7 +241,10 @@ void CallingTrainer::EndCall(bool has_agreed) {
   script_state_ = ScriptState::kTraining;
   if (ends_loop_ && (script_.counts_itself || model_.step == stop_))
     PauseUntil(now_ + script_.writing);
-  if (ends_loop_) stop_ += script_.epoch, iterations_ = 0;
+  if (ends_loop_) {
+    stop_ += script_.epoch;
+    iterations_ = 0;
+  }
   saved_at_ = now_;
   step_ends_at_ = std::max(now_, paused_until_) + script_.step_time;
 }

@@ -17,6 +17,10 @@
 
 namespace weightmesh::sim {
 
+// A late call comes after the others' idle timeout has passed.
+constexpr absl::Duration kLateCallDelay = absl::Seconds(85);
+static_assert(kLateCallDelay > absl::Milliseconds(client::kConsensusIdleTimeoutMs));
+
 struct CallScript {
   uint64_t steps = 0;
   uint64_t epoch = 0;  // each multiple of it is a stop, with a call
@@ -34,12 +38,12 @@ struct CallScript {
   // The step at which each irregularity happens, or 0 for never.
   uint64_t extra_call = 0;
   uint64_t left_out_call = 0;
-  uint64_t late_call = 0;  // it comes 85 s late
+  uint64_t late_call = 0;  // it is delayed by kLateCallDelay
   uint64_t dies_in_call = 0;
 };
 
 struct CallReport {
-  uint64_t called_at = 0;
+  uint64_t called_at = 0;  // a step
   bool has_agreed = false;
   bool is_half = false;
   StepModel model = {};  // after the call. Each step adds noise to `origin`.
@@ -68,11 +72,17 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   weightmesh_event EventOf(weightmesh_event_kind kind) const;
   void Apply(const weightmesh_event& event);
   void UpdateMembership();
+  void AdvanceScript();
   void FollowScript();
+  void BeginValidation();
+  void TrainOneStep();
   void EndRound();
   void BeginCall(uint64_t stop);
   void RequestMeeting(bool first);
   void EndMeeting();
+  bool has_begun_averaging() const { return first_round_ != kNoRound; }
+  void BeginAveragingRound();
+  void ConcludeAttempt();
   void EndCall(bool has_agreed);
 
   CallScript script_;
@@ -83,15 +93,15 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   uint64_t stop_ = 0;                                 // the end of the current loop
   uint64_t iterations_ = script_.skipped_iterations;  // taken in the current loop
   uint64_t steps_taken_ = 0;
-  absl::Duration saved_at_;
+  absl::Duration saved_at_;  // the end of the last call, from which `period` counts
   std::vector<CallReport> calls_;
 
   // The state of the current call.
   client::Caller caller_;
-  bool ends_loop_ = false;
-  absl::Duration called_at_;
-  uint64_t meetings_ = 0;
-  Round first_round_{};
+  bool ends_loop_ = false;    // the call is at a stop, and not extra or timed
+  absl::Duration called_at_;  // when the current attempt began
+  uint64_t meetings_ = 0;     // requested since the last entry into the run
+  Round first_round_{};       // of the current attempt; kNoRound: none yet
 };
 
 }  // namespace weightmesh::sim

@@ -86,7 +86,8 @@ void StepTrainer::Enter() {
   request.founding = founding_;
   request.segment_bytes.assign(founding_.segments, sizeof(double));
   request.start_timeout = absl::Minutes(10);
-  request.joins = joins_ = joins_ || has_entered_;
+  if (has_entered_) joins_ = true;
+  request.joins = joins_;
   request.step = model_.step;
   request.outside_steps = has_entered_ ? 0 : model_.outside_steps;
   request.lineage = has_entered_ ? returning.lineage : 0;
@@ -202,7 +203,9 @@ void StepTrainer::AwaitFirstRound() {
   const bool is_time = page.heard.round + 1 >= Value(page.active_from) || now_ >= waits_until_;
   if (page.active_from == kNoRound || !(is_time || page.keeps_weights)) return;
   if (!page.keeps_weights) {
-    model_ = {page.heard.step, taken_[0].value_or(0), taken_[1].value_or(0)};
+    model_ = {.step = page.heard.step,
+              .origin = taken_[0].value_or(0),
+              .training = taken_[1].value_or(0)};
     keeper_.Take(page.heard);
   }
   round_ = Round{Value(page.active_from) - 1};
@@ -244,13 +247,13 @@ void StepTrainer::Publish() {
     arena_->snapshots[slot][k] = Sealed(arena_->replica, round, k, Weights()[k]);
   }
   *oldest = SlotWord(Value(round), SlotState::kHeld);
-  PostToDaemon(Published{attach_,
-                         round,
-                         SlotId{slot},
-                         {.step = model_.step, .marks = keeper_.own().marks},
-                         false,
-                         0,
-                         keeper_.stop()});
+  PostToDaemon(Published{.attach = attach_,
+                         .round = round,
+                         .slot = SlotId{slot},
+                         .record = {.step = model_.step, .marks = keeper_.own().marks},
+                         .is_withheld = false,
+                         .peers_max = 0,
+                         .stop = keeper_.stop()});
   Collect(round);
   phase_ = Phase::kCollecting;
 }

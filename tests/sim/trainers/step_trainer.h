@@ -98,19 +98,19 @@ class StepTrainer : public AttachedTrainer {
   client::StepKeeper keeper_;
   Phase phase_ = Phase::kOutside;
   bool has_entered_ = false;  // if so, it keeps training while disconnected
-  bool joins_ = false;
+  bool joins_ = false;        // it enters a running job, rather than founding one
   std::shared_ptr<SimArena> arena_;
   AttachId attach_{};
   Round round_{};
-  uint64_t copy_task_ = 0;
-  std::vector<std::optional<double>> taken_;
+  uint64_t copy_task_ = 0;                    // the daemon's last task that Copy has seen
+  std::vector<std::optional<double>> taken_;  // the segments that a joiner has pulled
   uint64_t shared_step_ = 0;
   absl::Duration now_;
   absl::Duration shared_at_;
   absl::Duration paused_until_;
-  absl::Duration enters_at_;
+  absl::Duration enters_at_;  // the next attempt to attach
   absl::Duration step_ends_at_;
-  absl::Duration waits_until_;
+  absl::Duration waits_until_;  // the timeout of the current phase
 };
 
 }  // namespace weightmesh::sim

@@ -55,9 +55,9 @@ struct GlobalWorld {
     double uplink_rate = INFINITY;
     double uplink_free_at = 0;
     uint32_t backlog_ms = 0;
-    double membership_at = 0;
-    uint32_t tickets = 0;
-    std::multimap<double, std::function<void()>> events;
+    double membership_at = 0;                             // when it next learns the membership
+    uint32_t tickets = 0;                                 // numbers the datagrams that it sends
+    std::multimap<double, std::function<void()>> events;  // by their time, in seconds
   };
 
   // Starts `count` replicas, which are assigned to the sites in `places` in turn. The model has one
@@ -91,6 +91,7 @@ struct GlobalWorld {
     replicas.erase(id);
     Announce();
   }
+  // Lets each replica learn the new membership at a random time within 2 s.
   void Announce() {
     for (auto& [id, replica] : replicas)
       replica.membership_at = std::min(replica.membership_at, now() + 2 * Uniform());
@@ -265,7 +266,7 @@ struct GlobalWorld {
   size_t RunConsensus(const std::function<void()>& meanwhile = [] {}) {
     trains = false;
     for (auto& [id, each] : replicas)
-      each.updater.BeginConsensus(ticks, replicas.size(), false, each.protocol);
+      each.updater.BeginConsensus(ticks, replicas.size(), /*is_outdated=*/false, each.protocol);
     meanwhile();
     const auto count = [this](ConsensusExchange::State state) {
       return std::ranges::count_if(
@@ -283,7 +284,10 @@ struct GlobalWorld {
       }
     }
     const size_t agreed = count(ConsensusExchange::State::kAgreed);
-    for (auto& [id, each] : replicas) Train(id, each), each.updater.EndConsensus(each.protocol);
+    for (auto& [id, each] : replicas) {
+      Train(id, each);
+      each.updater.EndConsensus(each.protocol);
+    }
     return agreed;
   }
 

@@ -115,8 +115,12 @@ LaunchedMachines::LaunchedMachines(uint64_t seed) : sim_(OptionsForLaunches(seed
 SimLaunch& LaunchedMachines::Start(Line line) {
   const auto number = static_cast<uint32_t>(launches_.size());
   if (line.model.origin == 0) line.model.origin = std::ldexp(1, static_cast<int>(number));
-  FoundingRecord founding{
-      sim_.options().run, Digest{1, line.schema}, kWeightsCopied, kNoRound, 2, 2};
+  FoundingRecord founding{.config = sim_.options().run,
+                          .schema_digest = Digest{1, line.schema},
+                          .weights_digest = kWeightsCopied,
+                          .start_round = kNoRound,
+                          .parameters = 2,
+                          .segments = 2};
   founding.config.replicas_min = line.replicas;
   return *launches_.emplace_back(std::make_unique<SimLaunch>(&sim_.node(kLaunchesMax + number),
                                                              std::move(line), std::move(founding)));

@@ -129,24 +129,26 @@ class ScriptedAgent {
     const Then train = [this] {
       Sleep(script.step_time, [this] {
         ++step;
-        IsDue(script.gathers_every) ? Gather([this] { Evaluate(); }) : Evaluate();
+        if (!IsDue(script.gathers_every)) return Evaluate();
+        Gather([this] { Evaluate(); });
       });
     };
-    IsDue(script.barriers_every) ? SendRequest({RequestType::kBarrier, {count_}}, "", train)
-                                 : train();
+    if (!IsDue(script.barriers_every)) return train();
+    SendRequest({RequestType::kBarrier, {count_}}, "", train);
   }
   void Evaluate() {
     const Key key{count_, Purpose::kAverage, step};
-    if (!(IsDue(script.averages_every) || step == script.steps) || results.contains(key))
-      return Step();
+    const bool wants_average = IsDue(script.averages_every) || step == script.steps;
+    if (!wants_average || results.contains(key)) return Step();
     SendRequest({RequestType::kGather, key}, ValueOf(position.node_rank, key),
                 [this] { Sleep(script.evaluation_time, [this] { Step(); }); });
   }
   void Gather(const Then& then) {
     SendRequest({.type = RequestType::kGather, .key = {count_}, .source = script.source},
                 ValueOf(position.node_rank, {count_}), [this, then, begun = sim_.elapsed()] {
-                  if (++count_ % script.block != 0 && count_ % script.block < script.pieces)
-                    return Gather(then);
+                  ++count_;
+                  const uint64_t next_piece = count_ % script.block;
+                  if (next_piece != 0 && next_piece < script.pieces) return Gather(then);
                   count_ += script.block - script.pieces;
                   waits.push_back(sim_.elapsed() - begun);
                   then();
@@ -204,10 +206,8 @@ class ScriptedAgent {
   uint64_t count_ = 0;
   bool is_entering_ = false;
   Then then_;  // what to do after the entry or a sleep
-  std::vector<std::pair<Request, Then>>
-      // The open requests, as a stack: an interrupting gather lies on top of the interrupted
-      // request.
-      open_requests_;
+  // A stack: an interrupting gather lies on top of the interrupted request.
+  std::vector<std::pair<Request, Then>> open_requests_;
 };
 
 }  // namespace weightmesh::collective

@@ -84,7 +84,12 @@ class SteeredMesh final : private Observer {
   // Starts the trainer "replica <node>", in a run that waits for `founders` replicas to begin.
   SteeredTrainer& Start(uint32_t node, uint32_t founders, uint64_t step = 0,
                         const std::string& run_id = "run") {
-    FoundingRecord founding{sim_.options().run, Digest{1, 2}, kWeightsCopied, kNoRound, 2, 2};
+    FoundingRecord founding{.config = sim_.options().run,
+                            .schema_digest = Digest{1, 2},
+                            .weights_digest = kWeightsCopied,
+                            .start_round = kNoRound,
+                            .parameters = 2,
+                            .segments = 2};
     founding.config.replicas_min = founders;
     return *trainers_.emplace_back(
         std::make_unique<SteeredTrainer>(&sim_.node(node), absl::StrCat("replica ", node), founding,
