@@ -29,9 +29,9 @@ namespace {
 constexpr uint32_t kFragments = 10;
 constexpr uint32_t kFragmentSegments = 4;
 constexpr uint32_t kFragmentPeers = 2;
-constexpr SealKey kFragmentKey = {1, 2, 3, 0};
+constexpr SealKey kFragmentKey = {.replica_high = 1, .replica_low = 2, .round = 3, .segment = 0};
 // The outer steps that are typical with many local steps, and with few.
-constexpr client::OuterStep kReplacingStep = {0.55f, 0.4f, true};
+constexpr client::OuterStep kReplacingStep = {.rate = 0.55f, .lead = 0.4f, .replaces = true};
 constexpr client::OuterStep kAddingStep = {.rate = 0.25f, .lead = 0.2f};
 
 void Require(bool holds) {
@@ -50,8 +50,8 @@ class StreamingSubject {
   StreamingSubject(uint64_t fragment_parameters, WireFormat wire)
       : count_(fragment_parameters), x_(count_ * kFragments), y_(count_), tensor_(x_.data()) {
     model_ = {{x_.size()}, {false}, x_.size(), kFragments, wire, {}};
-    model_.arena =
-        MakeArenaLayout(EqualSegmentBounds(count_, kFragmentSegments), wire, 1, 0, kFragmentPeers);
+    model_.arena = MakeArenaLayout(EqualSegmentBounds(count_, kFragmentSegments), wire, /*slots=*/1,
+                                   /*control_bytes=*/0, kFragmentPeers);
     memory_.resize((1 + kFragmentPeers) * model_.arena.snapshot_bytes / sizeof(uint32_t));
     std::minstd_rand random(static_cast<uint32_t>(wire));
     for (float& value : x_) value = static_cast<float>(random() % 2001) * 1e-3f - 1;

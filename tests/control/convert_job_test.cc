@@ -15,8 +15,20 @@
 namespace weightmesh::convert_job_test {
 
 TEST(ConvertJob, ARecordComesBackAsItWasSent) {
-  const JobRecord record{1,      true, 2,   true, 3,      4,  5,
-                         {6, 7}, 8,    {9}, true, "text", 10, absl::Seconds(11)};
+  const JobRecord record{.machine = 1,
+                         .opens = true,
+                         .trainers = 2,
+                         .has_trained = true,
+                         .id = 3,
+                         .first_node = 4,
+                         .replicas = 5,
+                         .runs = {6, 7},
+                         .ends_at = 8,
+                         .finished = {9},
+                         .first_node_has_finished = true,
+                         .failure = "text",
+                         .failed_machine = 10,
+                         .failure_age = absl::Seconds(11)};
   EXPECT_EQ(FromProto(ToProto(record)), record);
 }
 

@@ -16,21 +16,33 @@
 namespace weightmesh::convert_steering_test {
 
 TEST(ConvertSteering, ARecordComesBackAsItWasSent) {
-  const TrainerStatus status{true,       true, 1,   2, "/data/run.pt", 3, absl::Seconds(4),
-                             "no space", 0,    true};
-  const SteeringRecord record{"node-a",
-                              Readiness::kDrained,
-                              true,
-                              {{{5, 6}, status, true, {7, 8}}},
-                              {{9,
-                                OrderKind::kStop,
-                                "run",
-                                {10, 11},
-                                {12, 13},
-                                absl::Seconds(14),
-                                true,
-                                absl::Seconds(13)}},
-                              {{{15, 16}, 17, "node-b", "10.0.0.2:7473", 18}}};
+  const TrainerStatus status{.is_steerable = true,
+                             .stops = true,
+                             .run_steps = 1,
+                             .local_steps = 2,
+                             .checkpoint_path = "/data/run.pt",
+                             .checkpoint_step = 3,
+                             .checkpoint_age = absl::Seconds(4),
+                             .checkpoint_error = "no space",
+                             .resume_step = 0,
+                             .stops_at_next_save = true};
+  const SteeringRecord record{.host_name = "node-a",
+                              .readiness = Readiness::kDrained,
+                              .is_evicted = true,
+                              .trainers = {{{5, 6}, status, true, {7, 8}}},
+                              .orders = {{.id = 9,
+                                          .kind = OrderKind::kStop,
+                                          .run_id = "run",
+                                          .target = {10, 11},
+                                          .origin = {12, 13},
+                                          .age = absl::Seconds(14),
+                                          .at_next_save = true,
+                                          .prolonged = absl::Seconds(13)}},
+                              .evictions = {{.node = {15, 16},
+                                             .machine = 17,
+                                             .host_name = "node-b",
+                                             .control_address = "10.0.0.2:7473",
+                                             .version = 18}}};
   EXPECT_EQ(FromProto(ToProto(record)), record);
 }
 

@@ -19,7 +19,9 @@ TransportFactory NewStreamNetwork() {
 }
 
 INSTANTIATE_TEST_SUITE_P(Stream, TransportConformance,
-                         ::testing::Values(TransportKind{"stream", NewStreamNetwork, true}),
+                         ::testing::Values(TransportKind{.name = "stream",
+                                                         .new_network = NewStreamNetwork,
+                                                         .links_to_itself = true}),
                          [](const auto& info) { return info.param.name; });
 
 // Two machines behind different routers may have the same private address.

@@ -32,7 +32,8 @@ TransportFactory NewTlsNetwork() {
 }
 
 INSTANTIATE_TEST_SUITE_P(Tls, TransportConformance,
-                         ::testing::Values(TransportKind{"tls", NewTlsNetwork, true}),
+                         ::testing::Values(TransportKind{
+                             .name = "tls", .new_network = NewTlsNetwork, .links_to_itself = true}),
                          [](const auto& info) { return info.param.name; });
 
 class TlsStream : public ::testing::Test {
@@ -65,13 +66,22 @@ TEST_F(TlsStream, TheTokenOfANodeIsNoUseWithAnotherCertificate) {
   TransportNode source(2, Make(GatekeeperOf(authority_, "source")));
   TransportNode reader(1, Make(GatekeeperOf(authority_, "reader")));
   TransportNode impostor(1, Make(GatekeeperOf(authority_, "impostor")));
-  source.transport().Connect({reader.id(), reader.transport().address(), 0x12, 0x21});
-  reader.transport().Connect({source.id(), source.transport().address(), 0x21, 0x12});
+  source.transport().Connect({.node = reader.id(),
+                              .address = reader.transport().address(),
+                              .send_token = 0x12,
+                              .receive_token = 0x21});
+  reader.transport().Connect({.node = source.id(),
+                              .address = source.transport().address(),
+                              .send_token = 0x21,
+                              .receive_token = 0x12});
   ExpectLands(reader, source, 0);
   EXPECT_TRUE(reader.transport().Paths()[0].encrypted);
 
   nodes_->Learn({reader.id(), impostor.transport().address()});
-  impostor.transport().Connect({source.id(), source.transport().address(), 0x21, 0x12});
+  impostor.transport().Connect({.node = source.id(),
+                                .address = source.transport().address(),
+                                .send_token = 0x21,
+                                .receive_token = 0x12});
   EXPECT_EQ(impostor.WaitForEnd(impostor.Pull(source, impostor.Allocate(10))), PullEnd::kFailed);
   ASSERT_TRUE(impostor.sink().WaitFor([](auto& sink) { return !sink.links_down.empty(); }));
   EXPECT_THAT(impostor.transport().Paths()[0].reason, HasSubstr("is of peer impostor"));

@@ -51,7 +51,10 @@ class StreamFrames {
     const uint64_t k = 1 + input_.Byte() % kStreamPeers;
     return {k, k};
   }
-  void Connect(NodeId peer) { stream_.links.Connect({peer, "there", 9, peer.low}); }
+  void Connect(NodeId peer) {
+    stream_.links.Connect(
+        {.node = peer, .address = "there", .send_token = 9, .receive_token = peer.low});
+  }
   ScriptedPipe& AnyPipe() {
     if (stream_.pipes.empty()) stream_.links.Accept(Peer(), stream_.NewPipe());
     return *stream_.pipes[stream_.pipes.size() - 1 - input_.Byte() % stream_.pipes.size()];

@@ -38,7 +38,8 @@ class StreamTwins {
         x_(gpu, start),
         tensors_(client::TensorsIn(*model, x_.data())),
         weights_{tensors_.data(), gpu.stream()} {
-    whole_.arena = MakeArenaLayout({0, model->parameters}, WireFormat::kFp32, 1, 0);
+    whole_.arena = MakeArenaLayout({0, model->parameters}, WireFormat::kFp32, /*slots=*/1,
+                                   /*control_bytes=*/0);
     whole_.pieces = client::PieceMap(model->tensor_parameters, whole_.arena, WireFormat::kFp32);
     whole_.is_statistic = model->is_statistic;
     EXPECT_TRUE(
@@ -176,8 +177,8 @@ struct TwinsAndPeers {
 TEST(GpuStreamerTest, GivesTheBitsOfTheCpuInEveryShape) {
   const OuterStep steps[] = {{},
                              client::kUsualOuterStep,
-                             {0.55f, 0.4f, false},
-                             {1, 0, true},
+                             {.rate = 0.55f, .lead = 0.4f, .replaces = false},
+                             {.rate = 1, .lead = 0, .replaces = true},
                              {.rate = 0.25f, .lead = 0.2f}};
   for (const WireFormat wire : client::kStreamWires) {
     for (const client::StreamShape& shape : client::AwkwardShapes()) {
@@ -189,7 +190,8 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuInEveryShape) {
         run.Publish(round % shape.fragments);
         run.Train();
         std::vector<const StreamReplica*> peers = {&run.b, &run.c};
-        peers.resize(round == 2 ? 0 : round == 3 ? 1 : 2);
+        if (round == 2) peers.clear();
+        if (round == 3) peers.pop_back();
         run.twins.Apply(peers, steps[round]);
       }
       run.twins.Restore();
@@ -198,13 +200,21 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuInEveryShape) {
 }
 
 TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithPrunedWeightsAndLimits) {
-  const OuterStep steps[] = {{0.55f, 0.4f, true, 0.01f},
-                             {0.2f, 0.1f, false, 1, -0.3f, 0.3f},
-                             {0.55f, 0.4f, true, 1, -0.3f, 0.3f, -0.3f, 0.3f},
-                             {}};
+  const OuterStep steps[] = {
+      {.rate = 0.55f, .lead = 0.4f, .replaces = true, .far = 0.01f},
+      {.rate = 0.2f, .lead = 0.1f, .replaces = false, .far = 1, .low = -0.3f, .high = 0.3f},
+      {.rate = 0.55f,
+       .lead = 0.4f,
+       .replaces = true,
+       .far = 1,
+       .low = -0.3f,
+       .high = 0.3f,
+       .floor = -0.3f,
+       .ceiling = 0.3f},
+      {}};
   for (const WireFormat wire : client::kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
-    TwinsAndPeers run({{700, 2100, 3001, 90}}, wire);
+    TwinsAndPeers run({.tensors = {700, 2100, 3001, 90}}, wire);
     std::vector<float>& x = run.twins.on_cpu().x;
     for (size_t round = 0; round < 3; ++round) {
       run.Train();
@@ -220,7 +230,8 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithPrunedWeightsAndLimits) {
 TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithADistantPartner) {
   for (const WireFormat wire : client::kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
-    TwinsAndPeers run({{4100, 7, 6001}, {1}, 1, 2}, wire);
+    TwinsAndPeers run(
+        {.tensors = {4100, 7, 6001}, .statistics = {1}, .fragments = 1, .segments = 2}, wire);
     for (int round = 0; round < 4; ++round) {
       run.c.halvings = round == 1 ? 3 : 0;
       run.twins.on_cpu().next_readers_halvings = round == 1 ? 3 : 0;
@@ -234,7 +245,8 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuWithADistantPartner) {
 TEST(GpuStreamerTest, LeavesOutWhatTheCpuLeavesOut) {
   for (const WireFormat wire : client::kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
-    TwinsAndPeers run({{9000, 3000}, {1}, 1, 4}, wire);
+    TwinsAndPeers run({.tensors = {9000, 3000}, .statistics = {1}, .fragments = 1, .segments = 4},
+                      wire);
     const std::vector<SegmentPlace>& segments = run.model.arena.segments;
     run.b.x[10] += 3;
     ASSERT_TRUE(run.b.streamer->Restart({run.b.tensors.data()}).ok());
@@ -254,7 +266,8 @@ TEST(GpuStreamerTest, GivesTheBitsOfTheCpuAtTheEndsOfFp32) {
   const float extremes[] = {-kLargestFp32, 3e38f, 1e-42f, -0.0f, 1e-25f};
   for (const WireFormat wire : client::kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
-    TwinsAndPeers run({std::vector<uint64_t>(10, 200), {5, 6, 7, 8, 9}}, wire);
+    TwinsAndPeers run({.tensors = std::vector<uint64_t>(10, 200), .statistics = {5, 6, 7, 8, 9}},
+                      wire);
     for (int round = 0; round < 3; ++round) {
       for (size_t i = 0; i < run.model.parameters; ++i) {
         const float value = extremes[i / 200 % 5];

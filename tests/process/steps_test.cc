@@ -58,13 +58,13 @@ TEST(Steps, TheSurvivorGivesItsWeightsToARunThatWasStartedAnew) {
   const TemporaryFolder folder;
   auto daemon = std::make_unique<Daemon>(folder.path());
   ASSERT_NE(daemon->Address(), "");
-  CountingTrainer survivor(daemon->socket(), "survivor", 7, kTrained);
+  CountingTrainer survivor(daemon->socket(), "survivor", /*value=*/7, kTrained);
   EXPECT_FALSE(survivor.Train().alone);
   daemon.reset();
   EXPECT_TRUE(survivor.Train().alone);
   daemon = std::make_unique<Daemon>(folder.path());
   ASSERT_NE(daemon->Address(), "");
-  CountingTrainer fresh(daemon->socket(), "fresh", 0, 0);
+  CountingTrainer fresh(daemon->socket(), "fresh", /*value=*/0, /*step=*/0);
 
   std::atomic<bool> is_done = false;
   std::thread goes_on([&] {

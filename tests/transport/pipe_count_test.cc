@@ -32,7 +32,8 @@ struct CountedLink {
         const absl::Duration time =
             absl::Seconds(kBytes / std::min(link_rate, pipe_rate * static_cast<double>(pipes)));
         done += time;
-        count.Landed(now += time, kBytes, left > 0, round_trip);
+        now += time;
+        count.Landed(now, kBytes, /*has_more=*/left > 0, round_trip);
         doublings += count.wanted() > pipes ? 1 : 0;
         if (2 * done > busy) least = std::min(least, pipes);
       }
@@ -43,29 +44,37 @@ struct CountedLink {
 
 TEST(PipeCount, GrowsUntilTheLinkIsFull) {
   const absl::Duration far = absl::Milliseconds(150);
-  EXPECT_EQ((CountedLink{125e6, 1.5e6, far}.Run(absl::Seconds(20))), kPipesOfLinkMax);
-  EXPECT_EQ((CountedLink{5e6, 1.5e6, far}.Run(absl::Seconds(20))), 4U);
-  EXPECT_EQ((CountedLink{12e9, 1e9, absl::Microseconds(200)}.Run(absl::Seconds(20))), 8U);
+  EXPECT_EQ((CountedLink{.link_rate = 125e6, .pipe_rate = 1.5e6, .round_trip = far}.Run(
+                absl::Seconds(20))),
+            kPipesOfLinkMax);
+  EXPECT_EQ(
+      (CountedLink{.link_rate = 5e6, .pipe_rate = 1.5e6, .round_trip = far}.Run(absl::Seconds(20))),
+      4U);
+  EXPECT_EQ(
+      (CountedLink{.link_rate = 12e9, .pipe_rate = 1e9, .round_trip = absl::Microseconds(200)}.Run(
+          absl::Seconds(20))),
+      8U);
 }
 
 TEST(PipeCount, ANearOrSlowLinkHasNoTrials) {
-  for (CountedLink link : {CountedLink{125e6, 1e9, absl::Milliseconds(2)},
-                           CountedLink{200e3, 1e9, absl::Milliseconds(150)},
-                           CountedLink{125e6, 1e6, absl::ZeroDuration()}}) {
+  for (CountedLink link :
+       {CountedLink{.link_rate = 125e6, .pipe_rate = 1e9, .round_trip = absl::Milliseconds(2)},
+        CountedLink{.link_rate = 200e3, .pipe_rate = 1e9, .round_trip = absl::Milliseconds(150)},
+        CountedLink{.link_rate = 125e6, .pipe_rate = 1e6, .round_trip = absl::ZeroDuration()}}) {
     link.Run(absl::Minutes(2));
     EXPECT_EQ(link.doublings, 0);
   }
 }
 
 TEST(PipeCount, TrialsOnAFullLinkBecomeRare) {
-  CountedLink link{12e6, 1e9, absl::Milliseconds(50)};
+  CountedLink link{.link_rate = 12e6, .pipe_rate = 1e9, .round_trip = absl::Milliseconds(50)};
   EXPECT_EQ(link.Run(absl::Hours(1)), 1U);
   EXPECT_GE(link.doublings, 5);
   EXPECT_LE(link.doublings, 10);
 }
 
 TEST(PipeCount, ShrinksWhenTheLinkHasBecomeSlow) {
-  CountedLink link{125e6, 1.5e6, absl::Milliseconds(150)};
+  CountedLink link{.link_rate = 125e6, .pipe_rate = 1.5e6, .round_trip = absl::Milliseconds(150)};
   ASSERT_EQ(link.Run(absl::Seconds(20)), kPipesOfLinkMax);
   link.link_rate = 100e3;
   EXPECT_EQ(link.Run(absl::Hours(2)), 1U);

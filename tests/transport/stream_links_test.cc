@@ -21,6 +21,10 @@ namespace {
 constexpr NodeId kPeer{1, 1};
 constexpr uint64_t kReceiveToken = 5;
 
+PeerLink LinkToPeer() {
+  return {.node = kPeer, .address = "there", .send_token = 4, .receive_token = kReceiveToken};
+}
+
 PullRequest RequestOf(uint64_t id, NodeId peer = kPeer) {
   PullRequest request;
   request.peer = peer;
@@ -46,7 +50,7 @@ TEST(StreamLinks, APeerThatDoesNotReadHoldsLittleAndLosesItsPipe) {
   StreamOptions options;
   options.unsent_bytes_max = 1 << 20;
   ScriptedStream stream(options);
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   const std::vector<std::byte> segment(8 << 20);
   stream.links.Send(DataFor(1), HostRegion(segment), SendId{1});
   stream.Settle();
@@ -80,7 +84,7 @@ TEST(StreamLinks, AnIdlePipeMakesRoomForANewOne) {
   ScriptedStream stream(options);
   std::vector<std::byte> landing(10);
   for (uint64_t k = 1; k <= 3; ++k) {
-    stream.links.Connect({{k, k}, "there", 4, k});
+    stream.links.Connect({.node = {k, k}, .address = "there", .send_token = 4, .receive_token = k});
     stream.links.Pull(RequestOf(k, {k, k}), HostRegion(landing));
     if (k == 2) stream.links.Cancel(RequestId{k});
   }
@@ -93,11 +97,11 @@ TEST(StreamLinks, AnIdlePipeMakesRoomForANewOne) {
 
 TEST(StreamLinks, APieceOutOfOrderFailsThePull) {
   ScriptedStream stream({});
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   std::vector<std::byte> landing(8);
   stream.links.Pull(RequestOf(1), HostRegion(landing));
-  stream.pipes[0]->Bring(PieceOf(1, 8, 0, "abcd"));
-  stream.pipes[0]->Bring(PieceOf(1, 8, 0, "abcd"));
+  stream.pipes[0]->Bring(PieceOf(/*id=*/1, /*segment_bytes=*/8, /*offset=*/0, "abcd"));
+  stream.pipes[0]->Bring(PieceOf(/*id=*/1, /*segment_bytes=*/8, /*offset=*/0, "abcd"));
   stream.Settle();
   EXPECT_EQ(stream.pulls_ended.at(RequestId{1}), PullEnd::kFailed);
   EXPECT_EQ(stream.refusals, std::vector{FrameRefusal::kUnfitting});
@@ -105,11 +109,11 @@ TEST(StreamLinks, APieceOutOfOrderFailsThePull) {
 
 TEST(StreamLinks, AnIdlePipeThatBreaksIsDialedAgainWithoutNotice) {
   ScriptedStream stream({});
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   std::vector<std::byte> landing(4);
   for (uint64_t id = 1; id <= 2; ++id) {
     stream.links.Pull(RequestOf(id), HostRegion(landing));
-    stream.pipes.at(id - 1)->Bring(PieceOf(id, 4, 0, "abcd"));
+    stream.pipes.at(id - 1)->Bring(PieceOf(id, /*segment_bytes=*/4, /*offset=*/0, "abcd"));
     stream.pipes.at(id - 1)->Break();
     stream.Settle();
     EXPECT_EQ(stream.pulls_ended.at(RequestId{id}), PullEnd::kLanded);
@@ -119,12 +123,12 @@ TEST(StreamLinks, AnIdlePipeThatBreaksIsDialedAgainWithoutNotice) {
 
 TEST(StreamLinks, TheReplyToASegmentLeavesWithTheNextRequests) {
   ScriptedStream stream({});
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   std::vector<std::byte> landing(4);
   stream.links.Pull(RequestOf(1), HostRegion(landing));
   stream.Settle();
   ScriptedPipe& pipe = *stream.pipes[0];
-  pipe.Bring(PieceOf(1, 4, 0, "abcd"));
+  pipe.Bring(PieceOf(/*id=*/1, /*segment_bytes=*/4, /*offset=*/0, "abcd"));
   stream.Settle();
   EXPECT_EQ(pipe.messages, (std::vector<size_t>{1}));
   stream.links.Pull(RequestOf(2), HostRegion(landing));
@@ -132,7 +136,7 @@ TEST(StreamLinks, TheReplyToASegmentLeavesWithTheNextRequests) {
   stream.links.FlushReplies();
   EXPECT_EQ(pipe.messages, (std::vector<size_t>{1, 3}));
 
-  pipe.Bring(PieceOf(2, 4, 0, "abcd"));
+  pipe.Bring(PieceOf(/*id=*/2, /*segment_bytes=*/4, /*offset=*/0, "abcd"));
   stream.Settle();
   EXPECT_TRUE(stream.links.holds_replies());
   stream.links.FlushReplies();
@@ -141,7 +145,7 @@ TEST(StreamLinks, TheReplyToASegmentLeavesWithTheNextRequests) {
 
 TEST(StreamLinks, ALargeFirstSegmentIsAnnouncedInAMessageOfItsOwn) {
   ScriptedStream stream({});
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   const std::vector<std::byte> segment(32 << 10);
   for (uint64_t id = 1; id <= 2; ++id) {
     stream.links.Send(DataFor(id), HostRegion(segment), SendId{id});
@@ -154,7 +158,7 @@ TEST(StreamLinks, ALargeFirstSegmentIsAnnouncedInAMessageOfItsOwn) {
 // How many of `count` segments of 128 KiB a pipe is given at once.
 size_t SegmentsQueuedOf(uint64_t count) {
   ScriptedStream stream({});
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   const std::vector<std::byte> segment(128 << 10);
   for (uint64_t id = 1; id <= count; ++id) {
     stream.links.Send(DataFor(id), HostRegion(segment), SendId{id});
@@ -170,7 +174,7 @@ TEST(StreamLinks, AMessageIsLargeOnlyIfOthersFollowIt) {
 
 TEST(StreamLinks, ADatagramLeavesWholeAndTheNextOneWaits) {
   ScriptedStream stream({});
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   stream.links.Accept(kPeer, stream.NewPipe());
   const std::vector<std::byte> datagram(1 << 20);
   for (uint64_t id = 1; id <= 2; ++id) {
@@ -192,7 +196,7 @@ TEST(StreamLinks, AnswersTakeThePipeOfTheirRequestWhileThatIsRemembered) {
   StreamOptions options;
   options.requests_max = 3;
   ScriptedStream stream(options);
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   for (int k = 0; k < 2; ++k) stream.links.Accept(kPeer, stream.NewPipe());
   BringRequest(stream.pipes[0].get(), 1);
   BringRequest(stream.pipes[0].get(), 2);
@@ -217,7 +221,7 @@ class FarReader {
   static constexpr uint64_t kSegmentBytes = 64 << 10;
 
   explicit FarReader(StreamOptions options = {}) : stream(std::move(options)) {
-    stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+    stream.links.Connect(LinkToPeer());
   }
 
   // An earlier release answers over the newest pipe.
@@ -232,11 +236,12 @@ class FarReader {
           if (frame.head.size() != sizeof request) continue;
           std::memcpy(&request, frame.head.data(), sizeof request);
           asked_[answering].push_back(request.request_id);
-          stream.pipes[answering]->Bring(PieceOf(request.request_id, kSegmentBytes, 0, ""));
+          stream.pipes[answering]->Bring(
+              PieceOf(request.request_id, kSegmentBytes, /*offset=*/0, ""));
         }
         if (asked_[k].empty()) continue;
-        stream.pipes[k]->Bring(
-            PieceOf(asked_[k].front(), kSegmentBytes, 0, std::string(kSegmentBytes, 'x')));
+        stream.pipes[k]->Bring(PieceOf(asked_[k].front(), kSegmentBytes, /*offset=*/0,
+                                       std::string(kSegmentBytes, 'x')));
         asked_[k].pop_front();
       }
       stream.Settle();
@@ -292,11 +297,11 @@ TEST(StreamLinks, ASourceOfAnEarlierReleaseKeepsOnePipeAndLosesNoPull) {
 TEST(StreamLinks, PollsPauseOnlyWhileDataIsExpected) {
   constexpr size_t kBytes = 200'000;
   ScriptedStream stream({});
-  stream.links.Connect({kPeer, "there", 4, kReceiveToken});
+  stream.links.Connect(LinkToPeer());
   std::vector<std::byte> landing(kBytes);
   for (uint64_t id = 1; id <= 2; ++id) stream.links.Pull(RequestOf(id), HostRegion(landing));
   stream.links.SetTime(absl::UnixEpoch() + absl::Seconds(1));
-  stream.pipes[0]->Bring(PieceOf(1, kBytes, 0, std::string(kBytes, 'x')));
+  stream.pipes[0]->Bring(PieceOf(/*id=*/1, kBytes, /*offset=*/0, std::string(kBytes, 'x')));
   stream.Settle();
   EXPECT_GT(stream.links.poll_pause(), absl::ZeroDuration());
   const PullAnswer waits = AnswerTo(RequestOf(2), wire::Verdict::kWaiting);

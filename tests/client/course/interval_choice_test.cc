@@ -98,7 +98,8 @@ TEST(PaceTest, OnePauseIsNoSlownessAndAFastReplicaThatLeftIsForgotten) {
   Pace pace(30);
   uint64_t word = 0;
   for (uint64_t round = 1; round < 18; ++round) {
-    word = std::max(word, pace.Add(round == 3 ? 500 : 30, 30, 1, 30 * round));
+    word = std::max(word, pace.Add(round == 3 ? 500 : 30, /*steps=*/30, /*steps_min=*/1,
+                                   /*run_step=*/30 * round));
     if (round == 5) word += 8;  // another replica is twice as fast
     EXPECT_EQ(pace.Share(word), round >= 5 && round < 16 ? 15u : 30u) << round;
   }

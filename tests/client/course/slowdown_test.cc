@@ -78,7 +78,8 @@ class TimedRun : private CourseDriver::Trainer {
       Replica& replica = replicas_[k];
       while (replica.plan.is_round_due == 0 && replica.plan.step < kTimedSteps) {
         replica.taken.push_back(replica.plan.step);
-        replica.now += replica.last_seconds = seconds_(k, replica.plan.step);
+        replica.last_seconds = seconds_(k, replica.plan.step);
+        replica.now += replica.last_seconds;
         Submit(&replica, WEIGHTMESH_EVENT_STEP, {});
         if ((replica.course.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) == 0) break;
         weightmesh_event call = {};
@@ -113,7 +114,8 @@ class TimedRun : private CourseDriver::Trainer {
         own.marks.Raise(source.marks.values());
         event.heard_step = source.step;
       }
-      replica.waited += own.time - std::exchange(replica.now, own.time);
+      replica.waited += own.time - replica.now;
+      replica.now = own.time;
       event.has_arrived = event.round = event.heard_step != 0 ? 1 : 0;
       std::ranges::copy(own.marks.values(), event.marks);
       Submit(&replica, WEIGHTMESH_EVENT_AFTER_ROUND, event);
@@ -173,11 +175,12 @@ void ExpectSmallCost(size_t replicas, size_t fast, const std::function<double(in
 
 TEST(SlowdownTest, OneOfThreeBecomesSlow) {
   for (const double seconds : {0.35, 0.5, 0.9})
-    ExpectSmallCost(3, 2, [=](int64_t) { return seconds; });
+    ExpectSmallCost(/*replicas=*/3, /*fast=*/2, [=](int64_t) { return seconds; });
 }
 
 TEST(SlowdownTest, OneOfThreeBecomesMuchSlower) {
-  for (const double seconds : {2.5, 4.0}) ExpectSmallCost(3, 2, [=](int64_t) { return seconds; });
+  for (const double seconds : {2.5, 4.0})
+    ExpectSmallCost(/*replicas=*/3, /*fast=*/2, [=](int64_t) { return seconds; });
 }
 
 TEST(SlowdownTest, SeveralBecomeSlow) {
@@ -190,7 +193,7 @@ TEST(SlowdownTest, SeveralBecomeSlow) {
 TEST(SlowdownTest, OneBecomesSlowGradually) {
   for (const double steps : {40, 200, 600}) {
     SCOPED_TRACE(steps);
-    ExpectSmallCost(3, 2, [=](int64_t age) {
+    ExpectSmallCost(/*replicas=*/3, /*fast=*/2, [=](int64_t age) {
       return kFastSeconds + 0.65 * std::min(static_cast<double>(age) / steps, 1.0);
     });
   }

@@ -161,8 +161,11 @@ TEST_P(SurplusTest, OnlyTheCallThatTheRunHasHadIsSkippedAndARetryLoopEnds) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Courses, SurplusTest,
-                         testing::Values(SettingsWith(0, 0), SettingsWith(4, 0), SettingsWith(8, 4),
-                                         SettingsWith(WEIGHTMESH_LOCAL_STEPS_AUTO, 10)));
+                         testing::Values(SettingsWith(/*local_steps=*/0, /*fragments=*/0),
+                                         SettingsWith(/*local_steps=*/4, /*fragments=*/0),
+                                         SettingsWith(/*local_steps=*/8, /*fragments=*/4),
+                                         SettingsWith(WEIGHTMESH_LOCAL_STEPS_AUTO,
+                                                      /*fragments=*/10)));
 
 }  // namespace
 }  // namespace weightmesh::client

@@ -30,8 +30,13 @@ class CoderTwins {
   explicit CoderTwins(const std::vector<Shape>& shapes) {
     for (const auto [rows, columns] : shapes) {
       const uint32_t is_statistic = tiles_.size() % 5 == 4 ? 1 : 0;
-      tiles_.push_back(
-          {{nullptr, columns + 3, columns, rows * columns, is_statistic}, x_.size(), g_.size()});
+      tiles_.push_back({.tile = {.weights = nullptr,
+                                 .stride = columns + 3,
+                                 .columns = columns,
+                                 .count = rows * columns,
+                                 .is_statistic = is_statistic},
+                        .in_x = x_.size(),
+                        .in_g = g_.size()});
       const std::vector<float> x = RandomValues(rows * (columns + 3));
       const std::vector<float> g = RandomValues(rows * columns);
       x_.insert(x_.end(), x.begin(), x.end());
@@ -54,7 +59,8 @@ class CoderTwins {
     for (const Place& place : tiles_) {
       applies.push_back(RandomApply(place));
       const float* const global = place.tile.is_statistic != 0 ? nullptr : &g_[place.in_g];
-      encodes.push_back({place.tile, global, nullptr, RandomBits()});
+      encodes.push_back(
+          {.tile = place.tile, .global = global, .code = nullptr, .bits = RandomBits()});
     }
     MixPool pool(1);
     HostCoder cpu(&pool);
@@ -72,8 +78,16 @@ class CoderTwins {
     update_code::Tile tile = tiles_[0].tile;
     tile.weights = on_gpu_->data();
     Bytes code = EmptyCode(4, tile.count);
-    const update_code::ApplyPass apply = {tile, g_.data(), 0, 1, {code.data()}, nullptr, -1, 1};
-    const update_code::EncodePass encode = {tile, g_.data(), code.data(), 4};
+    const update_code::ApplyPass apply = {.tile = tile,
+                                          .global = g_.data(),
+                                          .moves_global = 0,
+                                          .step_count = 1,
+                                          .steps = {code.data()},
+                                          .own = nullptr,
+                                          .low = -1,
+                                          .high = 1};
+    const update_code::EncodePass encode = {
+        .tile = tile, .global = g_.data(), .code = code.data(), .bits = 4};
     update_code::Measure measure = {};
     EXPECT_TRUE(
         coder_->Run({.stream = device_.stream()}, {&apply, 1}, {&encode, 1}, {&measure, 1}).ok());
@@ -117,10 +131,25 @@ class CoderTwins {
   // Returns a random pass for one tile. Also adds its steps to g, as a Coder expects.
   update_code::ApplyPass RandomApply(const Place& place) {
     const update_code::Tile& tile = place.tile;
-    if (OneIn(8)) return {tile, nullptr, 0, 1, {RandomCode(tile.count)}, nullptr, 0, 0};
+    if (OneIn(8))
+      return {.tile = tile,
+              .global = nullptr,
+              .moves_global = 0,
+              .step_count = 1,
+              .steps = {RandomCode(tile.count)},
+              .own = nullptr,
+              .low = 0,
+              .high = 0};
     const float bound = OneIn(2) ? 0.75F : INFINITY;
     const uint8_t* const own = OneIn(4) ? nullptr : RandomCode(tile.count);
-    update_code::ApplyPass pass = {tile, &g_[place.in_g], 1, 0, {}, own, -bound, bound};
+    update_code::ApplyPass pass = {.tile = tile,
+                                   .global = &g_[place.in_g],
+                                   .moves_global = 1,
+                                   .step_count = 0,
+                                   .steps = {},
+                                   .own = own,
+                                   .low = -bound,
+                                   .high = bound};
     pass.step_count = dice_() % (update_code::kStepsAtOnce + 1);
     for (const uint8_t*& step : std::span(pass.steps, pass.step_count)) {
       step = RandomCode(tile.count);

@@ -21,7 +21,9 @@ size_t FreeBytes(const weightmesh::Gpu& device) {
   return free;
 }
 
-std::vector<CoderTwins::Shape> FewTiles() { return {20, {7, 45}}; }
+std::vector<CoderTwins::Shape> FewTiles() {
+  return std::vector<CoderTwins::Shape>(20, {.rows = 7, .columns = 45});
+}
 
 TEST(GpuCoderLimits, TakesLessOfTheGpuThanTenFragmentsUnlessAsked) {
   const std::vector<float> global(8 << 20);
@@ -33,12 +35,18 @@ TEST(GpuCoderLimits, TakesLessOfTheGpuThanTenFragmentsUnlessAsked) {
   std::unique_ptr<Coder> coder;
   std::string warning;
   ASSERT_TRUE(MakeGpuCoder(gpu.get(), global, WEIGHTMESH_HOST, &coder, &warning).ok());
-  uint8_t code[8] = {32};
-  const update_code::EncodePass pass = {{x.data(), 1, 1, 1, 0}, global.data(), code, 32};
+  constexpr uint8_t kBits = 32;
+  uint8_t code[8] = {kBits};  // a header that begins with the bits per weight, and one weight
+  const update_code::EncodePass pass = {
+      .tile = {.weights = x.data(), .stride = 1, .columns = 1, .count = 1, .is_statistic = 0},
+      .global = global.data(),
+      .code = code,
+      .bits = kBits};
   update_code::Measure measure = {};
   ASSERT_TRUE(coder->Run({.stream = device.stream()}, {}, {&pass, 1}, {&measure, 1}).ok());
   EXPECT_LT(before - FreeBytes(device), global.size() * sizeof(float) / 10);
 
+  // The mock GPU now has 20 MB, which cannot hold the 32 MiB of the global model.
   const Setting memory("MEMORY", "20000000");
   const Status status = MakeGpuCoder(gpu.get(), global, WEIGHTMESH_CUDA, &coder, &warning);
   EXPECT_EQ(status.code, WEIGHTMESH_RESOURCES);
@@ -46,14 +54,16 @@ TEST(GpuCoderLimits, TakesLessOfTheGpuThanTenFragmentsUnlessAsked) {
 }
 
 TEST(GpuCoderLimits, ThousandsOfPassesAllocateNothing) {
-  CoderTwins twins(std::vector<CoderTwins::Shape>(2000, {1, 3}));
+  CoderTwins twins(std::vector<CoderTwins::Shape>(2000, {.rows = 1, .columns = 3}));
   ASSERT_TRUE(twins.MakeCoder(WEIGHTMESH_HOST).ok());
+  // FUNCTION:N=ERROR fails the Nth call from now on, and 719 is CUDA_ERROR_LAUNCH_FAILED. So any
+  // allocation fails the exchange.
   const Setting faults("FAULTS", "cuMemAlloc:1=719,cuMemHostAlloc:1=719");
   twins.ExpectEqualExchange();
 }
 
 TEST(GpuCoderLimits, SendsTheGlobalModelIfItCannotBeLocked) {
-  const Setting locked("LOCKED", "0");
+  const Setting locked("LOCKED", "0");  // the host bytes that the driver can page-lock
   CoderTwins twins(FewTiles());
   ASSERT_TRUE(twins.MakeCoder(WEIGHTMESH_HOST).ok());
   EXPECT_THAT(twins.warning(), HasSubstr("cannot lock the global model"));
@@ -62,7 +72,7 @@ TEST(GpuCoderLimits, SendsTheGlobalModelIfItCannotBeLocked) {
 
 TEST(GpuCoderLimits, UsesTheCpuIfAKernelIsWrong) {
   for (const char* kernel : {"weightmesh_apply_steps", "weightmesh_encode_updates"}) {
-    const Setting broken("BROKEN", kernel);
+    const Setting broken("BROKEN", kernel);  // it runs with half of its threads
     CoderTwins twins(FewTiles());
     ASSERT_TRUE(twins.MakeCoder(WEIGHTMESH_HOST).ok());
     EXPECT_THAT(twins.warning(), HasSubstr("other results than the CPU"));

@@ -15,6 +15,8 @@
 namespace weightmesh::client {
 namespace {
 
+// A `difference` is a squared distance. A distance is far from 100 times the usual one, so the
+// tests probe with 99 * 99 and 101 * 101. The usual difference begins as 1.
 class JumpGuardTest : public testing::Test {
  protected:
   using Finding = JumpGuard::Finding;
@@ -49,15 +51,15 @@ class JumpGuardTest : public testing::Test {
 
 TEST_F(JumpGuardTest, StaysOnWhileTheStrideAlternates) {
   for (int turn = 0; turn < 1000; ++turn) {
-    ExpectCalmRound(2, 4);
-    ExpectCalmRound(3, 9);
+    ExpectCalmRound(/*stride=*/2, /*difference=*/4);
+    ExpectCalmRound(/*stride=*/3, /*difference=*/9);
   }
   EXPECT_FALSE(guard_.IsFar(9 * 99 * 99));
   EXPECT_TRUE(guard_.IsFar(9 * 101 * 101));
 }
 
 TEST_F(JumpGuardTest, StaysOnAfterSkippedSteps) {
-  ExpectCalmRound(100000, 1);
+  ExpectCalmRound(/*stride=*/100000, /*difference=*/1);
   guard_.BeginRound(1);
   EXPECT_TRUE(guard_.IsFar(101 * 101));
 }
@@ -65,20 +67,21 @@ TEST_F(JumpGuardTest, StaysOnAfterSkippedSteps) {
 TEST_F(JumpGuardTest, BearsTheDistanceThatALongStrideLeavesBehind) {
   for (int turn = 0; turn < 3; ++turn) {
     double left = 1e6;
-    ExpectCalmRound(1000, left);
-    for (int round = 0; round < 2000; ++round) ExpectCalmRound(1, 1 + (left /= 2));
+    ExpectCalmRound(/*stride=*/1000, left);
+    for (int round = 0; round < 2000; ++round)
+      ExpectCalmRound(/*stride=*/1, /*difference=*/1 + (left /= 2));
     EXPECT_TRUE(guard_.IsFar(101 * 101));
   }
 }
 
 TEST_F(JumpGuardTest, RemembersALongStrideWhoseRoundBroughtNothing) {
-  ExpectCalmRound(1000, 0);
-  ExpectCalmRound(1, 1e6);
+  ExpectCalmRound(/*stride=*/1000, /*difference=*/0);
+  ExpectCalmRound(/*stride=*/1, /*difference=*/1e6);
 }
 
 TEST_F(JumpGuardTest, KeepsItsLimitWhileNothingArrives) {
-  for (int round = 0; round < 2000; ++round) ExpectCalmRound(1, 0);
-  ExpectCalmRound(1, 1);
+  for (int round = 0; round < 2000; ++round) ExpectCalmRound(/*stride=*/1, /*difference=*/0);
+  ExpectCalmRound(/*stride=*/1, /*difference=*/1);
 }
 
 TEST_F(JumpGuardTest, LetsAFarSourceInAlthoughMostRoundsBringNothing) {

@@ -150,8 +150,8 @@ TEST(SameDataWatchTest, EveryWireTellsRoundingFromData) {
     for (const uint32_t fragments : {1U, 4U}) {
       SCOPED_TRACE(testing::Message() << static_cast<int>(wire) << ", " << fragments);
       const SameDataOptions options = {.wire = wire, .fragments = fragments};
-      ExpectFinding({.options = options, .own_share = 0}, 12);
-      ExpectFinding({.options = options, .own_share = 1e-5}, 12);
+      ExpectFinding({.options = options, .own_share = 0}, /*round_max=*/12);
+      ExpectFinding({.options = options, .own_share = 1e-5}, /*round_max=*/12);
       ExpectNone({.options = options, .own_share = 1});
       ExpectNone({.options = options, .own_share = 0.1});
     }
@@ -159,7 +159,7 @@ TEST(SameDataWatchTest, EveryWireTellsRoundingFromData) {
 }
 
 TEST(SameDataWatchTest, HalfPrecisionIsRoundingToo) {
-  ExpectFinding({.options = {}, .own_share = 5e-3}, 3);
+  ExpectFinding({.options = {}, .own_share = 5e-3}, /*round_max=*/3);
 }
 
 // This is how Adam moves far from the optimum, with large batches.
@@ -167,7 +167,7 @@ TEST(SameDataWatchTest, AMoveThatRepeatsItselfHidesNoDifference) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
     ExpectNone({.options = {.wire = wire}, .own_share = 1, .step = 1e-6, .drift = 1e-3f});
   }
-  ExpectFinding({.options = {}, .own_share = 0, .step = 0, .drift = 1e-3f}, 3);
+  ExpectFinding({.options = {}, .own_share = 0, .step = 0, .drift = 1e-3f}, /*round_max=*/3);
 }
 
 TEST(SameDataWatchTest, AWireThatHidesTheStepsIsNoEvidence) {
@@ -179,17 +179,17 @@ TEST(SameDataWatchTest, AWireThatHidesTheStepsIsNoEvidence) {
 }
 
 TEST(SameDataWatchTest, ItWaitsForTheFirstSteps) {
-  ExpectFinding({.options = {}, .idle_rounds = 200}, 203);
+  ExpectFinding({.options = {}, .idle_rounds = 200}, /*round_max=*/203);
   ExpectNone({.options = {}, .step = 0});
 }
 
 TEST(SameDataWatchTest, SmallModelsNeedMoreRounds) {
-  ExpectFinding({.options = {}, .weights = 4}, 60);
+  ExpectFinding({.options = {}, .weights = 4}, /*round_max=*/60);
   ExpectNone({.options = {}, .own_share = 0.1, .weights = 4, .own_share_from = 4});
 }
 
 TEST(SameDataWatchTest, SomeTensorsMayMislead) {
-  ExpectFinding({.options = {}, .noisy_tensors = 2}, 3);
+  ExpectFinding({.options = {}, .noisy_tensors = 2}, /*round_max=*/3);
   ExpectNone({.options = {}, .own_share = 1, .common_tensors = 5});
   ExpectNone({.options = {}, .own_share = 1, .decaying_tensors = 7});
 }
@@ -200,23 +200,24 @@ TEST(SameDataWatchTest, TwoEqualStepsProveNothing) {
 }
 
 TEST(SameDataWatchTest, ItFindsBatchesThatBecomeEqualLater) {
-  ExpectFinding({.options = {}, .different_rounds = 200}, 270);
-  ExpectFinding({.options = {.fragments = 4}, .different_rounds = 800}, 1080);
-  ExpectFinding({.options = {.is_lockstep = false}, .different_rounds = 200}, 270);
-  ExpectFinding({.options = {}, .idle_rounds = 600}, 760);
+  ExpectFinding({.options = {}, .different_rounds = 200}, /*round_max=*/270);
+  ExpectFinding({.options = {.fragments = 4}, .different_rounds = 800}, /*round_max=*/1080);
+  ExpectFinding({.options = {.is_lockstep = false}, .different_rounds = 200}, /*round_max=*/270);
+  ExpectFinding({.options = {}, .idle_rounds = 600}, /*round_max=*/760);
 }
 
 // Adam's second moments remember the different batches for thousands of steps.
 TEST(SameDataWatchTest, OptimizersWithDifferentPastsDoNotHideThem) {
   for (const float momentum : {0.0f, 0.9f}) {
     ExpectFinding({.options = {}, .own_share = 0.2, .momentum = momentum, .different_rounds = 100},
-                  150);
+                  /*round_max=*/150);
   }
 }
 
 TEST(SameDataWatchTest, DropoutDoesNotHideThem) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8}) {
-    ExpectFinding({.options = {.wire = wire}, .own_share = 0.6, .momentum = 0.9f}, 50);
+    ExpectFinding({.options = {.wire = wire}, .own_share = 0.6, .momentum = 0.9f},
+                  /*round_max=*/50);
     ExpectNone({.options = {.wire = wire}, .own_share = 1, .momentum = 0.9f, .rounds = 200});
   }
 }
@@ -226,7 +227,7 @@ TEST(SameDataWatchTest, TheEchoOfItsOwnMoveIsNoEvidence) {
 }
 
 TEST(SameDataWatchTest, PeersThatAreBehindAreNoEvidence) {
-  ExpectFinding({.options = {}, .momentum = 0.9f, .is_often_ahead = true}, 50);
+  ExpectFinding({.options = {}, .momentum = 0.9f, .is_often_ahead = true}, /*round_max=*/50);
 }
 
 TEST(SameDataWatchTest, ItSeldomLooksAtAHealthyRun) {
@@ -237,7 +238,7 @@ TEST(SameDataWatchTest, ItSeldomLooksAtAHealthyRun) {
 
 TEST(SameDataWatchTest, WithoutLockstepTheFirstRoundDecides) {
   const SameDataOptions options = {.is_lockstep = false};
-  ExpectFinding({.options = options}, 1);
+  ExpectFinding({.options = options}, /*round_max=*/1);
   ExpectNone({.options = options, .own_share = 1});
   ExpectNone({.options = options, .own_share = 1, .step = 1e-5, .first_jump = 0.2});
 }

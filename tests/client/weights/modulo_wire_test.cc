@@ -33,7 +33,7 @@ TEST(ModuloWireTest, ABlockIsWhatTheHeaderDescribes) {
     const size_t bits = WireBits(wire);
     const size_t row = 512 / bits;
     const size_t bounds[] = {0, 333, 2048, 2601};
-    const FragmentedModel model = MakeFragmentedModel({{333, 2268}}, wire);
+    const FragmentedModel model = MakeFragmentedModel({.tensors = {333, 2268}}, wire);
     std::mt19937 random(1);
     StreamReplica a(&model, 1, NoiseOf(model.parameters, 1, &random));
     AddNoise(0.01f, &random, a.x);
@@ -100,7 +100,7 @@ TEST(ModuloWireTest, NoTwoKeysAreEqualOrOpposite) {
 
 TEST(ModuloWireTest, ARangeOutOfReachIsNeverMixed) {
   for (const WireFormat wire : kModuloWires) {
-    const FragmentedModel model = MakeFragmentedModel({{4096}}, wire);
+    const FragmentedModel model = MakeFragmentedModel({.tensors = {4096}}, wire);
     std::mt19937 random(2);
     const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
     StreamReplica b(&model, 2, start);
@@ -155,8 +155,9 @@ void ExpectTheMeanWithout(const FragmentedModel& model, const Kernels* kernels, 
 
 TEST(ModuloWireTest, AnyNumberOfPeersIsMixedWithoutOneThatIsOutOfReach) {
   for (const WireFormat wire : kModuloWires) {
-    FragmentedModel model = MakeFragmentedModel({{300, 3001}}, wire);
-    model.arena = MakeArenaLayout({0, model.parameters}, wire, 1, 0, kPeersMax);
+    FragmentedModel model = MakeFragmentedModel({.tensors = {300, 3001}}, wire);
+    model.arena =
+        MakeArenaLayout({0, model.parameters}, wire, /*slots=*/1, /*control_bytes=*/0, kPeersMax);
     for (const Kernels* kernels : RunnableKernels()) {
       for (size_t count = 1; count <= kPeersMax; ++count) {
         for (size_t far = 0; far <= count; ++far) {
@@ -170,7 +171,7 @@ TEST(ModuloWireTest, AnyNumberOfPeersIsMixedWithoutOneThatIsOutOfReach) {
 
 TEST(ModuloWireTest, AMaskStaysFiniteWhenUnitsDiffer) {
   for (const WireFormat wire : kModuloWires) {
-    const FragmentedModel model = MakeFragmentedModel({{200}}, wire);
+    const FragmentedModel model = MakeFragmentedModel({.tensors = {200}}, wire);
     const std::vector<float> mask(200, -kLargestFp32);
     StreamReplica a(&model, 1, mask), b(&model, 2, mask);
     for (int round = 0; round < 8; ++round) {
@@ -187,7 +188,8 @@ TEST(ModuloWireTest, AMaskStaysFiniteWhenUnitsDiffer) {
 
 TEST(ModuloWireTest, ATensorDoesNotCoarsenItsNeighbours) {
   for (const WireFormat wire : kModuloWires) {
-    const FragmentedModel model = MakeFragmentedModel({{100, 100, 100}, {2}}, wire);
+    const FragmentedModel model =
+        MakeFragmentedModel({.tensors = {100, 100, 100}, .statistics = {2}}, wire);
     std::vector<float> start(300, 0.5f);
     start[0] = -3e38f;
     StreamReplica a(&model, 1, start);
@@ -201,7 +203,8 @@ TEST(ModuloWireTest, ATensorDoesNotCoarsenItsNeighbours) {
 TEST(ModuloWireTest, EveryBlockHasRoomForItsHeaders) {
   for (const WireFormat wire : {WireFormat::kInt8, WireFormat::kMod8, WireFormat::kMod4}) {
     for (const uint64_t tensors : {1, 330, 331, 661, 662, 1323, 21163, 42326, 50000}) {
-      const FragmentedModel model = MakeFragmentedModel({std::vector<uint64_t>(tensors, 3)}, wire);
+      const FragmentedModel model =
+          MakeFragmentedModel({.tensors = std::vector<uint64_t>(tensors, 3)}, wire);
       const FragmentPlan plan = PlanFragments(model)[0];
       for (const Block& block : plan.blocks) {
         EXPECT_GE(block.headers * 8, block.parameters * WireBits(wire));

@@ -23,9 +23,10 @@ namespace weightmesh::client {
 namespace {
 
 constexpr uint32_t kSeeds = 20;
-constexpr OuterOptions kChosen = {true, 30, {}, {}};
-constexpr OuterOptions kGiven = {true, 30, 0.55, 0.85};
-constexpr OuterOptions kNone = {true, 30, 1, 0};
+constexpr OuterOptions kChosen = {.has_begun = true, .local_steps = 30, .rate = {}, .momentum = {}};
+constexpr OuterOptions kGiven = {
+    .has_begun = true, .local_steps = 30, .rate = 0.55, .momentum = 0.85};
+constexpr OuterOptions kNone = {.has_begun = true, .local_steps = 30, .rate = 1, .momentum = 0};
 
 double GainOf(const OuterStep& step) { return step.rate / (step.rate - step.lead); }
 
@@ -108,27 +109,33 @@ class Training {
 };
 
 TEST(OuterRuleTest, TheGainFollowsTheLocalStepsAndVanishesAtOne) {
-  const OuterStep one = OuterStepFor({true, 1, {}, {}}, 1);
+  const OuterStep one =
+      OuterStepFor({.has_begun = true, .local_steps = 1, .rate = {}, .momentum = {}}, 1);
   EXPECT_TRUE(one.rate == 1 && one.lead == 0 && one.replaces == 0);
   double last = 1;
   for (uint64_t steps = 2; steps <= 10; ++steps) {
-    const double gain = GainOf(OuterStepFor({true, steps, {}, {}}, 1));
+    const double gain = GainOf(
+        OuterStepFor({.has_begun = true, .local_steps = steps, .rate = {}, .momentum = {}}, 1));
     EXPECT_GT(gain, last) << steps;
     last = gain;
   }
   for (const uint64_t steps : {30u, 1000u}) {
-    const OuterStep step = OuterStepFor({true, steps, {}, {}}, 1);
+    const OuterStep step =
+        OuterStepFor({.has_begun = true, .local_steps = steps, .rate = {}, .momentum = {}}, 1);
     EXPECT_FLOAT_EQ(step.rate, 0.55f);
     EXPECT_FLOAT_EQ(step.lead, 0.40f);
   }
   EXPECT_EQ(OuterStepFor(kChosen, 0).lead, 0);
   EXPECT_EQ(OuterStepFor(kChosen, 0).replaces, 0u);
-  EXPECT_EQ(OuterStepFor({false, 30, 0.55, 0.85}, 1).rate, 1);
+  EXPECT_EQ(
+      OuterStepFor({.has_begun = false, .local_steps = 30, .rate = 0.55, .momentum = 0.85}, 1).rate,
+      1);
 }
 
 TEST(OuterRuleTest, SlowProgressGetsTheFullStep) {
   for (uint32_t seed = 0; seed < kSeeds; ++seed) {
-    Training chosen(kChosen, seed, 0.01f, 0.005f), none(kNone, seed, 0.01f, 0.005f);
+    Training chosen(kChosen, seed, /*pull=*/0.01f, /*noise=*/0.005f),
+        none(kNone, seed, /*pull=*/0.01f, /*noise=*/0.005f);
     for (Training* run : {&chosen, &none}) {
       for (float& value : run->best) value += run->Noise() / 2;
     }
@@ -140,7 +147,8 @@ TEST(OuterRuleTest, SlowProgressGetsTheFullStep) {
 
 TEST(OuterRuleTest, BacksOffIfTheMovesOpposeEachOther) {
   for (uint32_t seed = 0; seed < kSeeds; ++seed) {
-    Training chosen(kChosen, seed, 0.7f, 0.02f), given(kGiven, seed, 0.7f, 0.02f);
+    Training chosen(kChosen, seed, /*pull=*/0.7f, /*noise=*/0.02f),
+        given(kGiven, seed, /*pull=*/0.7f, /*noise=*/0.02f);
     EXPECT_LT(GainOf(chosen.Turns(30)), 2) << seed;
     EXPECT_FLOAT_EQ(given.Turns(30).lead, 0.40f);
     EXPECT_LT(chosen.Distance(chosen.best), 0.9 * given.Distance(given.best)) << seed;
@@ -152,7 +160,7 @@ TEST(OuterRuleTest, BacksOffIfTheMovesOpposeEachOther) {
 
 TEST(OuterRuleTest, BacksOffIfTheMovesGrowAndComesBack) {
   for (uint32_t seed = 0; seed < kSeeds; ++seed) {
-    Training run(kChosen, seed, 0, 0.01f);
+    Training run(kChosen, seed, /*pull=*/0, /*noise=*/0.01f);
     const auto grow = [](std::vector<float>* x) {
       for (float& value : *x) value *= 1.1f;
     };
@@ -163,7 +171,7 @@ TEST(OuterRuleTest, BacksOffIfTheMovesGrowAndComesBack) {
 
 TEST(OuterRuleTest, OrdinaryTrainingKeepsTheGivenValuesWithoutLimitsOrWords) {
   for (uint32_t seed = 0; seed < kSeeds; ++seed) {
-    Training run(kGiven, seed, 0.01f, 0.02f);
+    Training run(kGiven, seed, /*pull=*/0.01f, /*noise=*/0.02f);
     for (int turn = 0; turn < 200; ++turn) {
       const OuterStep step = run.Turn();
       ASSERT_TRUE(step.rate == 0.55f && step.lead == 0.40f && step.replaces == 1) << seed;
@@ -176,7 +184,7 @@ TEST(OuterRuleTest, OrdinaryTrainingKeepsTheGivenValuesWithoutLimitsOrWords) {
 // The first turn of a joiner counts all steps of the run so far.
 TEST(OuterRuleTest, MoreLocalStepsAreNoJumpWhateverTheFirstTurnHad) {
   for (const uint64_t first : {2u, 10u, 500u}) {
-    Training run(kChosen, 1, 0, 0);
+    Training run(kChosen, /*seed=*/1, /*pull=*/0, /*noise=*/0);
     const auto train = [&run](float steps) {
       return [&run, steps](std::vector<float>* x) {
         for (size_t i = 0; i < x->size(); ++i) (*x)[i] += 0.01f * steps * run.best[i];
@@ -196,7 +204,7 @@ TEST(OuterRuleTest, MoreLocalStepsAreNoJumpWhateverTheFirstTurnHad) {
 void ExpectChangeToStay(const Training::Script& change, size_t checked) {
   for (uint32_t seed = 0; seed < 4 * kSeeds; ++seed) {
     SCOPED_TRACE(seed);
-    Training run(seed % 2 == 0 ? kChosen : kGiven, seed, 0, 0.002f);
+    Training run(seed % 2 == 0 ? kChosen : kGiven, seed, /*pull=*/0, /*noise=*/0.002f);
     run.Turns(10);
     std::vector<float> changed;
     const Training::Script script = [&](std::vector<float>* x) {
@@ -230,7 +238,7 @@ TEST(OuterRuleTest, NorIsAShiftThatIsSmallBesideTheLargestWeight) {
 
 TEST(OuterRuleTest, ASpikeOfTheOptimizerIsOnlyAveragedAndNoWarning) {
   for (uint32_t seed = 0; seed < kSeeds; ++seed) {
-    Training run(kChosen, seed, 0, 0.03f);
+    Training run(kChosen, seed, /*pull=*/0, /*noise=*/0.03f);
     run.Turns(10);
     const OuterStep step = run.Turn([&run](std::vector<float>* x) {
       for (float& value : *x) value += 0.15f * run.Noise();
@@ -242,7 +250,7 @@ TEST(OuterRuleTest, ASpikeOfTheOptimizerIsOnlyAveragedAndNoWarning) {
 
 TEST(OuterRuleTest, WeightsStayWithinTheirClamp) {
   for (uint32_t seed = 0; seed < kSeeds; ++seed) {
-    Training run(seed % 2 == 0 ? kChosen : kGiven, seed, 0.01f, 0.01f);
+    Training run(seed % 2 == 0 ? kChosen : kGiven, seed, /*pull=*/0.01f, /*noise=*/0.01f);
     for (float& value : run.best) value *= 3;
     const auto clamp = [](std::vector<float>* x) {
       for (float& value : *x) value = std::clamp(value, -0.5f, 1.0f);
@@ -258,7 +266,7 @@ TEST(OuterRuleTest, WeightsStayWithinTheirClamp) {
 }
 
 TEST(OuterRuleTest, PositiveValuesStayPositive) {
-  Training run(kChosen, 1, 0, 0);
+  Training run(kChosen, /*seed=*/1, /*pull=*/0, /*noise=*/0);
   const auto shrink_one = [](std::vector<float>* x) {
     for (float& value : *x) value = std::abs(value);
     x->front() *= 0.3f;
@@ -273,7 +281,8 @@ TEST(OuterRuleTest, PositiveValuesStayPositive) {
 }
 
 TEST(OuterRuleTest, ATensorThatIsNotTrainedHasNoOuterStep) {
-  Training paused(kGiven, 1, 0.01f, 0.01f), untrained(kGiven, 1, 0.01f, 0.01f);
+  Training paused(kGiven, /*seed=*/1, /*pull=*/0.01f, /*noise=*/0.01f),
+      untrained(kGiven, /*seed=*/1, /*pull=*/0.01f, /*noise=*/0.01f);
   paused.Turns(10);
   paused.is_paused = true;
   const std::vector<float> before = paused.x;
@@ -293,7 +302,16 @@ TEST(OuterRuleTest, TheFunctionsForCGiveTheStepAndNameWrongArguments) {
   const float after[] = {-1.01f, 1.02f};
   weightmesh_streaming streaming = WEIGHTMESH_INIT(weightmesh_streaming);
   streaming.chosen = WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
-  weightmesh_outer_sight sight = {sizeof sight, 0, "w", 2, before, after, -1.01, 1.02, 0.02, 0};
+  weightmesh_outer_sight sight = {.struct_size = sizeof sight,
+                                  .tensor = 0,
+                                  .name = "w",
+                                  .parameters = 2,
+                                  .before = before,
+                                  .after = after,
+                                  .lowest = -1.01,
+                                  .highest = 1.02,
+                                  .largest_move = 0.02,
+                                  .untrained = 0};
   weightmesh_outer_step step = WEIGHTMESH_INIT(weightmesh_outer_step);
   weightmesh_outer* const outer = weightmesh_outer_new();
   const auto refusal = [&] {

@@ -26,7 +26,10 @@ constexpr int kRounds = 640;
 std::vector<size_t> CycleOf(int round) {
   std::mt19937 random(round);
   std::vector<size_t> cycle(round % (1 << kHalvings) == 0 ? kReplicas : kReplicas - 1);
-  for (size_t k = 0; k < cycle.size(); ++k) std::swap(cycle[k] = k, cycle[random() % (k + 1)]);
+  for (size_t k = 0; k < cycle.size(); ++k) {
+    cycle[k] = k;
+    std::swap(cycle[k], cycle[random() % (k + 1)]);
+  }
   return cycle;
 }
 
@@ -40,7 +43,7 @@ std::vector<size_t> NeighboursIn(const std::vector<size_t>& cycle, size_t own) {
 // The root of the mean square distance between the slow replica and another one. In each round all
 // take a random step, and the slow one's data pull it away by `pull_size`.
 double DistanceOfSlow(WireFormat wire, float pull_size, bool knows_shares) {
-  const FragmentedModel model = MakeFragmentedModel({{kParameters}}, wire);
+  const FragmentedModel model = MakeFragmentedModel({.tensors = {kParameters}}, wire);
   std::mt19937 random(5);
   const std::vector<float> start = NoiseOf(kParameters, 0.3f, &random);
   const std::vector<float> pull = NoiseOf(kParameters, 1, &random);
@@ -83,7 +86,9 @@ TEST(ShareReach, KeepsTheSlowReplicaAboutAsNearAsFp32Does) {
 
 // How far one pull of 0.5 moves a replica in the end, with an outer step of the gain 3.7.
 float MoveAfterOnePull(uint8_t source_halvings, uint8_t reader_halvings) {
-  const FragmentedModel model = MakeFragmentedModel({{kParameters}, {}, 1, 2}, WireFormat::kFp32);
+  const FragmentedModel model = MakeFragmentedModel(
+      {.tensors = {kParameters}, .statistics = {}, .fragments = 1, .segments = 2},
+      WireFormat::kFp32);
   StreamReplica own(&model, 0, std::vector<float>(kParameters, 1));
   StreamReplica source(&model, 1, std::vector<float>(kParameters, 2));
   own.streamer->SetDistantHalvings(kHalvings);
@@ -100,24 +105,30 @@ float MoveAfterOnePull(uint8_t source_halvings, uint8_t reader_halvings) {
 
 TEST(ShareStep, AnExchangeWithADistantReplicaIsAveragedWithoutGain) {
   EXPECT_NEAR(MoveAfterOnePull(kHalvings - 1, kHalvings - 1), 0.5 * 0.55 / 0.15, 1e-4);
-  EXPECT_NEAR(MoveAfterOnePull(kHalvings, 0), 0.5, 1e-4);
-  EXPECT_NEAR(MoveAfterOnePull(0, kHalvings), 0.5, 1e-4);
+  EXPECT_NEAR(MoveAfterOnePull(kHalvings, /*reader_halvings=*/0), 0.5, 1e-4);
+  EXPECT_NEAR(MoveAfterOnePull(/*source_halvings=*/0, kHalvings), 0.5, 1e-4);
 }
 
 TEST(ShareStep, AReplicaThatIsAloneForOver128StepsIsDistant) {
   for (const auto& [steps, halvings] :
        {std::pair{2, 7}, {4, 6}, {5, 5}, {16, 4}, {30, 3}, {0, 3}, {40, 2}, {1000, 2}}) {
-    EXPECT_EQ(DistantHalvings({true, static_cast<uint64_t>(steps), {}, {}}), halvings) << steps;
+    EXPECT_EQ(DistantHalvings({.has_begun = true,
+                               .local_steps = static_cast<uint64_t>(steps),
+                               .rate = {},
+                               .momentum = {}}),
+              halvings)
+        << steps;
   }
 }
 
 TEST(ShareStep, ADistantReplicaIsToldOnceWhenTheOthersHaveAGain) {
   OuterRule rule;
-  rule.NoteShare(4, {/*has_begun=*/false, 30, {}, {}});
-  rule.NoteShare(4, {true, 30, /*rate=*/1, /*momentum=*/0});
-  rule.NoteShare(2, {true, 30, {}, {}});
+  rule.NoteShare(4, {.has_begun = false, .local_steps = 30, .rate = {}, .momentum = {}});
+  rule.NoteShare(4, {.has_begun = true, .local_steps = 30, .rate = 1, .momentum = 0});
+  rule.NoteShare(2, {.has_begun = true, .local_steps = 30, .rate = {}, .momentum = {}});
   EXPECT_EQ(rule.TakeWarning(), nullptr);
-  for (int round = 0; round < 2; ++round) rule.NoteShare(4, {true, 30, {}, {}});
+  for (int round = 0; round < 2; ++round)
+    rule.NoteShare(4, {.has_begun = true, .local_steps = 30, .rate = {}, .momentum = {}});
   EXPECT_PRED_FORMAT2(testing::IsSubstring, "takes part in 1 of 16 exchanges", rule.TakeWarning());
   EXPECT_EQ(rule.TakeWarning(), nullptr);
 }

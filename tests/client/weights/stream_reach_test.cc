@@ -18,6 +18,7 @@ namespace weightmesh::client {
 namespace {
 
 constexpr float kStep = 1e-3f;
+constexpr double kOutOfReachMax = 0.02;  // the tolerated fraction of the weights
 
 // Six replicas. Equal seeds give equal steps and peers with every wire.
 class WalkingMesh {
@@ -140,20 +141,20 @@ class StreamReachTest : public testing::TestWithParam<WireFormat> {
 };
 
 TEST_P(StreamReachTest, FollowsARandomWalk) {
-  EXPECT_LT(Train(3), 0.02);
-  EXPECT_LT(Train(60), 0.02);
+  EXPECT_LT(Train(3), kOutOfReachMax);
+  EXPECT_LT(Train(60), kOutOfReachMax);
   EXPECT_LT(mesh_.DistanceOfMeans(exact_), exact_.Distance() / 2);
   EXPECT_LT(Ratio(), RatioMax());
 }
 
 TEST_P(StreamReachTest, FollowsARandomWalkWithOnePeerAndNoOuterStep) {
-  EXPECT_LT(Train(60, 1, {}), 0.02);
+  EXPECT_LT(Train(60, 1, {}), kOutOfReachMax);
   EXPECT_LT(Ratio(), RatioMax());
 }
 
 TEST_P(StreamReachTest, ShrinksToTheRoundingOfFp32WhenTrainingStops) {
   Train(10);
-  for (int round = 0; round < 25; ++round) EXPECT_LT(mesh_.Exchange(2, {}), 0.02);
+  for (int round = 0; round < 25; ++round) EXPECT_LT(mesh_.Exchange(2, {}), kOutOfReachMax);
   EXPECT_LT(mesh_.Distance(), 1e-7);
 }
 
@@ -161,8 +162,8 @@ TEST_P(StreamReachTest, FitsAtOnceAfterAPartition) {
   for (const int rounds : {5, 30, 200}) {
     Train(10);
     Train(rounds, /*peers=*/0);
-    EXPECT_LT(Train(1), 0.02);
-    EXPECT_LT(Train(25), 0.02);
+    EXPECT_LT(Train(1), kOutOfReachMax);
+    EXPECT_LT(Train(25), kOutOfReachMax);
     EXPECT_LT(Ratio(), RatioMax());
   }
 }
@@ -178,7 +179,7 @@ TEST_P(StreamReachTest, FindsReplicasThatHaveNothingInCommon) {
       });
       Print(1, share);
       if (round >= 2) {
-        EXPECT_LT(share, 0.02);
+        EXPECT_LT(share, kOutOfReachMax);
       }
     }
     EXPECT_LT(mesh_.Distance(), apart / 3);
@@ -195,7 +196,7 @@ TEST_P(StreamReachTest, TakesInAJoinerThatIsStale) {
     mesh.Restart(5, stale);
   });
   for (int round = 0; round < 4; ++round) Train(1);
-  EXPECT_LT(Train(12), 0.02);
+  EXPECT_LT(Train(12), kOutOfReachMax);
   EXPECT_LT(Ratio(), RatioMax());
 }
 
@@ -209,7 +210,7 @@ TEST_P(StreamReachTest, FollowsSparseMoves) {
     return sum;
   });
   Print(60, share);
-  EXPECT_LT(share, 0.02);
+  EXPECT_LT(share, kOutOfReachMax);
   // The rows that nobody has moved are rounded like the others, so the measure is the step.
   EXPECT_LT(mesh_.Distance(), GetParam() == WireFormat::kMod4 ? kStep / 4 : kStep / 12);
 }

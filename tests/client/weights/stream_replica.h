@@ -24,7 +24,7 @@ namespace weightmesh::client {
 constexpr WireFormat kStreamWires[] = {WireFormat::kFp32, WireFormat::kBf16, WireFormat::kInt8,
                                        WireFormat::kMod8, WireFormat::kMod4};
 constexpr WireFormat kModuloWires[] = {WireFormat::kMod8, WireFormat::kMod4};
-constexpr OuterStep kUsualOuterStep = {0.55f, 0.40f, true};
+constexpr OuterStep kUsualOuterStep = {.rate = 0.55f, .lead = 0.40f, .replaces = true};
 
 struct StreamShape {
   std::vector<uint64_t> tensors;
@@ -50,17 +50,18 @@ inline FragmentedModel MakeFragmentedModel(const StreamShape& shape, WireFormat 
 // Shapes that reach every path: whole and short blocks, rows in part, tied tensors, statistics,
 // ranges that small tensors share, short fragments with an empty segment, and empty fragments.
 inline std::vector<StreamShape> AwkwardShapes() {
-  StreamShape crowded = {{}, {}, 1, 2};
+  StreamShape crowded = {.tensors = {}, .statistics = {}, .fragments = 1, .segments = 2};
   for (uint64_t k = 0; k < 700; ++k) {
     crowded.tensors.push_back(k == 300 ? 3001 : 1 + k % 11);
     if (k % 5 == 0) crowded.statistics.push_back(k);
   }
-  return {{{5, 0, 129001, 300, 2500, 0}, {3}, 1, 1},
-          {{4100, 7, 0, 6001}, {1}, 3, 2},
-          {{1980}, {}, 1, 1},
-          {{4, 3}, {1}, 2, 4},
-          {{2}, {}, 3, 1},
-          crowded};
+  return {
+      {.tensors = {5, 0, 129001, 300, 2500, 0}, .statistics = {3}, .fragments = 1, .segments = 1},
+      {.tensors = {4100, 7, 0, 6001}, .statistics = {1}, .fragments = 3, .segments = 2},
+      {.tensors = {1980}, .statistics = {}, .fragments = 1, .segments = 1},
+      {.tensors = {4, 3}, .statistics = {1}, .fragments = 2, .segments = 4},
+      {.tensors = {2}, .statistics = {}, .fragments = 3, .segments = 1},
+      crowded};
 }
 
 // Adds a number between -size and size to each value.
@@ -99,7 +100,7 @@ struct StreamReplica {
   StreamReplica(const FragmentedModel* fragmented, uint64_t id, std::vector<float> weights,
                 const Kernels* kernels = &BestKernels(), uint32_t threads = 1)
       : model(fragmented),
-        key{7, id, 0, 0},
+        key{.replica_high = 7, .replica_low = id, .round = 0, .segment = 0},
         x(std::move(weights)),
         tensors(TensorsIn(*model, x.data())),
         slot(model->arena.snapshot_bytes, std::byte{0xa5}),

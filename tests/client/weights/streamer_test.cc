@@ -23,7 +23,9 @@ namespace {
 TEST(StreamerTest, AveragesThreeReplicas) {
   for (const WireFormat wire : kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
-    const FragmentedModel model = MakeFragmentedModel({{5, 0, 300000, 77, 9000}, {3}, 2, 1}, wire);
+    const FragmentedModel model = MakeFragmentedModel(
+        {.tensors = {5, 0, 300000, 77, 9000}, .statistics = {3}, .fragments = 2, .segments = 1},
+        wire);
     std::mt19937 random(1);
     const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
     StreamReplica a(&model, 1, start), b(&model, 2, start), c(&model, 3, start);
@@ -126,8 +128,11 @@ void ExpectPlainRound(uint32_t fragment, const OuterStep& outer, std::mt19937* r
 }
 
 TEST(StreamerTest, FollowsTheFormulasInEveryShape) {
-  const OuterStep steps[] = {
-      {}, kUsualOuterStep, {0.55f, 0.4f, false}, {1, 0, true}, {.rate = 0.25f, .lead = 0.2f}};
+  const OuterStep steps[] = {{},
+                             kUsualOuterStep,
+                             {.rate = 0.55f, .lead = 0.4f, .replaces = false},
+                             {.rate = 1, .lead = 0, .replaces = true},
+                             {.rate = 0.25f, .lead = 0.2f}};
   std::mt19937 random(2);
   size_t rounds = 0;
   for (const WireFormat wire : kStreamWires) {
@@ -170,7 +175,7 @@ std::vector<std::byte> AllBitsOfARun(const FragmentedModel& model, const Kernels
       keep(std::span(&move.squared, 1));
     }
     a.Apply({&b}, kUsualOuterStep);
-    b.Apply({&a}, {0.55f, 0.4f, false});
+    b.Apply({&a}, {.rate = 0.55f, .lead = 0.4f, .replaces = false});
     keep(std::span(a.slot));
     keep(std::span(&a.results[0].difference_squared, 1));
   }
@@ -197,8 +202,8 @@ TEST(StreamerTest, ALongStepGivesTheBitsOfSingleWeights) {
   constexpr float kInfinity = std::numeric_limits<float>::infinity();
   const float rare[] = {0.0f, -0.0f, 1e-42f, 3e38f, -kLargestFp32, kInfinity, std::nanf("")};
   const OuterStep steps[] = {{},
-                             {1, 0, true},
-                             {0.55f, 0.4f, true, 0.3f},
+                             {.rate = 1, .lead = 0, .replaces = true},
+                             {.rate = 0.55f, .lead = 0.4f, .replaces = true, .far = 0.3f},
                              {.rate = 0.25f, .lead = 0.2f},
                              {.low = -0.1f},
                              {.high = 0.1f},
@@ -239,9 +244,11 @@ TEST(StreamerTest, EqualReplicasKeepEveryBit) {
     // Each value in a tensor of its own, then all of them in a weight and in a statistic.
     std::vector<float> start;
     for (size_t i = 0; i < 3000; ++i) start.push_back(values[i < 2400 ? i / 300 : i % 8]);
-    const FragmentedModel model = MakeFragmentedModel({std::vector<uint64_t>(10, 300), {9}}, wire);
+    const FragmentedModel model =
+        MakeFragmentedModel({.tensors = std::vector<uint64_t>(10, 300), .statistics = {9}}, wire);
     StreamReplica a(&model, 1, start), b(&model, 2, start);
-    for (const OuterStep& outer : {OuterStep{}, kUsualOuterStep, OuterStep{0.55f, 0.4f, false}}) {
+    for (const OuterStep& outer : {OuterStep{}, kUsualOuterStep,
+                                   OuterStep{.rate = 0.55f, .lead = 0.4f, .replaces = false}}) {
       EXPECT_TRUE(a.Publish().is_finite);
       b.Publish();
       EXPECT_EQ(a.Apply({&b}, outer).out_of_reach, 0u);
@@ -254,7 +261,7 @@ TEST(StreamerTest, EqualReplicasKeepEveryBit) {
 
 TEST(StreamerTest, ConservesTheMeanOfReplicasWithDifferentUnits) {
   for (const WireFormat wire : kStreamWires) {
-    const FragmentedModel model = MakeFragmentedModel({{5000}}, wire);
+    const FragmentedModel model = MakeFragmentedModel({.tensors = {5000}}, wire);
     std::mt19937 random(4);
     const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
     StreamReplica a(&model, 1, start), b(&model, 2, start), c(&model, 3, start);
@@ -275,7 +282,8 @@ TEST(StreamerTest, MixesOnlyIntactBlocks) {
     SCOPED_TRACE(static_cast<int>(wire));
     const uint64_t block = BlockParameters(wire);
     const uint64_t segment = block + 100;
-    const FragmentedModel model = MakeFragmentedModel({{3 * segment}, {}, 1, 3}, wire);
+    const FragmentedModel model = MakeFragmentedModel(
+        {.tensors = {3 * segment}, .statistics = {}, .fragments = 1, .segments = 3}, wire);
     const std::vector<float> zeros(model.parameters);
     StreamReplica a(&model, 1, zeros), b(&model, 2, zeros);
     std::fill(b.x.begin(), b.x.end(), 1.0f);
@@ -302,7 +310,7 @@ TEST(StreamerTest, MixesOnlyIntactBlocks) {
 
 TEST(StreamerTest, KeepsNanOutOfTheOuterBuffer) {
   for (const WireFormat wire : kStreamWires) {
-    const FragmentedModel model = MakeFragmentedModel({{3000}}, wire);
+    const FragmentedModel model = MakeFragmentedModel({.tensors = {3000}}, wire);
     const std::vector<float> ones(model.parameters, 1);
     StreamReplica a(&model, 1, ones), b(&model, 2, ones);
     a.x[5] = std::numeric_limits<float>::quiet_NaN();
@@ -318,7 +326,7 @@ TEST(StreamerTest, KeepsNanOutOfTheOuterBuffer) {
 TEST(StreamerTest, StatisticsStayBetween) {
   for (const WireFormat wire : kStreamWires) {
     SCOPED_TRACE(static_cast<int>(wire));
-    const FragmentedModel model = MakeFragmentedModel({{3000}, {0}}, wire);
+    const FragmentedModel model = MakeFragmentedModel({.tensors = {3000}, .statistics = {0}}, wire);
     std::mt19937 random(6);
     // Variances between 1e-8 and 1.
     const auto variances = [&] {
@@ -349,8 +357,9 @@ TEST(StreamerTest, StatisticsStayBetween) {
 
 TEST(StreamerTest, PrunedWeightsStayZeroWheneverTheyWerePruned) {
   for (const WireFormat wire : {WireFormat::kFp32, WireFormat::kMod8, WireFormat::kMod4}) {
-    for (const OuterStep& outer : {OuterStep{}, kUsualOuterStep, OuterStep{0.55f, 0.4f, false}}) {
-      const FragmentedModel model = MakeFragmentedModel({{3001}}, wire);
+    for (const OuterStep& outer : {OuterStep{}, kUsualOuterStep,
+                                   OuterStep{.rate = 0.55f, .lead = 0.4f, .replaces = false}}) {
+      const FragmentedModel model = MakeFragmentedModel({.tensors = {3001}}, wire);
       std::mt19937 random(7);
       const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
       StreamReplica a(&model, 1, start), b(&model, 2, start);
@@ -376,7 +385,8 @@ TEST(StreamerTest, PrunedWeightsStayZeroWheneverTheyWerePruned) {
 }
 
 TEST(StreamerTest, EachTensorHasItsOwnStepAndLimits) {
-  const FragmentedModel model = MakeFragmentedModel({{1, 1, 1, 1, 1, 1}}, WireFormat::kFp32);
+  const FragmentedModel model =
+      MakeFragmentedModel({.tensors = {1, 1, 1, 1, 1, 1}}, WireFormat::kFp32);
   StreamReplica a(&model, 1, std::vector<float>(6, 1)), b(&model, 2, a.x);
   std::ranges::fill(a.x, 2.0f);
   std::ranges::fill(b.x, 4.0f);
@@ -386,7 +396,7 @@ TEST(StreamerTest, EachTensorHasItsOwnStepAndLimits) {
   // w is 3, and e is 2.
   const OuterStep steps[] = {
       {},
-      {0.5f, 0.5f, true},
+      {.rate = 0.5f, .lead = 0.5f, .replaces = true},
       {.rate = 0.5f, .lead = 0.5f, .replaces = true, .far = 0.125f},
       {.rate = 0.5f, .lead = 0.5f, .replaces = true, .high = 3.5f},
       {.rate = 0.5f, .lead = 0.5f, .replaces = true, .high = 2.5f},
@@ -396,7 +406,8 @@ TEST(StreamerTest, EachTensorHasItsOwnStepAndLimits) {
 }
 
 TEST(StreamerTest, MeasuresAndSamplesEachTensorOfTheFragment) {
-  const FragmentedModel model = MakeFragmentedModel({{5, 0, 40, 9001}, {2}, 2}, WireFormat::kMod4);
+  const FragmentedModel model = MakeFragmentedModel(
+      {.tensors = {5, 0, 40, 9001}, .statistics = {2}, .fragments = 2}, WireFormat::kMod4);
   StreamReplica a(&model, 1, std::vector<float>(model.parameters, -2));
   std::iota(a.x.begin(), a.x.end(), -2.0f);
   const Move move = a.Publish(0);
@@ -416,7 +427,7 @@ TEST(StreamerTest, MeasuresAndSamplesEachTensorOfTheFragment) {
 }
 
 TEST(StreamerTest, ASecondPublishReplacesTheFirst) {
-  const FragmentedModel model = MakeFragmentedModel({{3000}}, WireFormat::kMod4);
+  const FragmentedModel model = MakeFragmentedModel({.tensors = {3000}}, WireFormat::kMod4);
   const std::vector<float> ones(model.parameters, 1);
   StreamReplica twice(&model, 1, ones), once(&model, 1, ones);
   twice.x[7] = 100;
@@ -429,7 +440,7 @@ TEST(StreamerTest, ASecondPublishReplacesTheFirst) {
 }
 
 TEST(StreamerTest, TheProcessorMakesOneAndCopiesValues) {
-  const FragmentedModel model = MakeFragmentedModel({{3}}, WireFormat::kMod8);
+  const FragmentedModel model = MakeFragmentedModel({.tensors = {3}}, WireFormat::kMod8);
   const ModelLayout whole;
   HostProcessor processor(&whole, 1);
   std::unique_ptr<Streamer> streamer;

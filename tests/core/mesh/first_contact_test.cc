@@ -28,7 +28,9 @@ class FirstContactTest : public testing::Test {
  protected:
   FirstContactTest() { harness_.Step(SyncReceived{Message()}); }
 
-  SyncMessage Message() { return harness_.MessageOf(1, ReplicaState::kWaiting, {1}, false); }
+  SyncMessage Message() {
+    return harness_.MessageOf(1, ReplicaState::kWaiting, /*replicas=*/{1}, /*started=*/false);
+  }
 
   // Lets every sync with node 1 fail for `seconds`. Returns the warnings that call it silent.
   std::vector<std::string> FailSyncs(int seconds) {
@@ -86,7 +88,11 @@ TEST(Silence, IsExcusedForTwoMinutesOnlyInABusyCrowd) {
   using testing_support::From;
   for (const auto& [peers, late_ms] : {std::pair(12, 20), std::pair(11, 20), std::pair(12, 0)}) {
     absl::Time now = absl::UnixEpoch();
-    Membership membership({testing_support::Info(0), {}, absl::Seconds(1), 100}, now);
+    Membership membership({.self = testing_support::Info(0),
+                           .seeds = {},
+                           .sync_interval = absl::Seconds(1),
+                           .nodes_max = 100},
+                          now);
     for (int k = 1; k <= peers; ++k) membership.Learn(now, From(k));
     for (int k = 0; k < 20; ++k) membership.TimerWasLate(absl::Milliseconds(late_ms));
     now += absl::Hours(1);

@@ -1,5 +1,5 @@
-// Unit tests for daemon/core/paths: how a link chooses and retries its transports, how a relay
-// limits its rate, and how routes tell apart two daemons with the same private address.
+// Tests how a link chooses and retries its transports, how a relay
+// limits its rate, and how Membership tells apart two daemons with the same private address.
 //
 // A *link* is the connection to one peer, and a *path* is a transport for it: RDMA, TCP or the gRPC
 // stream. A *trial* tests whether a path really carries data. A *relay* is a daemon that forwards
@@ -17,7 +17,9 @@
 namespace weightmesh {
 namespace {
 
+// A ByPath lists RDMA, TCP and the stream, in this order.
 constexpr ByPath<bool> kAllPaths{{true, true, true}};
+constexpr absl::Duration kTrialPullTimeout = absl::Seconds(3);
 
 // One link in virtual time, with a request every 100 ms. Trials over a dead path hang.
 class PathWorld {
@@ -47,7 +49,7 @@ class PathWorld {
     }
     ++trials[step.path];
     if (!peer_lives) return choice.TrialEnded(now, step.path, Outcome::kPeerSilent);
-    choice.TrialPulls(now, step.path, absl::Seconds(3));
+    choice.TrialPulls(now, step.path, kTrialPullTimeout);
     if (carries[step.path]) choice.TrialEnded(now, step.path, Outcome::kCarried);
   }
 };
@@ -65,10 +67,12 @@ TEST(PathChoice, ADeadPathIsNeverUsedAndIsTriedEverMoreRarely) {
   world.Run(absl::Seconds(1));
   EXPECT_EQ(world.choice.best(), DataPath::kStream);
   EXPECT_FALSE(world.choice.is_settled());
-  world.Run(absl::Seconds(3));
+  world.Run(kTrialPullTimeout);
   EXPECT_EQ(world.choice.best(), DataPath::kTcp);
   world.Run(absl::Minutes(10));
-  EXPECT_LE(world.trials[DataPath::kRdma], 16);
+  // The pause between trials doubles up to kTrialPauseMax.
+  constexpr int kShorterPauses = 6;  // 1, 2, 4, 8, 16 and 32 s
+  EXPECT_LE(world.trials[DataPath::kRdma], kShorterPauses + absl::Minutes(10) / kTrialPauseMax);
 
   const ByPath<int> before = world.trials;
   world.Run(absl::Minutes(10), /*is_used=*/false);
@@ -84,18 +88,21 @@ TEST(PathChoice, APausedDaemonIsNoFaultOfThePath) {
   EXPECT_EQ(world.choice.best(), DataPath::kRdma);
 }
 
+// Each answer over the path restarts the trial's timeout.
 TEST(PathChoice, ATrialMayWaitBehindSegments) {
   PathChoice choice(kAllPaths);
   absl::Time now = absl::UnixEpoch();
   choice.Wanted();
   ASSERT_TRUE(choice.Next(now).has_value());
-  choice.TrialPulls(now, DataPath::kRdma, absl::Seconds(3));
+  choice.TrialPulls(now, DataPath::kRdma, kTrialPullTimeout);
   for (int k = 0; k < 10; ++k) {
     now += absl::Seconds(2);
     choice.Answered(now, DataPath::kRdma);
     EXPECT_FALSE(choice.Next(now).has_value());
   }
-  EXPECT_EQ(choice.Next(now + absl::Seconds(3))->kind, PathChoice::Step::kGiveUpTrial);
+  const auto step = choice.Next(now + kTrialPullTimeout);
+  ASSERT_TRUE(step.has_value());
+  EXPECT_EQ(step->kind, PathChoice::Step::kGiveUpTrial);
 }
 
 TEST(PathChoice, WhateverHappenedTheBestPathThatCarriesIsTakenInTheEnd) {
@@ -110,7 +117,9 @@ TEST(PathChoice, WhateverHappenedTheBestPathThatCarriesIsTakenInTheEnd) {
       world.Run(absl::Seconds(20 * random.Unit()));
       ASSERT_TRUE(allowed[world.choice.best()]);
     }
-    world.Run(absl::Seconds(12));
+    // RDMA and TCP may each have to fall silent and fail a trial.
+    constexpr absl::Duration kMargin = absl::Seconds(2);
+    world.Run(2 * (kPathSilenceMax + kTrialPullTimeout) + kMargin);
     EXPECT_TRUE(world.carries[world.choice.best()]);
     world.Run(kTrialPauseMax);
     EXPECT_EQ(world.choice.best(), *std::ranges::find_if(kDataPaths, [&](DataPath path) {
@@ -132,11 +141,11 @@ TEST(LinkPlan, BothDaemonsMustOfferAPathAndFit) {
 }
 
 TEST(RelayPace, AllFlowsTogetherKeepTheRateAndAProbeDoesNotWaitForThem) {
-  constexpr double kRate = 1e6;
+  constexpr double kRate = 1e6;  // bytes a second
   constexpr uint64_t kFrame = 65536;
   RelayPace pace(kRate);
   const absl::Time start = absl::UnixEpoch();
-  std::vector<absl::Time> next(5, start);
+  std::vector<absl::Time> next(5, start);  // when each bulk flow may send again
   double passed = 0;
   absl::Time now = start;
   while (now < start + absl::Seconds(100)) {
@@ -146,6 +155,7 @@ TEST(RelayPace, AllFlowsTogetherKeepTheRateAndAProbeDoesNotWaitForThem) {
     passed += kFrame;
   }
   EXPECT_NEAR(passed / 100, kRate, 0.01 * kRate);
+  // The probe is a sixth flow. Its 200 bytes take 1.2 ms at a sixth of the rate.
   EXPECT_LT(pace.Passed(now, 200, next.size() + 1) - now, absl::Milliseconds(2));
 }
 
@@ -160,6 +170,7 @@ TEST(SharedAddress, ASyncConcernsOnlyTheNodeThatWasCalled) {
   Actions actions;
   membership.Tick(now, &actions);
   ASSERT_EQ(actions.size(), 2U);
+  // The first node's answer displaces nobody, and the failed call blames only the second node.
   EXPECT_TRUE(membership.SyncAnswered(now, address, first, first.node_id).empty());
   EXPECT_EQ(membership.SyncFailed(now, address, second.node_id), std::vector{second.node_id});
 }

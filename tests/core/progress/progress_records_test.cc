@@ -30,10 +30,11 @@ LinkLoad LoadAfterTransfers(uint64_t first_seconds, bool is_waiting) {
 }
 
 TEST(LinkLoadMeter, NamesOnlyALinkThatIsMuchSlowerDuringAWait) {
-  EXPECT_EQ(LoadAfterTransfers(1, true).slow_node, 2U);
-  EXPECT_EQ(LoadAfterTransfers(60, true).slow_node, 2U);
-  EXPECT_EQ(LoadAfterTransfers(150, true).slow_node, 0U);
-  EXPECT_EQ(LoadAfterTransfers(1, false), LinkLoad{.busy_share = 1});
+  EXPECT_EQ(LoadAfterTransfers(/*first_seconds=*/1, /*is_waiting=*/true).slow_node, 2U);
+  EXPECT_EQ(LoadAfterTransfers(/*first_seconds=*/60, /*is_waiting=*/true).slow_node, 2U);
+  EXPECT_EQ(LoadAfterTransfers(/*first_seconds=*/150, /*is_waiting=*/true).slow_node, 0U);
+  EXPECT_EQ(LoadAfterTransfers(/*first_seconds=*/1, /*is_waiting=*/false),
+            LinkLoad{.busy_share = 1});
 }
 
 TEST(LinkLoadMeter, ALongEarlierWaitDoesNotHideTheLinkThatIsSlowNow) {
@@ -100,18 +101,40 @@ TEST(IncidentLog, KeepsTheFiguresFromBeforeTheyFaded) {
 TEST(LostMachineLog, ListsAMachineOnlyIfTheRunHasGoneOnWithoutIt) {
   constexpr DdpRanks kRank = {.first = 1, .count = 1};
   const std::vector<std::pair<ReplicaFate, std::string>> rows = {
-      {{{1, 2}, "b", {}, 40, ReplicaFate::kUnreachable}, "^lost b after step 40: it died"},
-      {{{1, 2}, "b", {}, 40, ReplicaFate::kFailed}, "failed"},
-      {{{1, 2}, "b", kRank, 40, ReplicaFate::kLeft}, "rank 1.*ended early.*without its data"},
-      {{{1, 1}, "a", kRank, 40, ReplicaFate::kFailed}, "rank 1.*failed"},
-      {{{1, 2}, "b", {.first = 1, .count = 1, .have_timed_out = true}, 40}, "hung"},
-      {{{1, 1}, "a", {}, 40, ReplicaFate::kFailed}, "^$"},
-      {{{1, 2}, "b", {}, 40, ReplicaFate::kLeft}, "^$"},
-      {{{1, 2}, "b", kRank, 95, ReplicaFate::kLeft}, "^$"},
-      {{{1, 2}, "b", kRank, 99, ReplicaFate::kUnreachable}, "^$"}};
+      {{.node = {1, 2},
+        .machine = "b",
+        .ranks = {},
+        .step = 40,
+        .state = ReplicaFate::kUnreachable},
+       "^lost b after step 40: it died"},
+      {{.node = {1, 2}, .machine = "b", .ranks = {}, .step = 40, .state = ReplicaFate::kFailed},
+       "failed"},
+      {{.node = {1, 2}, .machine = "b", .ranks = kRank, .step = 40, .state = ReplicaFate::kLeft},
+       "rank 1.*ended early.*without its data"},
+      {{.node = {1, 1}, .machine = "a", .ranks = kRank, .step = 40, .state = ReplicaFate::kFailed},
+       "rank 1.*failed"},
+      {{.node = {1, 2},
+        .machine = "b",
+        .ranks = {.first = 1, .count = 1, .have_timed_out = true},
+        .step = 40},
+       "hung"},
+      {{.node = {1, 1}, .machine = "a", .ranks = {}, .step = 40, .state = ReplicaFate::kFailed},
+       "^$"},
+      {{.node = {1, 2}, .machine = "b", .ranks = {}, .step = 40, .state = ReplicaFate::kLeft},
+       "^$"},
+      {{.node = {1, 2}, .machine = "b", .ranks = kRank, .step = 95, .state = ReplicaFate::kLeft},
+       "^$"},
+      {{.node = {1, 2},
+        .machine = "b",
+        .ranks = kRank,
+        .step = 99,
+        .state = ReplicaFate::kUnreachable},
+       "^$"}};
   for (const auto& [replica, pattern] : rows) {
     LostMachineLog log;
-    log.Update({{{1, 1}, "a", {.count = replica.ranks.count}, 100}, replica});
+    log.Update(
+        {{.node = {1, 1}, .machine = "a", .ranks = {.count = replica.ranks.count}, .step = 100},
+         replica});
     EXPECT_THAT(log.List().empty() ? "" : log.List()[0].finding, ::testing::ContainsRegex(pattern));
   }
 }
@@ -119,10 +142,20 @@ TEST(LostMachineLog, ListsAMachineOnlyIfTheRunHasGoneOnWithoutIt) {
 TEST(LostMachineLog, RemembersTheLastMachinesThatWereReplaced) {
   LostMachineLog log;
   for (uint64_t k = 0; k <= kLostMachinesMax; ++k) {
-    const ReplicaFate first = {{1, 1}, "a", {0, 1}, 10 * k + 5};
-    log.Update({first, {{2, k}, "b", {1, 1}, 10 * k, ReplicaFate::kUnreachable}});
+    const ReplicaFate first = {
+        .node = {1, 1}, .machine = "a", .ranks = {.first = 0, .count = 1}, .step = 10 * k + 5};
+    log.Update({first,
+                {.node = {2, k},
+                 .machine = "b",
+                 .ranks = {.first = 1, .count = 1},
+                 .step = 10 * k,
+                 .state = ReplicaFate::kUnreachable}});
     EXPECT_FALSE(log.List().back().is_back);
-    log.Update({first, {{2, k + 1}, "b", {1, 1}, first.step}});
+    log.Update({first,
+                {.node = {2, k + 1},
+                 .machine = "b",
+                 .ranks = {.first = 1, .count = 1},
+                 .step = first.step}});
     EXPECT_TRUE(log.List().back().is_back);
   }
   ASSERT_EQ(log.List().size(), kLostMachinesMax);

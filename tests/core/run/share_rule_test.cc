@@ -13,6 +13,7 @@
 namespace weightmesh::share_rule_test {
 namespace {
 
+// A transfer of 1000 bytes. `began` and `ended` are in seconds.
 MeteredTransfer Kilobyte(uint64_t round, int began, int ended,
                          Crossing crossing = Crossing::kNone) {
   return {Round{round}, absl::FromUnixSeconds(began), absl::FromUnixSeconds(ended), 1000, crossing};
@@ -66,14 +67,14 @@ class ShareRuleTest : public ::testing::Test {
       }
       if (hears_others_) other_.measured_from = Round{next_};
       const Round before = rule_.share().from;
-      rule_.Judge({Round{next_},
-                   own,
-                   own,
-                   {other_, other_, other_},
-                   absl::Seconds(1),
-                   round_bytes_,
-                   100,
-                   Round{next_ + 4}});
+      rule_.Judge({.first = Round{next_},
+                   .received = own,
+                   .sent = own,
+                   .others = {other_, other_, other_},
+                   .round_time = absl::Seconds(1),
+                   .round_bytes = round_bytes_,
+                   .segments = 100,
+                   .announced = Round{next_ + 4}});
       changes += rule_.share().from != before ? 1 : 0;
     }
     return changes;
@@ -90,25 +91,25 @@ class ShareRuleTest : public ::testing::Test {
 };
 
 TEST_F(ShareRuleTest, FallsAtOnceAndRisesByHalves) {
-  EXPECT_EQ(Play(100, 0.5), 0);
-  EXPECT_EQ(Play(4, 0.1), 1);
+  EXPECT_EQ(Play(/*rounds=*/100, /*part=*/0.5), 0);
+  EXPECT_EQ(Play(/*rounds=*/4, /*part=*/0.1), 1);
   EXPECT_EQ(rule_.share().halvings, 4U);
-  EXPECT_EQ(Play(500, 0.1), 0);
-  EXPECT_EQ(Play(130, 1), 4);
+  EXPECT_EQ(Play(/*rounds=*/500, /*part=*/0.1), 0);
+  EXPECT_EQ(Play(/*rounds=*/130, /*part=*/1), 4);
   EXPECT_EQ(rule_.share().halvings, 0U);
 }
 
 TEST_F(ShareRuleTest, NeitherAFewSlowRoundsNorOldRatesOfTheOthersCount) {
-  EXPECT_EQ(Play(100, [](Round round) { return Value(round) % 4 == 0 ? 1 : 0.01; }), 0);
+  EXPECT_EQ(Play(/*rounds=*/100, [](Round round) { return Value(round) % 4 == 0 ? 1 : 0.01; }), 0);
   hears_others_ = false;
-  EXPECT_EQ(Play(100, 0.1), 0);
+  EXPECT_EQ(Play(/*rounds=*/100, /*part=*/0.1), 0);
   hears_others_ = true;
-  EXPECT_EQ(Play(2, 0.1), 1);
+  EXPECT_EQ(Play(/*rounds=*/2, /*part=*/0.1), 1);
 }
 
 TEST_F(ShareRuleTest, TheDelaysOfATinyRoundAreNoSlowLink) {
   round_bytes_ = 2000;
-  EXPECT_EQ(Play(100, 0.01), 0);
+  EXPECT_EQ(Play(/*rounds=*/100, /*part=*/0.01), 0);
 }
 
 // A router that lets short bursts pass at full speed has this effect.
@@ -116,8 +117,8 @@ TEST_F(ShareRuleTest, ALinkThatIsFastOnlyWithASmallShareIsTriedEverMoreRarely) {
   const auto part = [this](Round round) {
     return rule_.share().HalvingsIn(round) >= 3 ? 1 : 0.125;
   };
-  EXPECT_LE(Play(1000, part), 7);
-  EXPECT_LE(Play(4000, part), 4);
+  EXPECT_LE(Play(/*rounds=*/1000, part), 7);
+  EXPECT_LE(Play(/*rounds=*/4000, part), 4);
 }
 
 }  // namespace

@@ -82,11 +82,36 @@ TEST(Evictions, AFullTableDropsOnlyAnAdmittedMachine) {
 }
 
 std::vector<NamedNode> SampleNodes() {
-  return {{{0xaaaaaaaa00000000, 1}, 1, "alpha", "10.0.0.1:7473", {"alpha-1/0"}, true},
-          {{0xbbbbbbbb00000000, 2}, 2, "clone", "[fd00::2]:7473", {}, true},
-          {{0xcccccccc00000000, 3}, 3, "clone", "10.0.0.3:7473", {}, true},
-          {{0xdddddddd00000000, 4}, 3, "clone", "10.0.0.3:9000", {}, true},
-          {{0xeeeeeeee00000000, 5}, 5, "alpha", "10.0.0.1:7473", {}, false}};
+  return {{.node = {0xaaaaaaaa00000000, 1},
+           .machine = 1,
+           .host_name = "alpha",
+           .control_address = "10.0.0.1:7473",
+           .replica_names = {"alpha-1/0"},
+           .answers = true},
+          {.node = {0xbbbbbbbb00000000, 2},
+           .machine = 2,
+           .host_name = "clone",
+           .control_address = "[fd00::2]:7473",
+           .replica_names = {},
+           .answers = true},
+          {.node = {0xcccccccc00000000, 3},
+           .machine = 3,
+           .host_name = "clone",
+           .control_address = "10.0.0.3:7473",
+           .replica_names = {},
+           .answers = true},
+          {.node = {0xdddddddd00000000, 4},
+           .machine = 3,
+           .host_name = "clone",
+           .control_address = "10.0.0.3:9000",
+           .replica_names = {},
+           .answers = true},
+          {.node = {0xeeeeeeee00000000, 5},
+           .machine = 5,
+           .host_name = "alpha",
+           .control_address = "10.0.0.1:7473",
+           .replica_names = {},
+           .answers = false}};
 }
 
 std::vector<uint64_t> Found(const std::string& name) {

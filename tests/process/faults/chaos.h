@@ -149,6 +149,7 @@ class Chaos {
     } else {
       EXPECT_TRUE(!settles || run_.AwaitState(k, v1::REPLICA_STATE_ACTIVE)) << "replica " << k;
       const bool only_pauses = k == 0 || away >= kAwayMax || !IsActive(k);
+      // The pauses are the last two of the five kinds.
       Strike(k, static_cast<FaultKind>(only_pauses ? 3 + rng_.Below(2) : rng_.Below(5)));
     }
     absl::SleepFor(until - absl::Now());
