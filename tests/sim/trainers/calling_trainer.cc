@@ -73,9 +73,12 @@ void CallingTrainer::BeginTraining() {
       script_.counts_itself && stop_ != 0 && script_state_ == ScriptState::kTraining;
   weightmesh_event event =
       EventOf(is_in_loop ? WEIGHTMESH_EVENT_AFTER_ROUND : WEIGHTMESH_EVENT_AFTER_ENTRY);
-  (joins_ ? event.rejoined : event.has_founded) = 1;
-  if (joins_)
+  if (joins_) {
+    event.rejoined = 1;
     event.rounds_before = Value(round_) - std::min(Value(round_), arena_->page.heard.round);
+  } else {
+    event.has_founded = 1;
+  }
   Apply(event);
   phase_ = Phase::kComputing;
   step_ends_at_ = now_ + script_.step_time;
@@ -207,17 +210,28 @@ void CallingTrainer::RequestMeeting(bool first) {
 // Acts on the daemon's answer: takes another round, or concludes the call by the library's rules.
 void CallingTrainer::EndMeeting() {
   const UpdatePage& page = arena_->page;
+  const bool is_mean_complete =
+      has_begun_averaging() && page.agreed_at >= first_round_ && round_ >= page.agreed_at;
+  if (client::EndsWithoutMean(page.meeting.state) || is_mean_complete) return ConcludeAttempt();
+  if (page.all_have_met && has_begun_averaging() && caller_.step == script_.dies_in_call)
+    return Kill();
+  BeginAveragingRound();
+}
+
+void CallingTrainer::BeginAveragingRound() {
+  const bool is_first = !has_begun_averaging();
+  const Round round = std::max(arena_->next_round, Next(round_));
+  if (is_first) first_round_ = round;
+  PostToDaemon(
+      AgreementWanted{.attach = attach_, .round = round, .distance = 0, .first = is_first});
+  script_state_ = ScriptState::kAveraging;
+  Publish();
+}
+
+// Ends the call, or begins another attempt if the library's rules find this one early.
+void CallingTrainer::ConcludeAttempt() {
+  const UpdatePage& page = arena_->page;
   const ConsensusState state = page.meeting.state;
-  const bool has_begun = first_round_ != kNoRound;
-  if (!client::EndsWithoutMean(state) &&
-      !(has_begun && page.agreed_at >= first_round_ && round_ >= page.agreed_at)) {
-    if (page.all_have_met && has_begun && caller_.step == script_.dies_in_call) return Kill();
-    const Round round = std::max(arena_->next_round, Next(round_));
-    if (!has_begun) first_round_ = round;
-    PostToDaemon(AgreementWanted{attach_, round, 0, !has_begun});
-    script_state_ = ScriptState::kAveraging;
-    return Publish();
-  }
   CallReport& report = calls_.back();
   report.longest_wait = std::max(report.longest_wait, now_ - called_at_);
   if (state == ConsensusState::kUnchanged) return EndCall(/*has_agreed=*/true);

@@ -5,8 +5,7 @@
 // In a gossip *round*, each replica publishes its weights, pulls its peers' weights and averages
 // (*mixes*) them. The model is two numbers, each in its own *segment*. The *arena* is the memory
 // that a trainer shares with its daemon. It has *slots* for published weights, an inbox for pulled
-// ones, and a control page. `keeper_` is the library's
-// record of the weights' version.
+// ones, and a control page. `keeper_` is the library's record of the weights' version.
 #include "tests/sim/trainers/step_trainer.h"
 
 #include <algorithm>

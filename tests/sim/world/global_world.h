@@ -82,9 +82,12 @@ struct GlobalWorld {
     ++last_id;
     Replica& added = replicas.try_emplace(last_id, &layout, last_id, &coder).first->second;
     added.is_joining = joins;
-    if (joins && joiners_rate != 0)
-      added.downlink_rate = joiners_rate, added.protocol.BeginQuantizedJoin();
-    joins ? Announce() : (void)added.updater.Found(added.weights(), 0);
+    if (joins && joiners_rate != 0) {
+      added.downlink_rate = joiners_rate;
+      added.protocol.BeginQuantizedJoin();
+    }
+    if (joins) return Announce();
+    (void)added.updater.Found(added.weights(), 0);
   }
   // The replica's datagrams that are still in flight are lost, so a broadcast may reach only some.
   void Kill(PeerId id) {
@@ -163,8 +166,13 @@ struct GlobalWorld {
     protocol.SetTime(now());
     if (now() >= replica.membership_at) ShowMembership(&replica);
     Deliver(replica, now());
-    if (ticks % kTicksOfStep == 0)
-      replica.is_joining ? TryToEnter(replica) : Train(id, replica, UnlockedOf(replica));
+    if (ticks % kTicksOfStep == 0) {
+      if (replica.is_joining) {
+        TryToEnter(replica);
+      } else {
+        Train(id, replica, UnlockedOf(replica));
+      }
+    }
     Reduce(protocol);
     while (const auto datagram = protocol.TakeDatagram(
                ++replica.tickets, {3, [this](auto) { return datagram_bytes; }})) {
