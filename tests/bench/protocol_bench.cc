@@ -101,7 +101,7 @@ class ProtocolSubject {
         std::vector<mail::Member>{{.id = kSelf, .is_joining = joins}, {2}, {3}, {4}});
   }
   void Receive(global::PeerId from, const global::Message& message) {
-    protocol_.Receive(from, {false, {message}});
+    protocol_.Receive(from, {.messages = {message}});
   }
   template <typename Typed>
   std::vector<std::pair<global::PeerId, Typed>> TakeMessages() {
@@ -122,7 +122,7 @@ class ProtocolSubject {
   global::GlobalModel model_{&layout_};
   global::Protocol protocol_{&model_, kSelf, 1};
   double now_ = 0;
-  volatile bool waits_ = false;
+  volatile bool waits_ = false;  // keeps the compiler from dropping the timed calls
 };
 
 int Main(int argc, char** argv) {

@@ -21,7 +21,8 @@ absl::StatusOr<Proxy> ProxyIn(std::map<std::string, std::string> variables) {
 }
 
 // Returns the cases of one kind from proxy_forms.txt. The launcher's tests read the same file, so
-// that both parse alike.
+// that both parse alike. A row is "url|value|address|credentials", without an address if the value
+// is invalid, or "except|no_proxy|address|yes" if the proxy serves that address.
 std::vector<std::vector<std::string>> ProxyForms(const std::string& kind) {
   std::vector<std::vector<std::string>> rows;
   std::ifstream file(SourcePath("tests/config/proxy_forms.txt"));

@@ -75,9 +75,9 @@ class RouteWorld {
     return Hosts(relay, b) || (dials_[relay][b] && Hosts(relay, a));
   }
 
-  int trials = 0;
-  int held = 0;
-  int waits_open = 0;
+  int trials = 0;      // probes of routes
+  int held = 0;        // failed calls that were held back for a search
+  int waits_open = 0;  // calls that guests keep open, so that their hosts can ask for a tunnel
 
  private:
   static size_t IndexOf(const Callee& callee) { return callee.node.low - 1; }

@@ -53,7 +53,7 @@ class CourseWorld : private CourseDriver::Trainer {
     double step_seconds = 1;
     double train_seconds = 0;
     MaxRegisters marks;                 // as its library keeps them
-    std::optional<Published> received;  // received in the round that is still in flight
+    std::optional<Published> received;  // in the round that is still in flight
     uint64_t rounds = 0;                // since it entered the run
     bool has_joined = false;
     bool is_alone = false;

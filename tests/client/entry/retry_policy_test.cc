@@ -21,6 +21,7 @@ struct Case {
 TEST(RetryPolicyTest, EachSetbackHasItsLimitAndItsPause) {
   constexpr uint64_t kMany = UINT64_MAX;
   const Case cases[] = {
+      // setback, failures, elapsed_ms, last_try_ms; then again, pause_ms, patience_ms
       {WEIGHTMESH_NO_DAEMON, 59, 59'999, 0, 1, 1000, 0},
       {WEIGHTMESH_NO_DAEMON, 1, 60'000, 0, 0, 1000, 0},
       {WEIGHTMESH_RUN_NOT_READY, kMany, kMany, kMany, 1, 200, 0},

@@ -15,8 +15,8 @@
 namespace weightmesh::client {
 namespace {
 
-// A `difference` is a squared distance. A distance is far from 100 times the usual one, so the
-// tests probe with 99 * 99 and 101 * 101. The usual difference begins as 1.
+// A `difference` is a squared distance. A distance counts as far above 100 times the usual one, so
+// the tests probe with 99 * 99 and 101 * 101. The usual difference begins as 1.
 class JumpGuardTest : public testing::Test {
  protected:
   using Finding = JumpGuard::Finding;

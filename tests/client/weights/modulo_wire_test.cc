@@ -44,6 +44,8 @@ TEST(ModuloWireTest, ABlockIsWhatTheHeaderDescribes) {
       RangeHeader header = {Fp32Bits(a.x[bounds[range]]) >> 10 << 10 | Fp32Bits(unit) >> 21, 0};
       for (size_t i = bounds[range]; i < bounds[range + 1]; ++i) {
         const auto whole = static_cast<uint32_t>(std::lrint(a.x[i] * (1 / unit)) + 0x4b400000);
+        // A whole row is 16 words of 32 bits, and weight i lies in word i % 16. The weights after
+        // the last whole row lie in their order. `place` counts bits.
         const bool in_row = i < model.parameters / row * row;
         const size_t place = in_row ? i / row * 512 + i % 16 * 32 + i % row / 16 * bits : i * bits;
         expected[place / 8] |= static_cast<uint8_t>(whole % (1u << bits) << place % 8);

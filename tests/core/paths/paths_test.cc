@@ -1,5 +1,5 @@
-// Tests how a link chooses and retries its transports, how a relay
-// limits its rate, and how Membership tells apart two daemons with the same private address.
+// Tests how a link chooses and retries its transports, how a relay limits its rate, and how
+// Membership tells apart two daemons with the same private address.
 //
 // A *link* is the connection to one peer, and a *path* is a transport for it: RDMA, TCP or the gRPC
 // stream. A *trial* tests whether a path really carries data. A *relay* is a daemon that forwards
@@ -162,9 +162,13 @@ TEST(RelayPace, AllFlowsTogetherKeepTheRateAndAProbeDoesNotWaitForThem) {
 TEST(SharedAddress, ASyncConcernsOnlyTheNodeThatWasCalled) {
   const absl::Time now = absl::UnixEpoch();
   const std::string address = "192.168.1.2:7473";
-  Membership membership({{{1, 1}, 1, address, ""}, {}, absl::Seconds(1)}, now);
-  const NodeInfo first{{2, 2}, 2, address, ""};
-  const NodeInfo second{{3, 3}, 3, address, ""};
+  const auto node_at_address = [&](uint64_t id) {
+    return NodeInfo{.node_id = {id, id}, .session = id, .control_address = address, .version = ""};
+  };
+  Membership membership(
+      {.self = node_at_address(1), .seeds = {}, .sync_interval = absl::Seconds(1)}, now);
+  const NodeInfo first = node_at_address(2);
+  const NodeInfo second = node_at_address(3);
   membership.Meet(now, first);
   membership.Meet(now, second);
   Actions actions;

@@ -106,8 +106,7 @@ class Chaos {
         trainer_runs_[k] = false;
         away_[k] = true;
         return;
-      case FaultKind::kKillDaemon:  // the trainer trains on, and joins again when the daemon is
-                                    // back
+      case FaultKind::kKillDaemon:  // the trainer trains on, and rejoins when the daemon is back
         mesh_.Kill(k);
         daemon_runs_[k] = false;
         away_[k] = true;
