@@ -377,7 +377,8 @@ void CourseWorld::SubmitOutcome(Replica* replica, weightmesh_event event) {
 // Checks that all settled replicas have made the same decisions.
 void CourseWorld::CompareSettled() {
   const Replica& first = replicas_.front();
-  if (std::exchange(local_steps_, first.plan.local_steps) != local_steps_) ++tally_->switches;
+  if (first.plan.local_steps != local_steps_) ++tally_->switches;
+  local_steps_ = first.plan.local_steps;
   for (const Replica& replica : replicas_) {
     if (!replica.IsSettled()) continue;
     Require(replica.plan.local_steps == first.plan.local_steps,
