@@ -21,8 +21,22 @@ from meshes import MeshTest, in_threads
 
 from weightmesh._model import devices, pieces
 from weightmesh._outer_optimizer import OuterOptimizer
+from weightmesh._state.values import Simplifier
 
 STREAMS = {"local_steps": 4, "local_steps_from": 0, "fragments": 4, "wire": "mod8"}
+
+
+class Wrapper(torch.Tensor):
+    """A subclass that keeps its values in another tensor, like the quantized ones of torchao."""
+
+    def __new__(cls, inner):
+        wrapper = cls._make_wrapper_subclass(cls, inner.shape, device=inner.device)
+        wrapper.inner = inner
+        return wrapper
+
+    @classmethod
+    def __torch_dispatch__(cls, operator, types, args, kwargs=None):
+        return cls(operator(args[0].inner, *args[1:], **(kwargs or {})))
 
 
 class Model(torch.nn.Module):
@@ -87,6 +101,21 @@ class Costs(MeshTest):
         self.assertTrue(save.call_args.args[0]["model"]["0"].is_cuda)
         torch.testing.assert_close(torch.load(path)["model"]["0"], torch.full([4096], 3.0))
         self.assertEqual(torch.serialization.location_tag(filled(3)[0].untyped_storage()), "cuda:0")
+
+    def test_a_snapshot_ties_only_tensors_that_have_the_same_values(self):
+        simplifier, one = Simplifier(uses_torch=True), torch.ones(8, device="cuda")
+        first, second = simplifier.simplify([one, one.detach()], "tied")
+        self.assertIs(first, second)
+        with self.subTest("wrappers all have the address 0"):
+            saved = simplifier.simplify([Wrapper(one), Wrapper(2 * one)], "wrappers")
+            self.assertEqual([each.inner[0].item() for each in saved], [1, 2])
+        with self.subTest("a temporary tensor may get the address of the one before"):
+            saved = [simplifier.simplify(k * one, "temporary") for k in range(4)]
+            self.assertEqual([each[0].item() for each in saved], [0, 1, 2, 3])
+        with self.subTest("a conjugate has the address of its original"):
+            phases = torch.tensor([1j]).cuda()
+            saved = simplifier.simplify([phases, phases.conj()], "phases")
+            self.assertIsNot(*saved)  # the mock's copies ignore a conjugation
 
     def test_an_outer_step_waits_once_for_the_gpu(self):
         def work(mesh, model):

@@ -98,6 +98,7 @@ class Simplifier:
         self._copied: dict[int, object] = {}  # for deepcopy, which keeps tied weights tied
         self._numbers = itertools.count()  # numbers the values, for the keys of `types`
         self._on_cpu: dict[tuple[object, ...], torch.Tensor] = {}  # keeps tied weights tied
+        self._originals: list[torch.Tensor] = []  # of those, so that no address is used again
 
     def simplify(self, value: object, path: str) -> Any:
         """Returns the plain form. Raises a TypeError that names an unsupported value by its `path`.
@@ -204,11 +205,15 @@ class Simplifier:
             return copy.deepcopy(tensor, self._copied) if is_plain else tensor.clone()
         if tensor.device.type == "cpu" or hasattr(tensor, "placements"):
             return tensor
-        if tensor.is_sparse:
+        # The address does not identify the values of a sparse tensor, of a wrapper subclass such as
+        # torchao's (it is always 0), or of a view that conjugates or negates them.
+        has_address = str(tensor.layout) == "torch.strided" and tensor.data_ptr() != 0
+        if not has_address or tensor.is_conj() or tensor.is_neg():
             return tensor.cpu()
         key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
         if key not in self._on_cpu:
             self._on_cpu[key] = tensor.cpu()
+            self._originals.append(tensor)
         return self._on_cpu[key]
 
 
