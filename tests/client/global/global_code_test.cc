@@ -23,6 +23,7 @@
 #include "client/src/global/optimizer/outer_step.h"
 #include "client/src/global/optimizer/vector_math.h"
 #include "client/src/global/protocol/rate_cap.h"
+#include "client/src/global/state/global_model.h"
 #include "client/src/weights/code_kernels.h"
 #include "client/src/weights/kernels.h"
 
