@@ -21,10 +21,6 @@
 //   the largest values that it has seen, so a request in one reaches all replicas.
 //
 // Enter comes first, then Step after each training step, and Consensus before a save or at the end.
-// `plan_` is the planner's newest plan. `weights_`, `sum_` and `round_status_` pass the current
-// call's weights, result and error between Drive and OnStage. `record_` is the record that came
-// with other replicas' weights, and `fetched_` one that the planner has asked for. Warnings collect
-// in `pending_` until the next Step returns them. `share_at_` is when the blob is renewed next.
 #include "client/src/api/course_calls.h"
 
 #include <algorithm>
@@ -149,8 +145,8 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
   // Without a daemon the replica trains alone. If the run needs several, the first Step warns of
   // that.
   if (const uint32_t wanted = attachment_->replicas_min(); !status.ok() && wanted > 1) {
-    pending_ = "the run needs " + std::to_string(wanted) + " replicas, but " + status.message +
-               ". Set options.requires_daemon to make this an error";
+    pending_warnings_ = "the run needs " + std::to_string(wanted) + " replicas, but " +
+                        status.message + ". Set options.requires_daemon to make this an error";
   }
 
   weightmesh_event event = EventOf(WEIGHTMESH_EVENT_AFTER_ENTRY);
@@ -163,11 +159,11 @@ Status CourseCalls::Enter(const weightmesh_course_options* given, const weightme
     // The blob was fetched before the wait for the first round, so its record may be outdated.
     if (const auto newer = FetchRecord(); newer.has_value()) record_ = newer;
   } else if (event.has_founded == 0) {
-    // No other replica has supplied a step or marks. Describe reads both from the attachment, so
+    // No other replica has supplied a step or marks. FillEvent reads both from the attachment, so
     // the attachment gets the planner's own first.
-    (void)Prepare();
+    (void)PrepareSync();
   }
-  Describe(status, &event);
+  FillEvent(status, &event);
   weightmesh_round rounds = {};
   if (Status driven = Drive(event, weights, &rounds); !driven.ok()) status = driven;
   // The seed for the replica's data depends on the step at which it has entered.
@@ -201,7 +197,7 @@ Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
   const bool has_skipped = result->rejoined == 0 && plan_.step > unskipped_step;
   plan_.skipped = has_skipped ? plan_.step - unskipped_step : 0;
   if (Clock::now() >= share_at_) ShareRecord();
-  warning_ = std::exchange(pending_, "");
+  warning_ = std::exchange(pending_warnings_, "");
   result->warning = warning_.empty() ? nullptr : warning_.c_str();
   return status;
 }
@@ -211,17 +207,18 @@ Status CourseCalls::Step(const weightmesh_weights* weights, uint64_t stop,
 Status CourseCalls::Drive(const weightmesh_event& event, const weightmesh_weights* weights,
                           weightmesh_round* sum) {
   weights_ = weights;
-  sum_ = sum;
+  rounds_total_ = sum;
   round_status_ = {};
   Status status = CourseDriver(&planner_, &plan_, this).Drive(event);
   weights_ = nullptr;
-  if (asks_to_stop_) RequestStop();  // a rejoin replaces the marks, so the request is set again
+  if (has_requested_stop_)
+    RequestStop();  // a rejoin replaces the marks, so the request is set again
   return status;
 }
 
 // Sets the mark that asks all replicas to stop. It spreads with the next rounds.
 void CourseCalls::RequestStop() {
-  asks_to_stop_ = true;
+  has_requested_stop_ = true;
   plan_.marks[MaxRegisters::kStop] = 1;
   MaxRegisters stop;
   stop[MaxRegisters::kStop] = 1;
@@ -246,8 +243,8 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
       training_began_ = Clock::now();
       return round_status_;  // reported only now, so that the planner has seen a failed round, too
     case WEIGHTMESH_STAGE_RECORD:
-      fetched_ = FetchRecord();
-      event->record = fetched_.has_value() ? &*fetched_ : nullptr;
+      fetched_record_ = FetchRecord();
+      event->record = fetched_record_.has_value() ? &*fetched_record_ : nullptr;
       break;
     case WEIGHTMESH_STAGE_NOTICE:
       Warn(plan_.notice);
@@ -262,7 +259,7 @@ Status CourseCalls::OnStage(weightmesh_stage stage, weightmesh_event* event) {
 // weights have arrived, or goes on in the background.
 Status CourseCalls::Exchange(weightmesh_event* event) {
   // The error INVALID ends the call at once. Any other is kept in `round_status_` until FINISH.
-  if (Status status = Prepare(); !status.ok()) return status;
+  if (Status status = PrepareSync(); !status.ok()) return status;
   weightmesh_round round = {};
   round_status_ = planner_.settings().waits_for_round() ? attachment_->Exchange(weights_, &round)
                                                         : attachment_->Step(weights_, &round);
@@ -271,11 +268,11 @@ Status CourseCalls::Exchange(weightmesh_event* event) {
   record_ = TakeRecord(&round.blob, &round.blob_bytes);
   event->rejoined = round.rejoined;
   event->round = round.round;
-  Describe(round_status_, event);
+  FillEvent(round_status_, event);
   event->has_arrived = round.pulls[WEIGHTMESH_ARRIVED] != 0;
   event->transfer_seconds = round.transfer_seconds;
   if (round.rejoined != 0) share_at_ = {};  // the record has changed, so it is shared at once
-  AddRound(round, sum_);
+  AddRound(round, rounds_total_);
   return {};
 }
 
@@ -313,7 +310,7 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
   if (plan_.advice == WEIGHTMESH_LOOP_LAGS)
     return {WEIGHTMESH_NO_CONSENSUS,
             "the other replicas have had this consensus already: train on"};
-  if (status.ok()) status = Prepare();
+  if (status.ok()) status = PrepareSync();
   if (!status.ok()) return status;
   ShareRecord();
   status = client::Consensus(attachment_).Run(weights, epsilon, timeout_ms, result);
@@ -324,14 +321,14 @@ Status CourseCalls::ConsensusOnce(const weightmesh_weights* weights, uint64_t st
   event.agreed_step = result->step;
   event.has_agreed = status.ok();
   record_ = result->joined != 0 ? FetchRecord() : std::nullopt;
-  Describe(status, &event);
+  FillEvent(status, &event);
   share_at_ = {};
   const Status driven = Drive(event, nullptr, nullptr);
   return driven.ok() ? status : driven;
 }
 
 // Tells the attachment the step, the marks and the outer optimizer's settings for the next sync.
-Status CourseCalls::Prepare() {
+Status CourseCalls::PrepareSync() {
   Status status = attachment_->SetStep(plan_.step, plan_.marks);
   if (!status.ok() || planner_.settings().fragments == 0) return status;
   const weightmesh_streaming streaming = planner_.Streaming();
@@ -339,7 +336,7 @@ Status CourseCalls::Prepare() {
 }
 
 // Fills `event` with what the attachment knows after a sync that has ended with `status`.
-void CourseCalls::Describe(const Status& status, weightmesh_event* event) {
+void CourseCalls::FillEvent(const Status& status, weightmesh_event* event) {
   weightmesh_totals totals;
   (void)attachment_->Stats(&totals);  // a replica that is alone gets them, too
   event->in_mesh = IsConnected(status);
@@ -376,7 +373,7 @@ void CourseCalls::ShareRecord() {
 // Queues a warning for the result of the next Step.
 void CourseCalls::Warn(const char* text) {
   if (text == nullptr || *text == '\0') return;
-  pending_.append(pending_.empty() ? "" : "\n").append(text);
+  pending_warnings_.append(pending_warnings_.empty() ? "" : "\n").append(text);
 }
 
 }  // namespace weightmesh::client

@@ -52,7 +52,7 @@ class CourseCalls final : private CourseDriver::Trainer {
   // Asks all replicas to stop, as for early stopping. The request spreads with the next rounds.
   void RequestStop();
   // Whether any replica has called RequestStop.
-  bool should_stop() const { return asks_to_stop_ || plan_.marks[MaxRegisters::kStop] != 0; }
+  bool should_stop() const { return has_requested_stop_ || plan_.marks[MaxRegisters::kStop] != 0; }
   const weightmesh_plan& plan() const { return plan_; }
   weightmesh_record Record() const { return planner_.Record(); }
 
@@ -68,9 +68,9 @@ class CourseCalls final : private CourseDriver::Trainer {
   Status Exchange(weightmesh_event* event);
   // Tells the attachment the step, the shared words (`marks`) and the outer optimizer's settings
   // for the next round or consensus.
-  Status Prepare();
+  Status PrepareSync();
   // Completes `event` with record_, and with what the attachment knows after a call.
-  void Describe(const Status& status, weightmesh_event* event);
+  void FillEvent(const Status& status, weightmesh_event* event);
   // These two get another replica's record, and offer this replica's to the others.
   std::optional<weightmesh_record> FetchRecord();
   void ShareRecord();
@@ -81,15 +81,15 @@ class CourseCalls final : private CourseDriver::Trainer {
   weightmesh_plan plan_ = {};
   // These belong to the call that is under way.
   const weightmesh_weights* weights_ = nullptr;
-  weightmesh_round* sum_ = nullptr;
+  weightmesh_round* rounds_total_ = nullptr;
   Status round_status_;
-  std::optional<weightmesh_record> record_;   // the one that came with other replicas' weights
-  std::optional<weightmesh_record> fetched_;  // the one that the planner has asked for
+  std::optional<weightmesh_record> record_;  // the one that came with other replicas' weights
+  std::optional<weightmesh_record> fetched_record_;  // the one that the planner has asked for
   Clock::time_point training_began_;
   Clock::time_point share_at_;  // when the record in the blob is renewed next
-  bool asks_to_stop_ = false;
-  std::string pending_;  // warnings for the result of the next step
-  std::string warning_;  // keeps the text of the last result alive
+  bool has_requested_stop_ = false;
+  std::string pending_warnings_;  // warnings for the result of the next step
+  std::string warning_;           // keeps the text of the last result alive
 };
 
 }  // namespace weightmesh::client

@@ -44,14 +44,14 @@ struct WatchedRound {
 
 class SameDataWatch {
  public:
-  explicit SameDataWatch(const SameDataOptions& options) : terms_(options) {}
+  explicit SameDataWatch(const SameDataOptions& options) : options_(options) {}
 
   // False after a finding, and between sessions. Call See only while it is true.
   bool is_watching() const { return !has_found_ && rounds_ >= session_.first_round; }
   bool is_first_session() const { return session_.first_round == 0; }
   // Takes the samples of one tensor in this round. The same `number` must always mean the same
   // weights.
-  void See(size_t number, const SampledTurn& turn);
+  void See(size_t number, const SampledSync& sync);
   // Call it after every round, also between sessions. Returns true, once, if the replicas train on
   // the same batches.
   bool EndRound(const WatchedRound& round);
@@ -67,7 +67,7 @@ class SameDataWatch {
     uint32_t growing = 0;  // those of them that are further from 0 than at first
   };
   // The state of one tensor.
-  struct Sample {
+  struct TensorState {
     std::vector<float> first;  // its samples at the start of the session
     std::vector<float> last_moves;
     Sums sums;
@@ -76,14 +76,14 @@ class SameDataWatch {
   };
   struct Session {
     uint64_t first_round = 0;
-    std::vector<Sample> samples;
-    // A *look* collects votes until enough weights have moved.
+    std::vector<TensorState> tensors;
+    // A *check* collects votes until enough weights have moved.
     std::vector<double> ratios;
     uint32_t moved = 0;
-    uint32_t looks = 0;
-    uint32_t near_looks = 0;     // looks in a row with a small ratio
-    std::vector<double> shares;  // each tensor's share of common noise in this sync
-    double evidence = 0;         // the cumulative sum (CUSUM) of those shares above a limit
+    uint32_t checks = 0;
+    uint32_t suspicious_checks = 0;  // checks in a row with a small ratio
+    std::vector<double> shares;      // each tensor's share of common noise in this sync
+    double evidence = 0;             // the cumulative sum (CUSUM) of those shares above a limit
   };
 
   void Vote(const Sums& sums);
@@ -93,7 +93,7 @@ class SameDataWatch {
   bool JudgeNoise(const WatchedRound& round);
   void PauseIfDue();
 
-  const SameDataOptions terms_;
+  const SameDataOptions options_;
   Session session_;
   uint64_t rounds_ = 0;
   uint64_t judged_step_ = 0;   // of the last JudgeNoise

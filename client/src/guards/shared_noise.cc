@@ -1,9 +1,9 @@
 // Estimates how much of its gradient noise a replica shares with its peers. That is nearly all of
 // it if they train on the same batches, which the user should be warned of.
 //
-// At each sync (a *turn*), See gets samples of one tensor's *move*, the change by training, and of
+// At each sync, See gets samples of one tensor's *move*, the change by training, and of
 // its *pull*, which is alpha times the distance to the peers. The *noise* is what remains of the
-// move after a least-squares fit to the moves and pulls of the last turns, by modified
+// move after a least-squares fit to the moves and pulls of the last syncs, by modified
 // Gram-Schmidt.
 //
 // Noise that the peers lack moves this replica away from them, and the pull then opposes it. So
@@ -26,7 +26,7 @@ constexpr size_t kFittedWeightsMin = 64;
 constexpr float kResidualShareMin = 1e-4f;
 // A move continues the last ones if its cosine with their sum is above this.
 constexpr float kOnwardCosineMin = 0.15f;
-// With large batches the weights follow a smooth path, which several turns predict much better than
+// With large batches the weights follow a smooth path, which several syncs predict much better than
 // one. Real noise cannot be predicted. So the residual counts as noise only if the whole fit leaves
 // at least this share of what a fit to the last move alone leaves.
 constexpr float kUnpredictedShareMin = 0.4f;
@@ -52,23 +52,23 @@ void AddMultiple(float factor, std::span<const float> from, std::span<float> to)
 
 }  // namespace
 
-// Adds a turn to the history, and returns the estimate. Returns nothing if there are too few turns
+// Adds a sync to the history, and returns the estimate. Returns nothing if there are too few syncs
 // or weights. `scratch` only saves allocations.
-std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, double alpha,
+std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledSync& sync, double alpha,
                                                       std::vector<float>* scratch) {
-  constexpr size_t kRows = 2 * (kFittedTurns + 1);
-  const size_t count = turn.before.size();
+  constexpr size_t kRows = 2 * (kFittedSyncs + 1);
+  const size_t count = sync.before.size();
   if (count < kFittedWeightsMin) return std::nullopt;
-  // Rows 0 and 1 are this turn's moves and pulls, rows 2 and 3 the previous turn's, and so on.
+  // Rows 0 and 1 are this sync's moves and pulls, rows 2 and 3 the previous sync's, and so on.
   history_.resize(kRows * count);
   std::shift_right(history_.begin(), history_.end(), static_cast<ptrdiff_t>(2 * count));
   for (size_t i = 0; i < count; ++i) {
-    history_[i] = turn.published[i] - turn.before[i];
-    history_[count + i] = turn.pulls[i];
+    history_[i] = sync.published[i] - sync.before[i];
+    history_[count + i] = sync.pulls[i];
   }
-  ++turns_;
+  ++syncs_;
   // If there is no pull at all, the peer's values may not have arrived.
-  if (turns_ <= kFittedTurns || SquaredLength(turn.pulls) == 0) return std::nullopt;
+  if (syncs_ <= kFittedSyncs || SquaredLength(sync.pulls) == 0) return std::nullopt;
 
   *scratch = history_;
   const auto row = [&](size_t k) { return std::span(*scratch).subspan(k * count, count); };
@@ -78,7 +78,7 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, d
   for (size_t k = 2; k < kRows; k += 2) AddMultiple(1, row(k), path);
   const float move = SquaredLength(noise);
   const float lengths = std::sqrt(move) * std::sqrt(SquaredLength(path));
-  const bool goes_on = InnerProduct(noise, path) > kOnwardCosineMin * lengths;
+  const bool keeps_direction = InnerProduct(noise, path) > kOnwardCosineMin * lengths;
 
   // Projects each earlier row out of the later ones and out of the move.
   float innovation = move;  // the squared residual after the previous move alone
@@ -94,9 +94,10 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledTurn& turn, d
   const float residual = SquaredLength(noise);
   if (!(residual > kUnpredictedShareMin * innovation && residual > kResidualShareMin * move))
     return Estimate{};
-  const double share = 1 + InnerProduct(noise, turn.pulls) / (alpha * residual);
-  return std::isfinite(share) ? Estimate{.share = share, .has_noise = true, .goes_on = goes_on}
-                              : Estimate{};
+  const double share = 1 + InnerProduct(noise, sync.pulls) / (alpha * residual);
+  return std::isfinite(share)
+             ? Estimate{.share = share, .has_noise = true, .keeps_direction = keeps_direction}
+             : Estimate{};
 }
 
 }  // namespace weightmesh::client

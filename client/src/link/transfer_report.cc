@@ -12,9 +12,9 @@
 namespace weightmesh::client {
 
 std::string TransferReport::Describe(const control_page::ControlPage& page, Clock::time_point now) {
-  const Look reading = {now, page.pulses.load(), page.bytes_landed.load()};
+  const Reading reading = {now, page.pulses.load(), page.bytes_landed.load()};
   const uint64_t due = page.bytes_due.load();
-  const Look before = std::exchange(last_, reading);
+  const Reading before = std::exchange(last_, reading);
   // A new wait has begun if the count has fallen, or if this was not called for a while.
   const bool is_same_wait = before.landed > 0 && reading.landed >= before.landed &&
                             now - before.at < 2 * kProgressInterval;

@@ -20,14 +20,14 @@ class TransferReport {
 
  private:
   // The daemon's counters at one time.
-  struct Look {
+  struct Reading {
     Clock::time_point at;
     uint64_t pulses = 0;  // rises while the daemon keeps the counters current
     uint64_t landed = 0;  // the bytes that have arrived
   };
 
-  Look first_;  // the first one of the present wait
-  Look last_;
+  Reading first_;  // the first one of the present wait
+  Reading last_;
 };
 
 }  // namespace weightmesh::client

@@ -14,8 +14,9 @@
 // - `deliveries_` and `mixes_` belong to the caller. By segment, they have the peer's data (a null
 //   `snapshot` means none), and the outcome and distance of its mix.
 // - `newest_` and `previous_` are this replica's last two rounds, each with its snapshot's slot.
-// - `guard_` learns the usual distance, and answers IsFar.
-// - `finding_` and `anomaly_` collect what this round has shown, for `guard_` and for the user.
+// - `jump_guard_` learns the usual distance, and answers IsFar.
+// - `finding_` and `anomaly_` collect what this round has shown, for `jump_guard_` and for the
+// user.
 // - `training_moves_` exists only in a *consensus*, a series of rounds without training.
 #include "client/src/round/round_guard.h"
 
@@ -29,17 +30,17 @@ namespace weightmesh::client {
 
 // A round begins. The guard remembers the last two snapshots, to compare them if a segment is far.
 void RoundGuard::Published(const OwnRound& round) {
-  guard_.BeginRound(round.step - std::min(round.step, newest_.step));
+  jump_guard_.BeginRound(round.step - std::min(round.step, newest_.step));
   previous_ = newest_;
   newest_ = round;
   finding_ = JumpGuard::Finding::kCalm;
   anomaly_ = Anomaly::kNone;
 }
 
-// `largest` is the largest squared distance that was mixed, from which `guard_` learns. Returns
-// what was wrong in this round. This replica's own fault takes precedence over a peer's.
+// `largest` is the largest squared distance that was mixed, from which `jump_guard_` learns.
+// Returns what was wrong in this round. This replica's own fault takes precedence over a peer's.
 Anomaly RoundGuard::EndRound(double largest) {
-  guard_.EndRound(finding_, largest);
+  jump_guard_.EndRound(finding_, largest);
   const bool is_other = anomaly_ == Anomaly::kNone && finding_ == JumpGuard::Finding::kOtherIsFar;
   return is_other ? Anomaly::kOtherIsFar : anomaly_;
 }
@@ -48,27 +49,27 @@ Anomaly RoundGuard::EndRound(double largest) {
 Status RoundGuard::Guard(const Weights& weights) {
   const auto is_suspect = [this](const SegmentMix& mix) {
     return mix.outcome == Outcome::kArrived &&
-           (!std::isfinite(mix.difference_squared) || guard_.IsFar(mix.difference_squared));
+           (!std::isfinite(mix.difference_squared) || jump_guard_.IsFar(mix.difference_squared));
   };
   if (std::none_of(mixes_.begin(), mixes_.end(), is_suspect)) return {};
   if (Status status = model_.processor->FindNonFinite(weights, non_finite_); !status.ok())
     return status;
   // By segment: the peer's values to take, and the own snapshot of those that are finite but far.
-  std::vector<Delivery> healers(mixes_.size());
+  std::vector<Delivery> replacements(mixes_.size());
   std::vector<Delivery> own(mixes_.size());
   double distance = 0;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     if (!is_suspect(mixes_[segment])) continue;
     if (non_finite_[segment] != 0) {
-      healers[segment] = deliveries_[segment];
+      replacements[segment] = deliveries_[segment];
       anomaly_ = Anomaly::kNotFinite;
-    } else if (guard_.IsFar(mixes_[segment].difference_squared)) {
+    } else if (jump_guard_.IsFar(mixes_[segment].difference_squared)) {
       own[segment] = OwnSnapshot(newest_, segment);
       distance += mixes_[segment].difference_squared;
     }
   }
   // One bad value of a gradient may leave NaN in some segments, and huge values in others.
-  bool is_own_fault = anomaly_ != Anomaly::kNone || guard_.is_quarantined();
+  bool is_own_fault = anomaly_ != Anomaly::kNone || jump_guard_.is_quarantined();
   Status status;
   if (distance != 0 && !is_own_fault)
     status = ExplainsDistance(own, distance, weights, &is_own_fault);
@@ -78,7 +79,7 @@ Status RoundGuard::Guard(const Weights& weights) {
     for (size_t segment = 0; segment < own.size(); ++segment) {
       if (own[segment].snapshot == nullptr) continue;
       mixes_[segment].outcome = Outcome::kRefused;
-      guard_.SeeFarSource(deliveries_[segment].key.round);
+      jump_guard_.SeeFarSource(deliveries_[segment].key.round);
     }
     return status.ok() ? model_.processor->Replace(own, weights) : status;
   }
@@ -91,15 +92,15 @@ Status RoundGuard::Guard(const Weights& weights) {
   }
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     if (distance != 0 && mixes_[segment].outcome == Outcome::kArrived) {
-      healers[segment] = deliveries_[segment];
+      replacements[segment] = deliveries_[segment];
     }
-    if (healers[segment].snapshot == nullptr) continue;
+    if (replacements[segment].snapshot == nullptr) continue;
     // A consensus, which runs rounds until all replicas are close, must not end with this one.
     mixes_[segment].difference_squared = std::numeric_limits<double>::infinity();
     // The segment no longer contains that training, so its move must not be blamed again.
     if (training_moves_.has_value() && !training_moves_->empty()) (*training_moves_)[segment] = 0;
   }
-  return status.ok() ? model_.processor->Replace(healers, weights) : status;
+  return status.ok() ? model_.processor->Replace(replacements, weights) : status;
 }
 
 // Describes a segment of this replica's own snapshot as if it had come from a peer.
@@ -139,8 +140,8 @@ Status RoundGuard::MeasureMoves(const std::vector<Delivery>* segments, const Wei
 Status RoundGuard::MeasureLastTraining(const Weights& weights) {
   std::vector<double>& moves = training_moves_.emplace();
   Status status = MeasureMoves(nullptr, weights, &moves);
-  has_jumped_ =
-      std::any_of(moves.begin(), moves.end(), [this](double move) { return guard_.IsFar(move); });
+  has_jumped_ = std::any_of(moves.begin(), moves.end(),
+                            [this](double move) { return jump_guard_.IsFar(move); });
   return status;
 }
 
@@ -177,26 +178,27 @@ Status RoundGuard::ExplainsDistance(const std::vector<Delivery>& far, double dis
 // sources move just as far, as after a rise of the learning rate. The JumpGuard then accepts such
 // moves.
 Status RoundGuard::WatchSources(const Weights& weights) {
-  // `taken_` has the distance of each segment at the last jump, and counts if that was just now.
-  std::vector<double> before = std::exchange(taken_, std::vector<double>(mixes_.size()));
-  if (taken_round_ != previous_.round) before.clear();
-  taken_round_ = newest_.round;
+  // `jump_distances_` has the distance of each segment at the last jump, and counts if that was
+  // just now.
+  std::vector<double> before = std::exchange(jump_distances_, std::vector<double>(mixes_.size()));
+  if (jump_round_ != previous_.round) before.clear();
+  jump_round_ = newest_.round;
   std::vector<Delivery> sources(mixes_.size());
   JumpGuard::Repeat repeat;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     if (mixes_[segment].outcome != Outcome::kArrived) continue;
-    taken_[segment] = mixes_[segment].difference_squared;
+    jump_distances_[segment] = mixes_[segment].difference_squared;
     if (before.empty() || before[segment] == 0) continue;
     sources[segment] = deliveries_[segment];
     repeat.before += before[segment];
-    repeat.difference += taken_[segment];
-    repeat.largest = std::max(repeat.largest, taken_[segment]);
+    repeat.difference += jump_distances_[segment];
+    repeat.largest = std::max(repeat.largest, jump_distances_[segment]);
   }
   if (repeat.before == 0) return {};
   std::vector<double> moves;
   Status status = Measure(sources, previous_, weights, &moves);
   repeat.since = std::accumulate(moves.begin(), moves.end(), 0.0);
-  if (status.ok() && !moves.empty()) guard_.SeeRepeat(repeat);
+  if (status.ok() && !moves.empty()) jump_guard_.SeeRepeat(repeat);
   return status;
 }
 

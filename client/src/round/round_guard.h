@@ -60,7 +60,7 @@ class RoundGuard {
   // Whether the training before this consensus has ended with a jump.
   bool has_jumped() const { return has_jumped_; }
   // Whether this replica has jumped lately, so that nobody may read its next snapshot.
-  bool withholds() const { return guard_.is_quarantined(); }
+  bool withholds() const { return jump_guard_.is_quarantined(); }
   uint64_t newest_step() const { return newest_.step; }
 
  private:
@@ -87,10 +87,10 @@ class RoundGuard {
   std::vector<uint8_t> non_finite_;  // by segment
   OwnRound newest_;
   OwnRound previous_;
-  JumpGuard guard_;
+  JumpGuard jump_guard_;
   // By segment: the distance at which this replica took the peer's values after its own jump, or 0.
-  std::vector<double> taken_;
-  uint64_t taken_round_ = 0;
+  std::vector<double> jump_distances_;
+  uint64_t jump_round_ = 0;
   // What the current round has shown.
   JumpGuard::Finding finding_ = JumpGuard::Finding::kCalm;
   Anomaly anomaly_ = Anomaly::kNone;

@@ -2,7 +2,7 @@
 // replica that joins. The member with the highest rank is the *winner*, and the others get its
 // bytes. The bytes are numbered *parts*, which the trainer's callbacks read and write.
 //
-// 1. Each member hashes its parts into a *manifest* of sizes and checksums (Describe).
+// 1. Each member hashes its parts into a *manifest* of sizes and checksums (ComputeManifest).
 // 2. The winner's manifest is sent first, as part 0. So on the wire, the trainer's part k is k + 1.
 // 3. Each member tells its daemon which parts differ from its own (Compare).
 // 4. The daemons move those in *chunks*, through the slots of a shared-memory *window*. They give
@@ -11,10 +11,8 @@
 // Each chunk has a checksum against damage on one hop, and each part has one from end to end.
 //
 // A member constructs a Transfer, calls KeepAlive while it prepares its parts, and then Run.
-// - `own_` is its own manifest, and `manifest_` the winner's, once that has arrived.
 // - `piece_` holds the last bytes read from the trainer, of which `piece_used_` have been sent.
 // - `window_` is empty until Open has connected `channel_`, the socket to the daemon.
-// - `changed_` is an error if an own part has changed while it was sent.
 #include "client/src/transfer/transfer.h"
 
 #include <algorithm>
@@ -40,7 +38,7 @@ uint64_t ChunkChecksum(const transfer::Task& task, std::span<const std::byte> ch
 }
 
 // Turns the return value of a trainer's callback into a status.
-Status Called(const char* callback, int result) {
+Status StatusOfCallback(const char* callback, int result) {
   if (result == 0) return {};
   return {WEIGHTMESH_INTERRUPTED, std::string("transfer.") + callback + " ended the transfer"};
 }
@@ -79,13 +77,14 @@ Status PartsOf(const weightmesh_transfer& given, Parts* parts) {
   }
   parts->sizes.assign(given.sizes, given.sizes + given.parts);
   parts->read = [given](uint64_t part, uint64_t offset, std::span<std::byte> to) {
-    return Called("read", given.read(part, offset, to.data(), to.size(), given.context));
+    return StatusOfCallback("read", given.read(part, offset, to.data(), to.size(), given.context));
   };
   parts->wants = [given](uint64_t part, uint64_t size) {
     return given.wants(part, size, given.context) != 0;
   };
   parts->write = [given](uint64_t part, uint64_t offset, std::span<const std::byte> from) {
-    return Called("write", given.write(part, offset, from.data(), from.size(), given.context));
+    return StatusOfCallback("write",
+                            given.write(part, offset, from.data(), from.size(), given.context));
   };
   if (given.window_bytes != 0)
     parts->piece_bytes_max = std::min(parts->piece_bytes_max, given.window_bytes);
@@ -133,7 +132,7 @@ Transfer::Transfer(const AttachPlan& plan, transfer::Request request, EndsWait e
       request_(std::move(request)) {
   request_.run_id = plan.request.run_id;
   request_.replica_name = plan.request.replica_name;
-  const auto ask = [](const char*, void* context) {
+  const auto on_progress = [](const char*, void* context) {
     const Transfer& self = *static_cast<Transfer*>(context);
     const auto text = [](uint64_t bytes) {
       return RoundedNumber(static_cast<double>(bytes) / 1e6);
@@ -142,7 +141,7 @@ Transfer::Transfer(const AttachPlan& plan, transfer::Request request, EndsWait e
         " [" + text(self.bytes_taken_) + " of " + text(self.bytes_wanted_) + " MB]";
     return self.ends_wait_(self.bytes_wanted_ > 0 ? done : "") ? 1 : 0;
   };
-  if (ends_wait_ != nullptr) channel_.progress().Set(ask, this);
+  if (ends_wait_ != nullptr) channel_.progress().Set(on_progress, this);
 }
 
 Transfer::~Transfer() {
@@ -209,7 +208,7 @@ Status Transfer::Run(const Parts& parts) {
   parts_ = &parts;
   Status status = DoTasks();
   channel_.Close();
-  if (!changed_.ok()) status = changed_;
+  if (!changed_part_error_.ok()) status = changed_part_error_;
   parts.end(status);
   return status;
 }
@@ -220,7 +219,7 @@ Status Transfer::DoTasks() {
   PartHash taken;
   uint64_t arrivals = 0;
   Status status = KeepAlive();
-  if (status.ok()) status = Describe(&filled);
+  if (status.ok()) status = ComputeManifest(&filled);
   for (int damaged = 0; status.ok() && damaged < kDamagedInARowMax;) {
     if (channel_.progress().EndsWait()) return Interrupted();
     attach::MessageType type;
@@ -234,8 +233,8 @@ Status Transfer::DoTasks() {
     const bool fits_window =
         task.slot < window_.size() / transfer::kSlotBytes && task.bytes <= transfer::kChunkBytes;
     const bool is_manifest = task.part == 0;
-    const bool fits_parts =
-        is_manifest ? task.bytes == std::span(own_).size_bytes() : task.part <= own_.size();
+    const bool fits_parts = is_manifest ? task.bytes == std::span(own_manifest_).size_bytes()
+                                        : task.part <= own_manifest_.size();
     if (!fits_window || !fits_parts) return StatusOfEnd("");
     const std::span<std::byte> chunk =
         window_.subspan(task.slot * transfer::kSlotBytes, task.bytes);
@@ -274,17 +273,17 @@ Status Transfer::ReadPiece(uint64_t part, uint64_t offset) {
 }
 
 // Computes this member's manifest.
-Status Transfer::Describe(PartHash* hash) {
-  own_.resize(parts_->sizes.size());
-  for (size_t part = 0; part < own_.size(); ++part) {
-    while (own_[part].bytes < parts_->sizes[part]) {
-      Status status = ReadPiece(part, own_[part].bytes);
+Status Transfer::ComputeManifest(PartHash* hash) {
+  own_manifest_.resize(parts_->sizes.size());
+  for (size_t part = 0; part < own_manifest_.size(); ++part) {
+    while (own_manifest_[part].bytes < parts_->sizes[part]) {
+      Status status = ReadPiece(part, own_manifest_[part].bytes);
       if (status.ok()) status = KeepAlive();
       if (!status.ok()) return status;
-      own_[part] = hash->Add(own_[part].bytes, piece_);
+      own_manifest_[part] = hash->Add(own_manifest_[part].bytes, piece_);
     }
   }
-  manifest_ = own_;
+  winner_manifest_ = own_manifest_;
   return {};
 }
 
@@ -292,7 +291,7 @@ Status Transfer::Describe(PartHash* hash) {
 // manifest, it is still sent, so that the receiver finds that out, too.
 Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, PartHash* hash) {
   if (task.part == 0) {
-    std::memcpy(chunk.data(), own_.data(), chunk.size());
+    std::memcpy(chunk.data(), own_manifest_.data(), chunk.size());
     return {};
   }
   const uint64_t part = task.part - 1;
@@ -305,7 +304,8 @@ Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, Pa
     done += bytes;
     piece_used_ += bytes;
   }
-  if (!hash->Check(task.offset, chunk, own_[part])) changed_ = Invalid(ChangedText(part));
+  if (!hash->Check(task.offset, chunk, own_manifest_[part]))
+    changed_part_error_ = Invalid(ChangedText(part));
   return {};
 }
 
@@ -313,11 +313,11 @@ Status Transfer::Fill(const transfer::Task& task, std::span<std::byte> chunk, Pa
 Status Transfer::Take(const transfer::Task& task, std::span<const std::byte> chunk,
                       PartHash* hash) {
   if (task.part == 0) {
-    std::ranges::copy(chunk, std::as_writable_bytes(std::span(manifest_)).begin());
+    std::ranges::copy(chunk, std::as_writable_bytes(std::span(winner_manifest_)).begin());
     return {};
   }
   const uint64_t part = task.part - 1;
-  if (!hash->Check(task.offset, chunk, manifest_[part])) return Alone(ChangedText(part));
+  if (!hash->Check(task.offset, chunk, winner_manifest_[part])) return Alone(ChangedText(part));
   bytes_taken_ += chunk.size();
   Status status;
   for (size_t done = 0; status.ok() && done < chunk.size(); done += parts_->piece_bytes_max) {
@@ -332,14 +332,14 @@ Status Transfer::Take(const transfer::Task& task, std::span<const std::byte> chu
 // answers.
 Status Transfer::Compare() {
   Report report{Report::Kind::kCompared};
-  for (uint32_t part = 0; part < own_.size(); ++part) {
-    const uint64_t size = manifest_[part].bytes;
+  for (uint32_t part = 0; part < own_manifest_.size(); ++part) {
+    const uint64_t size = winner_manifest_[part].bytes;
     report.sizes.push_back(size);
     if (size > transfer::kPartBytesMax) {
       return Refused(
           "the winner names a part of over 2^48 bytes: give all trainers the same release");
     }
-    if (own_[part] == manifest_[part]) continue;
+    if (own_manifest_[part] == winner_manifest_[part]) continue;
     const bool is_wanted = parts_->wants(part, size);
     if (is_wanted) {
       report.differences.wanted.push_back(part + 1);

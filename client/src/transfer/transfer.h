@@ -48,8 +48,8 @@ Parts PartInto(std::span<float> stage, bool* has_come);
 
 class Transfer {
  public:
-  // Called about once a second, and ends the transfer if it returns true. `done` is empty, or a
-  // text for the user that says how much has arrived.
+  // StatusOfCallback about once a second, and ends the transfer if it returns true. `done` is
+  // empty, or a text for the user that says how much has arrived.
   using EndsWait = std::function<bool(const std::string& done)>;
 
   // `plan` gives the socket and the names of `request`. `ends_wait` may be empty.
@@ -68,8 +68,8 @@ class Transfer {
 
   Status Open();
   Status DoTasks();
-  // Reads all own parts once, to compute own_.
-  Status Describe(PartHash* hash);
+  // Reads all own parts once, to compute own_manifest_.
+  Status ComputeManifest(PartHash* hash);
   // These two handle one chunk to send, and one that has arrived.
   Status Fill(const transfer::Task& task, std::span<std::byte> chunk, PartHash* hash);
   Status Take(const transfer::Task& task, std::span<const std::byte> chunk, PartHash* hash);
@@ -86,16 +86,16 @@ class Transfer {
   AttachChannel channel_;
   std::span<std::byte> window_;
   const Parts* parts_ = nullptr;
-  std::vector<transfer::ManifestEntry> own_;       // this member's manifest
-  std::vector<transfer::ManifestEntry> manifest_;  // the winner's
-  std::vector<std::byte> piece_;                   // the result of the last read
+  std::vector<transfer::ManifestEntry> own_manifest_;
+  std::vector<transfer::ManifestEntry> winner_manifest_;
+  std::vector<std::byte> piece_;  // the result of the last read
   size_t piece_used_ = 0;
   uint64_t bytes_wanted_ = 0;
   uint64_t bytes_taken_ = 0;
   Clock::time_point heartbeat_at_;
   // Not OK if an own part has changed while it was sent. The transfer goes on, so that the receiver
   // finds the wrong checksum, and Run reports this at the end.
-  Status changed_;
+  Status changed_part_error_;
 };
 
 }  // namespace weightmesh::client

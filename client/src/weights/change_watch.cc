@@ -2,8 +2,8 @@
 // steps, an outer optimizer adds momentum to the replicas' average at each sync, which multiplies
 // steady progress. It must not multiply the script's edits.
 //
-// At each sync, Look gets the same few hundred samples of the tensor at three times: `left` by the
-// previous sync, `published` after the local steps, and `now`, when the peers' weights have
+// At each sync, Observe gets the same few hundred samples of the tensor at three times: `left` by
+// the previous sync, `published` after the local steps, and `now`, when the peers' weights have
 // arrived. A change between the last two has happened *in flight*. It looks for three signs of an
 // edit:
 // - a *jump*, which is a move several times as large as usual;
@@ -12,10 +12,10 @@
 //
 // `sight.measure` covers all published values, and not only the samples: their extremes `low` and
 // `high`, and the largest single `move`. Between syncs the watch keeps:
-// - `local_move_` and `largest_move_`: the usual root mean square of a move, and the usual largest
-//   single move. Each is a Usual, a decaying maximum that BeginTurn scales up for a longer
+// - `rms_move_` and `largest_move_`: the usual root mean square of a move, and the usual largest
+//   single move. Each is a Usual, a decaying maximum that BeginInterval scales up for a longer
 //   interval.
-// - `low_` and `high_`: the known clamps. `last_` is the previous measure.
+// - `low_clamp_` and `high_clamp_`: the known clamps. `last_measure_` is the previous measure.
 // - `is_dense_`: training usually moves many of the samples, so that none moving means something.
 //
 // In the result, `is_training` false turns the momentum off, and `has_jumped` warns the user. `far`
@@ -135,7 +135,7 @@ void ChangeWatch::Usual::Learn(double size, double decay, bool is_outlier) {
   if (!(size > 0) || !std::isfinite(size)) return;
   if (is_outlier) size = std::min(size, 2 * size_);
   size_ = std::max(decay * size_, size);
-  size_a_step_ = std::max(decay * size_a_step_, size / steps_);
+  size_per_step_ = std::max(decay * size_per_step_, size / steps_);
   seen_ = std::min(seen_ + 1, kMovesSeenMin);
 }
 
@@ -148,50 +148,52 @@ bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFin
     return (measure.low < measure.high && HaveCollapsedTo(sight.left, sight.published, extreme)) ||
            (repeats && HasMovedTo(sight.left, sight.published, extreme));
   };
-  const std::optional<float> low_before = low_;
-  const std::optional<float> high_before = high_;
-  if (low_.has_value() && measure.low < *low_) low_.reset();
-  if (high_.has_value() && measure.high > *high_) high_.reset();
-  if (is_clamp(measure.low, last_.has_value() && last_->low == measure.low)) low_ = measure.low;
-  if (is_clamp(measure.high, last_.has_value() && last_->high == measure.high)) {
-    high_ = measure.high;
+  const std::optional<float> low_before = low_clamp_;
+  const std::optional<float> high_before = high_clamp_;
+  if (low_clamp_.has_value() && measure.low < *low_clamp_) low_clamp_.reset();
+  if (high_clamp_.has_value() && measure.high > *high_clamp_) high_clamp_.reset();
+  if (is_clamp(measure.low, last_measure_.has_value() && last_measure_->low == measure.low))
+    low_clamp_ = measure.low;
+  if (is_clamp(measure.high, last_measure_.has_value() && last_measure_->high == measure.high)) {
+    high_clamp_ = measure.high;
   }
-  last_ = measure;
+  last_measure_ = measure;
   // A clamp counts as reached only while other weights move. A constant tensor sits at its extremes
   // without any clamp.
   const bool is_alive = has_moved && measure.low < measure.high;
-  findings->low = {low_, is_alive && low_ == measure.low};
-  findings->high = {high_, is_alive && high_ == measure.high};
-  return (low_.has_value() && low_ != low_before) || (high_.has_value() && high_ != high_before);
+  findings->low = {low_clamp_, is_alive && low_clamp_ == measure.low};
+  findings->high = {high_clamp_, is_alive && high_clamp_ == measure.high};
+  return (low_clamp_.has_value() && low_clamp_ != low_before) ||
+         (high_clamp_.has_value() && high_clamp_ != high_before);
 }
 
 // Judges one sync of the tensor, and then learns its moves.
 // A hard batch can look like a jump, but is small compared with the weights. With
-// `heeds_small_jumps`, such a jump still counts as an edit.
-ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jumps) {
+// `counts_small_jumps`, such a jump still counts as an edit.
+ChangeFindings ChangeWatch::Observe(const TensorSight& sight, bool counts_small_jumps) {
   const auto steps = static_cast<double>(std::max<uint64_t>(sight.steps, 1));
   const double decay = std::pow(kUsualDecay, std::min(steps / kDecaySteps, 1.0));
-  local_move_.BeginTurn(steps);
-  largest_move_.BeginTurn(steps);
+  rms_move_.BeginInterval(steps);
+  largest_move_.BeginInterval(steps);
 
   ChangeFindings findings;
   const size_t samples = sight.left.size();
-  const size_t moved = CountMoved(sight.left, sight.published, kRoundingShare * local_move_.size());
+  const size_t moved = CountMoved(sight.left, sight.published, kRoundingShare * rms_move_.size());
   if (moved > 0) is_dense_ = 4 * moved >= samples;
   const bool stands_still = is_dense_ && moved == 0;
   const bool has_new_clamp = FindClamps(sight, moved > 0, &findings);
 
   // There are three levels of jump. One of the first two turns the momentum off, and the third
   // warns the user.
-  const JumpLimits beyond_usual = {local_move_.Limit(kJumpFactor),
+  const JumpLimits beyond_usual = {rms_move_.Limit(kJumpFactor),
                                    largest_move_.Limit(kSingleJumpFactor)};
   const double highest_value = std::max(-sight.measure.low, sight.measure.high);
   const double usual_value = RootMeanSquare(sight.left, {});
   const JumpLimits large = {std::max(beyond_usual.broad, kLargeShare * usual_value),
                             std::max(beyond_usual.single, kLargeSingleShare * highest_value)};
-  const JumpLimits& heeded = heeds_small_jumps ? beyond_usual : large;
+  const JumpLimits& heeded = counts_small_jumps ? beyond_usual : large;
   findings.far = static_cast<float>(std::min<double>(heeded.single, kLargestFp32));
-  const double spike = std::min(local_move_.Limit(kSpikeFactor), kSpikeShare * usual_value);
+  const double spike = std::min(rms_move_.Limit(kSpikeFactor), kSpikeShare * usual_value);
   const JumpLimits beyond_spike = {std::max(large.broad, spike), large.single};
   findings.has_jumped =
       beyond_spike.ArePassedBefore(sight) || beyond_spike.ArePassedInFlight(sight);
@@ -199,14 +201,15 @@ ChangeFindings ChangeWatch::Look(const TensorSight& sight, bool heeds_small_jump
   // The outer optimizer's state sees a jump in flight only at the next sync, so it counts twice.
   const bool was_changed = heeded.ArePassedBefore(sight) || jumped_in_flight_;
   jumped_in_flight_ = heeded.ArePassedInFlight(sight);
-  if (moved > 0) local_move_.Learn(RootMeanSquare(sight.published, sight.left), decay, was_changed);
+  if (moved > 0) rms_move_.Learn(RootMeanSquare(sight.published, sight.left), decay, was_changed);
   if (!stands_still) largest_move_.Learn(sight.measure.move, decay, was_changed);
 
   const auto [lowest, highest] = std::ranges::minmax(sight.now);
   const auto is_new_clamp = [&](float extreme, const std::optional<float>& known) {
     return known != extreme && HaveCollapsedTo(sight.published, sight.now, extreme);
   };
-  const bool is_clamped_in_flight = is_new_clamp(lowest, low_) || is_new_clamp(highest, high_);
+  const bool is_clamped_in_flight =
+      is_new_clamp(lowest, low_clamp_) || is_new_clamp(highest, high_clamp_);
   findings.is_training = sight.is_trained && !was_changed && !jumped_in_flight_ && !has_new_clamp &&
                          !is_clamped_in_flight && !stands_still;
   return findings;

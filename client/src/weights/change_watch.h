@@ -51,18 +51,18 @@ double CutSquared(std::span<const float> from, std::span<const float> to,
 class ChangeWatch {
  public:
   // Call it at each sync. A hard batch can look like a jump, but is small compared with the weights
-  // themselves. With `heeds_small_jumps`, such a jump still counts as an edit. REQUIRES: there is
+  // themselves. With `counts_small_jumps`, such a jump still counts as an edit. REQUIRES: there is
   // at least one sample.
-  ChangeFindings Look(const TensorSight& sight, bool heeds_small_jumps);
+  ChangeFindings Observe(const TensorSight& sight, bool counts_small_jumps);
 
  private:
   // The usual size of a move: a slowly decaying maximum, which one outlier raises only a little.
   class Usual {
    public:
     // The next move covers `steps` steps. More steps lead further, but fewer do not lower the size.
-    void BeginTurn(double steps) {
+    void BeginInterval(double steps) {
       steps_ = steps;
-      size_ = std::max(size_, size_a_step_ * steps);
+      size_ = std::max(size_, size_per_step_ * steps);
     }
     // `factor` times the usual size. Infinity while that is unknown.
     double Limit(double factor) const;
@@ -71,7 +71,7 @@ class ChangeWatch {
 
    private:
     double size_ = 0;
-    double size_a_step_ = 0;  // the same per training step
+    double size_per_step_ = 0;  // the same per training step
     double steps_ = 1;
     uint32_t seen_ = 0;
   };
@@ -79,13 +79,13 @@ class ChangeWatch {
   // Updates the bounds to which the script clamps the tensor. Returns whether one of them is new.
   bool FindClamps(const TensorSight& sight, bool has_moved, ChangeFindings* findings);
 
-  Usual local_move_;                   // root mean square, from `left` to `published`
-  Usual largest_move_;                 // the largest move of any single weight
-  bool is_dense_ = false;              // training usually moves many of the samples
-  bool jumped_in_flight_ = false;      // the last sync has seen a jump from `published` to `now`
-  std::optional<TensorMeasure> last_;  // as of the last sync
-  std::optional<float> low_;           // the known clamps
-  std::optional<float> high_;
+  Usual rms_move_;                 // root mean square, from `left` to `published`
+  Usual largest_move_;             // the largest move of any single weight
+  bool is_dense_ = false;          // training usually moves many of the samples
+  bool jumped_in_flight_ = false;  // the last sync has seen a jump from `published` to `now`
+  std::optional<TensorMeasure> last_measure_;  // as of the last sync
+  std::optional<float> low_clamp_;             // the known clamps
+  std::optional<float> high_clamp_;
 };
 
 }  // namespace weightmesh::client

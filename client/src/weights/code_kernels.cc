@@ -9,9 +9,9 @@
 
 namespace weightmesh::client {
 
-// With() builds the table. Its arguments are the two loops that have hand-vectorized alternatives.
+// The arguments are the two loops that have hand-vectorized alternatives.
 constexpr CodeKernels kBaselineCodeKernels =
-    code_loops::With(code_loops::EncodeUpdates, code_loops::ApplySteps);
+    code_loops::MakeCodeKernels(code_loops::EncodeUpdates, code_loops::ApplySteps);
 
 // `target` is "baseline", "avx2" or "avx512", and the caller knows that the CPU supports it. Both
 // vectorized versions also need FMA.

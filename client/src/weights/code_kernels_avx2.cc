@@ -9,6 +9,6 @@
 namespace weightmesh::client {
 
 constexpr CodeKernels kAvx2CodeKernels =
-    code_loops::With(code_avx2::EncodeUpdates, code_avx2::ApplySteps);
+    code_loops::MakeCodeKernels(code_avx2::EncodeUpdates, code_avx2::ApplySteps);
 
 }  // namespace weightmesh::client

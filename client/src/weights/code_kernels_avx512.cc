@@ -9,7 +9,7 @@
 
 namespace weightmesh::client {
 
-constexpr CodeKernels kAvx512CodeKernels = code_loops::With(
+constexpr CodeKernels kAvx512CodeKernels = code_loops::MakeCodeKernels(
     [](auto band, auto* measures) { kAvx2CodeKernels.encode_updates(band, measures); },
     [](auto band) { kAvx2CodeKernels.apply_steps(band); });
 

@@ -14,7 +14,7 @@
 //
 // The trainer calls EncodeUpdates and ApplySteps on its weights. Every replica calls AddStep on g.
 // The owner calls AddSummand for each update, Scale and Combine for the momentum, and then
-// EncodeResult. All reach them through the table that With builds. A block's `largest` is the bit
+// EncodeResult. All reach them through the table of MakeCodeKernels. A block's `largest` is the bit
 // pattern of its largest magnitude, so NaN and infinity exceed the limit kLargest.
 #pragma once
 
@@ -216,7 +216,8 @@ static void Combine(float a, const float* x, float b, const float* y, float* sum
 
 // Builds the table of all loops. The caller supplies the two passes over the trainer's weights,
 // because AVX2 has hand-vectorized versions of them.
-static constexpr CodeKernels With(decltype(EncodeUpdates)* encode, decltype(ApplySteps)* apply) {
+static constexpr CodeKernels MakeCodeKernels(decltype(EncodeUpdates)* encode,
+                                             decltype(ApplySteps)* apply) {
   return {encode,        apply,      Encode,       Decode, AddStep, SumOfSquares,
           SquaresOfCode, AddSummand, EncodeResult, Scale,  Combine, matrix_loops::FilterSpectrum};
 }

@@ -100,12 +100,12 @@ static size_t CodeOffset(const Place& place) {
   return sizeof(update_code::Header) + size_t{place.block} * BlockBytes(kBits);
 }
 
-// Fetches some of the eight cache lines of a later block. Many requests at once would stall.
-static void Fetch(const float* block, size_t first, size_t end) {
+// Prefetches some of the eight cache lines of a later block. Many requests at once would stall.
+static void PrefetchLines(const float* block, size_t first, size_t end) {
   for (size_t line = first; line < end; ++line) __builtin_prefetch(block + 16 * line);
 }
 
-// Reduces the eight lanes to one value. SumOf and MostOf are the sum and the maximum.
+// Reduces the eight lanes to one value. SumOf and MaxOf are the sum and the maximum.
 template <typename Join>
 static int32_t OverLanes(__m256i lanes, const Join& join) {
   __m128i half = join(_mm256_castsi256_si128(lanes), _mm256_extracti128_si256(lanes, 1));
@@ -115,10 +115,10 @@ static int32_t OverLanes(__m256i lanes, const Join& join) {
 static int32_t SumOf(__m256i lanes) {
   return OverLanes(lanes, [](__m128i a, __m128i b) { return _mm_add_epi32(a, b); });
 }
-static int32_t MostOf(__m256i lanes) {
+static int32_t MaxOf(__m256i lanes) {
   return OverLanes(lanes, [](__m128i a, __m128i b) { return _mm_max_epi32(a, b); });
 }
-static float MostOf(__m256 lanes) {
+static float MaxOf(__m256 lanes) {
   return Fp32FromBits(OverLanes(_mm256_castps_si256(lanes), [](__m128i a, __m128i b) {
     return _mm_castps_si128(_mm_max_ps(_mm_castsi128_ps(a), _mm_castsi128_ps(b)));
   }));
@@ -168,7 +168,7 @@ static void Subtract(const float* x, const float* g, const Measure& so_far, Draf
     low = _mm256_min_ps(low, weights);
     high = _mm256_max_ps(high, weights);
   }
-  draft->sizes.largest = MostOf(largest);
+  draft->sizes.largest = MaxOf(largest);
   draft->sizes.has_zeros =
       kBits == 2 && _mm256_movemask_epi8(_mm256_cmpeq_epi32(least, _mm256_setzero_si256())) != 0;
   draft->size_factor = update_code::SizeFactor(draft->sizes.largest);
@@ -179,8 +179,8 @@ static void Subtract(const float* x, const float* g, const Measure& so_far, Draf
                     _mm256_cmp_ps(high, _mm256_set1_ps(FromOrderedBits(so_far.high)), _CMP_LT_OQ));
   draft->may_be_extreme = _mm256_movemask_ps(is_inside) != 0xff;
   if (!draft->may_be_extreme) return;
-  draft->low = OrderedBits(-MostOf(-low));
-  draft->high = OrderedBits(MostOf(high));
+  draft->low = OrderedBits(-MaxOf(-low));
+  draft->high = OrderedBits(MaxOf(high));
 }
 
 // Two vectors times `factor`, as 16 integers in the order of _mm256_packs_epi32.
@@ -257,7 +257,7 @@ template <uint32_t kBits>
   for (size_t k = 0; k < blocks + 2; ++k) {
     const Place later = k + kBlocksAhead < blocks ? ahead.NextAhead() : Place{0, 0, first.weights};
     const float* const later_g = band[later.tile].global + size_t{later.block} * kBlock;
-    Fetch(later.x, 0, 6);
+    PrefetchLines(later.x, 0, 6);
     if (k < blocks) {
       Draft& draft = drafts[k % 4];
       draft.place = cursor.Next();
@@ -268,10 +268,10 @@ template <uint32_t kBits>
       Subtract<kBits>(x != nullptr ? x : copy, band[tile].global + size_t{block} * kBlock,
                       measures[tile], &draft);
     }
-    Fetch(later.x, 6, 8);
-    Fetch(later_g, 0, 4);
+    PrefetchLines(later.x, 6, 8);
+    PrefetchLines(later_g, 0, 4);
     if (k >= 1 && k <= blocks) ChooseScale<kBits>(&drafts[(k - 1) % 4]);
-    Fetch(later_g, 4, 8);
+    PrefetchLines(later_g, 4, 8);
     __builtin_prefetch(band[later.tile].code + CodeOffset<kBits>(later));
     if (k < 2) continue;
     const Draft& draft = drafts[(k - 2) % 4];
@@ -391,7 +391,7 @@ template <uint32_t kBits>
   for (size_t k = 0; k < blocks; ++k) {
     if (k + kBlocksAhead < blocks) {
       const Place later = ahead.NextAhead();
-      Fetch(later.x, 0, 8);
+      PrefetchLines(later.x, 0, 8);
       __builtin_prefetch(band[later.tile].steps[0] + CodeOffset<kBits>(later));
       __builtin_prefetch(band[later.tile].own + CodeOffset<kBits>(later));
     }

@@ -128,9 +128,9 @@ void OuterRule::Add(std::string name, uint64_t parameters) {
 OuterStep OuterRule::Choose(size_t number, const OuterOptions& options, const TensorSight& sight) {
   Tensor& tensor = tensors_[number];
   const ChangeFindings findings =
-      tensor.change.Look(sight, /*heeds_small_jumps=*/!IsGiven(options));
+      tensor.change.Observe(sight, /*counts_small_jumps=*/!IsGiven(options));
   const bool has_new_strength =
-      tensor.overshoot.Look(sight.left, sight.published, options.local_steps);
+      tensor.overshoot.Observe(sight.left, sight.published, options.local_steps);
   const OvershootWatch& watch = tensor.overshoot;
   OuterStep step = OuterStepFor(options, watch.strength());
   // A jump deserves a warning only if there is an outer step that could have amplified it.

@@ -2,9 +2,9 @@
 // adds momentum to the replicas' average at each sync, which multiplies steady progress. Too much
 // of that ruins the model.
 //
-// At each sync, Look gets samples of the tensor as the previous sync has `left` them, and as they
-// are `published` after the local steps. A *move* is their whole change over a *window* of about 30
-// steps, including the outer steps. Two signs are averaged over the windows:
+// At each sync, Observe gets samples of the tensor as the previous sync has `left` them, and as
+// they are `published` after the local steps. A *move* is their whole change over a *window* of
+// about 30 steps, including the outer steps. Two signs are averaged over the windows:
 // - *opposition*: the local steps point against the previous move, which has passed the minimum.
 // - a long *run*: the moves keep their direction for a distance that is large beside the weights.
 // Each gives a *strength* between 0 and 1, and the lower one scales the momentum.
@@ -63,37 +63,37 @@ void Learn(double value, double* mean) {
 // steps have changed count for its length, so the unused rows of an embedding do not hide the
 // others.
 void OvershootWatch::BeginWindow(std::span<const float> left) {
-  if (begun_.empty()) {
-    begun_.assign(left.begin(), left.end());
-    trained_.resize(left.size());
+  if (window_start_.empty()) {
+    window_start_.assign(left.begin(), left.end());
+    local_change_.resize(left.size());
     last_move_.resize(left.size());
     return;
   }
-  std::vector<float>& move = begun_;  // reuses that memory
+  std::vector<float>& move = window_start_;  // reuses that memory
   double moves = 0;
   double weights = 0;
   for (size_t i = 0; i < left.size(); ++i) {
-    move[i] = left[i] - begun_[i];
-    if (trained_[i] == 0) continue;
+    move[i] = left[i] - window_start_[i];
+    if (local_change_[i] == 0) continue;
     moves += double{move[i]} * move[i];
     weights += double{left[i]} * left[i];
   }
   Learn(Cosine(move, last_move_), &persistence_);
   Learn(moves > 0 ? std::sqrt(moves / std::max(weights, moves)) : 0, &length_);
   last_move_.swap(move);
-  std::ranges::copy(left, begun_.begin());
-  std::ranges::fill(trained_, 0.0f);
+  std::ranges::copy(left, window_start_.begin());
+  std::ranges::fill(local_change_, 0.0f);
 }
 
 // Returns whether a window has ended, so that the strength is new.
-bool OvershootWatch::Look(std::span<const float> left, std::span<const float> published,
-                          uint64_t local_steps) {
+bool OvershootWatch::Observe(std::span<const float> left, std::span<const float> published,
+                             uint64_t local_steps) {
   if (steps_ == 0) BeginWindow(left);
-  for (size_t i = 0; i < left.size(); ++i) trained_[i] += published[i] - left[i];
+  for (size_t i = 0; i < left.size(); ++i) local_change_[i] += published[i] - left[i];
   steps_ += local_steps == 0 ? kWindowSteps : std::min(local_steps, kWindowSteps);
   if (steps_ < kWindowSteps) return false;
   steps_ = 0;
-  Learn(-Cosine(trained_, last_move_), &opposition_);
+  Learn(-Cosine(local_change_, last_move_), &opposition_);
   // The cosine of unrelated samples is about this large.
   const double chance = 1 / std::sqrt(static_cast<double>(left.size()));
   const double kept = std::clamp(persistence_ - chance, 0.0, kPersistenceMax);

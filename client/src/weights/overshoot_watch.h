@@ -20,7 +20,7 @@ class OvershootWatch {
   // Call it at each sync. `left` is the samples as the previous sync has left them, and `published`
   // is the same samples after `local_steps` steps. Returns whether a window has ended, so that
   // strength() is new.
-  bool Look(std::span<const float> left, std::span<const float> published, uint64_t local_steps);
+  bool Observe(std::span<const float> left, std::span<const float> published, uint64_t local_steps);
 
   // From 0, which only averages, to 1, the full momentum.
   double strength() const { return strength_; }
@@ -29,10 +29,10 @@ class OvershootWatch {
   void BeginWindow(std::span<const float> left);
 
   // These have one element for each sample.
-  std::vector<float> begun_;      // at the beginning of the window
-  std::vector<float> trained_;    // what the local steps have added since
-  std::vector<float> last_move_;  // the whole change in the last window, with the outer steps
-  uint64_t steps_ = 0;            // in the current window so far
+  std::vector<float> window_start_;  // at the beginning of the window
+  std::vector<float> local_change_;  // what the local steps have added since
+  std::vector<float> last_move_;     // the whole change in the last window, with the outer steps
+  uint64_t steps_ = 0;               // in the current window so far
   // Means over the last windows.
   double opposition_ = 0;   // minus the cosine of the training and the move before it
   double persistence_ = 0;  // the cosine of two moves

@@ -99,7 +99,7 @@ class StretchReach {
   }
 
   // What the comparisons of one round have shown.
-  struct Sighting {
+  struct Observation {
     double seen = 0;
     bool has_compared = false;
     bool has_missed = false;
@@ -117,30 +117,30 @@ class StretchReach {
     }
   };
   // What those of earlier rounds have shown.
-  struct Memory {
+  struct History {
     double seen = 0;
     uint32_t misses = 0;  // rounds in a row with a miss
 
     // Without a miss, `seen` falls by at most half, because the next peers may be further away.
-    void Learn(const Sighting& sighting, double drift) {
-      seen = std::max(sighting.seen, sighting.has_missed ? seen + drift : seen / 2);
-      misses = sighting.has_missed ? std::min(misses + 1, kMissesMax) : 0;
+    void Learn(const Observation& observation, double drift) {
+      seen = std::max(observation.seen, observation.has_missed ? seen + drift : seen / 2);
+      misses = observation.has_missed ? std::min(misses + 1, kMissesMax) : 0;
     }
   };
   // Everything about the current round.
   struct Findings {
     double move = 0;
-    Sighting any;   // of all peers but the slower ones
-    Sighting far;   // of those of them at other sites
-    Sighting slow;  // of the peers that sync less often than this replica
+    Observation any;   // of all peers but the slower ones
+    Observation far;   // of those of them at other sites
+    Observation slow;  // of the peers that sync less often than this replica
     bool knows_distance = false;
     bool has_sites = false;
   };
 
   Findings round_;
-  Memory any_;
-  Memory far_;
-  Memory slow_;
+  History any_;
+  History far_;
+  History slow_;
   double drift_ = 0;
   bool knows_distance_ = false;
 };
