@@ -106,6 +106,7 @@ class GpuCoder : public Coder {
   }
   float* GlobalForKernels(const float* values, size_t count);
   void Add(ApplyPass pass);
+  void FillBatch(std::span<const ApplyPass> applies, std::span<const EncodePass> encodes);
 
   const Gpu* const gpu_;
   const std::span<const float> global_;
@@ -122,8 +123,8 @@ class GpuCoder : public Coder {
   std::vector<CacheFill> cache_fills_;
   std::vector<ApplyPass> applies_;
   std::vector<EncodePass> encodes_;
-  size_t sent_ = 0;
-  size_t fetched_ = 0;
+  size_t sent_ = 0;     // bytes
+  size_t fetched_ = 0;  // bytes
 };
 
 // Allocates the batch's buffers, and then either a copy of g on the GPU or a lock on g's pages. If
@@ -177,24 +178,28 @@ void GpuCoder::Add(ApplyPass pass) {
   applies_.push_back(pass);
 }
 
+// Begins a batch with as many of the first passes as fit. It takes encodes only if all applies fit.
+void GpuCoder::FillBatch(std::span<const ApplyPass> applies, std::span<const EncodePass> encodes) {
+  cache_fills_.clear();
+  applies_.clear();
+  encodes_.clear();
+  sent_ = fetched_ = 0;
+  for (; !applies.empty() && HasRoom(applies.front()); applies = applies.subspan(1))
+    Add(applies.front());
+  while (applies.empty() && encodes_.size() < encodes.size() && HasRoom(encodes[encodes_.size()])) {
+    EncodePass pass = encodes[encodes_.size()];
+    pass.global = GlobalForKernels(pass.global, pass.tile.count);
+    pass.code = RoomToFetch(CodeBytes(pass.code, pass.tile));
+    encodes_.push_back(pass);
+  }
+}
+
 // Runs batches until all passes are done. All applies come before any encode.
 Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
                      std::span<const EncodePass> encodes, std::span<Measure> measures) {
   while (!applies.empty() || !encodes.empty()) {
     QueuedWork work(*gpu_, weights.stream);
-    cache_fills_.clear();
-    applies_.clear();
-    encodes_.clear();
-    sent_ = fetched_ = 0;
-    for (; !applies.empty() && HasRoom(applies.front()); applies = applies.subspan(1))
-      Add(applies.front());
-    while (applies.empty() && encodes_.size() < encodes.size() &&
-           HasRoom(encodes[encodes_.size()])) {
-      EncodePass pass = encodes[encodes_.size()];
-      pass.global = GlobalForKernels(pass.global, pass.tile.count);
-      pass.code = RoomToFetch(CodeBytes(pass.code, pass.tile));
-      encodes_.push_back(pass);
-    }
+    FillBatch(applies, encodes);
     const ApplyPass* const apply_table = Send(applies_.data(), applies_.size());
     const EncodePass* const encode_table = Send(encodes_.data(), encodes_.size());
     uint8_t* const results = RoomToFetch(encodes_.size() * sizeof(Measure));
@@ -213,6 +218,7 @@ Status GpuCoder::Run(const Weights& weights, std::span<const ApplyPass> applies,
                   update_code::ValueBytes(encodes[k].bits, encodes[k].tile.count));
       std::memcpy(&measures[k], OnHost(results) + k * sizeof(Measure), sizeof(Measure));
     }
+    applies = applies.subspan(applies_.size());
     encodes = encodes.subspan(encodes_.size());
     measures = measures.subspan(encodes_.size());
   }

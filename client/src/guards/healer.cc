@@ -19,7 +19,8 @@ Status Healer::Heal(Processor* processor, std::vector<Delivery> deliveries,
   for (size_t segment = 0; segment < mixes.size(); ++segment) {
     SegmentMix& mix = mixes[segment];
     if (non_finite[segment] != 0 && mix.outcome == Outcome::kArrived) {
-      heals = has_healed_ = true;
+      heals = true;
+      has_healed_ = true;
       // The difference before this round was infinite, so this replica does not agree yet.
       mix.difference_squared = std::numeric_limits<double>::infinity();
       continue;

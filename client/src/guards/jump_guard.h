@@ -50,13 +50,16 @@ class JumpGuard {
     stride_ = std::max(stride_, static_cast<double>(stride));
   }
 
-  // Whether a segment with this sum of squared differences is far beyond the usual. NaN is, too.
+  // Whether a segment with this sum of squared differences is far beyond the usual.
+  // Nothing is far while learning or accepting. At other times NaN is far, too.
   bool IsFar(double difference) const {
     const bool is_known = rounds_seen_ >= kRoundsSeenMin && usual_ > 0;
+    const bool is_accepting = far_rounds_ >= kRoundsKeptOut;
+    if (!is_known || is_accepting) return false;
     // A shorter stride does not lower the limit, because it takes rounds to remove the old
     // distance.
     const double usual = std::max(usual_, usual_per_step_ * stride_ * stride_);
-    return is_known && far_rounds_ < kRoundsKeptOut && !(difference <= kFactorSquared * usual);
+    return !(difference <= kFactorSquared * usual);
   }
   // Whether this replica has caused the distance `difference`. All three are squared: its own move
   // since the last round, and the sources' distance from where it was then. If both sides have

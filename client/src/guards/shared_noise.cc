@@ -92,8 +92,9 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledSync& sync, d
     if (k == 2) innovation = SquaredLength(noise);
   }
   const float residual = SquaredLength(noise);
-  if (!(residual > kUnpredictedShareMin * innovation && residual > kResidualShareMin * move))
-    return Estimate{};
+  const bool has_noise =
+      residual > kUnpredictedShareMin * innovation && residual > kResidualShareMin * move;
+  if (!has_noise) return Estimate{};
   const double share = 1 + InnerProduct(noise, sync.pulls) / (alpha * residual);
   return std::isfinite(share)
              ? Estimate{.share = share, .has_noise = true, .keeps_direction = keeps_direction}

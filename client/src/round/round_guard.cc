@@ -68,13 +68,14 @@ Status RoundGuard::Guard(const Weights& weights) {
       distance += mixes_[segment].difference_squared;
     }
   }
+  const bool has_far_segments = distance != 0;
   // One bad value of a gradient may leave NaN in some segments, and huge values in others.
   bool is_own_fault = anomaly_ != Anomaly::kNone || jump_guard_.is_quarantined();
   Status status;
-  if (distance != 0 && !is_own_fault)
+  if (has_far_segments && !is_own_fault)
     status = ExplainsDistance(own, distance, weights, &is_own_fault);
   // The peers have jumped, so this undoes the mix of the far segments.
-  if (distance != 0 && !is_own_fault) {
+  if (has_far_segments && !is_own_fault) {
     finding_ = JumpGuard::Finding::kOtherIsFar;
     for (size_t segment = 0; segment < own.size(); ++segment) {
       if (own[segment].snapshot == nullptr) continue;
@@ -85,13 +86,13 @@ Status RoundGuard::Guard(const Weights& weights) {
   }
   // This replica is at fault. After a jump it takes every segment that has arrived, and after NaN
   // alone only the affected ones.
-  if (distance != 0) {
+  if (has_far_segments) {
     finding_ = JumpGuard::Finding::kOwnJump;
     if (anomaly_ == Anomaly::kNone) anomaly_ = Anomaly::kJumped;
     if (status.ok()) status = WatchSources(weights);
   }
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
-    if (distance != 0 && mixes_[segment].outcome == Outcome::kArrived) {
+    if (has_far_segments && mixes_[segment].outcome == Outcome::kArrived) {
       replacements[segment] = deliveries_[segment];
     }
     if (replacements[segment].snapshot == nullptr) continue;

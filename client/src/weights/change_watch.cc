@@ -15,7 +15,6 @@
 // - `rms_move_` and `largest_move_`: the usual root mean square of a move, and the usual largest
 //   single move. Each is a Usual, a decaying maximum that BeginInterval scales up for a longer
 //   interval.
-// - `low_clamp_` and `high_clamp_`: the known clamps. `last_measure_` is the previous measure.
 // - `is_dense_`: training usually moves many of the samples, so that none moving means something.
 //
 // In the result, `is_training` false turns the momentum off, and `has_jumped` warns the user. `far`
@@ -89,6 +88,23 @@ struct JumpLimits {
   }
 };
 
+// Raises the limits so that only a jump that is large compared with the weights passes them.
+JumpLimits LargeJumpLimits(const JumpLimits& beyond_usual, const TensorMeasure& measure,
+                           double weights_rms) {
+  const double largest_weight = std::max(-measure.low, measure.high);
+  return {.broad = std::max(beyond_usual.broad, kLargeShare * weights_rms),
+          .single = std::max(beyond_usual.single, kLargeSingleShare * largest_weight)};
+}
+
+// Whether there is a large jump that no spike of the optimizer explains. `spike_move` is
+// kSpikeFactor times the usual move.
+bool IsJumpBeyondSpike(const TensorSight& sight, const JumpLimits& large, double spike_move,
+                       double weights_rms) {
+  const double spike = std::min(spike_move, kSpikeShare * weights_rms);
+  const JumpLimits limits = {.broad = std::max(large.broad, spike), .single = large.single};
+  return limits.ArePassedBefore(sight) || limits.ArePassedInFlight(sight);
+}
+
 // Whether samples that were different have all become `value`. No optimizer does that.
 bool HaveCollapsedTo(std::span<const float> from, std::span<const float> to, float value) {
   std::optional<float> origin;
@@ -110,8 +126,7 @@ bool HasMovedTo(std::span<const float> from, std::span<const float> to, float va
 
 }  // namespace
 
-// The mean squared move of the samples, counting only those that were pruned to 0 or cut back to a
-// clamp.
+// The part of the samples' mean squared move that the script's pruning or clamping explains.
 double CutSquared(std::span<const float> from, std::span<const float> to,
                   const TensorMeasure& measure) {
   // An extreme that is no clamp is replaced by 0, which is tested anyway.
@@ -161,10 +176,18 @@ bool ChangeWatch::FindClamps(const TensorSight& sight, bool has_moved, ChangeFin
   // A clamp counts as reached only while other weights move. A constant tensor sits at its extremes
   // without any clamp.
   const bool is_alive = has_moved && measure.low < measure.high;
-  findings->low = {low_clamp_, is_alive && low_clamp_ == measure.low};
-  findings->high = {high_clamp_, is_alive && high_clamp_ == measure.high};
+  findings->low = {.bound = low_clamp_, .is_reached = is_alive && low_clamp_ == measure.low};
+  findings->high = {.bound = high_clamp_, .is_reached = is_alive && high_clamp_ == measure.high};
   return (low_clamp_.has_value() && low_clamp_ != low_before) ||
          (high_clamp_.has_value() && high_clamp_ != high_before);
+}
+
+bool ChangeWatch::IsClampedInFlight(const TensorSight& sight) const {
+  const auto [lowest, highest] = std::ranges::minmax(sight.now);
+  const auto is_new_clamp = [&](float extreme, const std::optional<float>& known) {
+    return known != extreme && HaveCollapsedTo(sight.published, sight.now, extreme);
+  };
+  return is_new_clamp(lowest, low_clamp_) || is_new_clamp(highest, high_clamp_);
 }
 
 // Judges one sync of the tensor, and then learns its moves.
@@ -183,35 +206,24 @@ ChangeFindings ChangeWatch::Observe(const TensorSight& sight, bool counts_small_
   const bool stands_still = is_dense_ && moved == 0;
   const bool has_new_clamp = FindClamps(sight, moved > 0, &findings);
 
-  // There are three levels of jump. One of the first two turns the momentum off, and the third
-  // warns the user.
-  const JumpLimits beyond_usual = {rms_move_.Limit(kJumpFactor),
-                                   largest_move_.Limit(kSingleJumpFactor)};
-  const double highest_value = std::max(-sight.measure.low, sight.measure.high);
-  const double usual_value = RootMeanSquare(sight.left, {});
-  const JumpLimits large = {std::max(beyond_usual.broad, kLargeShare * usual_value),
-                            std::max(beyond_usual.single, kLargeSingleShare * highest_value)};
-  const JumpLimits& heeded = counts_small_jumps ? beyond_usual : large;
-  findings.far = static_cast<float>(std::min<double>(heeded.single, kLargestFp32));
-  const double spike = std::min(rms_move_.Limit(kSpikeFactor), kSpikeShare * usual_value);
-  const JumpLimits beyond_spike = {std::max(large.broad, spike), large.single};
-  findings.has_jumped =
-      beyond_spike.ArePassedBefore(sight) || beyond_spike.ArePassedInFlight(sight);
+  const double weights_rms = RootMeanSquare(sight.left, /*origins=*/{});
+  const JumpLimits beyond_usual = {.broad = rms_move_.Limit(kJumpFactor),
+                                   .single = largest_move_.Limit(kSingleJumpFactor)};
+  const JumpLimits large = LargeJumpLimits(beyond_usual, sight.measure, weights_rms);
+  findings.has_jumped = IsJumpBeyondSpike(sight, large, rms_move_.Limit(kSpikeFactor), weights_rms);
 
+  // A move beyond these limits is an edit, which turns the momentum off.
+  const JumpLimits& edit_limits = counts_small_jumps ? beyond_usual : large;
+  findings.far = static_cast<float>(std::min<double>(edit_limits.single, kLargestFp32));
   // The outer optimizer's state sees a jump in flight only at the next sync, so it counts twice.
-  const bool was_changed = heeded.ArePassedBefore(sight) || jumped_in_flight_;
-  jumped_in_flight_ = heeded.ArePassedInFlight(sight);
+  const bool was_changed = edit_limits.ArePassedBefore(sight) || jumped_in_flight_;
+  jumped_in_flight_ = edit_limits.ArePassedInFlight(sight);
   if (moved > 0) rms_move_.Learn(RootMeanSquare(sight.published, sight.left), decay, was_changed);
   if (!stands_still) largest_move_.Learn(sight.measure.move, decay, was_changed);
 
-  const auto [lowest, highest] = std::ranges::minmax(sight.now);
-  const auto is_new_clamp = [&](float extreme, const std::optional<float>& known) {
-    return known != extreme && HaveCollapsedTo(sight.published, sight.now, extreme);
-  };
-  const bool is_clamped_in_flight =
-      is_new_clamp(lowest, low_clamp_) || is_new_clamp(highest, high_clamp_);
-  findings.is_training = sight.is_trained && !was_changed && !jumped_in_flight_ && !has_new_clamp &&
-                         !is_clamped_in_flight && !stands_still;
+  const bool is_edited =
+      was_changed || jumped_in_flight_ || has_new_clamp || IsClampedInFlight(sight);
+  findings.is_training = sight.is_trained && !is_edited && !stands_still;
   return findings;
 }
 

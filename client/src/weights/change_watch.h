@@ -44,7 +44,8 @@ struct ChangeFindings {
 };
 
 // The mean squared move of the samples, counting only those that were pruned to 0 or cut back to a
-// clamp. `measure` is of the tensor to which `to` belongs.
+// clamp. It shows how much of a large move is the script's pruning or clamping, and so no fault of
+// the training. `measure` is of the tensor to which `to` belongs.
 double CutSquared(std::span<const float> from, std::span<const float> to,
                   const TensorMeasure& measure);
 
@@ -78,6 +79,8 @@ class ChangeWatch {
 
   // Updates the bounds to which the script clamps the tensor. Returns whether one of them is new.
   bool FindClamps(const TensorSight& sight, bool has_moved, ChangeFindings* findings);
+  // Whether the script has applied a new clamp between `published` and `now`.
+  bool IsClampedInFlight(const TensorSight& sight) const;
 
   Usual rms_move_;                 // root mean square, from `left` to `published`
   Usual largest_move_;             // the largest move of any single weight
