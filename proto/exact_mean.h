@@ -39,12 +39,15 @@ struct ConsensusWait {
   bool is_repeat = false;     // the weights are still the result of the last call
   bool is_untrained = false;  // the step is 0, which the first meeting gives as 1
 };
-constexpr uint32_t ConsensusWaitWord(const ConsensusWait& terms) {
-  return terms.patience_ms << 4 | (terms.is_untrained ? 4U : 0U) | (terms.is_repeat ? 2U : 0U) |
-         (terms.is_hard ? 1U : 0U);
+constexpr uint32_t ConsensusWaitWord(const ConsensusWait& wait) {
+  return wait.patience_ms << 4 | (wait.is_untrained ? 4U : 0U) | (wait.is_repeat ? 2U : 0U) |
+         (wait.is_hard ? 1U : 0U);
 }
 constexpr ConsensusWait ConsensusWaitOfWord(uint32_t word) {
-  return {word >> 4, (word & 1) != 0, (word & 2) != 0, (word & 4) != 0};
+  return {.patience_ms = word >> 4,
+          .is_hard = (word & 1) != 0,
+          .is_repeat = (word & 2) != 0,
+          .is_untrained = (word & 4) != 0};
 }
 
 // What the daemon tells the trainer about its call.
@@ -70,7 +73,8 @@ constexpr uint32_t ConsensusOutcomeWord(const ConsensusOutcome& result) {
          static_cast<uint32_t>(result.state);
 }
 constexpr ConsensusOutcome ConsensusOutcomeOfWord(uint32_t word) {
-  return {static_cast<ConsensusState>(word & 15), {word >> 4 & 0x3fff, word >> 18}};
+  return {.state = static_cast<ConsensusState>(word & 15),
+          .census = {.holders = word >> 4 & 0x3fff, .replicas = word >> 18}};
 }
 
 // What is special about a delivery of the tree. All is 0 for any other delivery. In its word, the
@@ -85,7 +89,9 @@ constexpr uint64_t TreeDeliveryWord(const TreeDelivery& delivery) {
          (delivery.copies ? 1U : 0U);
 }
 constexpr TreeDelivery TreeDeliveryOfWord(uint64_t word) {
-  return {(word & 1) != 0, (word & 2) != 0, static_cast<uint8_t>(word >> 8)};
+  return {.copies = (word & 1) != 0,
+          .wants_digest = (word & 2) != 0,
+          .repeats_left = static_cast<uint8_t>(word >> 8)};
 }
 
 }  // namespace weightmesh

@@ -109,7 +109,7 @@ WEIGHTMESH_ANYWHERE Measure EncodeUpdate(const EncodePass& pass, uint32_t first,
   float update[kBlock];
   const float* __restrict x = InPlace(pass.tile, first, count);
   if (x == nullptr) {
-    CopyBlock<false>(pass.tile, first, count, copy);
+    CopyBlock</*kToTile=*/false>(pass.tile, first, count, copy);
     x = copy;
   }
   const float* const g = pass.global != nullptr ? pass.global + first : x;
@@ -128,7 +128,7 @@ WEIGHTMESH_ANYWHERE Measure EncodeUpdate(const EncodePass& pass, uint32_t first,
   uint8_t* const block =
       pass.code + sizeof(Header) + size_t{first / kBlock} * BlockBytes(pass.bits);
   const Magnitudes found = EncodeBlock(update, count, pass.bits, block);
-  return {found.largest, found.squared, low, high, 1, 1};
+  return {found.largest, found.squared, low, high, /*blocks_at_low=*/1, /*blocks_at_high=*/1};
 }
 
 // Applies the steps to one block: g += steps, and x += steps - own. The replica's own update is
@@ -142,7 +142,7 @@ WEIGHTMESH_ANYWHERE void ApplySteps(const ApplyPass& pass, uint32_t first, uint3
   float other[kBlock];
   if (pass.global == nullptr) {
     DecodeBlock(pass.steps[0], first, count, sum);
-    return CopyBlock<true>(pass.tile, first, count, sum);
+    return CopyBlock</*kToTile=*/true>(pass.tile, first, count, sum);
   }
   float* __restrict const g = pass.global + first;
   // Decode the steps, apply each to g, and add them up in `sum`.
@@ -168,7 +168,7 @@ WEIGHTMESH_ANYWHERE void ApplySteps(const ApplyPass& pass, uint32_t first, uint3
   }
   float copy[kBlock];
   float* const in_place = InPlace(pass.tile, first, count);
-  if (in_place == nullptr) CopyBlock<false>(pass.tile, first, count, copy);
+  if (in_place == nullptr) CopyBlock</*kToTile=*/false>(pass.tile, first, count, copy);
   float* const x = in_place != nullptr ? in_place : copy;
   const float low = pass.low;
   const float high = pass.high;
@@ -195,7 +195,7 @@ WEIGHTMESH_ANYWHERE void ApplySteps(const ApplyPass& pass, uint32_t first, uint3
       x[i] = Least(Most(x[i], high), Most(Least(x[i], low), x[i] + (sum[i] - other[i])));
     }
   }
-  if (in_place == nullptr) CopyBlock<true>(pass.tile, first, count, copy);
+  if (in_place == nullptr) CopyBlock</*kToTile=*/true>(pass.tile, first, count, copy);
 }
 
 }  // namespace weightmesh::update_code

@@ -61,9 +61,9 @@ Status ChooseOuterStep(weightmesh_outer* outer, const weightmesh_streaming* give
     outer->parameters.push_back(sight.parameters);
   }
   const std::span after(sight.after, SamplesOf(sight.parameters));
-  const TensorMeasure measure = {static_cast<float>(sight.lowest),
-                                 static_cast<float>(sight.highest),
-                                 static_cast<float>(sight.largest_move)};
+  const TensorMeasure measure = {.low = static_cast<float>(sight.lowest),
+                                 .high = static_cast<float>(sight.highest),
+                                 .move = static_cast<float>(sight.largest_move)};
   // The trainer is blocked during this kind of sync, so the weights are still as published.
   const TensorSight seen = {.left = {sight.before, after.size()},
                             .published = after,

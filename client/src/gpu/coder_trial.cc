@@ -57,14 +57,18 @@ Status ExchangeTile(Coder* coder, const Weights& weights, const update_code::Til
     uint8_t* const code =
         sample->codes.emplace_back(update_code::PieceBytes(bits, tile.count)).data();
     code[0] = bits;  // the header's first byte
-    encodes.push_back({tile, tile.is_statistic != 0 ? nullptr : global, code, bits});
+    encodes.push_back({.tile = tile,
+                       .global = tile.is_statistic != 0 ? nullptr : global,
+                       .code = code,
+                       .bits = bits});
     apply.steps[apply.step_count++] = code;
   }
   // An apply pass subtracts the replica's own update. Any code serves as that.
   apply.own = apply.steps[0];
   sample->measures.resize(sample->codes.size());
   const auto measures = std::span(sample->measures).last(encodes.size());
-  if (Status status = coder->Run(weights, {}, encodes, measures); !status.ok()) return status;
+  if (Status status = coder->Run(weights, /*applies=*/{}, encodes, measures); !status.ok())
+    return status;
   // The host's g gets the steps before the apply pass runs, as it does in training.
   for (const update_code::EncodePass& pass : encodes)
     BestCodeKernels().add_step(pass.code, tile.count, tile.is_statistic != 0, global);
@@ -77,12 +81,13 @@ Status ExchangeTile(Coder* coder, const Weights& weights, const update_code::Til
 Status ExchangeSample(Coder* coder, const Weights& weights, float* x, TrialSample* sample) {
   // This tile has gaps between its rows, and more blocks than a kernel has warps. Its part of g
   // lies in whole pages, which the GPU can read in place.
+  constexpr size_t kMatrixOffset = 1501;
   const update_code::Tile matrix = {
-      .weights = x + 1501, .stride = 57, .columns = 50, .count = 650, .is_statistic = 0};
+      .weights = x + kMatrixOffset, .stride = 57, .columns = 50, .count = 650, .is_statistic = 0};
   // A buffer such as a running mean, whose code holds x itself.
   const update_code::Tile statistic = {
       .weights = x, .stride = 40, .columns = 40, .count = 40, .is_statistic = 1};
-  Status status = ExchangeTile(coder, weights, matrix, &sample->global[1501], sample);
+  Status status = ExchangeTile(coder, weights, matrix, &sample->global[kMatrixOffset], sample);
   if (status.ok()) status = ExchangeTile(coder, weights, statistic, sample->global.data(), sample);
   if (!status.ok()) return status;
   // Without `global`, the pass overwrites the tile with its one step.
@@ -95,7 +100,7 @@ Status ExchangeSample(Coder* coder, const Weights& weights, float* x, TrialSampl
       .own = nullptr,
       .low = 0,
       .high = 0};
-  return coder->Run(weights, {&replace, 1}, {}, {});
+  return coder->Run(weights, {&replace, 1}, /*encodes=*/{}, /*measures=*/{});
 }
 
 // Copies the sample to the GPU, runs the passes there, and copies the weights back.

@@ -28,13 +28,14 @@ class CopyingCoder : public Coder {
     for (size_t k = 0; status.ok() && k < applies.size(); ++k) {
       const update_code::ApplyPass pass[] = {OnCopy(applies[k])};
       status = Copy(weights, applies[k].tile, /*to_host=*/true);
-      if (status.ok()) status = cpu_.Run({}, pass, {}, {});
+      if (status.ok()) status = cpu_.Run(/*weights=*/{}, pass, /*encodes=*/{}, /*measures=*/{});
       if (status.ok()) status = Copy(weights, applies[k].tile, /*to_host=*/false);
     }
     for (size_t k = 0; status.ok() && k < encodes.size(); ++k) {
       const update_code::EncodePass pass[] = {OnCopy(encodes[k])};
       status = Copy(weights, encodes[k].tile, /*to_host=*/true);
-      if (status.ok()) status = cpu_.Run({}, {}, pass, measures.subspan(k, 1));
+      if (status.ok())
+        status = cpu_.Run(/*weights=*/{}, /*applies=*/{}, pass, measures.subspan(k, 1));
     }
     return status;
   }

@@ -12,7 +12,8 @@
 namespace weightmesh::client {
 
 std::string TransferReport::Describe(const control_page::ControlPage& page, Clock::time_point now) {
-  const Reading reading = {now, page.pulses.load(), page.bytes_landed.load()};
+  const Reading reading = {
+      .at = now, .pulses = page.pulses.load(), .landed = page.bytes_landed.load()};
   const uint64_t due = page.bytes_due.load();
   const Reading before = std::exchange(last_, reading);
   // A new wait has begun if the count has fallen, or if this was not called for a while.

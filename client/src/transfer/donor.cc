@@ -78,7 +78,7 @@ Donor::~Donor() {
 // Sends one of the equal ranges in which a joiner fetches the weights. One with NaN is not sent.
 Status Donor::SendWeights(uint64_t transfer_id, const LocalModel& model, const Weights& weights) {
   if (!IsInvited(transfer_id)) return {};
-  return Send(model.plan, transfer_id, 1, [&](Parts* parts) {
+  return Send(model.plan, transfer_id, /*parts=*/1, [&](Parts* parts) {
     const uint32_t ranges = JoinStretches(model.flat->size());
     const ParameterRange range =
         model.flat->Part(static_cast<uint8_t>(transfer_id) % ranges, ranges);
@@ -119,7 +119,7 @@ Status Donor::Send(const AttachPlan& plan, uint64_t transfer_id, uint64_t parts,
                                                      .parts = static_cast<uint32_t>(parts),
                                                      .rank = 1,
                                                      .patience_ms = 2000},
-                                   nullptr);
+                                   /*ends_wait=*/nullptr);
     std::promise<Parts> opened;
     job_ = transfer;
     thread_ = std::thread(RunDonor, std::move(transfer), opened.get_future());

@@ -93,7 +93,7 @@ Status PartsOf(const weightmesh_transfer& given, Parts* parts) {
 
 // The Parts of a member that has one empty part, and receives the winner's into `stage`.
 Parts PartInto(std::span<float> stage, bool* has_come) {
-  Parts parts{{0}};
+  Parts parts{.sizes = {0}};
   parts.wants = [=](uint64_t, uint64_t size) {
     *has_come = size == stage.size_bytes();
     return *has_come;

@@ -218,8 +218,18 @@ static void Combine(float a, const float* x, float b, const float* y, float* sum
 // because AVX2 has hand-vectorized versions of them.
 static constexpr CodeKernels MakeCodeKernels(decltype(EncodeUpdates)* encode,
                                              decltype(ApplySteps)* apply) {
-  return {encode,        apply,      Encode,       Decode, AddStep, SumOfSquares,
-          SquaresOfCode, AddSummand, EncodeResult, Scale,  Combine, matrix_loops::FilterSpectrum};
+  return {.encode_updates = encode,
+          .apply_steps = apply,
+          .encode = Encode,
+          .decode = Decode,
+          .add_step = AddStep,
+          .sum_of_squares = SumOfSquares,
+          .squares_of_code = SquaresOfCode,
+          .add_summand = AddSummand,
+          .encode_result = EncodeResult,
+          .scale = Scale,
+          .combine = Combine,
+          .filter_spectrum = matrix_loops::FilterSpectrum};
 }
 
 }  // namespace weightmesh::client::code_loops

@@ -264,7 +264,8 @@ template <uint32_t kBits>
       const auto [tile, block, x] = draft.place;
       draft.code = band[tile].code + CodeOffset<kBits>(draft.place);
       float copy[kBlock];
-      if (x == nullptr) update_code::CopyBlock<false>(first, block * kBlock, kBlock, copy);
+      if (x == nullptr)
+        update_code::CopyBlock</*kToTile=*/false>(first, block * kBlock, kBlock, copy);
       Subtract<kBits>(x != nullptr ? x : copy, band[tile].global + size_t{block} * kBlock,
                       measures[tile], &draft);
     }
@@ -400,11 +401,12 @@ template <uint32_t kBits>
     const ApplyPass& pass = band[tile];
     const size_t offset = CodeOffset<kBits>(place);
     float copy[kBlock];
-    if (x == nullptr) update_code::CopyBlock<false>(first, block * kBlock, kBlock, copy);
+    if (x == nullptr)
+      update_code::CopyBlock</*kToTile=*/false>(first, block * kBlock, kBlock, copy);
     if (!AddDifference<kBits>(pass.steps[0] + offset, pass.own + offset, x != nullptr ? x : copy)) {
       ApplyUnusual(pass, block * kBlock);
     } else if (x == nullptr) {
-      update_code::CopyBlock<true>(first, block * kBlock, kBlock, copy);
+      update_code::CopyBlock</*kToTile=*/true>(first, block * kBlock, kBlock, copy);
     }
   }
   if (first.count % kBlock != 0) ApplyUnusual(band[0], first.count / kBlock * kBlock);

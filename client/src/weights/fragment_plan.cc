@@ -98,8 +98,11 @@ void AddRanges(const FragmentedModel& model, TensorCursor* at, FragmentPlan* pla
       const uint32_t count = pieces * (k + 1) / ranges - pieces * k / ranges;
       const StreamPiece& first = plan->pieces[next_piece];
       const StreamPiece& last = plan->pieces[next_piece + count - 1];
-      plan->ranges.push_back({first.block, first.first, last.first + last.parameters - first.first,
-                              next_piece, count});
+      plan->ranges.push_back({.block = first.block,
+                              .first = first.first,
+                              .parameters = last.first + last.parameters - first.first,
+                              .first_piece = next_piece,
+                              .pieces = count});
       next_piece += count;
     }
     block.ranges += ranges;

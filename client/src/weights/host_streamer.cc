@@ -301,9 +301,12 @@ const float* HostStreamer::PullPlain(uint32_t number, std::span<const PeerRange>
     run.peer = peers[nth].data + size_t{range.first} * bits_ / 8;
     run.peer_range = Int8RangeOf(peers[nth].header);
     DifferenceLanes lanes;
-    kernels_->mix(model_->wire, run, -1, &lanes);
+    kernels_->mix(model_->wire, run, /*alpha=*/-1, &lanes);
     ledger_.comparisons()[size_t{number} * model_->arena.peers + nth] = {
-        RangeVerdict::kMixed, 0, 0, static_cast<float>(lanes.Total())};
+        .verdict = RangeVerdict::kMixed,
+        .scale = 0,
+        .largest = 0,
+        .squared = static_cast<float>(lanes.Total())};
   }
   return run.weights;
 }

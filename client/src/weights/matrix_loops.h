@@ -143,7 +143,7 @@ inline float NegatedGram(const Panels& tall, const Panels& square) {
   for (size_t j = 0; j < square.rows; j += kColumns) {
     for (size_t i = 0; i < UpperRows(square, j); i += kRows) {
       Row block[kRows];
-      SubtractProducts<false>(tall.At(0, i), tall.At(0, j), tall.rows, block);
+      SubtractProducts</*kIsTransposed=*/false>(tall.At(0, i), tall.At(0, j), tall.rows, block);
 #pragma GCC unroll 8
       for (size_t r = 0; r < kRows; ++r) {
         block[r].Store(square.At(i + r, j));
@@ -167,7 +167,7 @@ inline void SolveForward(const Panels& upper, float* inverses, size_t known, siz
     Row block[kRows];
 #pragma GCC unroll 8
     for (size_t r = 0; r < kRows; ++r) block[r] = Row::At(panel + (i + r) * kColumns);
-    SubtractProducts<false>(upper.At(0, i), panel, i, block);
+    SubtractProducts</*kIsTransposed=*/false>(upper.At(0, i), panel, i, block);
     const float* const corner = upper.At(i, i);
 #pragma GCC unroll 8
     for (size_t r = 0; r < kRows; ++r) {
@@ -195,7 +195,7 @@ inline void SolveBackward(const Panels& upper, const float* inverses, float* pan
     // Subtracts the rows below, which are solved. U's columns are visited one panel at a time.
     for (size_t k = end, count = 0; k < upper.rows; k += count) {
       count = update_code::Least(kColumns - k % kColumns, upper.rows - k);
-      SubtractProducts<true>(upper.At(i, k), panel + k * kColumns, count, block);
+      SubtractProducts</*kIsTransposed=*/true>(upper.At(i, k), panel + k * kColumns, count, block);
     }
     const float* const corner = upper.At(i, i);
 #pragma GCC unroll 8
@@ -231,12 +231,12 @@ inline void SolveBackward(const Panels& upper, const float* inverses, float* pan
     float* const values = square.At(0, j);
     for (size_t k = 0; k < rows * kColumns; ++k) values[k] *= scale;
     for (size_t i = j; i < rows; ++i) *square.At(i, i) += 1;
-    SolveForward(square, inverses, j, rows, values);
+    SolveForward(square, inverses, /*known=*/j, rows, values);
   }
   // Solves for each panel of M, and adds the result to M.
   for (size_t j = 0; j < longer; j += kColumns) {
     Pack(spectrum, is_tall, j, shorter, panel);
-    SolveForward(square, inverses, shorter, shorter, panel);
+    SolveForward(square, inverses, /*known=*/shorter, /*rows=*/shorter, panel);
     SolveBackward(square, inverses, panel);
     ForPanel(spectrum, is_tall, j, [panel, gain = spectrum.gain](size_t place, float& value) {
       value += gain * panel[place];

@@ -311,8 +311,16 @@ static void Mix(WireFormat wire, const MixRun& run, float alpha, DifferenceLanes
 
 // The table of all loops for one instruction set. The last four are from stream_loops.h.
 static constexpr Kernels MakeKernels(const char* target) {
-  return {target,  Encode,       MeasureInt8, EncodeInt8, Mix, XXH3_64bits_withSeed,
-          Measure, EncodeModulo, Compare,     Step};
+  return {.target = target,
+          .encode = Encode,
+          .measure_int8 = MeasureInt8,
+          .encode_int8 = EncodeInt8,
+          .mix = Mix,
+          .checksum = XXH3_64bits_withSeed,
+          .measure = Measure,
+          .encode_modulo = EncodeModulo,
+          .compare = Compare,
+          .step = Step};
 }
 
 }  // namespace weightmesh::client::loops

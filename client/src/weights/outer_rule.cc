@@ -53,7 +53,9 @@ constexpr uint32_t kOvershootingWindows = 5;
 bool IsGiven(const OuterOptions& options) { return options.rate || options.momentum; }
 
 OuterStep MakeStep(double rate, double lead, bool replaces) {
-  return {static_cast<float>(rate), static_cast<float>(lead), replaces ? 1u : 0u};
+  return {.rate = static_cast<float>(rate),
+          .lead = static_cast<float>(lead),
+          .replaces = replaces ? 1u : 0u};
 }
 
 // Keeps the step within the bounds to which the script clamps the tensor. A weight may pass `low`
@@ -101,7 +103,7 @@ OuterStep OuterStepFor(const OuterOptions& options, double strength) {
     const double usual = options.local_steps <= kFewSteps ? kMomentumOfFewSteps : kUsualMomentum;
     const double rate = options.rate.value_or(kUsualRate);
     const double momentum = options.momentum.value_or(usual);
-    return MakeStep(rate, momentum + rate - 1, rate != 1 || momentum != 0);
+    return MakeStep(rate, momentum + rate - 1, /*replaces=*/rate != 1 || momentum != 0);
   }
   if (options.local_steps <= 1) return {};
   // With more frequent syncs the rate is lower, so that s trails the weights by equally many steps.
@@ -109,7 +111,7 @@ OuterStep OuterStepFor(const OuterOptions& options, double strength) {
   const double rate = 1 - std::pow(1 - kUsualRate, steps / kUsualSteps);
   const double share = std::min(std::log(steps) / std::log(double{kFewSteps}), 1.0);
   const double gain = 1 + strength * share * (kUsualRate / (1 - kUsualMomentum) - 1);
-  return MakeStep(rate, rate - rate / gain, gain >= kReplacingGainMin);
+  return MakeStep(rate, rate - rate / gain, /*replaces=*/gain >= kReplacingGainMin);
 }
 
 // The least h at which a replica is distant, so that local_steps · 2^h exceeds kNearStepsMax.
@@ -181,7 +183,8 @@ void OuterRule::WarnOfJump(const Tensor& tensor) {
 // Warns once if this replica or a peer is distant, and so adds little to the run.
 // Without a `lead` there is no momentum from which it would be excluded, and so no warning.
 void OuterRule::NoteShare(uint32_t halvings, const OuterOptions& options) {
-  if (halvings < DistantHalvings(options) || OuterStepFor(options, 1).lead <= 0) return;
+  if (halvings < DistantHalvings(options) || OuterStepFor(options, /*strength=*/1).lead <= 0)
+    return;
   if (std::exchange(has_warned_of_share_, true)) return;
   warnings_.push_back(
       "a replica's link is too slow to help much: it takes part in 1 of " +

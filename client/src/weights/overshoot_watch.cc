@@ -31,11 +31,11 @@ struct Fade {
   }
 };
 // Opposition is minus the cosine between the local steps and the previous move.
-constexpr Fade kOpposition = {0.08, 0.25};
+constexpr Fade kOpposition = {.harmless = 0.08, .harmful = 0.25};
 // A run is measured as a share of the weights' norm. The GPT of the examples has runs of 0.25 at
 // its best learning rate. Sparse embeddings at their limit have 0.45, even without any outer
 // momentum.
-constexpr Fade kRun = {0.25, 0.4};
+constexpr Fade kRun = {.harmless = 0.25, .harmful = 0.4};
 // *Persistence* is the cosine between two successive moves. With this cap, moves along a straight
 // line count as a run of about six moves.
 constexpr double kPersistenceMax = 0.7;

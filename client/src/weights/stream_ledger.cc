@@ -107,7 +107,7 @@ OwnRange StreamLedger::ChooseHeader(const StreamRange& range) const {
     wanted_unit = std::max(
         wanted_unit, stretches_[plan().pieces[k].stretch].Unit(WireBits(model_->wire), period));
   }
-  OwnRange own = {{0, 0}, largest < kOrderedInfinity ? 1u : 0u};
+  OwnRange own = {.header = {}, .is_finite = largest < kOrderedInfinity ? 1u : 0u};
   if (model_->wire == WireFormat::kInt8) {
     own.header = std::bit_cast<RangeHeader>(MakeInt8Range(extent));
   } else if (IsModulo(model_->wire) && own.is_finite != 0) {
@@ -133,7 +133,9 @@ uint64_t StreamLedger::SealWord(const SealKey& key) const {
 
 // A modulo wire computes half of each difference, to avoid overflow, so its factor is doubled.
 StepFactors StreamLedger::Factors(float alpha) const {
-  return {alpha, IsModulo(model_->wire) ? 2 * alpha : alpha, kLargestFp32};
+  return {.alpha = alpha,
+          .per_pull = IsModulo(model_->wire) ? 2 * alpha : alpha,
+          .limit = kLargestFp32};
 }
 
 // Whether a peer that sends or receives the segment in this round is distant.

@@ -148,7 +148,11 @@ static PieceMeasure Measure(const float* x, const float* s, size_t count, float*
     }
   }
   const Int8Extent in_vectors = {~LargestOf(lowest_inverted), LargestOf(highest)};
-  PieceMeasure measure = {0, LargestOf(moves), SumOf(squares), x[0], in_vectors};
+  PieceMeasure measure = {.largest = 0,
+                          .move = LargestOf(moves),
+                          .squared = SumOf(squares),
+                          .first = x[0],
+                          .extent = in_vectors};
   Int8Extent& extent = measure.extent;
   for (size_t i = in_lanes; i < count; ++i) {
     y[i] = x[i];
