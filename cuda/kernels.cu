@@ -1,4 +1,6 @@
-// The kernels that publish, verify and mix on a GPU. They give the same bits as the loops in
+// The entry points of all CUDA kernels, and the code of those that sync a whole model. Publish
+// converts the weights to the *wire* format, into the *slot* that peers read. Mix verifies a peer's
+// data in the *inbox*, and averages it in. Both give the same bits as
 // client/src/weights/mix_loops.h.
 //
 // One CUDA block of kThreads threads works on one block of a segment, which has up to 64 KiB of
@@ -81,6 +83,8 @@ __device__ __forceinline__ bool EncodeBlock<Int8>(const Block& block, const Piec
   return EncodeBytes(block, pieces, tensors, words, &memory);
 }
 
+// Writes one block and its checksum into `slot`. The last block of a segment to finish also writes
+// the *seal word*, which names the replica and the round, and says whether all values are finite.
 // With `hashes` it only stores the checksum of each block there, and `slot` is not used.
 template <typename Wire>
 __device__ __forceinline__ void Publish(const Block* blocks, const Piece* pieces,
@@ -108,7 +112,7 @@ __device__ __forceinline__ void Publish(const Block* blocks, const Piece* pieces
   }
   if (threadIdx.x != 0) return;
   __stcs(reinterpret_cast<unsigned long long*>(slot + block.checksum), checksum);
-  // The last block of the segment to come here has seen the marks of all others.
+  // The last block of the segment to come here has seen the `non_finite` flags of all others.
   if (non_finite != 0) atomicOr(&segment.non_finite, 1);
   __threadfence();
   if (atomicAdd(&segment.blocks_done, 1) + 1 != segment.blocks) return;
@@ -189,6 +193,8 @@ __device__ __forceinline__ float MixBlock<Int8>(const Block& block, const Piece*
   return MixBytes(block, pieces, tensors, peer_words, own_slot, alpha, mode, &memory);
 }
 
+// Checks the seal word and the checksum of a peer's block, and skips it if either is wrong. Then
+// kMix computes x += alpha · (peer - own), kReplace takes the peer's values, and kVerify stops.
 template <typename Wire>
 __device__ __forceinline__ void Mix(const Block* blocks, const Piece* pieces, const Tensor* tensors,
                                     Segment* segments, const uint8_t* own_slot, float alpha,
@@ -220,7 +226,8 @@ __device__ __forceinline__ void Mix(const Block* blocks, const Piece* pieces, co
 
 }  // namespace
 
-// Memory traffic of each kernel, in bytes a parameter; checksums and tables add less than 0.1 %.
+// The numbers in parentheses below are each kernel's memory traffic, in bytes per parameter.
+// Checksums and tables add less than 0.1 %.
 
 // Publishes all segments: reads the weights (4), writes the slot (4).
 extern "C" __global__ void __launch_bounds__(kThreads, 2)
@@ -279,7 +286,8 @@ extern "C" __global__ void __launch_bounds__(kThreads, 2)
   if (!finite) atomicOr(&segments[block.segment].non_finite, 1);
 }
 
-// The kernels of a run that streams. A wire has w bytes a parameter.
+// The kernels of a run that syncs one fragment per round. y is the fragment as it was published, s
+// the outer optimizer's buffer, and w the wire's bytes per parameter.
 
 // For each piece: reads the weights (4) and s (4), writes y (4).
 extern "C" __global__ void __launch_bounds__(kRangeThreads, 4)

@@ -24,10 +24,10 @@
 // StatisticStep then updates each weight from the ranges that are kMixed.
 //
 // RoundedProduct is a product that is never fused with a sum, so that CPU and GPU get the same
-// bits. MagnitudeBits is |value
-// as an integer that compares alike. A RangeHeader has two words, `scale` and `check`. A ModuloGrid
-// is the quantization step (*unit*) that `scale` encodes. The *reach* is the largest distance
-// between two replicas' weights that a modulo wire can decode.
+// bits. MagnitudeBits is the absolute value as an integer that compares alike. A RangeHeader has
+// two words, `scale` and `check`. A ModuloGrid is the quantization step (*unit*) that `scale`
+// encodes. The *reach* is the largest distance between two replicas' weights that a modulo wire can
+// decode.
 #pragma once
 
 #include <cstdint>

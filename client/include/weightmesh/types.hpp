@@ -137,7 +137,8 @@ struct CourseOptions {
   // with one global model. Leave Options::fragments 0 for that. Otherwise the default of
   // Options::wire counts as a choice, and the updates are sent in fp32.
   uint64_t local_steps = 0;
-  // The end of the warm-up phase, in which syncs are frequent and have no outer step. [240]
+  // The end of the warm-up phase, in which syncs are frequent and have no outer step.
+  // [240; 0 with "auto"]
   std::optional<uint64_t> local_steps_from;
   // The learning rate and the momentum of the outer step. [chosen to suit the local steps]
   std::optional<double> outer_rate;

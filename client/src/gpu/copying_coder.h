@@ -18,7 +18,7 @@ class CopyingCoder : public Coder {
   // `gpu` must outlive this.
   explicit CopyingCoder(const Gpu* gpu) : gpu_(gpu) {}
 
-  // Call it once. RESOURCES if the host has no memory.
+  // Call it once. Returns WEIGHTMESH_RESOURCES if the host has no memory.
   Status Prepare() { return copy_.Allocate(update_code::kPieceMax); }
 
   Status Run(const Weights& weights, std::span<const update_code::ApplyPass> applies,

@@ -16,8 +16,8 @@ namespace weightmesh::client {
 
 // `global` is the global model. It and `gpu` must outlive the coder, which allocates all its memory
 // now. If `memory` is WEIGHTMESH_CUDA, the GPU keeps a copy of `global`. Otherwise the kernels read
-// it in page-locked host memory, and `warning` is set if the driver cannot lock it. RESOURCES: the
-// GPU has too little memory.
+// it in page-locked host memory, and `warning` is set if the driver cannot lock it. Returns
+// WEIGHTMESH_RESOURCES if the GPU or the host has too little memory.
 Status MakeGpuCoder(const Gpu* gpu, std::span<const float> global, weightmesh_memory memory,
                     std::unique_ptr<Coder>* coder, std::string* warning);
 

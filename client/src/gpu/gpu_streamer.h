@@ -15,8 +15,8 @@
 namespace weightmesh::client {
 
 // `mapper` lets kernels reach the memory that the trainer shares with its daemon. It, `gpu` and
-// `model` must outlive the streamer. `stream` is used only during this call. RESOURCES if there is
-// no memory.
+// `model` must outlive the streamer. `stream` is used only during this call. Returns
+// WEIGHTMESH_RESOURCES if there is no memory.
 Status MakeGpuStreamer(const Gpu* gpu, GpuMapper* mapper, const FragmentedModel* model,
                        CUstream stream, std::unique_ptr<Streamer>* streamer);
 

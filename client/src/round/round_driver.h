@@ -1,8 +1,10 @@
-// RoundDriver: the rounds of one session, in the protocol of proto/control_page.h. Used by the
-// handle's thread.
+// RoundDriver: runs the sync rounds of one connection to the daemon, on the trainer's thread. In a
+// round the replica *publishes* its weights in a *slot* of shared memory, the daemon *pulls* each
+// *segment* (slice) of the model from a peer, and the replica *mixes* (averages) those in.
 //
 // Publish and Mix alternate. Between them one round is *pending*: it was published or skipped. Its
-// slot keeps the own term of the mix. From Agree to EndAgreement the rounds belong to a consensus.
+// slot keeps `own` for the mix, x += alpha · (peer - own). From Agree to EndAgreement the rounds
+// belong to an *agreement*: a consensus, in which the replicas average without training.
 #pragma once
 
 #include <algorithm>
@@ -71,7 +73,8 @@ class RoundDriver {
     guard_.EndConsensus();
   }
   bool is_agreeing() const { return agreement_.has_value(); }
-  // Of the agreement that runs, as in Healer.
+  // Whether peers' values have replaced NaN or infinity in this agreement, and whether no peer has
+  // had finite ones for many rounds.
   bool has_healed() const { return is_agreeing() && agreement_->healer.has_healed(); }
   bool CannotHeal() const {
     return is_agreeing() && agreement_->healer.CannotHeal(model_.layout.arena.peers);
@@ -83,7 +86,7 @@ class RoundDriver {
            session_.page().has_side_runs == 1;
   }
 
-  // Of the last publish or mix.
+  // What was wrong with the weights in the last publish or mix, if anything.
   Anomaly anomaly() const { return anomaly_; }
   uint64_t newest_published() const { return newest_published_; }
 
@@ -98,7 +101,7 @@ class RoundDriver {
   // belongs to the trainer. kTimeout: no slot came free.
   Wake TakeSlot(uint64_t round, uint32_t* slot, weightmesh_round* result);
   bool TryTakeSlot(uint64_t round, uint32_t* slot);
-  // Waits until the daemon has frozen `round`, or has deferred it.
+  // Waits until the daemon has ended the pulls of `round`, or lets them run on (kLetRun).
   Wake AwaitCollected(uint64_t round, weightmesh_round* result);
   // The mixing weight of each pull of the collected round.
   float Alpha() const;
@@ -123,6 +126,7 @@ class RoundDriver {
 
   LocalModel& model_;
   Session& session_;
+  // Whether guard_ checks the mixes for NaN and jumps.
   const bool guards_ = model_.plan.counts_steps() && model_.plan.request.is_transfer == 0;
   // Of the mix that runs, one for each segment.
   std::vector<Delivery> deliveries_;
@@ -135,14 +139,15 @@ class RoundDriver {
   RoundGuard guard_{&model_, &session_, &deliveries_, &mixes_};
   // Of the round that is mixed.
   std::vector<uint8_t> is_mixed_;   // by segment
-  std::vector<uint8_t> is_uneven_;  // as weightmesh_round.uneven
+  std::vector<uint8_t> is_uneven_;  // by segment: this replica or its peer skips rounds
   Anomaly anomaly_ = Anomaly::kNone;
-  TreeDelivery tree_;
-  double largest_difference_ = 0;
+  TreeDelivery tree_;              // the daemon's orders for a round of the exact mean
+  double largest_difference_ = 0;  // the largest finite squared distance of a mixed segment
   std::optional<Agreement> agreement_;
-  uint64_t meetings_ = 0;            // that were posted
-  uint64_t deferrals_ = UINT64_MAX;  // of the page, before a collect that may be deferred
-  uint64_t newest_round_;            // published or skipped
+  uint64_t meetings_ = 0;  // how many requests Meet has posted
+  // The daemon's count of deferrals before a Mix with kLetRun. A rise means that the pulls run on.
+  uint64_t deferrals_ = UINT64_MAX;
+  uint64_t newest_round_;  // published or skipped
   uint64_t newest_published_ = 0;
   bool only_receives_ = false;
   bool was_outdated_ = false;

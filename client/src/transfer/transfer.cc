@@ -252,7 +252,7 @@ Status Transfer::DoTasks() {
       damaged = 0;
       status = Take(task, chunk, &taken);
     } else {
-      // The chunk is damaged, or out of order. Only the first counts towards the limit.
+      // The chunk is damaged, or out of order. Only damage counts towards the limit.
       if (is_next) ++damaged;
       status = Send({Report::Kind::kRejected});
       continue;

@@ -14,7 +14,8 @@
 
 namespace weightmesh::client {
 
-// `model`, `kernels` and `pool` must outlive the streamer. RESOURCES if there is no memory.
+// `model`, `kernels` and `pool` must outlive the streamer. Returns WEIGHTMESH_RESOURCES if there is
+// no memory.
 Status MakeHostStreamer(const FragmentedModel* model, const Kernels* kernels, MixPool* pool,
                         std::unique_ptr<Streamer>* streamer);
 

@@ -1,6 +1,6 @@
-// The CPU loops of a sync in which replicas average their whole models pairwise. *Encode* converts
-// the trainer's fp32 weights to the *wire* format, which is fp32, bf16 or int8. *Mix* moves them
-// towards a peer's:
+// The CPU loops of a sync in which replicas average their whole models pairwise. The trainer's fp32
+// weights are converted to the *wire* format: by Encode to fp32 or bf16, and by MeasureInt8 and
+// EncodeInt8 to int8. Mix moves them towards a peer's:
 //
 //   weights += alpha · (peer's wire value - own wire value)
 //
@@ -89,6 +89,7 @@ WEIGHTMESH_LOOP bool EncodeBf16(const float* weights, size_t count, uint16_t* wi
   return RoundToBf16(weights, count, wire_data) || EncodeLargeBf16(weights, count, wire_data);
 }
 
+// Returns whether all weights are finite. REQUIRES: `wire` is fp32 or bf16.
 static bool Encode(WireFormat wire, const float* weights, size_t count, void* wire_data) {
   return wire == WireFormat::kBf16 ? EncodeBf16(weights, count, static_cast<uint16_t*>(wire_data))
                                    : EncodeFp32(weights, count, static_cast<float*>(wire_data));

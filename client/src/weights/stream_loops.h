@@ -349,7 +349,7 @@ WEIGHTMESH_LOOP bool AreOrdinary(Floats y, Floats old, Floats stepped) {
 
 // The outer step for ordinary weights. With w the replicas' average:
 //
-//   s += rate · (w - s);   target = w + lead · (w - s);   x = target,  or  x += target - y
+//   e = w - s;   s += rate · e;   target = w + lead · e;   x = target,  or  x += target - y
 //
 // kAverages means that the rate is 1. kReplaces selects x = target, except for a weight that has
 // moved too `far` since it was sent. The scalar StepWeight also handles pruned weights, overflow
