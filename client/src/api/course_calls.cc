@@ -211,8 +211,8 @@ Status CourseCalls::Drive(const weightmesh_event& event, const weightmesh_weight
   round_status_ = {};
   Status status = CourseDriver(&planner_, &plan_, this).Drive(event);
   weights_ = nullptr;
-  if (has_requested_stop_)
-    RequestStop();  // a rejoin replaces the marks, so the request is set again
+  // A rejoin replaces the marks, so the request is set again.
+  if (has_requested_stop_) RequestStop();
   return status;
 }
 

@@ -15,7 +15,7 @@
 // format in which weights are sent. In *lockstep*, replicas average weights of the same step.
 //
 // In each sync round the caller calls See for the tensors of that round, if is_watching(), and then
-// EndRound. `rounds_` counts the rounds, and each weight has a sync once in `options_.fragments` of
+// EndRound. `rounds_` counts the rounds, and each weight is synced once in `options_.fragments` of
 // them. `options_.alpha` is the peer's weight in the average. A SampledSync has the same weights
 // `before` the training and as `published` after it, and their `pulls`. `session_` holds all that a
 // pause discards, including each tensor's sums since its last vote.
@@ -51,7 +51,7 @@ constexpr double kEqualRatio = 1e-3;
 // common error of the last ones. The same batches with a dropout of 0.2 share three quarters.
 constexpr double kShareMin = 0.6;
 constexpr double kEvidenceMin = 4;
-constexpr double kLocalStepsEvidenceMin = 6;  // the common path bends more within a long sync
+constexpr double kLocalStepsEvidenceMin = 6;  // the common path bends more between rare syncs
 constexpr double kSwingingOwnFactor = 3;      // see VoteOnNoise
 constexpr double kMeanShareRate = 0.1;        // the weight of one estimate in mean_share_
 constexpr uint32_t kShareMovesMin = 16;       // as kVoteMovesMin, for the test of shared noise
@@ -101,7 +101,7 @@ bool SurvivesQuantization(WireFormat wire, float step, float from, float to) {
 
 }  // namespace
 
-// Adds one tensor's sync to its sums, and casts its votes when there is enough data.
+// Adds one tensor's samples to its sums, and casts its votes when there is enough data.
 void SameDataWatch::See(size_t number, const SampledSync& sync) {
   if (sync.before.empty()) return;
   session_.tensors.resize(std::max(session_.tensors.size(), number + 1));
@@ -208,7 +208,7 @@ void SameDataWatch::PauseIfDue() {
   session_.first_round = rounds_ + pause * options_.fragments;
 }
 
-// Counts a sync round. When all `fragments` of the model have had their sync, it runs both tests,
+// Counts a sync round. When all `fragments` of the model have been synced, it runs both tests,
 // and returns whether one has a finding.
 bool SameDataWatch::EndRound(const WatchedRound& round) {
   const bool has_watched = is_watching();

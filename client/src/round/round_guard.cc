@@ -15,8 +15,7 @@
 //   `snapshot` means none), and the outcome and distance of its mix.
 // - `newest_` and `previous_` are this replica's last two rounds, each with its snapshot's slot.
 // - `jump_guard_` learns the usual distance, and answers IsFar.
-// - `finding_` and `anomaly_` collect what this round has shown, for `jump_guard_` and for the
-// user.
+// - `finding_` and `anomaly_` collect what this round has shown, for `jump_guard_` and the user.
 // - `training_moves_` exists only in a *consensus*, a series of rounds without training.
 #include "client/src/round/round_guard.h"
 

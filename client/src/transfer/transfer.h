@@ -48,7 +48,7 @@ Parts PartInto(std::span<float> stage, bool* has_come);
 
 class Transfer {
  public:
-  // StatusOfCallback about once a second, and ends the transfer if it returns true. `done` is
+  // Called about once a second, and ends the transfer if it returns true. `done` is
   // empty, or a text for the user that says how much has arrived.
   using EndsWait = std::function<bool(const std::string& done)>;
 
