@@ -20,8 +20,8 @@
 // - `stride_` is the chosen stride, and empty if local_steps set it. IsChosenAt(step) says whether
 //   one of the two cases above applies at that step.
 // - `last_rise_` is the last step at which the learning rate rose. `may_have_missed_rise_` is set
-//   by a join, and cleared after another replica was asked. `lacks_record_` is set by a checkpoint
-//   without that step, and cleared by the first round or a join.
+//   by a join, and cleared after another replica was asked. `lacks_last_rise_` is set by a
+//   checkpoint without that step, and cleared by the first round or a join.
 // - `needs_` is a ring of the last needs, for one peer each. `step_need_` is the stride that this
 //   replica needs to finish one training step, if it is slow.
 // - IntervalChoice::until() is the step of the next choice, and tracker.IsNew() is true until a
@@ -66,9 +66,9 @@ uint64_t FragmentPlanner::LocalSteps() const {
 }
 
 // Restores the last rise of the learning rate from a record.
-void FragmentPlanner::Load(uint64_t last_rise, bool lacks_record) {
+void FragmentPlanner::Load(uint64_t last_rise, bool lacks_last_rise) {
   last_rise_ = last_rise;
-  lacks_record_ = lacks_record;
+  lacks_last_rise_ = lacks_last_rise;
 }
 
 // The step at which the warm-up phase ends. The user's local_steps_from overrides it.
@@ -92,7 +92,7 @@ StrideCounter FragmentPlanner::Plan(const weightmesh_event& event, double speed,
   // The caller has already fetched the record, if it wants one. A joiner that is still in its first
   // rounds asks again later.
   if (NeedsLastRise(tracker)) {
-    may_have_missed_rise_ = tracker.rounds_since_join() < kRoundsAfterJoin && !lacks_record_;
+    may_have_missed_rise_ = tracker.rounds_since_join() < kRoundsAfterJoin && !lacks_last_rise_;
   }
   replicas_ = event.replicas;
   if (tracker.last().is_round()) MeasureRound(event, speed, steps_taken);
@@ -141,7 +141,7 @@ void FragmentPlanner::LearnWarmUp(const weightmesh_event& event, const StepTrack
   const bool is_in_phase = tracker.step() < WarmUpEnd();
   // `is_warming_up` says that the rate's last change was a rise. After the phase, a rise is
   // ignored, unless the checkpoint has left it open when the phase ends.
-  if (event.is_warming_up != 0 && (is_in_phase || lacks_record_) && !has_just_joined) {
+  if (event.is_warming_up != 0 && (is_in_phase || lacks_last_rise_) && !has_just_joined) {
     last_rise_ = tracker.step();
     if (!is_in_phase && tracker.step() < WarmUpEnd()) {
       decision->notice = "the learning rate still rises in step " + std::to_string(tracker.step()) +
@@ -149,7 +149,7 @@ void FragmentPlanner::LearnWarmUp(const weightmesh_event& event, const StepTrack
                          "trained model give local_steps_from=0";
     }
   }
-  if (tracker.last().is_round()) lacks_record_ = false;
+  if (tracker.last().is_round()) lacks_last_rise_ = false;
 }
 
 // The replicas' current choice of the stride, or the initial one if nobody has published any.

@@ -32,8 +32,8 @@ class FragmentPlanner {
   explicit FragmentPlanner(const CourseSettings& settings) : settings_(settings) {}
 
   // Restores the last step at which the learning rate rose, from a checkpoint or another replica.
-  // `lacks_record` says that the checkpoint had no such information.
-  void Load(uint64_t last_rise, bool lacks_record);
+  // `lacks_last_rise` says that the checkpoint had no such information.
+  void Load(uint64_t last_rise, bool lacks_last_rise);
   void RaiseLastRise(uint64_t step) { last_rise_ = std::max(last_rise_, step); }
   // The replica has taken over the others' weights, and may have missed a rise of the learning
   // rate.
@@ -80,7 +80,7 @@ class FragmentPlanner {
   bool may_have_missed_rise_ = false;
   // Set by a resume that does not know the last rise. A rise then counts at any step. Cleared by a
   // round or a join.
-  bool lacks_record_ = false;
+  bool lacks_last_rise_ = false;
 
   std::optional<uint64_t> stride_;  // none: local_steps set the stride
   // The fraction of a step that a slow replica carries into its next stride.

@@ -2,7 +2,7 @@
 // syncs after every step until then, because replicas that sync rarely drift apart quickly in that
 // part.
 //
-// The curve is kept as the means of consecutive windows of `stretch_` losses. When the array of
+// The curve is kept as the means of consecutive windows of `window_size_` losses. When the array of
 // means is full, neighbors are merged and the window doubles. The test compares the mean loss over
 // the second half of all steps with that over the quarter before. The state can be saved in a
 // weightmesh_record, which goes into checkpoints and to replicas that join.
@@ -30,14 +30,14 @@ LossCurve::LossCurve(const weightmesh_record& record) {
   if (record.loss_stretch == 0 || record.loss_mean_count >= means_.size()) return;
   first_ = record.first_loss;
   count_ = record.loss_mean_count;
-  stretch_ = record.loss_stretch;
+  window_size_ = record.loss_stretch;
   std::copy_n(record.loss_means, count_, means_.begin());
 }
 
 void LossCurve::Save(weightmesh_record* record) const {
   record->first_loss = first_;
   record->loss_mean_count = count_;
-  record->loss_stretch = stretch_;
+  record->loss_stretch = window_size_;
   std::copy_n(means_.begin(), count_, record->loss_means);
 }
 
@@ -46,7 +46,7 @@ void LossCurve::Add(double loss) {
   if (!std::isfinite(loss)) return;
   sum_ += loss;
   ++summed_;
-  if (summed_ < stretch_) return;
+  if (summed_ < window_size_) return;
   means_[count_] = sum_ / static_cast<double>(summed_);
   ++count_;
   sum_ = 0;
@@ -54,7 +54,7 @@ void LossCurve::Add(double loss) {
   if (count_ == 1) first_ = means_[0];
   if (count_ < means_.size()) return;
   count_ /= 2;
-  stretch_ *= 2;
+  window_size_ *= 2;
   for (size_t k = 0; k < count_; ++k) means_[k] = Mean(2 * k, 2 * k + 2);
 }
 
@@ -62,7 +62,7 @@ void LossCurve::Add(double loss) {
 bool LossCurve::HasFlattened(uint64_t step) const {
   const bool is_late = step >= kBlindSteps;
   // A trainer may report its loss only now and then, so fewer losses suffice late in the run.
-  if (count_ < 4 || (count_ * stretch_ < kLossesMin && !is_late)) return is_late;
+  if (count_ < 4 || (count_ * window_size_ < kLossesMin && !is_late)) return is_late;
   const double before = Mean(count_ / 4, count_ / 2);
   const double last = Mean(count_ / 2, count_);
   const double fall = first_ - last;

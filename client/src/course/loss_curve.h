@@ -36,8 +36,8 @@ class LossCurve {
 
   double first_ = 0;  // the mean of the very first window
   std::array<double, WEIGHTMESH_LOSS_MEANS_MAX> means_ = {};
-  size_t count_ = 0;      // how many of means_ are in use
-  uint64_t stretch_ = 5;  // the losses in one window
+  size_t count_ = 0;          // how many of means_ are in use
+  uint64_t window_size_ = 5;  // the losses in one window
   // The sum and the number of the losses in the window that is not full yet.
   double sum_ = 0;
   uint64_t summed_ = 0;

@@ -68,7 +68,7 @@ uint64_t RoundsPerSearch(uint64_t replicas) {
 void StepPace::AddStep(double seconds) {
   offered_seconds_ = times_.Cautious();
   times_.Add(std::max(seconds, kShortestStepSeconds));
-  Judge();
+  UpdateSlowness();
 }
 
 // The word that this replica sends with `round`, or 0 while its speed is unknown.
@@ -103,14 +103,14 @@ void StepPace::EndRound(const Round& round, uint64_t word, bool has_arrived) {
     fastest_seconds_ = best;
     compared_seconds_ = own_best_seconds_;
   }
-  Judge();
+  UpdateSlowness();
 }
 
 // Recomputes the slowness, which is this replica's step time over the fastest one's. The fastest
 // time is from an earlier search, in which this replica took `compared_seconds_`. If it has slowed
 // down since then, the others may have, too. So it does not begin to skip for that until the delay
 // adds up.
-void StepPace::Judge() {
+void StepPace::UpdateSlowness() {
   double own = times_.Usual();
   // How much time this replica has lost since it became slower than it was in the last search.
   const double delay = static_cast<double>(times_.steady_steps()) *

@@ -44,7 +44,7 @@ class StepPace {
 
  private:
   // Recomputes slowness_.
-  void Judge();
+  void UpdateSlowness();
 
   StepTimes times_;
   double offered_seconds_ = 0;          // the step time in this replica's last word

@@ -41,23 +41,23 @@ namespace weightmesh::client {
 constexpr uint64_t kRoundsBeforeMax = 4096;
 
 // The user is told about a loop's extra iterations only from this number on.
-constexpr uint64_t kToldSurplusMin = 16;
+constexpr uint64_t kReportedSurplusMin = 16;
 
 // The trainer has taken one step, which stands for `steps` of the run. If a surplus holds the step
 // back, the user is told once.
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
   counts_itself_ = !has_stop;
   // A *turn* is one iteration of the loop. A loop with a stop reads the step, and so never lags.
-  late_calls_.CountTurn(step_);
+  late_calls_.CountIteration(step_);
   if (has_stop) {
     surplus_ = {};
     late_calls_.BeginAt(step_ + steps);
   }
   const uint64_t before = step_;
   step_ = surplus_.Limit(step_ + steps);
-  const bool is_held_back = step_ <= before && surplus_.steps() >= kToldSurplusMin;
-  if (!is_held_back || has_told_surplus_) return;
-  has_told_surplus_ = true;
+  const bool is_held_back = step_ <= before && surplus_.steps() >= kReportedSurplusMin;
+  if (!is_held_back || has_reported_surplus_) return;
+  has_reported_surplus_ = true;
   decision->notice =
       "the other replicas have stopped at step " + std::to_string(step_) +
       ", and this one has jumped over steps that its loop still counts. So its step "

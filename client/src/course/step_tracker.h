@@ -52,7 +52,7 @@ struct Decision {
 class StepTracker {
  public:
   // What the last entry into the run, round or consensus has shown.
-  struct LastCall {
+  struct LastSync {
     uint64_t kind = 0;  // a weightmesh_event_kind
     bool in_mesh = false;
     // The replica has taken over weights, and has not mixed a round since.
@@ -73,7 +73,7 @@ class StepTracker {
   void Count(uint64_t steps, bool has_stop, Decision* decision);
   const MaxRegisters& registers() const { return registers_; }
   MaxRegisters& registers() { return registers_; }
-  const LastCall& last() const { return last_; }
+  const LastSync& last() const { return last_; }
   bool has_joined() const { return has_joined_; }
   uint64_t rounds_since_join() const { return rounds_since_join_; }
   // The replica has joined, and its second round has not ended. So its registers may be old.
@@ -101,7 +101,7 @@ class StepTracker {
   CourseSettings settings_;
   uint64_t step_ = 0;
   MaxRegisters registers_;
-  LastCall last_;
+  LastSync last_;
   int64_t own_consensus_ = -1;          // the step of the last consensus that this replica was in
   std::optional<uint64_t> equal_step_;  // the last step at which all replicas had equal weights
   // These two compensate for a loop with its own counter, which does not notice a jump.
@@ -109,7 +109,7 @@ class StepTracker {
   LateCalls late_calls_;
   bool counts_itself_ = false;  // the trainer gives no stop, so its loop has its own counter
   uint64_t silent_rounds_ = 0;  // rounds in a row in which no peer's step arrived
-  bool has_told_surplus_ = false;
+  bool has_reported_surplus_ = false;
   bool has_joined_ = false;
   uint64_t rounds_since_join_ = 0;
 };

@@ -282,7 +282,7 @@ void SyncPlanner::CatchUpAfterSync(const weightmesh_event& event, Decision* deci
   if (event.rejoined != 0) {
     const weightmesh_record record = event.record != nullptr ? *event.record : Record();
     if (event.record != nullptr) whole_model_.curve() = LossCurve(record);
-    fragments_.Load(record.warm_up_steps, /*lacks_record=*/false);
+    fragments_.Load(record.warm_up_steps, /*lacks_last_rise=*/false);
     fragments_.BecomeJoined();
   } else if (event.has_founded != 0 && event.step > tracker_.step()) {
     // Another founder has brought this step, and its record is unknown here.

@@ -7,17 +7,18 @@
 // global model) to the replica that *owns* the segment. The owner averages the updates into an
 // *outer step*, which all replicas add to their copies.
 //
-// Judge samples the trainer's weights x, and subtracts the global model g and the changes in
+// Classify samples the trainer's weights x, and subtracts the global model g and the changes in
 // flight. If the rest is much larger than a typical update, the load is a reset. A smaller load
 // still *supports* other replicas' resets for a while, unless loading is the script's *habit*. A
 // *piece* is the part of one tensor in a segment.
 //
-// Call order: Note when the script loads. At the next sync Judge, then KeepOutSpikes before each
-// outer step is applied, and Sent when an update has carried the load.
+// Call order: MarkLoaded when the script loads. At the next sync Classify, then KeepOutSpikes
+// before each outer step is applied, and Sent when an update has carried the load.
 //
-// `pieces_` has a State for each piece, and `unjudged_` the segments with a new load:
-// - `is_new` is true from Note to Judge.
-// - `kind` is set by Judge, and cleared by Sent. In rising order it is kNone, kSmall, kFinal and
+// `pieces_` has a State for each piece, and `unclassified_` the segments with a new load:
+// - `is_new` is true from MarkLoaded to Classify.
+// - `kind` is set by Classify, and cleared by Sent. In rising order it is kNone, kSmall,
+// kForConsensus and
 //   kReset. The last two hold off outer steps. `was_reset` says that the last update was a reset.
 // - `recent_for` counts down the updates for which the load is recent. `is_habit` says that it came
 //   while the previous load was recent.
@@ -75,23 +76,23 @@ double UnexplainedSquares(std::vector<float> sample, const float* global, const 
 
 }  // namespace
 
-// The script has overwritten the tensors whose byte is not 0, or with null all. Judge classifies
+// The script has overwritten the tensors whose byte is not 0, or with null all. Classify classifies
 // those loads later.
-void LoadTracker::Note(const uint8_t* tensors) {
+void LoadTracker::MarkLoaded(const uint8_t* tensors) {
   for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
     for (const Piece& piece : layout_.segments[segment].pieces) {
       if (tensors != nullptr && tensors[piece.tensor] == 0) continue;
       pieces_[piece.number].is_new = true;
-      unjudged_.insert(segment);
+      unclassified_.insert(segment);
     }
   }
 }
 
 // Classifies the loads since the last call. A tensor is judged as a whole, from a sample of each of
 // its pieces.
-Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typical& typical,
-                          Passes* passes) {
-  const std::set<uint32_t> segments = std::exchange(unjudged_, {});
+Status LoadTracker::Classify(Protocol& protocol, const Weights& weights, const Typical& typical,
+                             Passes* passes) {
+  const std::set<uint32_t> segments = std::exchange(unclassified_, {});
   // After a reset, the next load is not measured here, but judged by the size of its update.
   // Otherwise a script that loads in every step might never receive an outer step again.
   // IsTrained is false for buffers and frozen tensors.
@@ -128,9 +129,9 @@ Status LoadTracker::Judge(Protocol& protocol, const Weights& weights, const Typi
   std::erase_if(excess, [](const auto& each) { return each.second <= 0; });
 
   // A consensus is an exact average that the script has asked for. It must get the loaded weights
-  // unchanged, so even a small load then holds off outer steps (kFinal).
+  // unchanged, so even a small load then holds off outer steps (kForConsensus).
   const bool in_consensus = protocol.consensus().state() != ConsensusExchange::State::kNone;
-  const Kind kind_of_small_load = in_consensus ? Kind::kFinal : Kind::kSmall;
+  const Kind kind_of_small_load = in_consensus ? Kind::kForConsensus : Kind::kSmall;
   for (const uint32_t segment : segments) {
     const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
     for (size_t k = 0; k < pieces.size(); ++k) {
@@ -193,8 +194,9 @@ void LoadTracker::Clear(uint32_t segment) {
 
 // Whether any piece holds off outer steps, or has a load that is not classified yet.
 bool LoadTracker::MayHoldReset() const {
-  return std::ranges::any_of(
-      pieces_, [](const State& state) { return state.is_new || state.kind >= Kind::kFinal; });
+  return std::ranges::any_of(pieces_, [](const State& state) {
+    return state.is_new || state.kind >= Kind::kForConsensus;
+  });
 }
 
 }  // namespace weightmesh::client::global

@@ -41,10 +41,11 @@ class LoadTracker {
 
   // The script has overwritten tensors. `tensors` has one byte for each, which is not 0 if it was
   // overwritten. Null means all of them.
-  void Note(const uint8_t* tensors);
+  void MarkLoaded(const uint8_t* tensors);
   // Classifies the new loads. Call it before any outer step is applied to the trainer's weights.
   // REQUIRES: `passes` has no queued work.
-  Status Judge(Protocol& protocol, const Weights& weights, const Typical& typical, Passes* passes);
+  Status Classify(Protocol& protocol, const Weights& weights, const Typical& typical,
+                  Passes* passes);
   // Turns a load into a reset if the outer steps in `change` bring a spike from before it. Call it
   // before applying them.
   void KeepOutSpikes(uint32_t segment, const Change& change, const Record& record);
@@ -56,7 +57,7 @@ class LoadTracker {
   // Whether the piece has a load that no update has carried yet.
   bool IsLoaded(const Piece& piece) const { return pieces_[piece.number].kind != Kind::kNone; }
   // Whether the piece must receive no outer steps until its next update.
-  bool Holds(const Piece& piece) const { return pieces_[piece.number].kind >= Kind::kFinal; }
+  bool Holds(const Piece& piece) const { return pieces_[piece.number].kind >= Kind::kForConsensus; }
   bool IsReset(const Piece& piece) const { return pieces_[piece.number].kind == Kind::kReset; }
   // Whether the piece has a recent load, and the record shows no reset since then.
   bool SupportsReset(const Piece& piece, const Record::Piece& recorded) const;
@@ -66,8 +67,8 @@ class LoadTracker {
  private:
   enum class Kind : uint8_t {
     kNone,
-    kSmall,  // within the range of normal training
-    kFinal,  // small, but made for an exact average, which must get these very weights
+    kSmall,         // within the range of normal training
+    kForConsensus,  // small, but made for an exact average, which must get these very weights
     kReset,
   };
   struct State {
@@ -81,8 +82,8 @@ class LoadTracker {
   };
 
   const Layout& layout_;
-  std::vector<State> pieces_;    // by Piece::number
-  std::set<uint32_t> unjudged_;  // the segments with a new load
+  std::vector<State> pieces_;        // by Piece::number
+  std::set<uint32_t> unclassified_;  // the segments with a new load
 };
 
 }  // namespace weightmesh::client::global

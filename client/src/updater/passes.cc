@@ -52,7 +52,7 @@ update_code::Tile Passes::TileOf(const Piece& piece, Ranges* touched) const {
 // Queues x += outer steps - own update for each piece. A piece is *held* while it has weights that
 // the script has just loaded, and then gets no pass. A GPU keeps its own copy of g, to which the
 // same pass adds the steps. So for a held piece, that copy must be marked as stale.
-void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
+void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& monitor,
                    const std::function<bool(const Piece&)>& is_held) {
   const Segment& shape = model_.layout().segments[segment];
   WEIGHTMESH_INVARIANT(change.steps.size() <= update_code::kStepsAtOnce);
@@ -76,7 +76,7 @@ void Passes::Apply(uint32_t segment, const Change& change, const UpdateMonitor& 
     // If the script clamps these weights, the pass keeps them within the same bounds. `is_exact`
     // says that g has changed by exactly these steps, so that the GPU's copy can follow by adding
     // them.
-    const auto [low, high] = watch.BoundsOf(piece.number);
+    const auto [low, high] = monitor.BoundsOf(piece.number);
     applies_.push_back({.tile = TileOf(piece, &written_),
                         .global = global.data(),
                         .moves_global = change.is_exact ? 1U : 0U,

@@ -56,8 +56,8 @@ class Passes {
   // Between two calls of Run, a segment may have one Apply or Replace, and then one Encode.
   //
   // Adds the outer steps in `change` to x, except in the pieces for which `is_held` is true.
-  // `watch` gives the range to which the script clamps each piece, which x then does not leave.
-  void Apply(uint32_t segment, const Change& change, const UpdateMonitor& watch,
+  // `monitor` gives the range to which the script clamps each piece, which x then does not leave.
+  void Apply(uint32_t segment, const Change& change, const UpdateMonitor& monitor,
              const std::function<bool(const Piece&)>& is_held = {});
   // Sets x to `values`, which have 32 bits. The coder's cached copy of g becomes invalid.
   void Replace(uint32_t segment, SharedCode values);

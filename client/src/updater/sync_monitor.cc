@@ -15,10 +15,10 @@
 //   1  right after that                     3  after one more training step
 //
 // For each training step the caller calls BeginStep. It then calls BeforeChanges and AfterChanges
-// around each application of outer steps, and fetches a finding from `news_` with TakeProblem.
-// `now_` is the monitor's clock in steps and seconds, and `followed_at_` is when an outer step last
-// answered an update. `counts_` holds the protocol's counters as of the previous step. `drops_`
-// rises with each dropped update, and falls with each included one.
+// around each application of outer steps, and fetches a finding from `new_problem_` with
+// TakeProblem. `now_` is the monitor's clock in steps and seconds, and `followed_at_` is when an
+// outer step last answered an update. `counts_` holds the protocol's counters as of the previous
+// step. `drops_` rises with each dropped update, and falls with each included one.
 #include "client/src/updater/sync_monitor.h"
 
 #include <algorithm>
@@ -94,7 +94,8 @@ void SyncMonitor::BeginStep(const Context& context, double interval) {
       static_cast<double>(context.counts.settled_updates - counts_.settled_updates);
   const auto included = static_cast<double>(context.counts.updates - counts_.updates);
   // An *adoption* makes the 8-bit copy of a segment final, because the exact values are lost.
-  if (counts_.adoptions == 0 && context.counts.adoptions != 0) news_ = SyncProblem::kQuantized;
+  if (counts_.adoptions == 0 && context.counts.adoptions != 0)
+    new_problem_ = SyncProblem::kQuantized;
   counts_ = context.counts;
   const auto is_silent = [](const auto& each) { return each.second.is_silent; };
   const auto& peers = context.membership.peers();
@@ -158,7 +159,7 @@ Status SyncMonitor::BeforeChanges(GlobalModel& model, const Weights& weights,
   }
   if (Status status = Sample(due, passes); !status.ok()) return status;
   for (Probe& probe : probes_) {
-    if (probe.samples.size() == kSamplesPerCheck) Judge(&probe);
+    if (probe.samples.size() == kSamplesPerCheck) FinishCheck(&probe);
     // A second outer step would spoil the check.
     if (probe.samples.size() > 1 && gets_step(probe)) probe.samples.clear();
   }
@@ -190,7 +191,7 @@ Status SyncMonitor::Sample(const std::vector<Probe*>& probes, Passes* passes) co
 // Ends a probe's check. A suspicious probe is checked again at once, and any other after a rest.
 // Most probes must agree before the problem is reported, because half of a model may be a copy that
 // the script renews in each step.
-void SyncMonitor::Judge(Probe* probe) {
+void SyncMonitor::FinishCheck(Probe* probe) {
   // `undone` counts the checks in a row that have found the step undone.
   probe->undone = IsUndone(probe->samples) ? probe->undone + 1 : 0;
   probe->samples.clear();
@@ -205,7 +206,7 @@ void SyncMonitor::Judge(Probe* probe) {
 
 // Reports a problem when it begins to hold, and not again until it has ended in between.
 void SyncMonitor::Report(SyncProblem problem, bool holds, bool* is_reported) {
-  if (holds && !*is_reported) news_ = problem;
+  if (holds && !*is_reported) new_problem_ = problem;
   *is_reported = holds;
 }
 

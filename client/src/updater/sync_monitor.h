@@ -46,7 +46,7 @@ class SyncMonitor {
                        Passes* passes);
   Status AfterChanges(Passes* passes);
   // Returns each problem once, and again only after it has ended in between.
-  SyncProblem TakeProblem() { return std::exchange(news_, SyncProblem::kNone); }
+  SyncProblem TakeProblem() { return std::exchange(new_problem_, SyncProblem::kNone); }
 
  private:
   // The trainer's steps, and the time that they have taken.
@@ -66,7 +66,7 @@ class SyncMonitor {
 
   void ChooseProbes(const Weights& weights);
   Status Sample(const std::vector<Probe*>& probes, Passes* passes) const;
-  void Judge(Probe* probe);
+  void FinishCheck(Probe* probe);
   void Report(SyncProblem problem, bool holds, bool* is_reported);
 
   const Layout& layout_;
@@ -81,7 +81,7 @@ class SyncMonitor {
   bool has_reported_no_steps_ = false;
   bool has_reported_drops_ = false;
   bool has_reported_undoing_ = false;
-  SyncProblem news_ = SyncProblem::kNone;  // what TakeProblem returns next
+  SyncProblem new_problem_ = SyncProblem::kNone;  // what TakeProblem returns next
 };
 
 }  // namespace weightmesh::client::global

@@ -2,7 +2,7 @@
 // after a training step. A model can have many thousands, so no operation scans them all.
 //
 // Each segment sends its updates to one replica, its *owner*, and an update is *open* until the
-// owner's answer arrives. Each owner's segments form a *line*, sorted by rank, which is split into
+// owner's answer arrives. Each owner's segments form a *queue*, sorted by rank, which is split into
 // a *window* of the first few and the *rest*. Only segments in a window may send, which limits the
 // traffic to each owner. A segment in a window without an open update is *idle*, and is *due* once
 // the sync interval has passed. Times are in training steps.
@@ -10,11 +10,11 @@
 // After each training step the caller passes its news to SetRank and Set, calls Fit, and then reads
 // Due. The caller chooses the ranks: normally the segment that was synced longest ago comes first.
 //
-// `entries_` has each segment's line, its position there (`rank`), and its timing: `sent_at` is its
-// last update, the interval counts from `free_at`, and `is_first` means that it has never sent. The
-// rest are indexes. Each change removes a segment from them, edits it, and adds it again.
+// `entries_` has each segment's queue, its position there (`rank`), and its timing: `sent_at` is
+// its last update, the interval counts from `free_at`, and `is_first` means that it has never sent.
+// The rest are indexes. Each change removes a segment from them, edits it, and adds it again.
 // - `idle_`: the idle segments by `free_at`, in [0] if they have sent before, and otherwise in [1].
-// - `open_since_`, `free_since_` and each line's `sent_at`: how many segments have each time.
+// - `open_since_`, `free_since_` and each queue's `sent_at`: how many segments have each time.
 // - `first_unsent_`: the lowest segment that has never sent.
 #include "client/src/updater/update_queue.h"
 
@@ -35,7 +35,7 @@ void UpdateQueue::CountTimes(uint32_t segment, int change) {
     if (tally[time] == 0) tally.erase(time);
   };
   const Entry& entry = entries_[segment];
-  if (entry.line != nullptr) count(entry.line->sent_at, entry.timing.sent_at);
+  if (entry.queue != nullptr) count(entry.queue->sent_at, entry.timing.sent_at);
   if (entry.timing.is_first) return;
   if (entry.timing.is_open) {
     count(open_since_, entry.timing.sent_at);
@@ -72,25 +72,25 @@ void UpdateQueue::Set(uint32_t segment, const SegmentTiming& timing) {
 // there.
 void UpdateQueue::SetRank(uint32_t segment, PeerId owner, const Rank& rank) {
   Entry& entry = entries_[segment];
-  OwnerQueue* const line = &lines_[owner];
-  if (entry.line == line && *entry.rank == rank) return;
+  OwnerQueue* const queue = &queues_[owner];
+  if (entry.queue == queue && *entry.rank == rank) return;
   CountIfIdle(segment, -1);
-  if (entry.line != nullptr) {
-    std::set<Rank>& old_set = entry.is_in_window ? entry.line->window : entry.line->rest;
+  if (entry.queue != nullptr) {
+    std::set<Rank>& old_set = entry.is_in_window ? entry.queue->window : entry.queue->rest;
     old_set.erase(entry.rank);
   }
-  entry.rank = line->rest.insert(line->rest.end(), rank);
+  entry.rank = queue->rest.insert(queue->rest.end(), rank);
   entry.is_in_window = false;
-  if (entry.line == line) return;
+  if (entry.queue == queue) return;
   CountTimes(segment, -1);
-  entry.line = line;
+  entry.queue = queue;
   CountTimes(segment, 1);
 }
 
 // Moves the first segment of the rest into the window, or the last one of the window into the rest.
-void UpdateQueue::MoveOver(OwnerQueue* line, bool into_window) {
-  std::set<Rank>& window = line->window;
-  std::set<Rank>& rest = line->rest;
+void UpdateQueue::MoveOver(OwnerQueue* queue, bool into_window) {
+  std::set<Rank>& window = queue->window;
+  std::set<Rank>& rest = queue->rest;
   const auto rank = into_window ? window.insert(window.end(), rest.extract(rest.begin()))
                                 : rest.insert(rest.begin(), window.extract(--window.end()));
   const uint32_t segment = std::get<2>(*rank);
@@ -102,8 +102,8 @@ void UpdateQueue::MoveOver(OwnerQueue* line, bool into_window) {
 
 // Makes each owner's window hold its `window` lowest ranks, and drops owners without segments.
 void UpdateQueue::Fit(size_t window) {
-  std::erase_if(lines_, [](const auto& each) { return each.second.sent_at.empty(); });
-  for (auto& [owner, queue] : lines_) {
+  std::erase_if(queues_, [](const auto& each) { return each.second.sent_at.empty(); });
+  for (auto& [owner, queue] : queues_) {
     while (true) {
       while (queue.window.size() > window) MoveOver(&queue, /*into_window=*/false);
       if (queue.rest.empty()) break;
@@ -155,8 +155,8 @@ bool UpdateQueue::IsAnyLate(double now, double interval) const {
 // Whether at least half of the owners have a segment that has not sent since `time`.
 bool UpdateQueue::HaveMostOwnersWaitedSince(double time) const {
   const auto count = std::ranges::count_if(
-      lines_, [time](const auto& each) { return each.second.sent_at.begin()->first <= time; });
-  return count > 0 && 2 * count >= std::ssize(lines_);
+      queues_, [time](const auto& each) { return each.second.sent_at.begin()->first <= time; });
+  return count > 0 && 2 * count >= std::ssize(queues_);
 }
 
 }  // namespace weightmesh::client::global

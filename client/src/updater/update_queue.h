@@ -68,7 +68,7 @@ class UpdateQueue {
   };
   struct Entry {
     SegmentTiming timing;
-    OwnerQueue* line = nullptr;     // its owner's queue; null until the first SetRank
+    OwnerQueue* queue = nullptr;    // its owner's queue; null until the first SetRank
     std::set<Rank>::iterator rank;  // in that queue's `window` or `rest`
     bool is_in_window = false;
   };
@@ -78,10 +78,10 @@ class UpdateQueue {
   void CountTimes(uint32_t segment, int change);
   void CountIfIdle(uint32_t segment, int change);
   // Moves the first segment of `rest` into the window, or the last one of the window out of it.
-  void MoveOver(OwnerQueue* line, bool into_window);
+  void MoveOver(OwnerQueue* queue, bool into_window);
 
   std::vector<Entry> entries_;
-  std::map<PeerId, OwnerQueue> lines_;  // by owner
+  std::map<PeerId, OwnerQueue> queues_;  // by owner
   // The segments in the windows that are not open, as (free_at, segment). Those that have never
   // sent are due by another rule, so they have the second set.
   std::array<std::set<std::pair<double, uint32_t>>, 2> idle_;

@@ -191,7 +191,7 @@ Status Updater::Advance(Protocol& protocol, const Weights& weights, Progress* pr
   const auto typical = [this](uint32_t segment, const Piece& piece) {
     return monitor_.Typical(piece.number, TrainingSinceUpdate(segment).steps);
   };
-  Status status = loads_.Judge(protocol, weights, typical, &passes);
+  Status status = loads_.Classify(protocol, weights, typical, &passes);
   if (status.ok() && !in_consensus_)
     status = sync_monitor_.BeforeChanges(model_, weights, loads_, &passes);
   if (!status.ok()) return status;

@@ -63,7 +63,7 @@ class Updater {
   // for its outer step.
   Status TakeGlobal(const Weights& weights, uint64_t step, const Unlocked& unlocked = {});
   // The script has overwritten the tensors whose byte in `tensors` is not 0. Null means all.
-  void NoteSet(const uint8_t* tensors = nullptr) { loads_.Note(tensors); }
+  void NoteSet(const uint8_t* tensors = nullptr) { loads_.MarkLoaded(tensors); }
   // Whether x holds loaded weights, or the training of another branch, that no update has carried
   // yet.
   bool HasUnsentLoadOrMerge() const;

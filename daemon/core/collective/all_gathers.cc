@@ -168,8 +168,8 @@ void AllGathers::Decide(Wait& wait, Gather& gather, bool must_wait_for_all) {
     for (const auto& [node_rank, other] : membership_.ranked()) {
       const Wait* const theirs = FindWait(other->status, wait.key);
       const bool has_named_this = theirs != nullptr && theirs->arbiter == wait.arbiter;
-      // Votes: `other` has contributed a value, and has not skipped.
-      if (gather.Votes(*other) && !has_named_this) return;
+      // HasContributed: `other` has contributed a value, and has not skipped.
+      if (gather.HasContributed(*other) && !has_named_this) return;
     }
   }
   gather.result.emplace(gather.whole.begin(), gather.whole.end());
@@ -182,7 +182,7 @@ bool AllGathers::ChooseArbiter(Wait& wait, const Gather& gather) {
   uint64_t arbiter = gather.own == Part::kGiven ? own_.position.node_rank : kNone;
   for (const auto& [node_rank, other] : membership_.ranked()) {
     if (Lacks(wait.key, *other)) return false;
-    if (gather.Votes(*other)) arbiter = std::min<uint64_t>(arbiter, node_rank);
+    if (gather.HasContributed(*other)) arbiter = std::min<uint64_t>(arbiter, node_rank);
   }
   if (arbiter == kNone) arbiter = own_.position.node_rank;  // nobody present has contributed
   if (wait.arbiter == arbiter) return true;

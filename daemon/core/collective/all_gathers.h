@@ -93,7 +93,7 @@ class AllGathers {
     std::map<uint64_t, SentState> sent;
 
     // Whether `other` has contributed, and so has a say in the choice of the arbiter.
-    bool Votes(const RemoteMember& other) const {
+    bool HasContributed(const RemoteMember& other) const {
       return whole.contains(other.position().node_rank) && !skippers.contains(other.position().id);
     }
   };

@@ -69,7 +69,7 @@ void ConsensusExchange::Announce(uint64_t digest) {
   digest_ = digest;
   repeated_at_ = context_.now;
   for (const PeerId id : context_.membership.Others()) SendVote(id, /*needs_reply=*/false);
-  Count();
+  DecideOutcome();
 }
 
 void ConsensusExchange::SendVote(PeerId to, bool needs_reply) {
@@ -112,7 +112,7 @@ void ConsensusExchange::OnVote(PeerId from, const VoteMessage& vote) {
   }
   uint64_t& digest = votes_[from];
   if (vote.digest != 0) digest = vote.digest;
-  Count();
+  DecideOutcome();
 }
 
 // A member that leaves before it has sent its digest counts as having given up.
@@ -120,12 +120,12 @@ void ConsensusExchange::Forget(PeerId peer) {
   early_.erase(peer);
   if (const auto found = votes_.find(peer); found != votes_.end() && found->second == 0)
     found->second = kGivenUp;
-  Count();
+  DecideOutcome();
 }
 
 // Decides the outcome: it fails on a different digest or a missing member, and succeeds when all
 // members have sent this replica's digest.
-void ConsensusExchange::Count() {
+void ConsensusExchange::DecideOutcome() {
   if (state_ != State::kOpen) return;
   // Only a real digest is odd.
   const bool has_own_digest = digest_ % 2 == 1;
@@ -165,7 +165,7 @@ void ConsensusExchange::Tick() {
     if (has_voted) peer.requested_at = std::min(peer.requested_at, context_.now);
     SendVote(id, /*needs_reply=*/true);
   }
-  Count();
+  DecideOutcome();
 }
 
 }  // namespace weightmesh::client::global

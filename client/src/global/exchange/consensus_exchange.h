@@ -66,7 +66,7 @@ class ConsensusExchange {
   // Sets this replica's digest, and sends it to all peers.
   void Announce(uint64_t digest);
   // Decides the outcome, if the votes allow that.
-  void Count();
+  void DecideOutcome();
 
   Context& context_;
   State state_ = State::kNone;

@@ -28,7 +28,7 @@
 //   lacks it, and its `is_in_weights` is cleared by Detach.
 // - `accounts_` counts, by segment, the updates that were `made`, those that the model lacks
 //   (`dropped`), and the dropped ones that the next merge will bring back (`merged`).
-// - `lateness_` is the moving share of late updates, over `judged_` samples.
+// - `lateness_` is the moving share of late updates, over `lateness_samples_` samples.
 // - `sender_` is this replica's random id in tags, and `owner_` its own work as an owner.
 #include "client/src/global/exchange/own_updates.h"
 
@@ -139,7 +139,7 @@ void OwnUpdates::FollowCopy(uint32_t segment, bool merges) {
 }
 
 // Adds one sample to the moving average of the share of late updates.
-void OwnUpdates::Judge(bool is_late) {
+void OwnUpdates::AddLatenessSample(bool is_late) {
   // A joiner's updates are delayed by the copies that it fetches, which says nothing about its
   // link.
   const Peer* const own = context_.membership.own();
@@ -148,8 +148,9 @@ void OwnUpdates::Judge(bool is_late) {
   // The average covers about one exchange of the whole model, and at least 16 updates. A large
   // model sends hundreds of updates in one training step, and one late step must not make it slow.
   const uint32_t segments = context_.model.layout().count();
-  judged_ = std::min(judged_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
-  lateness_ += ((is_late ? 1 : 0) - lateness_) / judged_;
+  lateness_samples_ =
+      std::min(lateness_samples_ + 1, std::max(std::clamp(segments, 16U, 256U), segments / 4));
+  lateness_ += ((is_late ? 1 : 0) - lateness_) / lateness_samples_;
 }
 
 // Whether an outer step has arrived more than one sync interval after it was made. A replica with a
@@ -174,9 +175,10 @@ void OwnUpdates::FollowStep(const StepMessage& step) {
   const bool has_most_replicas = 2 * step.tags.size() > context_.membership.peers().size();
   // A slow replica sends only what its link carries, so an update that it has not made counts as
   // late.
-  if (context_.is_left_out() && has_most_replicas && found == open_.end()) Judge(true);
+  if (context_.is_left_out() && has_most_replicas && found == open_.end()) AddLatenessSample(true);
   // Otherwise an outer step that has waited in a queue on its way here counts as a late sample.
-  if (!context_.is_left_out() && has_most_replicas && !is_included && HasQueued(step)) Judge(true);
+  if (!context_.is_left_out() && has_most_replicas && !is_included && HasQueued(step))
+    AddLatenessSample(true);
   if (found == open_.end()) return Settle(step.segment);
   Open& open = found->second;
   // is_training() is false for a merge, and for weights that the script has set.
@@ -186,7 +188,7 @@ void OwnUpdates::FollowStep(const StepMessage& step) {
   // Each update gives one sample: on time if this step has it, and late if it has most others.
   if (is_ordinary && has_crossed_link && !open.is_late && (is_included || has_most_replicas)) {
     open.is_late = !is_included;
-    Judge(open.is_late);
+    AddLatenessSample(open.is_late);
   }
   // One sample is capped, because a pause of the whole run says little about the next exchange.
   const double latency = std::min(context_.now - open.since, 0.1 + 3 * context_.latency);

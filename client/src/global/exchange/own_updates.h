@@ -83,7 +83,7 @@ class OwnUpdates {
   // Closes the open update if the segment's Record has settled it, and recounts the dropped ones.
   void Settle(uint32_t segment);
   // Adds one sample to lateness_.
-  void Judge(bool is_late);
+  void AddLatenessSample(bool is_late);
   // Whether the step has taken longer than a whole exchange to arrive. REQUIRES: it has tags.
   bool HasQueued(const StepMessage& step) const;
 
@@ -96,7 +96,7 @@ class OwnUpdates {
   double lateness_ = 0;
   // The number of samples in lateness_. It starts as if some updates had been on time, so that the
   // first late one does not make the replica slow.
-  uint32_t judged_ = std::max(3U, context_.model.layout().count() / 64);
+  uint32_t lateness_samples_ = std::max(3U, context_.model.layout().count() / 64);
 };
 
 }  // namespace weightmesh::client::global
