@@ -89,11 +89,11 @@ Status CheckLocalSteps(const CourseSettings& settings) {
   }
   if (const double momentum = settings.outer_momentum.value_or(0);
       !(momentum >= 0 && momentum < 1)) {
-    return Invalid("outer_momentum is " + SettingText(momentum, true) +
+    return Invalid("outer_momentum is " + SettingText(momentum, /*is_short=*/true) +
                    "; it must be at least 0 and less than 1");
   }
   if (const double rate = settings.outer_rate.value_or(1); !(rate > 0 && rate <= 2)) {
-    return Invalid("outer_rate is " + SettingText(rate, true) +
+    return Invalid("outer_rate is " + SettingText(rate, /*is_short=*/true) +
                    "; it must be more than 0 and at most 2");
   }
   if (settings.fragments > kCourseFragmentsMax) {

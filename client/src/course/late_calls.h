@@ -21,7 +21,7 @@ namespace weightmesh::client {
 
 class LateCalls {
  public:
-  // The loop runs one iteration (a turn), which begins at the run's `step`.
+  // The loop runs one iteration, which begins at the run's `step`.
   void CountIteration(uint64_t step) {
     if (is_first_ && iterations_ == 0) began_at_ = step;
     ++iterations_;

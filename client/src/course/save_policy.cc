@@ -57,8 +57,12 @@ bool IsDue(const Facts& facts) {
 }
 
 // The two kinds of final save: without an average of the replicas, and with one.
-SavePlan SaveAtOnce(weightmesh_sequel sequel) { return {false, WEIGHTMESH_LAST_WRITE, sequel}; }
-SavePlan SaveAverage(weightmesh_sequel sequel) { return {true, WEIGHTMESH_LAST_WRITE, sequel}; }
+SavePlan SaveAtOnce(weightmesh_sequel sequel) {
+  return {.averages = false, .write = WEIGHTMESH_LAST_WRITE, .sequel = sequel};
+}
+SavePlan SaveAverage(weightmesh_sequel sequel) {
+  return {.averages = true, .write = WEIGHTMESH_LAST_WRITE, .sequel = sequel};
+}
 
 // The plan after a step, by the list at the top of this file.
 SavePlan PlanStep(const Facts& facts) {

@@ -43,7 +43,6 @@ class StepPace {
   bool SitsOut(uint64_t stride);
 
  private:
-  // Recomputes slowness_.
   void UpdateSlowness();
 
   StepTimes times_;

@@ -47,7 +47,7 @@ constexpr uint64_t kReportedSurplusMin = 16;
 // back, the user is told once.
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
   counts_itself_ = !has_stop;
-  // A *turn* is one iteration of the loop. A loop with a stop reads the step, and so never lags.
+  // A loop with a stop reads the step, and so never lags.
   late_calls_.CountIteration(step_);
   if (has_stop) {
     surplus_ = {};

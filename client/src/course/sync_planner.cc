@@ -43,7 +43,9 @@ constexpr uint64_t kFewExchanges = 4;
 
 // Rejects an event with a value out of range, before it can change any state.
 Status CheckEvent(const weightmesh_event& event) {
-  if (event.kind < WEIGHTMESH_EVENT_RESUME || event.kind > WEIGHTMESH_EVENT_MEASURED) {
+  constexpr uint64_t kFirstKind = WEIGHTMESH_EVENT_RESUME;
+  constexpr uint64_t kLastKind = WEIGHTMESH_EVENT_MEASURED;
+  if (event.kind < kFirstKind || event.kind > kLastKind) {
     return Invalid("event.kind is " + std::to_string(event.kind) +
                    ": give a weightmesh_event_kind");
   }
@@ -218,7 +220,7 @@ void SyncPlanner::CountStep(const weightmesh_event& event, Decision* decision) {
   if (settings_.is_auto()) {
     if (has_stop_)
       steps = step_pace_.CountStep(std::max<uint64_t>(std::min(left, stride_.left()), 1));
-    stride_.Pass(steps, 1);
+    stride_.Pass(steps, /*taken=*/1);
     calls_.CountStep(has_stop_ ? 1 / step_pace_.slowness() : 1, stride_.is_over());
     if (steps > 1) ReportSlownessOnce(std::lround(100 * calls_.speed()), 100, decision);
   } else {
@@ -326,14 +328,16 @@ void SyncPlanner::PlanEmptyRound(const weightmesh_event& event, Decision* decisi
   const bool may_skip = is_round && tracker_.last().in_mesh && event.has_stop != 0 &&
                         tracker_.step() + steps < event.stop && !tracker_.ConsensusIsDue();
   if (!may_skip || !step_pace_.SitsOut(steps)) return;
-  stride_.Pass(steps, 0);
+  stride_.Pass(steps, /*taken=*/0);
   tracker_.set_step(tracker_.step() + steps);
   decision->skipped = steps;
 }
 
 // The step, the stride and the number of replicas, as `step_pace_` needs them.
 StepPace::Round SyncPlanner::PaceRound() const {
-  return {tracker_.step(), fragments_.LocalSteps() / settings_.fragments, replicas_};
+  return {.step = tracker_.step(),
+          .stride = fragments_.LocalSteps() / settings_.fragments,
+          .replicas = replicas_};
 }
 
 // Measures this replica's speed, and returns it as a register's value, or 0. No steps are skipped

@@ -35,7 +35,7 @@ constexpr char kForFirstWeights[] = "waits until all replicas have the first wei
 // The seed of a segment's checksums. It identifies the weights and not their sender, so that any
 // replica that has them can pass them on.
 SealKey FirstWeightsKey(const control_page::ControlPage& page, size_t segment) {
-  return {0, page.copy_tag.load(std::memory_order_acquire), 0, segment};
+  return {.replica_low = page.copy_tag.load(std::memory_order_acquire), .segment = segment};
 }
 
 // The task kTake. It reports each segment's outcome to the daemon, and replaces the weights only if
@@ -47,7 +47,9 @@ Status TakeFirstWeights(const LocalModel& model, Session& session, Processor* co
   if (model.plan.streams()) {
     // Nothing has come through the arena, so all segments are simply reported as arrived.
     std::fill_n(session.arena().mixed(), mixes.size(),
-                control_page::MixedSegment{static_cast<uint32_t>(Outcome::kArrived), 0, 0});
+                control_page::MixedSegment{.outcome = static_cast<uint32_t>(Outcome::kArrived),
+                                           .blocks_bad = 0,
+                                           .difference_squared = 0});
     return {};
   }
   for (size_t segment = 0; segment < deliveries.size(); ++segment) {

@@ -60,27 +60,30 @@ milliseconds DonorTimeout(uint64_t failures) {
 
 }  // namespace
 
-// Each result is {try again, pause, timeout}.
 NextTry DecideNextTry(weightmesh_setback reason, const FailedTries& tries) {
   switch (reason) {
     case WEIGHTMESH_NO_DAEMON:
-      return {tries.elapsed < kDaemonTime, kDaemonPause};
+      return {.again = tries.elapsed < kDaemonTime, .pause = kDaemonPause};
     case WEIGHTMESH_RUN_NOT_READY:
-      return {true, kShortPause};
+      return {.again = true, .pause = kShortPause};
     case WEIGHTMESH_STALE_NEWS:  // the daemons may still list a replica or run that is gone
-      return {tries.elapsed < kNewsTime, kShortPause};
+      return {.again = tries.elapsed < kNewsTime, .pause = kShortPause};
     case WEIGHTMESH_STILL_ALONE:
-      return {true, AlonePause(tries.last_try), milliseconds(kRejoinTimeoutDefaultMs)};
+      return {.again = true,
+              .pause = AlonePause(tries.last_try),
+              .patience = milliseconds(kRejoinTimeoutDefaultMs)};
     case WEIGHTMESH_FOUNDER_LOST:
-      return {tries.count < kStartsMax};
+      return {.again = tries.count < kStartsMax};
     case WEIGHTMESH_SHARDS_APART:  // the shards of one replica have joined at different steps
-      return {tries.count < kShardJoinsMax};
+      return {.again = tries.count < kShardJoinsMax};
     case WEIGHTMESH_NO_BLOB:
-      return {tries.elapsed < kBlobTime, kShortPause};
+      return {.again = tries.elapsed < kBlobTime, .pause = kShortPause};
     case WEIGHTMESH_NO_DONOR:
-      return {true, kShortPause, DonorTimeout(tries.count)};
+      return {.again = true, .pause = kShortPause, .patience = DonorTimeout(tries.count)};
     case WEIGHTMESH_NO_EXACT_WEIGHTS:
-      return {tries.count < kTriesForExactMax, kShortPause, DonorTimeout(tries.count)};
+      return {.again = tries.count < kTriesForExactMax,
+              .pause = kShortPause,
+              .patience = DonorTimeout(tries.count)};
   }
   return {};
 }

@@ -21,7 +21,7 @@ Status RunConnector::Attach(const AttachPlan& plan, EntryAttempt* attempt,
   rounds_.reset();
   if (model_.global != nullptr) model_.global->Close();
   Status status = session_.Open(plan, reply);
-  *attempt = {reply->code, plan.request.joins != 0};
+  *attempt = {.reply = reply->code, .joins = plan.request.joins != 0};
   if (!status.ok()) return status;
   rounds_ = std::make_unique<RoundDriver>(&model_, &session_);
   on_attached_();

@@ -167,7 +167,7 @@ Status Passes::Sample(std::span<const Piece* const> pieces,
     Code& code = codes[samples->size()];
     samples->emplace_back(head.size());
     // Makes room for the values in 32 bits. A pass without `global` encodes x itself.
-    AddPiece(head, 32, 0, 0, &code);
+    AddPiece(head, /*bits=*/32, /*flags=*/0, /*scalar=*/0, &code);
     encodes_.push_back({TileOf(head, &read_), nullptr, code.data(), 32});
   }
   Status status = Run();
@@ -183,7 +183,7 @@ Status Passes::ReadAll(std::span<float> values) {
     std::vector<Code> codes(std::min(kBatchSegments, layout.count() - first));
     for (uint32_t k = 0; k < codes.size(); ++k) {
       for (const Piece& piece : layout.segments[first + k].pieces)
-        AddPiece(piece, 32, 0, 0, &codes[k]);
+        AddPiece(piece, /*bits=*/32, /*flags=*/0, /*scalar=*/0, &codes[k]);
       Encode(first + k, &codes[k], /*is_update=*/false);
     }
     if (Status status = Run(); !status.ok()) return status;

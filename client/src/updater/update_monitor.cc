@@ -96,7 +96,8 @@ UpdateMonitor::Magnitude UpdateMonitor::Judge(const Move& move) const {
   const bool is_far_from_recent = widest_.IsExceeded(kFarFactor, length, move.span);
   // A size that was normal earlier in the run, as before the learning rate fell, is no damage
   // either.
-  const bool is_unprecedented = widest_ever_.IsExceeded(kLargeFactor, length, {move.span.steps});
+  const bool is_unprecedented =
+      widest_ever_.IsExceeded(kLargeFactor, length, {.steps = move.span.steps});
   if (is_far_from_recent && is_unprecedented && !is_within_range) return Magnitude::kFar;
   if (widest_.IsExceeded(kLargeFactor, length, move.span)) return Magnitude::kLarge;
   const bool is_unusual =

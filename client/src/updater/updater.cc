@@ -28,7 +28,7 @@ Updater::Updater(GlobalModel* model, Access access)
 
 // Forgets the segment's local training, because x has just become g there.
 void Updater::ResetSegment(uint32_t segment) {
-  segments_[segment] = {trained_, model_.VersionOf(segment).training};
+  segments_[segment] = {.trained = trained_, .began_at = model_.VersionOf(segment).training};
   distances_.Set(segment, 0);
   consensus_window_.Reset(segment);
   loads_.Clear(segment);

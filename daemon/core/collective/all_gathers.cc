@@ -168,7 +168,6 @@ void AllGathers::Decide(Wait& wait, Gather& gather, bool must_wait_for_all) {
     for (const auto& [node_rank, other] : membership_.ranked()) {
       const Wait* const theirs = FindWait(other->status, wait.key);
       const bool has_named_this = theirs != nullptr && theirs->arbiter == wait.arbiter;
-      // HasContributed: `other` has contributed a value, and has not skipped.
       if (gather.HasContributed(*other) && !has_named_this) return;
     }
   }
@@ -215,7 +214,7 @@ bool AllGathers::AdoptDecision(const Wait& wait, Gather& gather) const {
 AllGathers::SentState& AllGathers::SendOwnPart(const Key& key, Gather& gather,
                                                const RemoteMember& other) {
   SentState& sent = gather.sent[other.position().id];
-  if (sent.epoch != other.epoch) sent = {other.epoch};
+  if (sent.epoch != other.epoch) sent = {.epoch = other.epoch};
   if (gather.own == Part::kOwed || sent.own_part) return sent;
   sent.own_part = true;
   if (gather.own == Part::kSkipped) {

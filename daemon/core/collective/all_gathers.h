@@ -1,7 +1,8 @@
 // AllGathers: the all-gathers of one machine under `weightmesh run --ddp`. Each machine is a
 // *member* with a node rank, and contributes one byte string (its *value*) to each gather. Unlike
 // NCCL's, a gather ends even if machines die, and the survivors agree on whose values count.
-// LocalMember owns this, and feeds it the other members' messages (*notes*). Core thread.
+// LocalMember owns this, and feeds it the other members' messages (*notes*). It runs on the
+// daemon's core thread.
 //
 // Each member sends its value to all others, so normally everyone has the result after half a round
 // trip. A member that will never contribute sends a *skip* instead. But a machine may die when only

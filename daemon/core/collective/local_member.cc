@@ -313,7 +313,9 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
 // passed yet, and all answer there.
 void LocalMember::RequestJoinState() {
   if (position().first_barrier == kNone) barrier_.StartAheadOfOthers();
-  request_.key = {0, Purpose::kJoinState, std::max<uint64_t>(position().first_barrier, 1) - 1};
+  request_.key = {.count = 0,
+                  .purpose = Purpose::kJoinState,
+                  .step = std::max<uint64_t>(position().first_barrier, 1) - 1};
   gathers_.Contribute(request_.key, "");
 }
 

@@ -1,8 +1,8 @@
 // LocalMember: this machine's part in the collectives of `weightmesh run --ddp`. There an *agent*
 // takes the place of torchrun on each machine, and asks the daemon to enter the job, to begin a
 // training step, or to all-gather bytes with the other machines (proto/collective.h). This class
-// answers one agent's requests, by exchanging messages with the other machines' *members*. Core
-// thread.
+// answers one agent's requests, by exchanging messages with the other machines' *members*. It runs
+// on the daemon's core thread.
 //
 // - A *barrier* precedes each training step. It is loose: a machine may be a few steps ahead.
 // - An *average* is the gather with which one machine asks all others to average their weights.

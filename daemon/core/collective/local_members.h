@@ -3,7 +3,8 @@
 // all-gathers across machines. A *member* is the state machine that answers one agent.
 //
 // This class keeps one LocalMember for each connected agent, and passes events to them. It also
-// delivers the messages between members on this same daemon, which need no network. Core thread.
+// delivers the messages between members on this same daemon, which need no network. It runs on the
+// daemon's core thread.
 #pragma once
 
 #include <deque>
@@ -51,8 +52,8 @@ class LocalMembers {
 
   NodeContext* const context_;
   std::map<AttachId, std::unique_ptr<LocalMember>> members_;  // by the agent's connection
-  std::deque<SendMemberMessage>
-      local_;  // messages between members on this daemon, not yet delivered
+  // The messages between members on this daemon that are not delivered yet.
+  std::deque<SendMemberMessage> local_;
   absl::Time gathered_at_ = absl::InfinitePast();  // of the last request to all-gather
 };
 

@@ -1,6 +1,6 @@
 // RankAssignment: gives the machines of a `weightmesh run --ddp` job their node ranks, as
 // torchrun's rendezvous does, but without a coordinator. It also decides who is refused. Each
-// machine runs one, on the statuses that the others send it. Core thread.
+// machine runs one, on the statuses that the others send it. It runs on the daemon's core thread.
 //
 // A machine without a rank is a *candidate*, and one with a rank is a *holder*. The machine that
 // asks for rank 0 starts a *world* (one generation of the job) once enough machines wait and none

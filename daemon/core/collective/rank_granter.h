@@ -1,6 +1,6 @@
 // RankGranter: hands out the free node ranks of a `weightmesh run --ddp` job to the *candidates*,
 // the machines that wait for one. Every machine has a granter, but only one of them acts at a time.
-// Core thread.
+// It runs on the daemon's core thread.
 #pragma once
 
 #include <cstdint>

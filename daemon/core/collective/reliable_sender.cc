@@ -114,7 +114,9 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
 
   const auto message = std::make_shared<const MemberMessage>(
       MemberMessage{context_->self(), node, to, status, std::move(notes)});
-  calls_[++last_number_] = {message, channel.number, bytes, now};
+  ++last_number_;
+  calls_[last_number_] = {
+      .message = message, .channel = channel.number, .bytes = bytes, .sent_at = now};
   ++channel.calls;
   channel.status = Due::kNo;
   bytes_under_way_ += bytes;

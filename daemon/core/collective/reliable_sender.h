@@ -1,7 +1,7 @@
 // ReliableSender: delivers the messages of one machine under `weightmesh run --ddp` to the job's
 // other machines (its *members*), and resends them until their arrival is confirmed. Each message
 // is one remote *call*. It carries the sender's whole status, and any *notes*, such as the pieces
-// of an all-gather. Core thread.
+// of an all-gather. It runs on the daemon's core thread.
 //
 // Each receiver has a *channel* with a queue of notes. Large notes share one send window, so that
 // they cannot starve the daemons' other calls. Notes may arrive twice or out of order. Closing or

@@ -52,13 +52,14 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
   if (FreshnessOf(message.status) >= FreshnessOf(other.status)) {
     // Its agent has reconnected, and may have missed messages. Being absent for a moment gives it a
     // new epoch.
-    if (position.connections != other.position().connections) SetPresent(other, false);
+    if (position.connections != other.position().connections)
+      SetPresent(other, /*is_present=*/false);
     other.status = message.status;
     other.node = message.self.node_id;
     other.session = message.self.session;
     other.answered_at = context_->now();
     // The same holds for a greeting (to the id 0), whose sender may have forgotten this member.
-    if (message.to == 0) SetPresent(other, false);
+    if (message.to == 0) SetPresent(other, /*is_present=*/false);
     SetPresent(other, !other.status.has_left);
   }
   if (listing_key() != before) ListRanked();
@@ -67,7 +68,7 @@ const RemoteMember* RemoteMembers::Receive(const MemberMessage& message) {
 
 // Messages go only to present members, so this also opens or closes the sender's channel.
 void RemoteMembers::SetPresent(RemoteMember& other, bool is_present) {
-  if (is_present == (other.epoch != 0)) return;
+  if (is_present == other.is_present()) return;
   other.epoch = is_present ? ++last_epoch_ : 0;
   if (is_present) {
     sender_->Open(other.address());
@@ -127,7 +128,7 @@ void RemoteMembers::ListRanked() {
     const MemberPosition& position = other.position();
     if (!own.has_rank() || position.generation != own.generation) continue;
     expected_.erase(position.node_rank);
-    if (other.epoch == 0 || position.machines != own.machines) continue;
+    if (!other.is_present() || position.machines != own.machines) continue;
     if (position.node_rank == own.node_rank) {
       is_replaced_ |= ClaimOf(position) > ClaimOf(own);
       continue;
@@ -144,7 +145,7 @@ bool RemoteMembers::MayReturn(uint64_t node_rank, absl::Duration time) const {
     const RemoteMember& other = entry.second;
     const bool has_that_rank = other.position().generation == own_.position.generation &&
                                other.position().node_rank == node_rank;
-    const bool is_cut_off = other.epoch == 0 && !other.status.has_left;
+    const bool is_cut_off = !other.is_present() && !other.status.has_left;
     return has_that_rank && is_cut_off && context_->now() < other.answered_at + time;
   });
 }

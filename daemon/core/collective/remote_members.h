@@ -1,6 +1,6 @@
 // RemoteMembers: what one machine under `weightmesh run --ddp` knows of the job's other machines
 // (its *members*): their last status, and which of them are present. Barriers and all-gathers wait
-// only for present members. Core thread.
+// only for present members. It runs on the daemon's core thread.
 //
 // A machine is absent as soon as its *agent*, the process that takes the place of torchrun there,
 // has ended. If its daemon falls silent, it stays present for a few seconds, so that a lost packet

@@ -1,7 +1,7 @@
 // StepBarrier: keeps the machines of a `weightmesh run --ddp` job within a few training steps of
 // each other. Barrier n + 1 follows n steps. It is loose: a machine passes it unless another one is
-// more than a *lead* behind. The machines learn each other's barriers from their statuses. Core
-// thread.
+// more than a *lead* behind. The machines learn each other's barriers from their statuses. It runs
+// on the daemon's core thread.
 #pragma once
 
 #include <cstdint>

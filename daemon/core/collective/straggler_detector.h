@@ -1,5 +1,6 @@
 // StragglerDetector: finds a machine whose slow training steps keep the rest of a
-// `weightmesh run --ddp` job waiting, so that the user can replace it. Core thread.
+// `weightmesh run --ddp` job waiting, so that the user can replace it. It runs on the daemon's core
+// thread.
 #pragma once
 
 #include <cstdint>

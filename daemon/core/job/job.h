@@ -3,7 +3,7 @@
 // together. The job's *first machine* starts it, and the others are told to join. Nobody
 // coordinates, so each daemon works out which daemons belong to the job, whether it has begun or is
 // over, and whether waiting trainers may start (*found*) a training run. Without a launcher
-// everything is allowed. Core thread.
+// everything is allowed. It runs on the daemon's core thread.
 //
 // A secret token admits a machine, but several jobs may use one token in turn. So the first machine
 // draws an id, which travels in the JobRecord of each *sync*, the status message between daemons.

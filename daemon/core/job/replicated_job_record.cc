@@ -4,7 +4,7 @@
 //
 // - Records with different ids are of one job, as after a restart, unless one job has finished.
 // - The latest end counts. `ends_at` is one more than the step at which a trainer has finished, or
-// 0.
+//   0.
 // - The first failure counts, until its machine starts again.
 #include "daemon/core/job/replicated_job_record.h"
 

@@ -1,6 +1,6 @@
 // MailReceiver: the half of a Mailbox that receives datagrams. It keeps a few *pull* requests open
 // at each peer, each with a free slot of the trainer's shared memory, and passes the filled slots
-// to the trainer. Core thread.
+// to the trainer. It runs on the daemon's core thread.
 #pragma once
 
 #include <cstdint>

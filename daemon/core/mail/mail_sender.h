@@ -1,6 +1,6 @@
 // MailSender: the half of a Mailbox that sends datagrams. It holds the peers' *pull* requests, and
 // answers one with each datagram that the trainer has put into a slot of its shared memory. The
-// slot then goes back to the trainer. Core thread.
+// slot then goes back to the trainer. It runs on the daemon's core thread.
 #pragma once
 
 #include <cstdint>

@@ -1,6 +1,6 @@
 // Mailbox: moves *datagrams* between one local replica and the other replicas of its run. Trainers
 // that keep a global model (in the manner of DiLoCo) send their updates as such opaque messages.
-// Core thread.
+// It runs on the daemon's core thread.
 //
 // The trainer and the daemon share a memory window of equal *slots*, half for sending and half for
 // receiving. They hand slots to each other with short *notes* (proto/mail.h).

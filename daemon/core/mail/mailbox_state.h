@@ -1,7 +1,7 @@
 // What the sending and the receiving half of a Mailbox share. A mailbox moves opaque *datagrams*
 // between one local replica and its peers. Each datagram lies in a *slot* of memory that the
 // trainer shares with the daemon, and travels as the answer to a *pull* request of its receiver.
-// Core thread.
+// It runs on the daemon's core thread.
 #pragma once
 
 #include <bit>

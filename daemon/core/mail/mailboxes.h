@@ -1,7 +1,8 @@
 // Mailboxes: owns the Mailbox of each local replica that has one, and passes the events of trainers
 // and transports to the right one. Trainers that keep a global model (in the manner of DiLoCo) send
 // each other updates as opaque *datagrams*, and a mailbox moves those for one replica. It has its
-// own connection to the trainer, and a window of shared memory (proto/mail.h). Core thread.
+// own connection to the trainer, and a window of shared memory (proto/mail.h). It runs on the
+// daemon's core thread.
 #pragma once
 
 #include <map>

@@ -56,7 +56,7 @@ void ConsensusExchange::Begin(uint64_t key, uint32_t members) {
     if (vote.key == key) votes_[id] = vote.digest;
   }
   began_at_ = context_.now;
-  Announce(0);
+  Announce(/*digest=*/0);
 }
 
 // A member that leaves without all results tells the others, so that they stop waiting for it.
@@ -76,7 +76,10 @@ void ConsensusExchange::SendVote(PeerId to, bool needs_reply) {
   // This number rises while averaged segments arrive, which shows the others that waiting is
   // worthwhile. Each segment counts once when it changes, and once more when it has its result.
   const uint64_t progress = moved_.size() + context_.model.layout().count() - missing_.size();
-  context_.outbox.Post(to, VoteMessage{needs_reply, key_, progress, digest_});
+  context_.outbox.Post(
+      to,
+      VoteMessage{
+          .needs_reply = needs_reply, .consensus = key_, .progress = progress, .digest = digest_});
 }
 
 // Takes the segment's values as its result if this consensus has produced them. An 8-bit copy of

@@ -59,12 +59,12 @@ void OwnUpdates::Submit(UpdateMessage update) {
   Account& account = accounts_[segment];
   const uint32_t merged = std::exchange(account.merged, 0);
   ++account.made;
-  update.tags = {{sender_, account.made}};
+  update.tags = {{.sender = sender_, .number = account.made}};
   // A merge brings back updates that had counted as dropped. So its tag gives the new total of this
   // replica's included updates.
   if (update.is_merge && merged != 0)
     update.tags[0].count = account.made - (account.dropped - merged);
-  open_[segment] = {std::move(update), context_.now};
+  open_[segment] = {.update = std::move(update), .since = context_.now};
   Settle(segment);
   Send(segment);
 }
@@ -175,10 +175,11 @@ void OwnUpdates::FollowStep(const StepMessage& step) {
   const bool has_most_replicas = 2 * step.tags.size() > context_.membership.peers().size();
   // A slow replica sends only what its link carries, so an update that it has not made counts as
   // late.
-  if (context_.is_left_out() && has_most_replicas && found == open_.end()) AddLatenessSample(true);
+  if (context_.is_left_out() && has_most_replicas && found == open_.end())
+    AddLatenessSample(/*is_late=*/true);
   // Otherwise an outer step that has waited in a queue on its way here counts as a late sample.
   if (!context_.is_left_out() && has_most_replicas && !is_included && HasQueued(step))
-    AddLatenessSample(true);
+    AddLatenessSample(/*is_late=*/true);
   if (found == open_.end()) return Settle(step.segment);
   Open& open = found->second;
   // is_training() is false for a merge, and for weights that the script has set.

@@ -82,7 +82,6 @@ class OwnUpdates {
 
   // Closes the open update if the segment's Record has settled it, and recounts the dropped ones.
   void Settle(uint32_t segment);
-  // Adds one sample to lateness_.
   void AddLatenessSample(bool is_late);
   // Whether the step has taken longer than a whole exchange to arrive. REQUIRES: it has tags.
   bool HasQueued(const StepMessage& step) const;

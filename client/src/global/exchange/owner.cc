@@ -64,7 +64,8 @@ bool Owner::AddUpdate(PeerId from, const UpdateMessage& update) {
   }
   if (update.IsSettledBy(context_.model.RecordOf(update.segment))) return false;
   Exchange& exchange = ExchangeOf(update.segment);
-  exchange.pending.Add(from, {update, std::move(senders), context_.now});
+  exchange.pending.Add(from,
+                       {.update = update, .senders = std::move(senders), .since = context_.now});
   // A sender with the current version has missed no step.
   const bool is_current = update.version.id == context_.model.VersionOf(update.segment).id;
   if (is_current && !source->is_slow) broadcaster_.Subscribe(from, &exchange.subscribers);

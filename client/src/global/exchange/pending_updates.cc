@@ -251,7 +251,7 @@ bool PendingUpdates::DelayResets(std::optional<uint64_t> site, Choice* chosen) c
 // the new weights.
 PendingUpdates::Choice PendingUpdates::ChooseTraining(std::optional<uint64_t> site) {
   // Only the owner takes sums. A delegate combines plain updates.
-  Choice chosen = Usable(0, /*takes_sums=*/!site.has_value());
+  Choice chosen = Usable(/*consensus=*/0, /*takes_sums=*/!site.has_value());
   if (chosen.empty() || !HasWaitedEnough(site)) return {};
   if (DelayResets(site, &chosen)) return chosen;
   // The earliest training steps among the updates that set weights, and among the others.

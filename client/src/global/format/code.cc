@@ -43,7 +43,7 @@ SharedCode EncodeSegment(const Segment& segment, std::span<const float> values, 
   auto code = std::make_shared<Code>();
   code->reserve(segment.CodeBytes(bits));
   for (const Piece& piece : segment.pieces) {
-    const size_t offset = AddPiece(piece, bits, 0, 0, code.get());
+    const size_t offset = AddPiece(piece, bits, /*flags=*/0, /*scalar=*/0, code.get());
     if (bits == 32) {
       std::memcpy(&(*code)[offset + sizeof(update_code::Header)], &values[piece.first],
                   piece.size() * sizeof(float));

@@ -141,11 +141,11 @@ uint64_t BusiestOwnersBytes(const Layout& layout, uint64_t replicas) {
 // of a row, and those partial rows are left out. Any other piece has no rows.
 Piece::Rows Piece::Grid() const {
   // `table_columns` is the length of a table's rows within the piece, and 0 outside tables.
-  if (is_matrix || table_columns == columns) return {0, rows, columns};
+  if (is_matrix || table_columns == columns) return {.first = 0, .count = rows, .columns = columns};
   if (table_columns == 0) return {};
   const uint64_t skipped = DivideRoundingUp(offset, table_columns) * table_columns - offset;
   const auto begin = static_cast<uint32_t>(std::min<uint64_t>(skipped, columns));
-  return {begin, (columns - begin) / table_columns, table_columns};
+  return {.first = begin, .count = (columns - begin) / table_columns, .columns = table_columns};
 }
 
 // The bits per value of this piece, if its segment is sent with `bits`. Statistics stay in fp32,

@@ -51,7 +51,7 @@ struct Piece {
   // otherwise.
   Rows Grid() const;
   uint32_t size() const { return rows * columns; }
-  // The distance from its first value in the tensor to its last.
+  // How many of the tensor's values lie from its first to its last, including both.
   uint64_t span() const { return (rows - 1) * stride + columns; }
   // The bits per value if the segment is sent with `bits`. Statistics and tiny pieces always get
   // 32.

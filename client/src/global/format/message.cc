@@ -253,7 +253,9 @@ Version After(const StepMessage& step) {
   uint64_t id =
       XXH3_64bits_withSeed(step.code->data(), step.code->size(), step.parent.id + step.consensus);
   id = XXH3_64bits_withSeed(step.tags.data(), step.tags.size() * sizeof(Tag), id);
-  return {step.parent.training + std::max<uint64_t>(step.local_steps, 1), id, step.run_step};
+  return {.training = step.parent.training + std::max<uint64_t>(step.local_steps, 1),
+          .id = id,
+          .step = step.run_step};
 }
 
 // The Version::id of values that no outer step has led to, such as the initial ones.

@@ -89,7 +89,8 @@ void Reduction::Compute(Scratch* scratch) {
   result.tags.clear();
   for (size_t index = 0; index < updates.size(); ++index) {
     for (const Tag& tag : updates[index].tags)
-      result.tags.push_back({tag.sender, tag.number, is_used[index] ? tag.count : 0});
+      result.tags.push_back(
+          {.sender = tag.sender, .number = tag.number, .count = is_used[index] ? tag.count : 0});
   }
   if (result.is_sum()) {
     result.weight = std::ranges::count(is_used, true);

@@ -6,7 +6,7 @@
 // - the step of a *consensus*, an exact average that the script has asked for: the mean alone,
 //   while the momentum's part goes into the residual;
 // - a *sum*: the mean of the replicas behind one uplink, which another replica then reduces
-// further.
+//   further.
 #include "client/src/global/optimizer/piece_encoder.h"
 
 #include <algorithm>
