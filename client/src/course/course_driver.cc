@@ -38,9 +38,7 @@ Status CourseDriver::Drive(const weightmesh_event& event) {
 // Submits one event. After an entry into the run, a round or a consensus (an exact average of all
 // replicas), the step may have changed, so the last three lines of the table follow.
 Status CourseDriver::Apply(weightmesh_event event) {
-  const bool follows_sync =
-      event.kind >= WEIGHTMESH_EVENT_AFTER_ENTRY && event.kind <= WEIGHTMESH_EVENT_AFTER_CONSENSUS;
-  if (!follows_sync) {
+  if (!IsAfterSync(event)) {
     // Other events may carry a loss, and `marks`: numbers that the replicas merge by their maximum.
     planner_.RaiseRegisters(event.marks);
     if (event.has_loss != 0) planner_.AddLoss(event.loss);

@@ -18,15 +18,14 @@ bool StepCalls::Absorb(weightmesh_event* event) {
   if (event->kind == WEIGHTMESH_EVENT_BEFORE_ROUND && is_due_)
     step_seconds_ = {step_seconds_[1], step_seconds_[2], event->train_seconds};
   event->train_seconds += seconds_;
-  // The kinds from AFTER_ENTRY on report a sync that has ended, and MEASURED follows each of them.
-  if (event->kind < WEIGHTMESH_EVENT_AFTER_ENTRY) return false;
-  if (event->kind != WEIGHTMESH_EVENT_MEASURED) {
+  if (IsAfterSync(*event)) {
     // An entry, a consensus, a lost connection or a rejoin ends the round early.
     const bool is_ordinary_call =
         event->kind == WEIGHTMESH_EVENT_AFTER_ROUND && event->in_mesh != 0 && event->rejoined == 0;
     keeps_round_ &= is_ordinary_call;
     return keeps_round_;
   }
+  if (event->kind != WEIGHTMESH_EVENT_MEASURED) return false;
   if (event->local_steps != 0) local_steps_ = event->local_steps;
   is_from_scratch_ |= event->is_from_scratch != 0;
   if (IsKnownRegime(event->regime)) regime_ = event->regime;

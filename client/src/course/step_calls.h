@@ -15,6 +15,12 @@
 
 namespace weightmesh::client {
 
+// Whether the event reports a sync that has ended. The event MEASURED follows each of these.
+inline bool IsAfterSync(const weightmesh_event& event) {
+  return event.kind == WEIGHTMESH_EVENT_AFTER_ENTRY || event.kind == WEIGHTMESH_EVENT_AFTER_ROUND ||
+         event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS;
+}
+
 class StepCalls {
  public:
   // A training step has ended, so a call is due. `speed` is the share of the run's steps that this

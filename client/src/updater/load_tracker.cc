@@ -18,8 +18,8 @@
 // `pieces_` has a State for each piece, and `unclassified_` the segments with a new load:
 // - `is_new` is true from MarkLoaded to Classify.
 // - `kind` is set by Classify, and cleared by Sent. In rising order it is kNone, kSmall,
-// kForConsensus and
-//   kReset. The last two hold off outer steps. `was_reset` says that the last update was a reset.
+//   kForConsensus and kReset. The last two hold off outer steps.
+// - `was_reset` says that the last update was a reset.
 // - `recent_for` counts down the updates for which the load is recent. `is_habit` says that it came
 //   while the previous load was recent.
 // - `loaded_at` is the segment's logical time at the load, and `reset_at` the time of the run's
@@ -46,8 +46,12 @@ constexpr uint8_t kRecentUpdates = 4;
 // The known parts of x - g in one segment. Each has a sign, and the quantized values of its pieces.
 using Summands = std::vector<std::pair<float, std::vector<PieceCode>>>;
 
-// Without a load, x - g is the training since the last update plus these parts: the last update,
-// until x has received its outer step, minus the outer steps that g has and x has not.
+// Returns the last three lines of this equation, which holds if the script has loaded nothing:
+//
+//   x - g = the training since the last update
+//           + update->code    the last update, while it waits for its outer step
+//           - Change::steps   the outer steps that g has and x has not
+//           + Change::own     the last update, once answered, until x receives that outer step
 Summands KnownSummands(Protocol& protocol, uint32_t segment) {
   GlobalModel& model = protocol.context().model;
   const Segment& shape = model.layout().segments[segment];
@@ -76,7 +80,7 @@ double UnexplainedSquares(std::vector<float> sample, const float* global, const 
 
 }  // namespace
 
-// The script has overwritten the tensors whose byte is not 0, or with null all. Classify classifies
+// The script has overwritten the tensors whose byte is not 0, or with null all. Classify handles
 // those loads later.
 void LoadTracker::MarkLoaded(const uint8_t* tensors) {
   for (uint32_t segment = 0; segment < layout_.count(); ++segment) {
@@ -88,11 +92,21 @@ void LoadTracker::MarkLoaded(const uint8_t* tensors) {
   }
 }
 
-// Classifies the loads since the last call. A tensor is judged as a whole, from a sample of each of
-// its pieces.
+// Classifies the loads since the last call.
 Status LoadTracker::Classify(Protocol& protocol, const Weights& weights, const Typical& typical,
                              Passes* passes) {
   const std::set<uint32_t> segments = std::exchange(unclassified_, {});
+  std::set<uint32_t> reset_tensors;
+  Status status = FindResetTensors(segments, protocol, weights, typical, passes, &reset_tensors);
+  if (status.ok()) RecordLoads(segments, reset_tensors, protocol, weights);
+  return status;
+}
+
+// Finds the trained tensors that a new load has moved much further than training would. A tensor is
+// measured as a whole, from a sample of each of its pieces.
+Status LoadTracker::FindResetTensors(const std::set<uint32_t>& segments, Protocol& protocol,
+                                     const Weights& weights, const Typical& typical, Passes* passes,
+                                     std::set<uint32_t>* reset_tensors) const {
   // After a reset, the next load is not measured here, but judged by the size of its update.
   // Otherwise a script that loads in every step might never receive an outer step again.
   // IsTrained is false for buffers and frozen tensors.
@@ -109,7 +123,7 @@ Status LoadTracker::Classify(Protocol& protocol, const Weights& weights, const T
   std::vector<std::vector<float>> samples;
   if (Status status = passes->Sample(measured, &samples); !status.ok()) return status;
 
-  // By tensor: how far the samples' sum of squares exceeds the limit. Only resets stay in this map.
+  // By tensor: how far the samples' sum of squares exceeds the limit.
   std::map<uint32_t, double> excess;
   auto sample = samples.begin();
   for (const uint32_t segment : segments) {
@@ -126,10 +140,19 @@ Status LoadTracker::Classify(Protocol& protocol, const Weights& weights, const T
       ++sample;
     }
   }
-  std::erase_if(excess, [](const auto& each) { return each.second <= 0; });
+  for (const auto& [tensor, squares] : excess) {
+    const bool is_within_limit = squares <= 0;  // false for NaN
+    if (!is_within_limit) reset_tensors->insert(tensor);
+  }
+  return {};
+}
 
+// Enters the kind and the time of each new load in its piece's State.
+void LoadTracker::RecordLoads(const std::set<uint32_t>& segments,
+                              const std::set<uint32_t>& reset_tensors, Protocol& protocol,
+                              const Weights& weights) {
   // A consensus is an exact average that the script has asked for. It must get the loaded weights
-  // unchanged, so even a small load then holds off outer steps (kForConsensus).
+  // unchanged, so even a small load then holds off outer steps.
   const bool in_consensus = protocol.consensus().state() != ConsensusExchange::State::kNone;
   const Kind kind_of_small_load = in_consensus ? Kind::kForConsensus : Kind::kSmall;
   for (const uint32_t segment : segments) {
@@ -146,11 +169,10 @@ Status LoadTracker::Classify(Protocol& protocol, const Weights& weights, const T
       // Buffers and frozen tensors have no typical update, so they count as reset if any trained
       // tensor does.
       const bool is_reset =
-          IsTrained(piece, weights) ? excess.contains(piece.tensor) : !excess.empty();
+          IsTrained(piece, weights) ? reset_tensors.contains(piece.tensor) : !reset_tensors.empty();
       state.kind = std::max(state.kind, is_reset ? Kind::kReset : kind_of_small_load);
     }
   }
-  return {};
 }
 
 // A *spike* is an abnormally large update. If one from before the load arrives only now, the load
@@ -194,9 +216,8 @@ void LoadTracker::Clear(uint32_t segment) {
 
 // Whether any piece holds off outer steps, or has a load that is not classified yet.
 bool LoadTracker::MayHoldReset() const {
-  return std::ranges::any_of(pieces_, [](const State& state) {
-    return state.is_new || state.kind >= Kind::kForConsensus;
-  });
+  return std::ranges::any_of(
+      pieces_, [](const State& state) { return state.is_new || state.holds_off_steps(); });
 }
 
 }  // namespace weightmesh::client::global

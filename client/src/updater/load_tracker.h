@@ -57,7 +57,7 @@ class LoadTracker {
   // Whether the piece has a load that no update has carried yet.
   bool IsLoaded(const Piece& piece) const { return pieces_[piece.number].kind != Kind::kNone; }
   // Whether the piece must receive no outer steps until its next update.
-  bool Holds(const Piece& piece) const { return pieces_[piece.number].kind >= Kind::kForConsensus; }
+  bool Holds(const Piece& piece) const { return pieces_[piece.number].holds_off_steps(); }
   bool IsReset(const Piece& piece) const { return pieces_[piece.number].kind == Kind::kReset; }
   // Whether the piece has a recent load, and the record shows no reset since then.
   bool SupportsReset(const Piece& piece, const Record::Piece& recorded) const;
@@ -65,6 +65,7 @@ class LoadTracker {
   bool MayHoldReset() const;
 
  private:
+  // If a piece is loaded twice before its next update, the later kind in this list counts.
   enum class Kind : uint8_t {
     kNone,
     kSmall,         // within the range of normal training
@@ -72,6 +73,8 @@ class LoadTracker {
     kReset,
   };
   struct State {
+    bool holds_off_steps() const { return kind == Kind::kForConsensus || kind == Kind::kReset; }
+
     Kind kind = Kind::kNone;
     bool is_new = false;     // not classified yet
     bool was_reset = false;  // its last update was a reset
@@ -80,6 +83,12 @@ class LoadTracker {
     uint64_t reset_at = 0;   // when the run had last reset the piece, as of that load
     std::optional<uint64_t> loaded_at = {};  // the segment's Version::training at that load
   };
+
+  Status FindResetTensors(const std::set<uint32_t>& segments, Protocol& protocol,
+                          const Weights& weights, const Typical& typical, Passes* passes,
+                          std::set<uint32_t>* reset_tensors) const;
+  void RecordLoads(const std::set<uint32_t>& segments, const std::set<uint32_t>& reset_tensors,
+                   Protocol& protocol, const Weights& weights);
 
   const Layout& layout_;
   std::vector<State> pieces_;        // by Piece::number

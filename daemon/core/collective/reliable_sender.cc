@@ -90,7 +90,8 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
   const absl::Time now = context_->now();
   if (channel.calls >= kChannelCallsMax || now < channel.paused_until) return false;
   // A status that is not urgent waits until the channel has no call in flight.
-  const bool is_status_due = channel.status >= (channel.calls == 0 ? Due::kSoon : Due::kNow);
+  const bool is_status_due =
+      channel.status == Due::kNow || (channel.status == Due::kSoon && channel.calls == 0);
   if (channel.notes.empty() && !is_status_due) return false;
   const auto& [node, to] = address;
   const bool is_local = node == context_->self().node_id;

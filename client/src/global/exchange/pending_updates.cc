@@ -60,9 +60,8 @@ bool HasPieceWith(uint8_t flags, const UpdateMessage& update, const Layout& layo
 // A peer has one slot for each kind of message, in which a newer one replaces the older.
 void PendingUpdates::Add(PeerId from, Held held) {
   const UpdateMessage& update = held.update;
-  const Slot slot = !update.is_sum()        ? Slot::kOwn
-                    : update.consensus == 0 ? Slot::kSum
-                                            : Slot::kConsensusSum;
+  Slot slot = Slot::kOwn;
+  if (update.is_sum()) slot = update.consensus == 0 ? Slot::kSum : Slot::kConsensusSum;
   held_[{from, slot}] = std::move(held);
 }
 

@@ -64,7 +64,8 @@ void Protocol::CheckOwnSpeed() {
   if (slow_link_.TrackBacklog(context_.now, should_keep_up && repair_.IsBehindInMost()))
     updates_.CountAllAsLate();
   slow_link_.Update(context_.now, updates_.lateness(), own->is_slow);
-  if (slow_link_.is_late() == own->is_slow || (own->is_slow && !MayOwnAgain())) return;
+  if (slow_link_.is_late() == own->is_slow) return;
+  if (own->is_slow && !MayOwnAgain()) return;
   own->is_slow = slow_link_.is_late();
   if (own->is_slow) {
     slow_link_.BackOff(context_.now);
