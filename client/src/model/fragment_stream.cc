@@ -22,9 +22,9 @@
 //
 // Other members: `in_flight_` is the fragment between Publish and Apply, and `move_` its move.
 // `histories_` has, for each fragment, its parts, the step of its last publish, and the steps
-// between the last two (`stride`). `terms_` holds the outer optimizer's settings, and `steps_` the
-// chosen outer step of each tensor. `ended_` is the fragment whose round has just ended, for
-// ShowTurn.
+// between the last two (`stride`). `outer_options_` holds the outer optimizer's settings, and
+// `steps_` the chosen outer step of each tensor. `ended_` is the fragment whose round has just
+// ended, for ShowTurn.
 #include "client/src/model/fragment_stream.h"
 
 #include <algorithm>
@@ -81,7 +81,7 @@ Status FragmentStream::Set(const weightmesh_streaming& settings) {
     return Invalid("streaming.peers is " + std::to_string(settings.peers) + " and options.peers " +
                    std::to_string(peers_) + ": give at most that, or 0");
   }
-  terms_ = options;
+  outer_options_ = options;
   peers_max_ = settings.peers;
   // A peer on a slow link takes part in only 1 of 2^h rounds, and h is its number of *halvings*.
   // From some h on it is *distant*: too far away for the step towards it to be used as momentum.
@@ -164,7 +164,7 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
   // which the guard learns; a far one by pruning or clamping, which passes; and an unusable one.
   const bool is_normal = move_.is_finite && !history.guard.IsFar(move_.squared);
   bool is_clipped = false;
-  if (move_.is_finite && !is_normal) status = FindCut(fragment, weights, &is_clipped);
+  if (move_.is_finite && !is_normal) status = DetectClipping(fragment, weights, &is_clipped);
   if (!status.ok()) return status;
   if (is_normal) {
     if (step.has_value()) history.guard.EndRound(JumpGuard::Finding::kCalm, move_.squared);
@@ -183,7 +183,7 @@ Status FragmentStream::Publish(const SealKey& key, std::optional<uint64_t> step,
 // Estimates from samples whether at least half of the fragment's squared move comes from weights
 // that the script has pruned to 0 or clamped. No bad batch does that, so such a move is let
 // through.
-Status FragmentStream::FindCut(uint32_t fragment, const Weights& weights, bool* is_clipped) {
+Status FragmentStream::DetectClipping(uint32_t fragment, const Weights& weights, bool* is_clipped) {
   const std::vector<StreamPart> parts = PartsOf(model_, fragment);
   std::vector<float> published(CountSamples(parts));
   if (Status status = streamer_->Sample(weights, published.data()); !status.ok()) return status;
@@ -210,7 +210,7 @@ Status FragmentStream::Sample(const Weights& weights, const History& history,
 // previous round, when it was published, and now.
 void FragmentStream::ChooseSteps(const History& history, bool has_outer_step,
                                  const Weights& weights) {
-  OuterOptions options = terms_;
+  OuterOptions options = outer_options_;
   // Without `has_begun`, the rule chooses plain averaging.
   options.has_begun &= has_outer_step;
   // The round was in flight for 1 / fragments of the local steps, but for at least one step. Only
@@ -255,7 +255,7 @@ Status FragmentStream::Apply(std::span<const Delivery> deliveries, float alpha, 
   // The rule warns the user if this replica or a peer is distant, and so adds little to the run.
   for (const Delivery& delivery : deliveries) {
     const uint32_t halvings = std::max(delivery.halvings.own, delivery.halvings.source);
-    rule_.NoteShare(std::min(halvings, kHalvingsMax), terms_);
+    rule_.NoteShare(std::min(halvings, kHalvingsMax), outer_options_);
   }
   // ShowTurn needs samples from before and after the outer step.
   ended_ = &history;

@@ -87,7 +87,7 @@ class FragmentStream {
   void SampleOuterBuffer(const History& history, std::vector<float>* samples) const;
   // Finds out whether the fragment's change is mostly due to pruning or clamping. No bad batch does
   // that, so such a change is let through, however large it is.
-  Status FindCut(uint32_t fragment, const Weights& weights, bool* is_clipped);
+  Status DetectClipping(uint32_t fragment, const Weights& weights, bool* is_clipped);
   // Samples the weights of the fragment that was published last.
   Status Sample(const Weights& weights, const History& history, std::vector<float>* samples);
   // Sets steps_ for the tensors of that fragment.
@@ -97,7 +97,7 @@ class FragmentStream {
   const uint32_t peers_;
   FragmentedModel model_;
   std::unique_ptr<Streamer> streamer_;
-  OuterOptions terms_;  // the outer optimizer's settings
+  OuterOptions outer_options_;  // the outer optimizer's settings
   OuterRule rule_;
   uint64_t peers_max_ = 0;
   std::vector<History> histories_;

@@ -77,11 +77,11 @@ Status GlobalStream::Prepare(Processor* processor) {
 Status GlobalStream::Set(weightmesh_streaming settings) {
   // `chosen` has a bit for each setting that the user has given. Only these two apply here.
   settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
-  OuterOptions terms;
-  if (Status status = ReadOuterOptions(settings, &terms); !status.ok()) return status;
+  OuterOptions options;
+  if (Status status = ReadOuterOptions(settings, &options); !status.ok()) return status;
   fixed_momentum_.reset();
-  if (terms.rate.has_value() || terms.momentum.has_value()) {
-    const OuterStep step = OuterStepFor(terms, 1);
+  if (options.rate.has_value() || options.momentum.has_value()) {
+    const OuterStep step = OuterStepFor(options, 1);
     // Owners compute m = momentum·m + a from the mean update a, and take the step a + lead·m.
     fixed_momentum_ = {.momentum = 1 + step.lead - step.rate, .lead = step.lead};
   }

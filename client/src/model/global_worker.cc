@@ -122,9 +122,9 @@ void GlobalWorker::Wake() {
 }
 
 // Wakes the trainer if it waits in Await.
-void GlobalWorker::NoteMove() {
-  has_moved_ = true;
-  moved_.notify_all();
+void GlobalWorker::NotifyProgress() {
+  has_progress_ = true;
+  progressed_.notify_all();
 }
 
 // Whether datagrams that are not full should wait a moment, because more outer steps are coming.
@@ -150,7 +150,7 @@ void GlobalWorker::RunThread(void (GlobalWorker::*loop)()) {
   }
   const auto lock = Lock();
   reducers_.Stop();
-  NoteMove();
+  NotifyProgress();
 }
 
 // Opens a mailbox for that many replicas. If it replaces a smaller one, the datagrams in that one
@@ -256,7 +256,7 @@ Status GlobalWorker::Serve(const Mailbox::News& news) {
   TakeDatagrams(&notes, &datagrams);
   reducers_.Wake();
   // A datagram has arrived, which may be what the trainer waits for.
-  if (first_sent != 0) NoteMove();
+  if (first_sent != 0) NotifyProgress();
   lock.unlock();
 
   for (size_t k = first_sent; k < notes.size(); ++k) {
@@ -333,7 +333,7 @@ void GlobalWorker::Reduce() {
   reducers_.Run([this] {
     if (Lingers() && protocol_.context().outbox.posted_bytes() < full_at_) return;
     Wake();
-    NoteMove();
+    NotifyProgress();
   });
 }
 

@@ -90,7 +90,7 @@ class GlobalWorker {
   void Wake();
   // Waits until the protocol may have made progress since the last call, or until `end`.
   void Await(std::unique_lock<std::mutex>& lock, Clock::time_point end) {
-    moved_.wait_until(lock, end, [this] { return std::exchange(has_moved_, false); });
+    progressed_.wait_until(lock, end, [this] { return std::exchange(has_progress_, false); });
   }
 
  private:
@@ -108,7 +108,7 @@ class GlobalWorker {
   Status Report();
   void Reduce();
   // Wakes the trainer if it waits in Await.
-  void NoteMove();
+  void NotifyProgress();
   // Whether a datagram that is not full should wait for the outer steps being computed.
   bool Lingers();
 
@@ -137,8 +137,8 @@ class GlobalWorker {
 
   std::mutex next_in_line_;  // makes Lock fair: a thread that relocks queues behind a waiting one
   std::mutex mutex_;
-  std::condition_variable moved_;
-  bool has_moved_ = false;  // the protocol may have made progress since the last Await
+  std::condition_variable progressed_;
+  bool has_progress_ = false;  // the protocol may have made progress since the last Await
   global::Protocol protocol_;
   Reducers reducers_{&protocol_, &mutex_, options_.on_reduced};
   Clock::time_point flushed_at_ = begun_;  // when datagrams of any size could last leave

@@ -32,7 +32,7 @@ std::string AtMost(const char* text, size_t bytes_max) { return {text, strnlen(t
 }  // namespace
 
 // Whether the replica is connected to a daemon that takes reports. Older daemons do not.
-bool OperatorLink::IsHeard() const {
+bool OperatorLink::CanReport() const {
   return participation_.is_attached() && !session_.channel().in_child() &&
          steering::RequestWords(&session_.page()).takes_reports();
 }
@@ -47,7 +47,7 @@ Status OperatorLink::Poll(weightmesh_requests* requests) {
   if (!report_.is_steerable) has_changed_ = true;
   report_.is_steerable = true;
   Send();
-  if (!IsHeard()) return {};
+  if (!CanReport()) return {};
   const steering::Request request = steering::RequestWords(&session_.page()).Get();
   requests->checkpoint = request.ticket > report_.answered ? request.ticket : 0;
   requests->stop = IsStopped(request) ? 1 : 0;
@@ -63,7 +63,7 @@ bool OperatorLink::IsStopped(const steering::Request& request) const {
 
 // Whether an operator has stopped the run although it had further steps to go after `step`.
 bool OperatorLink::CutsRunShort(uint64_t step) const {
-  return step < report_.run_steps && IsHeard() &&
+  return step < report_.run_steps && CanReport() &&
          IsStopped(steering::RequestWords(&session_.page()).Get());
 }
 
@@ -88,7 +88,7 @@ Status OperatorLink::ReportCheckpoint(uint64_t request, uint64_t step, const cha
   }
   // A ticket above the daemon's newest is from before its restart, and must not answer a future
   // one.
-  if (IsHeard() && request <= steering::RequestWords(&session_.page()).Get().ticket) {
+  if (CanReport() && request <= steering::RequestWords(&session_.page()).Get().ticket) {
     report_.answered = std::max(report_.answered, request);
   }
   has_changed_ = true;
@@ -138,7 +138,7 @@ void OperatorLink::ReportRound(uint64_t run_step) {
 
 // Adds a step to the timings, and sends them if that is due.
 void OperatorLink::CountStep(uint64_t run_step) {
-  if (!IsHeard()) return;
+  if (!CanReport()) return;
   Send();  // after a reconnection this restarts the meter, so it must come first
   meter_.CountStep(run_step);
   if (Clock::now() < effort_due_) return;
@@ -150,7 +150,7 @@ void OperatorLink::CountStep(uint64_t run_step) {
 
 // Sends the timings now. With local_steps="auto", `model_.global` adds those of the sync itself.
 void OperatorLink::ReportEffort() {
-  if (!IsHeard()) return;
+  if (!CanReport()) return;
   report_.effort = meter_.Take();
   if (model_.global != nullptr) model_.global->Describe(&report_.effort);
   has_changed_ = true;
@@ -160,7 +160,7 @@ void OperatorLink::ReportEffort() {
 // Sends the report if it has changed. After a reconnection it is sent in any case, without the
 // answers and timings that belonged to the previous connection.
 void OperatorLink::Send() {
-  if (!IsHeard()) return;
+  if (!CanReport()) return;
   steering::RequestWords words(&session_.page());
   // NoteReport sets that flag in the shared memory, which is new for each connection.
   if (words.has_report() && !has_changed_) return;

@@ -44,7 +44,7 @@ class OperatorLink {
 
  private:
   // Whether the replica is attached to a daemon that takes reports.
-  bool IsHeard() const;
+  bool CanReport() const;
   bool IsStopped(const steering::Request& request) const;
   // Sends the report if it has changed, or if the present daemon has not had one yet.
   void Send();

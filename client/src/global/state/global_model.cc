@@ -29,7 +29,8 @@
 // - `changes_` has, by segment, what x still lacks of g. It is filled only while `is_followed_`,
 //   and the trainer erases each entry that it has applied.
 // - `quantized_` lists the segments that have only 8-bit values.
-// - `moved_` lists the segments that TakeChangedSegments returns next, and `has_moved_` keeps
+// - `changed_segments_` lists the segments that TakeChangedSegments returns next, and
+// `has_changed_` keeps
 //   duplicates out of it.
 #include "client/src/global/state/global_model.h"
 
@@ -78,16 +79,16 @@ GlobalModel::GlobalModel(const Layout* layout)
     : layout_(*layout),
       values_(ZerosInHugePages(layout->parameters)),
       segments_(layout->count()),
-      has_moved_(layout->count()) {
+      has_changed_(layout->count()) {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     segments_[k].record.pieces.resize(layout_.segments[k].pieces.size());
-    Count(k, 1);
+    AddToTotals(k, 1);
   }
 }
 
 // Adds the segment to two totals (`sign` = 1), or removes it from them (-1): the segments without
 // values, and the balance of matrix weights that look like training from scratch.
-void GlobalModel::Count(uint32_t segment, int sign) {
+void GlobalModel::AddToTotals(uint32_t segment, int sign) {
   if (VersionOf(segment).training == 0) missing_ += sign;
   const std::vector<Piece>& pieces = layout_.segments[segment].pieces;
   for (size_t k = 0; k < pieces.size(); ++k) {
@@ -102,18 +103,18 @@ void GlobalModel::Count(uint32_t segment, int sign) {
 // stay correct.
 template <typename Edit>
 void GlobalModel::EditRecord(uint32_t segment, const Edit& edit) {
-  Count(segment, -1);
+  AddToTotals(segment, -1);
   edit(segments_[segment].record);
-  Count(segment, 1);
+  AddToTotals(segment, 1);
   // Special values of a peak say that the run is known to be pretraining or fine-tuning.
   ProposeRegime(RegimeOf(RecordOf(segment).pieces.front().peak));
-  if (!has_moved_[segment]) moved_.push_back(segment);
-  has_moved_[segment] = true;
+  if (!has_changed_[segment]) changed_segments_.push_back(segment);
+  has_changed_[segment] = true;
 }
 
 std::vector<uint32_t> GlobalModel::TakeChangedSegments() {
-  for (const uint32_t segment : moved_) has_moved_[segment] = false;
-  return std::exchange(moved_, {});
+  for (const uint32_t segment : changed_segments_) has_changed_[segment] = false;
+  return std::exchange(changed_segments_, {});
 }
 
 void GlobalModel::ForgetSteps(uint32_t segment) {

@@ -135,7 +135,7 @@ class GlobalModel {
   template <typename Edit>
   void EditRecord(uint32_t segment, const Edit& edit);
   // Adds the segment to missing_ and scratch_surplus_ with a `sign` of 1, or removes it with -1.
-  void Count(uint32_t segment, int sign);
+  void AddToTotals(uint32_t segment, int sign);
   // Discards the segment's history, and its mark as quantized.
   void ForgetSteps(uint32_t segment);
   // Overwrites the segment of g. With `moves_weights`, x later moves by the same difference.
@@ -153,8 +153,8 @@ class GlobalModel {
   // (kTrainingPeak), minus the number in all other matrices.
   int64_t scratch_surplus_ = 0;
   Regime regime_ = Regime::kAdaptive;
-  std::vector<uint32_t> moved_;  // what TakeChangedSegments returns next
-  std::vector<bool> has_moved_;  // by segment: whether it is in moved_
+  std::vector<uint32_t> changed_segments_;  // what TakeChangedSegments returns next
+  std::vector<bool> has_changed_;           // by segment: whether it is in changed_segments_
 };
 
 }  // namespace weightmesh::client::global
