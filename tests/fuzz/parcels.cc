@@ -51,23 +51,24 @@ class Datagrams {
  private:
   void One() {
     switch (input_.Byte() % 10) {
-      case 0: {
+      case 0: {  // raw bytes
         const std::string body = input_.Bytes(input_.Byte());
         std::vector<uint8_t> bytes(sizeof(uint64_t));
         bytes.insert(bytes.end(), body.begin(), body.end());
         return Receive(std::move(bytes));
       }
-      case 1: {
-        std::vector<uint8_t> bytes = Write({false, {AnyMessage()}});
+      case 1: {  // a message with one byte overwritten
+        std::vector<uint8_t> bytes = Write({.messages = {AnyMessage()}});
         const size_t place = input_.Take<uint16_t>() % bytes.size();
         bytes[place] = input_.Byte();
         return Receive(std::move(bytes));
       }
       case 2:
       case 3:
-      case 4: {
+      case 4: {  // a well-formed message
         const uint8_t flags = input_.Byte() % 8;
-        return Receive(Write({flags == 7, {AnyMessage()}, flags == 6}));
+        return Receive(
+            Write({.is_slow = flags == 7, .messages = {AnyMessage()}, .is_quantized = flags == 6}));
       }
       case 5:
         for (int tick = input_.Byte() % 32; tick >= 0; --tick) protocol_.SetTime(now_ += 0.5);
@@ -76,12 +77,13 @@ class Datagrams {
         return SetMembership(input_.Byte());
       case 7:
         return updater_.NoteSet();
-      case 8:
+      case 8:  // a consensus begins or ends
         if (protocol_.consensus().state() == global::ConsensusExchange::State::kNone)
-          return updater_.BeginConsensus(1 + input_.Byte() % 2, 2, false, protocol_);
+          return updater_.BeginConsensus(1 + input_.Byte() % 2, /*members=*/2,
+                                         /*is_outdated=*/false, protocol_);
         Advance();
         return updater_.EndConsensus(protocol_);
-      default:
+      default:  // a training step
         for (float& weight : x_) weight += 0.01F;
         updater_.BeginStep({.step = ++step_, .step_seconds = 0.1}, protocol_);
         return Advance();
@@ -103,9 +105,11 @@ class Datagrams {
     protocol_.SetMembership(members);
   }
 
+  // Returns `known` half of the time, otherwise a value close to it, and rarely any value.
   uint64_t Near(uint64_t known) {
     const uint8_t choice = input_.Byte();
-    return choice == 255 ? input_.Take<uint64_t>() : choice < 128 ? known : known + choice % 8 - 3;
+    if (choice == 255) return input_.Take<uint64_t>();
+    return choice < 128 ? known : known + choice % 8 - 3;
   }
 
   global::Message AnyMessage() {
@@ -117,8 +121,11 @@ class Datagrams {
     const global::Segment& segment = layout_.segments[message.segment];
     global::Record record = model_.RecordOf(message.segment);
     message.version = {Near(record.version.training), Near(record.version.id), Near(step_)};
-    message.step = Near(step_), message.amount = Near(3), message.consensus = Near(0);
-    message.detail = Near(2), message.began_at = Near(record.version.training);
+    message.step = Near(step_);
+    message.amount = Near(3);
+    message.consensus = Near(0);
+    message.detail = Near(2);
+    message.began_at = Near(record.version.training);
     for (int count = input_.Byte() % 4 == 3 ? 2 : 1; count > 0; --count) {
       message.tags.push_back(
           {kOwnSender + input_.Byte() % 4U, input_.Byte(), static_cast<uint32_t>(Near(1))});
@@ -128,7 +135,8 @@ class Datagrams {
     message.spreads.assign(segment.pieces.size(), static_cast<float>(input_.Byte()));
     if (message.kind == Kind::kCopy) {
       record.version = message.version;
-      record.origin = Near(record.origin), record.consensus = message.consensus;
+      record.origin = Near(record.origin);
+      record.consensus = message.consensus;
       if (input_.Byte() % 2 != 0) record.senders.clear();
       record.Add(message.tags);
       message.record = std::make_shared<global::Record>(record);
@@ -166,7 +174,11 @@ class Datagrams {
   Input& input_;
   // The model has a matrix, a vector, a tiny tensor and a running statistic.
   const global::Layout layout_{
-      std::vector<global::TensorShape>{{384, 16}, {700}, {3}, {8, 8, true}}, 3};
+      std::vector<global::TensorShape>{{.parameters = 384, .rows = 16},
+                                       {.parameters = 700},
+                                       {.parameters = 3},
+                                       {.parameters = 8, .rows = 8, .is_statistic = true}},
+      /*replicas=*/3};
   std::vector<float> x_ = std::vector<float>(layout_.parameters, 1);
   float* const tensors_[4] = {x_.data(), &x_[384], &x_[1084], &x_[1087]};
   const client::Weights weights_ = {tensors_};

@@ -97,7 +97,7 @@ class FragmentStream {
   const uint32_t peers_;
   FragmentedModel model_;
   std::unique_ptr<Streamer> streamer_;
-  OuterOptions outer_options_;  // the outer optimizer's settings
+  OuterOptions outer_options_;
   OuterRule rule_;
   uint64_t peers_max_ = 0;
   std::vector<History> histories_;

@@ -75,7 +75,7 @@ Status GlobalStream::Prepare(Processor* processor) {
 // If the user has given an outer rate or momentum, this converts them into the form that owners
 // use.
 Status GlobalStream::Set(weightmesh_streaming settings) {
-  // `chosen` has a bit for each setting that the user has given. Only these two apply here.
+  // `chosen` has a bit for each setting that is left to the library. Only these two apply here.
   settings.chosen &= WEIGHTMESH_CHOOSE_RATE | WEIGHTMESH_CHOOSE_MOMENTUM;
   OuterOptions options;
   if (Status status = ReadOuterOptions(settings, &options); !status.ok()) return status;

@@ -1,6 +1,6 @@
 // SendWindow: a delay-based congestion window. It limits the bytes in flight through one network
 // bottleneck. The sender of model updates (*datagrams*) asks HasRoom before each one, and calls
-// Confirmed when it has arrived. Pure.
+// Confirmed when it has arrived. It has no clock or I/O.
 //
 // TCP alone would fill the link's queue until packets are lost, and the daemons' own calls would
 // wait in that queue and time out. So the window grows only while messages are confirmed quickly.

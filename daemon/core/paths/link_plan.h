@@ -1,7 +1,7 @@
 // Decides which transports (*paths*: RDMA, TCP or the gRPC stream) the link between two daemons may
 // use. Each daemon sends the other an offer for each path, and calls PlanLink on both sets of
 // offers. Each path that is ruled out gets a reason, so that the user can see why a link is slow.
-// Pure, any thread.
+// The functions have no side effects, so any thread may call them.
 #pragma once
 
 #include <string>

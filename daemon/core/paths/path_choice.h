@@ -1,7 +1,7 @@
 // PathChoice: chooses the transport (*path*: RDMA, TCP or the gRPC stream) over which this daemon
 // *pulls* (requests) weights from one other daemon. A path that both offer may still not work, as
 // behind a firewall, so this also decides when to test one. The caller reports pulls and failures,
-// and carries out the steps that Next returns. Pure.
+// and carries out the steps that Next returns. It has no clock or I/O.
 //
 // Pulls take the best path that has passed a test, called a *trial*. The last allowed path needs
 // none, since nothing is left to fall back on. A trial has two parts: a check over the control

@@ -1,6 +1,6 @@
 // RelayPace: a rate limiter for the traffic that a daemon relays. If two daemons cannot reach each
 // other, as behind NATs, a third one passes their bytes on through a *tunnel*. All its tunnels
-// together stay below one rate, so that relaying does not fill that machine's link. Pure: the
+// together stay below one rate, so that relaying does not fill that machine's link. The
 // caller passes the time, and does the waiting.
 #pragma once
 

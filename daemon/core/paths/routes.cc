@@ -189,10 +189,11 @@ std::vector<Route> Routes::Candidates(absl::Time now, const Callee& callee, cons
   if (calls_are_slow_ && !entry.was_refused && entry.route.kind == Route::kDirect) return {};
   const std::vector<Route> relays = ChooseRelays(callee);
   std::vector<Route> routes = {Route{Route::kDirect}};
-  if (!entry.seed_address.empty()) routes.push_back({Route::kSeed, {{}, entry.seed_address}});
+  if (!entry.seed_address.empty())
+    routes.push_back({Route::kSeed, {.node = {}, .address = entry.seed_address}});
   for (const std::string& address : {callee.address, entry.seed_address}) {
     if (entry.needs_no_proxy || address.empty() || !has_proxy_(address)) continue;
-    routes.push_back({Route::kProxy, {{}, address}});
+    routes.push_back({Route::kProxy, {.node = {}, .address = address}});
   }
   if (now < entry.guest_until) routes.push_back({Route::kGuest});
   if (!callee.node.IsZero()) routes.insert(routes.end(), relays.begin(), relays.end());
@@ -218,7 +219,8 @@ void Routes::Search(absl::Time now, const Callee& callee, Entry* entry, RouteAct
       continue;
     if (is_tunnel) open_tunnel_trials_.insert(callee);
     // Under overload a trial through a tunnel gets the full timeout of a call.
-    actions->push_back(TryRoute{callee, route, is_tunnel && calls_are_slow_});
+    actions->push_back(
+        TryRoute{.callee = callee, .route = route, .is_patient = is_tunnel && calls_are_slow_});
   }
 }
 

@@ -1,6 +1,6 @@
 // Routes: finds a way for this daemon's remote calls to reach each other daemon, through NATs,
 // firewalls and proxies. The caller reports calls and their outcomes, and carries out the
-// RouteActions that come back. Pure.
+// RouteActions that come back. It has no clock or I/O.
 //
 // From best to worst, a daemon reaches another one:
 //

@@ -30,6 +30,8 @@
 namespace weightmesh::client::global {
 namespace {
 
+constexpr uint64_t kDatagramLineage = 5;
+
 std::vector<float> NormalValues(size_t count) {
   std::mt19937 random(count);
   std::vector<float> values(count);
@@ -38,7 +40,7 @@ std::vector<float> NormalValues(size_t count) {
 }
 
 TEST(GlobalCode, IsNearTheBestUniformCodeWithEqualBitsOnEveryCpu) {
-  const Layout layout(std::vector<TensorShape>{{1000}}, 1);
+  const Layout layout(std::vector<TensorShape>{{.parameters = 1000}}, /*replicas=*/1);
   const std::vector<float> values = NormalValues(1000);
   for (const auto& [bits, error] :
        std::map<uint32_t, double>{{2, 0.37}, {4, 0.13}, {8, 0.01}, {32, 0}}) {
@@ -48,7 +50,7 @@ TEST(GlobalCode, IsNearTheBestUniformCodeWithEqualBitsOnEveryCpu) {
     EXPECT_LE(Rms(errors), error * Rms(values)) << bits;
     for (const Kernels* cpu : RunnableKernels()) {
       Code other;
-      AddPiece(layout.segments[0].pieces[0], bits, 0, 0, &other);
+      AddPiece(layout.segments[0].pieces[0], bits, /*flags=*/0, /*scalar=*/0, &other);
       CodeKernelsFor(cpu->target).encode(values.data(), values.size(), other.data());
       EXPECT_EQ(other, *code) << cpu->target;
       std::vector<float> sums[2] = {values, values};
@@ -70,13 +72,24 @@ std::vector<Code> PassOverBand(const CodeKernels& kernels, std::vector<float> x,
   std::vector<update_code::ApplyPass> applies;
   for (size_t k = 0; k < bits.size(); ++k) {
     Code& own = codes[2 * k];
-    AddPiece({.columns = count}, bits[k], 0, 0, &own);
+    AddPiece({.columns = count}, bits[k], /*flags=*/0, /*scalar=*/0, &own);
     Code& step = codes[2 * k + 1] = own;
     kernels.encode(moves.data(), count, step.data());
     step[sizeof(update_code::Header) + 2] = 0;  // pruned by the others
-    const update_code::Tile tile = {&x[k * columns], x.size() / 8, columns, count, 0};
+    const update_code::Tile tile = {.weights = &x[k * columns],
+                                    .stride = x.size() / 8,
+                                    .columns = columns,
+                                    .count = count,
+                                    .is_statistic = 0};
     encodes.push_back({tile, &g[k * count], own.data(), bits[k]});
-    applies.push_back({tile, &g[k * count], 0, 1, {step.data()}, own.data(), -INFINITY, INFINITY});
+    applies.push_back({.tile = tile,
+                       .global = &g[k * count],
+                       .moves_global = 0,
+                       .step_count = 1,
+                       .steps = {step.data()},
+                       .own = own.data(),
+                       .low = -INFINITY,
+                       .high = INFINITY});
   }
   std::vector<update_code::Measure> measures(bits.size());
   const size_t band = ContinuesBand(encodes[0].tile, encodes[1].tile) ? bits.size() : 1;
@@ -118,7 +131,8 @@ TEST(GlobalCode, ThePassesGiveEqualBitsOnEveryCpu) {
 
 TEST(GlobalCode, AShardIsAMatrixIfTheWholeTensorIsOne) {
   const auto is_matrix = [](uint64_t rows, uint64_t columns, uint64_t shards) {
-    const TensorShape shard = {rows / shards * columns, rows / shards, false, {rows, columns}};
+    const TensorShape shard = {
+        .parameters = rows / shards * columns, .rows = rows / shards, .whole = {rows, columns}};
     return Layout({&shard, 1}, 4).segments[0].pieces[0].is_matrix;
   };
   for (const uint64_t shards : {1, 8, 256}) {
@@ -128,40 +142,48 @@ TEST(GlobalCode, AShardIsAMatrixIfTheWholeTensorIsOne) {
 }
 
 TEST(GlobalCode, ADatagramThatIsDamagedOrOfAnotherLineageIsDropped) {
-  const Layout layout(std::vector<TensorShape>{{200}}, 1);
-  const StepMessage step = {.parent = {7, 8, 9},
-                            .tags = {{1, 2}, {3, 400, 0}},
-                            .local_steps = 300,
-                            .code = EncodeSegment(layout.segments[0], NormalValues(200), 2)};
+  const Layout layout(std::vector<TensorShape>{{.parameters = 200}}, /*replicas=*/1);
+  const StepMessage step = {
+      .parent = {.training = 7, .id = 8, .step = 9},
+      .tags = {{.sender = 1, .number = 2}, {.sender = 3, .number = 400, .count = 0}},
+      .local_steps = 300,
+      .code = EncodeSegment(layout.segments[0], NormalValues(200), 2)};
   std::vector<uint8_t> bytes(DatagramBytesMax(layout));
-  bytes.resize(WriteDatagram({false, {step}}, 5, bytes));
+  bytes.resize(WriteDatagram({.messages = {step}}, kDatagramLineage, bytes));
   EXPECT_EQ(After(std::get<StepMessage>(
-                ReadDatagram(bytes, 5, layout).value_or(Datagram{}).messages.at(0))),
+                ReadDatagram(bytes, kDatagramLineage, layout).value_or(Datagram{}).messages.at(0))),
             After(step));
-  EXPECT_FALSE(ReadDatagram(bytes, 6, layout));
-  EXPECT_FALSE(ReadDatagram(bytes, 5, Layout(std::vector<TensorShape>{{900}}, 1)));
+  EXPECT_FALSE(ReadDatagram(bytes, kDatagramLineage + 1, layout));
+  EXPECT_FALSE(ReadDatagram(bytes, kDatagramLineage,
+                            Layout(std::vector<TensorShape>{{.parameters = 900}}, /*replicas=*/1)));
   // Each truncated datagram gets a correct checksum, so that the parser itself must refuse it.
   for (size_t size = kDatagramHeaderBytes + 1; size < bytes.size(); ++size) {
-    const uint64_t checksum = XXH3_64bits_withSeed(&bytes[8], size - 8, 5);
+    const uint64_t checksum = XXH3_64bits_withSeed(&bytes[8], size - 8, kDatagramLineage);
     std::memcpy(bytes.data(), &checksum, sizeof checksum);
-    EXPECT_FALSE(ReadDatagram(std::span(bytes).first(size), 5, layout)) << size;
+    EXPECT_FALSE(ReadDatagram(std::span(bytes).first(size), kDatagramLineage, layout)) << size;
   }
 }
 
 TEST(GlobalCode, ACopyCarriesTheFullestRecordInOneDatagram) {
-  const Layout layout(std::vector<TensorShape>{{200}, {7}}, 1);
+  const Layout layout(std::vector<TensorShape>{{.parameters = 200}, {.parameters = 7}},
+                      /*replicas=*/1);
   const Segment& segment = layout.segments[0];
-  Record record = {{UINT64_MAX, 8, UINT64_MAX}, 1, UINT64_MAX, {}, {}, kTagsMax, UINT64_MAX};
-  record.pieces.assign(segment.pieces.size(), {0.5F, UINT64_MAX});
+  Record record = {.version = {.training = UINT64_MAX, .id = 8, .step = UINT64_MAX},
+                   .origin = 1,
+                   .consensus = UINT64_MAX,
+                   .fullest_step = kTagsMax,
+                   .forgotten_at = UINT64_MAX};
+  record.pieces.assign(segment.pieces.size(), {.peak = 0.5F, .reset_at = UINT64_MAX});
   for (uint32_t id = 0; id < Record::kSendersMax; ++id)
-    record.senders.push_back({id, UINT32_MAX, UINT32_MAX, UINT64_MAX});
+    record.senders.push_back(
+        {.id = id, .last = UINT32_MAX, .included = UINT32_MAX, .seen_at = UINT64_MAX});
   const CopyMessage copy = {.record = std::make_shared<Record>(record),
                             .code = EncodeSegment(segment, NormalValues(segment.size), 32)};
   std::vector<uint8_t> bytes(DatagramBytesMax(layout));
   ASSERT_LE(kDatagramHeaderBytes + BytesMax(copy), bytes.size());
-  bytes.resize(WriteDatagram({false, {copy}}, 5, bytes));
+  bytes.resize(WriteDatagram({.messages = {copy}}, kDatagramLineage, bytes));
   EXPECT_LE(bytes.size(), kDatagramHeaderBytes + BytesMax(copy));
-  const Datagram read = ReadDatagram(bytes, 5, layout).value_or(Datagram{});
+  const Datagram read = ReadDatagram(bytes, kDatagramLineage, layout).value_or(Datagram{});
   EXPECT_TRUE(*std::get<CopyMessage>(read.messages.at(0)).record == record);
 }
 
@@ -169,14 +191,15 @@ TEST(GlobalCode, ARecordForgetsSendersThatHaveGoneAndNeverTakesTheirUpdatesAgain
   Record record;
   for (uint32_t session = 1; session <= 1000; ++session) {
     record.version.training = session;
-    record.Add(std::vector<Tag>{{0, session}, {session, 1}});
+    record.Add(
+        std::vector<Tag>{{.sender = 0, .number = session}, {.sender = session, .number = 1}});
   }
   EXPECT_EQ(record.senders.size(), 4 + Record::kSpareSenders);
   EXPECT_EQ(record.Find(0)->included, 1000);
   for (uint32_t session = 1; session <= 1000; ++session)
-    EXPECT_TRUE(record.HasSettled({session, 1}, session - 1)) << session;
-  EXPECT_FALSE(record.HasSettled({1000, 2}, 1000));
-  EXPECT_FALSE(record.HasSettled({1001, 1}, 1000));
+    EXPECT_TRUE(record.HasSettled({.sender = session, .number = 1}, session - 1)) << session;
+  EXPECT_FALSE(record.HasSettled({.sender = 1000, .number = 2}, 1000));
+  EXPECT_FALSE(record.HasSettled({.sender = 1001, .number = 1}, 1000));
 }
 
 TEST(GlobalCode, ACapPassesItsRateAndSavesUpOneSecond) {
@@ -190,7 +213,12 @@ TEST(GlobalCode, ACapPassesItsRateAndSavesUpOneSecond) {
 
 TEST(GlobalCode, SegmentsCoverTheModelOnceAndOwnersGetEqualShares) {
   const Layout layout(
-      std::vector<TensorShape>{{701'000, 701}, {1}, {0}, {90'009, 9}, {77, 77, true}}, 8);
+      std::vector<TensorShape>{{.parameters = 701'000, .rows = 701},
+                               {.parameters = 1},
+                               {.parameters = 0},
+                               {.parameters = 90'009, .rows = 9},
+                               {.parameters = 77, .rows = 77, .is_statistic = true}},
+      /*replicas=*/8);
   const std::vector<uint64_t> owners =
       AssignOwners(layout, std::vector<uint64_t>{1, 2, 3, 4, 5, 6, 7, 8});
   std::vector<int> covered(layout.parameters);
@@ -207,7 +235,12 @@ TEST(GlobalCode, SegmentsCoverTheModelOnceAndOwnersGetEqualShares) {
 }
 
 TEST(GlobalCode, AnyRangeOfTheFlattenedModelCanBeRead) {
-  const Layout layout(std::vector<TensorShape>{{3}, {70'100, 701}, {0}, {5}, {9009, 9}}, 8);
+  const Layout layout(std::vector<TensorShape>{{.parameters = 3},
+                                               {.parameters = 70'100, .rows = 701},
+                                               {.parameters = 0},
+                                               {.parameters = 5},
+                                               {.parameters = 9009, .rows = 9}},
+                      /*replicas=*/8);
   GlobalModel model(&layout);
   for (uint32_t k = 0; k < layout.count(); ++k) {
     for (const Piece& piece : layout.segments[k].pieces) {
@@ -231,13 +264,17 @@ TEST(GlobalCode, AnyRangeOfTheFlattenedModelCanBeRead) {
 }
 
 TEST(GlobalCode, NoOwnerOfASmallModelGetsTwiceItsShare) {
-  const Layout layout(std::vector<TensorShape>{{2048, 128}, {16384, 128}, {128}, {16384, 128}}, 16);
+  const Layout layout(std::vector<TensorShape>{{.parameters = 2048, .rows = 128},
+                                               {.parameters = 16384, .rows = 128},
+                                               {.parameters = 128},
+                                               {.parameters = 16384, .rows = 128}},
+                      /*replicas=*/16);
   EXPECT_LE(layout.count(), 16);
   for (const Segment& segment : layout.segments) EXPECT_LT(segment.size, layout.parameters / 12);
 }
 
 TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
-  const Layout layout(std::vector<TensorShape>{{128}}, 1);
+  const Layout layout(std::vector<TensorShape>{{.parameters = 128}}, /*replicas=*/1);
   const auto gain = [&](float decay) {
     Reduction reduction;
     reduction.segment = layout.segments.data();
@@ -290,8 +327,10 @@ TEST(GlobalCode, TheSpectrumsFilterIsRightForAnyShapeOnEveryCpu) {
     for (const size_t rank : {size_t{1}, std::min(rows, columns)}) {
       std::vector<double> values(rank);
       double norm = 0;
-      for (size_t k = 0; k < rank; ++k)
-        norm = std::hypot(norm, std::pow(values[k] = 30 * std::pow(0.9, k), 2));
+      for (size_t k = 0; k < rank; ++k) {
+        values[k] = 30 * std::pow(0.9, k);
+        norm = std::hypot(norm, std::pow(values[k], 2));
+      }
       const std::vector<float> before = WithSingularValues(rows, columns, values);
       for (double& value : values) value += 90 * value / (1 + 1900 * value * value / norm);
       for (const Kernels* cpu : RunnableKernels()) {

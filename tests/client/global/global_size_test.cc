@@ -35,7 +35,9 @@ TEST(GlobalSize, TheUpdateQueueGivesWhatAScanOfAllSegmentsGives) {
   for (int change = 0; change < 1000; ++change) {
     const auto time = [&] { return static_cast<double>(random() % 10); };
     place(random() % kCount);
-    queue.Set(random() % kCount, {time(), time(), random() % 2 == 0, false});
+    queue.Set(
+        random() % kCount,
+        {.sent_at = time(), .free_at = time(), .is_open = random() % 2 == 0, .is_first = false});
     const size_t window = 1 + random() % 12;
     queue.Fit(window);
     const double now = time();
@@ -60,8 +62,10 @@ TEST(GlobalSize, TheUpdateQueueGivesWhatAScanOfAllSegmentsGives) {
 TEST(GlobalSize, ARoundRobinVisitsEachSegmentAndASumForgetsAHugeValue) {
   std::set<uint32_t> segments;
   SumTree<double> tree(3 * RoundRobin::kBatchMax);
-  for (uint32_t k = 0; k < 3 * RoundRobin::kBatchMax; ++k)
-    segments.insert(k), tree.Set(k, INFINITY);
+  for (uint32_t k = 0; k < 3 * RoundRobin::kBatchMax; ++k) {
+    segments.insert(k);
+    tree.Set(k, INFINITY);
+  }
   RoundRobin round_robin;
   for (int tick = 0; tick < 3; ++tick) {
     EXPECT_EQ(tree.sum(), INFINITY);
@@ -77,23 +81,25 @@ StepMessage StepOfOnes(const GlobalModel& model) {
 }
 
 TEST(GlobalSize, APausedTrainerIsOwedAllStepsInFourBytesAWeight) {
-  const Layout layout(std::vector<TensorShape>{{1024}}, 1);
+  const Layout layout(std::vector<TensorShape>{{.parameters = 1024}}, /*replicas=*/1);
   GlobalModel model(&layout);
   model.Found(0);
   model.BeginFollowing();
   for (int steps = 1; steps < 30; ++steps) {
-    model.AddStep(StepOfOnes(model), false);
+    model.AddStep(StepOfOnes(model), /*is_owner=*/false);
     size_t bytes = 0;
     float sum = 0;
-    for (const SharedCode& code : model.changes().at(0).steps)
-      bytes += code->size(), sum += DecodeSegment(layout.segments[0], *code)[0];
+    for (const SharedCode& code : model.changes().at(0).steps) {
+      bytes += code->size();
+      sum += DecodeSegment(layout.segments[0], *code)[0];
+    }
     EXPECT_LE(bytes, layout.segments[0].CodeBytes(32));
     EXPECT_EQ(sum, steps);
   }
 }
 
 TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
-  const Layout layout(std::vector<TensorShape>{{1024}}, 1);
+  const Layout layout(std::vector<TensorShape>{{.parameters = 1024}}, /*replicas=*/1);
   GlobalModel owner(&layout);
   std::iota(owner.values().begin(), owner.values().end(), 0.1F);
   owner.Found(0);
@@ -103,9 +109,10 @@ TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
                        .code = EncodeSegment(layout.segments[0], owner.values(), bits)};
   };
   GlobalModel joiner(&layout);
-  joiner.TakeCopy(copy(8), false);
+  joiner.TakeCopy(copy(8), /*merges=*/false);
   const CopyMessage exact = copy(32);
-  for (GlobalModel* model : {&owner, &joiner}) model->AddStep(StepOfOnes(*model), false);
+  for (GlobalModel* model : {&owner, &joiner})
+    model->AddStep(StepOfOnes(*model), /*is_owner=*/false);
   EXPECT_FALSE(std::ranges::equal(joiner.values(), owner.values()));
   EXPECT_TRUE(joiner.Refine(exact));
   EXPECT_TRUE(std::ranges::equal(joiner.values(), owner.values()));
@@ -114,8 +121,9 @@ TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
 
 TEST(GlobalSize, WhileMoreIsComingOnlyFullDatagramsLeave) {
   Outbox outbox(100);
-  Outbox::Limits limits = {8, [](PeerId) { return kDatagramHeaderBytes + 10 * BytesMax({}); },
-                           true};
+  Outbox::Limits limits = {.datagrams = 8,
+                           .bytes = [](PeerId) { return kDatagramHeaderBytes + 10 * BytesMax({}); },
+                           .wants_full = true};
   const auto take = [&](uint32_t ticket) {
     const auto taken = outbox.Take(ticket, limits);
     return taken.has_value() ? taken->second.messages.size() : 0;

@@ -16,8 +16,8 @@ namespace {
 
 constexpr uint64_t kLineage = 5;
 constexpr uint32_t kSegment = 4;  // the tensor of three values
-constexpr Version kVersion = {300, 0x1122334455667788, 40};
-constexpr Tag kTag = {0xaabbccdd, 7};
+constexpr Version kVersion = {.training = 300, .id = 0x1122334455667788, .step = 40};
+constexpr Tag kTag = {.sender = 0xaabbccdd, .number = 7};
 
 class GlobalWire : public testing::Test {
  protected:
@@ -36,7 +36,8 @@ class GlobalWire : public testing::Test {
     EXPECT_EQ(Write(read.value_or(Datagram{})), bytes);
   }
 
-  const Layout layout_{std::vector<TensorShape>{{4096}, {3}}, 1};
+  const Layout layout_{std::vector<TensorShape>{{.parameters = 4096}, {.parameters = 3}},
+                       /*replicas=*/1};
   const SharedCode code_ =
       EncodeSegment(layout_.segments.at(kSegment), std::vector<float>{1, -2, 0.5F}, 32);
 };
@@ -67,19 +68,20 @@ TEST_F(GlobalWire, AnUpdateOfAConsensus) {
 }
 
 TEST_F(GlobalWire, ASumWithADroppedUpdateAMergeAndASpike) {
-  const UpdateMessage sum = {.segment = kSegment,
-                             .version = kVersion,
-                             .tags = {{1, 2, 0}, {3, 4, 9}},
-                             .is_merge = true,
-                             .run_step = 41,
-                             .local_steps = 5,
-                             .began_at = 290,
-                             .spike_began_at = 280,
-                             .normal_rms = 0.25F,
-                             .code = code_,
-                             .weight = 2,
-                             .senders = {21, 22},
-                             .spreads = {1.5F}};
+  const UpdateMessage sum = {
+      .segment = kSegment,
+      .version = kVersion,
+      .tags = {{.sender = 1, .number = 2, .count = 0}, {.sender = 3, .number = 4, .count = 9}},
+      .is_merge = true,
+      .run_step = 41,
+      .local_steps = 5,
+      .began_at = 290,
+      .spike_began_at = 280,
+      .normal_rms = 0.25F,
+      .code = code_,
+      .weight = 2,
+      .senders = {21, 22},
+      .spreads = {1.5F}};
   ExpectBytes({.messages = {sum}},
               "84e79ca1e83d43a2000102887766554433221104ac02282905009802a20202010000000500030000"
               "0009090000803e02150000001600000002010000c03f10200000000000803f000000c00000003f");
@@ -97,7 +99,7 @@ TEST_F(GlobalWire, AStepAndTheVersionThatItLeadsTo) {
   ExpectBytes({.messages = {step}},
               "29b0d31ae88e9322000200887766554433221104ac022829054d98020001ddccbbaa0e1020000000"
               "0000803f000000c00000003f");
-  EXPECT_EQ(After(step), (Version{305, 0xafdb594af830f2a6, 41}));
+  EXPECT_EQ(After(step), (Version{.training = 305, .id = 0xafdb594af830f2a6, .step = 41}));
 }
 
 TEST_F(GlobalWire, RepairRequests) {
@@ -128,8 +130,8 @@ TEST_F(GlobalWire, ACopyWithItsRecord) {
   const Record record = {.version = kVersion,
                          .origin = 0x0102030405060708,
                          .consensus = 9,
-                         .pieces = {{0.5F, 11}},
-                         .senders = {{kTag.sender, 7, 6, 290}},
+                         .pieces = {{.peak = 0.5F, .reset_at = 11}},
+                         .senders = {{.id = kTag.sender, .last = 7, .included = 6, .seen_at = 290}},
                          .fullest_step = 2,
                          .forgotten_at = 12};
   const CopyMessage copy = {

@@ -147,8 +147,8 @@ void GlobalModel::Found(uint64_t step) {
   for (uint32_t k = 0; k < layout_.count(); ++k) {
     EditRecord(k, [&](Record& record) {
       record.origin = HashOf(ValuesOf(k));
-      // The fields are `training`, `id` and `step`. `origin` keeps the first id for the whole run.
-      record.version = {1, record.origin, step};
+      // `origin` keeps the first id for the whole run.
+      record.version = {.training = 1, .id = record.origin, .step = step};
     });
   }
   changes_.clear();

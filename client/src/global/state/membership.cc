@@ -37,7 +37,7 @@ std::vector<PeerId> Membership::Set(std::span<const mail::Member> members, uint6
     Peer& peer = peers_[member.id];
     // `peer.step` is the training step by which the peer's next update is expected. An owner counts
     // the peer in its mean until shortly after that step.
-    peer = {member, step};
+    peer = {.member = member, .step = step};
     const auto known = before.find(member.id);
     if (known == before.end()) continue;
     // The daemon's flag `is_joining` has gone from 0 to 1. The peer stays in `before`.
