@@ -85,6 +85,18 @@ class Updates(unittest.TestCase):
             step_with_noise(model, torch.optim.SGD(model.parameters(), 0))
             self.assertEqual(beta2_in_use(model, optimizer)["0.weight"], beta2)
 
+    def test_a_second_moment_in_bfloat16_still_follows_shrinking_gradients(self):
+        torch.manual_seed(0)
+        model = language_model().bfloat16()
+        self.moments_of(model, replicas=64)
+        weight = model[2].weight
+        optimizer = torch.optim.Adam([weight], 0, BETAS)
+        for size in [1] * 600 + [0.1] * 1000:
+            weight.grad = size * torch.randn_like(weight)
+            optimizer.step()
+        remembered = optimizer.state[weight]["exp_avg_sq"].float().mean().sqrt()
+        self.assertAlmostEqual(float(remembered), 0.1, delta=0.01)
+
     def test_embeddings_without_an_output_layer_are_left_alone(self):
         recommender = nn.Sequential(nn.Embedding(TOKENS, WIDTH), nn.Linear(WIDTH, 1))
         self.assertEqual(find_output_layers(recommender), [])

@@ -64,7 +64,9 @@ class OutputMoments:
         # beta2, so a sudden change would give wrong step sizes. Along this ramp an update is at
         # most a fifth too short, and the state can be resumed with any number of replicas.
         ramp = 1 - 1 / step
-        return max(beta2, min(ramp, float(beta2 ** (1 / self.replicas))))
+        # The moment has the parameter's type. With a higher beta2, rounding would undo its decay.
+        highest = 1 - torch.finfo(parameter.dtype).eps
+        return max(beta2, min(ramp, highest, float(beta2 ** (1 / self.replicas))))
 
 
 # By the id of an output layer's parameter.
