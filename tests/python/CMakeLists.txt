@@ -28,7 +28,7 @@ weightmesh_python_tests(CI ddp_transformers integrations_transformers mapped_wei
 weightmesh_python_tests(ALL regime_models NEEDS module:torch module:transformers)
 weightmesh_python_tests(ALL ddp_frameworks NEEDS module:lightning module:transformers module:accelerate)
 weightmesh_python_tests(CI endings NEEDS module:torch module:s3fs module:moto)
-weightmesh_python_tests(LONG ddp_restart NEEDS module:numpy module:torch)
+weightmesh_python_tests(LONG ddp_regime ddp_restart NEEDS module:numpy module:torch)
 weightmesh_python_tests(ALL ending_table
   NEEDS module:lightning module:transformers module:accelerate module:s3fs module:moto)
 # CUDA tensors

@@ -64,13 +64,8 @@ def find_start(
         if 0 < length <= step:  # --steps must mean the steps that remain
             length += step
     course = world().on_first(lambda: files.resumed_course if step and is_first_run else None)
-    # The regime, pretraining or fine-tuning, decides the sync settings.
-    knows_regime = course or os.environ.get(_regime.VARIABLE)
-    if step and is_first_run and not knows_regime and not agent.rank:
-        say(
-            "weightmesh has no record of the checkpoint that the script resumes. If that job "
-            "trains from scratch, give --regime pretraining, with which it learns faster"
-        )
+    if is_first_run and not course and agent.rank == 0:
+        _warn_of_lost_regime(files, has_trained=step > 0 or _trained_steps(point) > 0)
     # A framework's checkpoint would not bring the script back to a later run than its first.
     can_resume = is_first_run or not loop.is_framework
     return RunStart(point, step, length, course, may_restart and can_resume)
@@ -83,5 +78,28 @@ def _resumed_step(agent: AgentClient, files: ScriptFiles, point: ResumePoint) ->
     """
     is_resumed = point.has_optimizer_state or files.info.restart_count > 0
     # The optimizer's count is the fallback if the script's checkpoint has no record.
-    counted = 0 if agent.plan.steps else point.optimizer_step
+    counted = 0 if agent.plan.steps else _trained_steps(point)
     return (files.resumed_step or counted) if is_resumed else 0
+
+
+def _trained_steps(point: ResumePoint) -> int:
+    """The optimizers' step count. One step is no training: get_state_dict makes an empty one."""
+    return point.optimizer_step if point.optimizer_step > 1 else 0
+
+
+def _warn_of_lost_regime(files: ScriptFiles, has_trained: bool) -> None:
+    """Tells the user if the outer optimizer may no longer treat a pretraining as one."""
+    if os.environ.get(_regime.VARIABLE):
+        return
+    if has_trained:
+        say(
+            "weightmesh has no record of the checkpoint that the script resumes. If that job "
+            "trains from scratch, give --regime pretraining, with which it learns faster"
+        )
+    # A course stores its regime under this key.
+    elif (files.resumed_course or {}).get("warm_up") == _regime.NUMBERS["pretraining"]:
+        say(
+            f"the script has loaded its weights of step {files.resumed_step} without an "
+            "optimizer's state, so this counts as a new job. If it continues that pretraining, "
+            "give --regime pretraining, with which it learns faster"
+        )
