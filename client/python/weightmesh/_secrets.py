@@ -1,20 +1,43 @@
-"""Keeps the secrets of URLs out of messages.
+"""Keeps the secrets of URLs and command lines out of messages.
 
 A checkpoint's URL may have a password, or a signature in its query. Errors and logs quote such
-URLs, and end up in bug reports. So they pass their text through this function first.
+URLs, and end up in bug reports. So they pass their text through this module first.
 """
 
 from __future__ import annotations
 
 import re
+from typing import Sequence
 
 # "USER:PASSWORD@" or "USER@" after "://". A password may contain "/" and "@". Without one, the
 # match ends before the first "/", because an object's name may contain an "@", too.
 _USER = re.compile(r"(?<=://)(?:[^/\s]*:[^?\s]*|[^/\s]*)@")
 # A URL up to its "?", as group 1, and then its query.
 _QUERY = re.compile(r"(://[^?\s]*\?)[^\s'\"]+")
+# Options such as --hub_token and wandb.api_key, but not --pad_token or --text_key.
+_SECRET_OPTION = re.compile(
+    r"(password|secret|(^-+|\.)token|(access|api|auth|hf|hub|secret|wandb)[-_.]?(token|key))$", re.I
+)
 
 
 def without_url_secrets(text: str) -> str:
     """Replaces the user, the password and the query of each URL in `text`."""
     return _QUERY.sub(r"\1***", _USER.sub("***@", text))
+
+
+def without_command_secrets(command: Sequence[str]) -> list[str]:
+    """Replaces the secrets of URLs, and the values of options whose names suggest a secret."""
+
+    def hide(option: str, value: str) -> str:
+        is_switch = value.startswith("-") or value.lower() in ("true", "false")
+        return "***" if _SECRET_OPTION.search(option) and not is_switch else value
+
+    words = []
+    for previous, word in zip(["", *command], command):
+        if previous.startswith("-") and "=" not in previous:  # --option value
+            word = hide(previous, word)
+        if "=" in word:  # --option=value
+            option, value = word.split("=", 1)
+            word = f"{option}={hide(option, value)}"
+        words.append(without_url_secrets(word))
+    return words

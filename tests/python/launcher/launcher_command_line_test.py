@@ -62,9 +62,17 @@ class Launches(JobTest):
         options = "--replicas=1", "--address=127.0.0.1", "--port=0"
         launch = self.launch(*options, *python("tell('ready', words=sys.argv)"), url)
         self.assertEqual(launch.events("ready")[0]["words"][1:], [url])
-        launch.says(r"fill in the \*\*\* of the URL")
+        launch.says(r"fill in the \*\*\*")
         self.assertIn("https://***@store.test/run.pt?***", launch.errors())
         self.assertNotRegex(launch.errors(), "hunter2|swordfish")
+
+    def test_the_printed_line_hides_the_values_of_secret_options(self):
+        words = "--hub_token {0} --api-key={0} db.password={0} --pad_token eos --token true"
+        options = "--replicas=1", "--address=127.0.0.1", "--port=0"
+        launch = self.launch(*options, *python("pass"), *words.format("hunter2").split())
+        launch.says("--pad_token eos --token true")
+        self.assertIn("--hub_token '***' '--api-key=***' 'db.password=***'", launch.errors())
+        self.assertNotIn("hunter2", launch.errors())
 
     def test_certificates_are_valid_whatever_the_clock_says(self):
         launch = self.launch(TRAINER)

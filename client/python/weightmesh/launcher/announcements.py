@@ -11,7 +11,7 @@ import contextlib
 import os
 import shlex
 
-from .._secrets import without_url_secrets
+from .._secrets import without_command_secrets
 from . import job_token, ports, slurm
 from .addresses import CONTROL_PORT
 from .member import Joined, Member
@@ -65,9 +65,9 @@ def join_line(request: Request, member: Member, node: Node) -> str:
         options.append("--ranks")
     if request.restarts_max > 0:
         options += ["--max-restarts", str(request.restarts_max)]
-    command = list(map(without_url_secrets, request.command))
+    command = without_command_secrets(request.command)
     if command != list(request.command):
-        how += "; fill in the *** of the URL"
+        how += "; fill in the ***"
     line = shlex.join(["weightmesh", "run", *options, *command])
     return f"on each other machine ({how}):\n\n    {line}\n"
 
