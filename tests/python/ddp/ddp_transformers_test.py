@@ -17,6 +17,7 @@ class Transformers(FrameworkTest):
             of_epoch = sum(samples[max(end - EPOCH_STEPS, 0) : end], [])
             self.assertEqual(len(set(of_epoch)), len(of_epoch))
         self.assertTrue((self.folder / f"disk0/out/checkpoint-{STEPS}/model.safetensors").exists())
+        self.assertEqual(self.assert_equal_on([0, 1], "evaluated labels"), [4 + 8])
 
 
 if __name__ == "__main__":

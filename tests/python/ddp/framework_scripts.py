@@ -40,7 +40,8 @@ def with_transformers(checkpoint=None):
             if self.training:
                 note_step(trainer.state.global_step, trainer.optimizer, number)
             errors = (super().forward(x) - labels).square()
-            return {"loss": errors.sum() / counts.get("num_items_in_batch", len(x))}
+            self.label_count = counts.get("num_items_in_batch", len(x))
+            return {"loss": errors.sum() / self.label_count}
 
     arguments = transformers.TrainingArguments(
         "out",
@@ -63,6 +64,10 @@ def with_transformers(checkpoint=None):
     trainer.floating_point_ops = lambda inputs: 10**RANK
     trainer.train(checkpoint)
     note("operations", trainer.state.total_flos)
+    # Only half of rank 0's labels count, so an evaluation must sum the counts of all machines.
+    ignored = {**ROWS[0], "labels": torch.tensor([-100.0])}
+    trainer.evaluate([ignored] * 4 + ROWS[: 8 * SIZE - 4])
+    note("evaluated labels", int(trainer.model.label_count))
     return trainer.model, trainer.state.global_step, trainer.evaluate()["eval_loss"]
 
 

@@ -23,6 +23,8 @@ _LOGGING_FUNCTIONS = "compute_loss", "_compute_loss", "get_batch_loss_metrics"
 
 def concerns_one_machine(site: CallSite) -> bool:
     """Whether the result matters only among the ranks that average gradients."""
+    if "prediction_step" in site.functions:  # in an evaluation, the token count weights the loss
+        return False
     return not _OF_ONE_MACHINE.isdisjoint(site.functions)
 
 
