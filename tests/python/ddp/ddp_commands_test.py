@@ -6,9 +6,12 @@ command that calls torchrun itself. The *token* is the secret that admits a mach
 """
 
 import json
+import os
+import pathlib
 import shlex
 import socket
 import sys
+import tempfile
 import unittest
 from unittest import mock
 
@@ -22,6 +25,16 @@ from weightmesh.launcher import command_line
 from weightmesh.launcher.request import make_request
 
 TORCHRUN = sys.executable, "-m", "torch.distributed.run"
+ACCELERATE_CONFIG = """
+fsdp_config:
+  num_machines: 7
+machine_rank: 0
+main_process_ip: '127.0.0.9'  # the first machine
+main_process_port: 29
+max_restarts: null
+num_machines: 3
+rdzv_backend: static
+"""
 
 
 class Flags(unittest.TestCase):
@@ -46,8 +59,23 @@ class Flags(unittest.TestCase):
         self.request("--tee 3 --log_dir logs a.py")
         self.assertIn("ignoring --log-dir, --tee, because", self.said.call_args[0][0])
 
+    def write_config(self, name, text):
+        """Writes a file into a new folder, in which accelerate also looks for its default one."""
+        home = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch.dict(os.environ, HF_HOME=home))
+        (path := pathlib.Path(home, "accelerate", name)).parent.mkdir()
+        path.write_text(text)
+        return path
+
     def test_the_machines_meet_where_torchrun_would(self):
+        settings = {"num_machines": 3, "main_process_ip": "127.0.0.9", "main_process_port": 29}
+        as_json = self.write_config("job.json", json.dumps(settings))
+        as_yaml = self.write_config("job.yaml", ACCELERATE_CONFIG)
         for line in (
+            f"accelerate launch --config_file {as_yaml} --machine_rank {{}} a.py",
+            f"--nnodes 3 accelerate launch --config-file={as_json} --machine_rank {{}} a.py",
+            "python -u -m torch.distributed.run --nnodes 3 --node-rank {} "
+            "--rdzv_endpoint 127.0.0.9:29 a.py",
             "--nnodes 3 --node_rank {} --master_addr 127.0.0.9 --master_port 29 a.py",
             "--nnodes=2:3 --node-rank={} --rdzv-endpoint=127.0.0.9:29 a.py",
             "/bin/torchrun --nnodes 3 --node-rank {} --rdzv_endpoint 127.0.0.9:29 a.py --nnodes 5",
@@ -60,6 +88,16 @@ class Flags(unittest.TestCase):
                 self.assertEqual((last.ddp.node_rank, last.members), (2, [first.address]))
                 with self.assertRaisesRegex(ValueError, "weightmesh token"):
                     self.request(line.format(2), token="")
+
+    def test_the_default_file_of_accelerate_counts(self):
+        self.write_config("default_config.yaml", ACCELERATE_CONFIG.replace("rank: 0", "rank: 2"))
+        last = self.request("accelerate launch a.py")
+        self.assertEqual((last.ddp.node_rank, list(map(str, last.members))), (2, ["127.0.0.9:29"]))
+
+    def test_with_c10d_one_file_of_accelerate_serves_all_machines(self):
+        self.write_config("default_config.yaml", ACCELERATE_CONFIG.replace("static", "c10d"))
+        requests = [self.request("accelerate launch --main_process_port 31 a.py") for _ in "ab"]
+        self.assertEqual([each.is_first for each in requests], [True, False])
 
     def test_the_printed_line_does_not_repeat_the_first_machines_rank(self):
         joiner = self.request("--join a torchrun --nnodes 3 --node-rank 0 a.py")

@@ -243,7 +243,8 @@ class Agent:
             if 1 not in workers.nnodes and node.nnodes not in workers.nnodes:
                 raise Stop(
                     f"the command expects {workers.nnodes[-1]} machines, and the job has "
-                    f"{node.nnodes}. Give that number to `weightmesh run` as --nnodes, too"
+                    f"{node.nnodes}. Give --nnodes, --node-rank and --master-addr to "
+                    "`weightmesh run`, too"
                 )
             self._run_ranks(workers, node._replace(local_world_size=workers.size))
             handover.close(has_succeeded=True)

@@ -15,7 +15,7 @@ import re
 from typing import Callable, Sequence
 
 from ..ddp import plan
-from . import job_token, torchrun_flags
+from . import inner_flags, job_token, torchrun_flags
 from .addresses import CONTROL_PORT
 from .messages import say
 
@@ -234,7 +234,7 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     if options.action == "run" and options.ddp:
         # The command may itself be `torchrun --nnodes 2 ...`. Parse again with its flags in front
         # of the user's own, which then win.
-        inner = torchrun_flags.of_inner_launcher(read_command(options), bool(options.join))
+        inner = inner_flags.find(read_command(options), bool(options.join))
         return parser.parse_args(["run", *inner, *arguments[1:]])
     return options
 

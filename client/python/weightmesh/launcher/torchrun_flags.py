@@ -1,4 +1,4 @@
-"""Lets `weightmesh run --ddp` accept the flags of torchrun and `accelerate launch`.
+"""Lets `weightmesh run --ddp` accept the flags of torchrun.
 
 A user should be able to replace `torchrun` by `weightmesh run --ddp`, and keep the rest of the
 line. But weightmesh has no rendezvous server: one machine *opens* the job, and the others *join* it
@@ -8,17 +8,14 @@ module:
 - Flags that describe the job, such as --master-addr, become the launcher's own options.
 - Flags that have no meaning here are accepted and ignored, with a message that says why.
 
-The calls come in this order: `add_options`, `of_inner_launcher` for a second pass of the parser,
-and `translate`. In `options`, `replicas` is --nnodes, and `local` is the number of nodes that this
-launch simulates on its machine.
+`add_options` comes before the parsing, and `translate` after it. In `options`, `replicas` is
+--nnodes, and `local` is the number of nodes that this launch simulates on its machine.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
 import socket
-from typing import Sequence
 
 from .addresses import CONTROL_PORT, Address, is_loopback, parse_address, try_port
 from .messages import say
@@ -42,24 +39,6 @@ _ENDPOINT = "rdzv_endpoint", "master_addr", "master_port"  # these say where the
 _FLAGS = *_ENDPOINT, "local_addr", "standalone", "no_python", *_IGNORED
 _SWITCHES = "standalone", "no_python", "run_path", "virtual_local_rank"  # flags without a value
 _SHORT = {"redirects": ["-r"], "tee": ["-t"]}
-# The user's command may itself begin with torchrun or accelerate. These are their flags that
-# concern the whole job, each with torchrun's name for it.
-_OF_JOB = {
-    **{name: name for name in (*_ENDPOINT, "nnodes", "node_rank", "max_restarts", "local_addr")},
-    "nproc_per_node": "nproc_per_node",
-    "num_machines": "nnodes",
-    "machine_rank": "node_rank",
-    "main_process_ip": "master_addr",
-    "main_process_port": "master_port",
-}
-# The first words of such a command.
-_LAUNCHERS = (
-    ["torchrun"],
-    ["accelerate", "launch"],
-    ["accelerate-launch"],
-    *(["-m", f"torch.distributed.{name}"] for name in ("run", "launch")),
-    ["-m", "accelerate.commands.launch"],
-)
 
 
 def _flag(name: str) -> str:
@@ -72,31 +51,6 @@ def add_options(run: argparse.ArgumentParser) -> None:
         spellings = dict.fromkeys([_flag(name), f"--{name}", *_SHORT.get(name, ())])
         action = "store_true" if name in _SWITCHES else "store"
         run.add_argument(*spellings, action=action, default=None, help=argparse.SUPPRESS)
-
-
-def of_inner_launcher(command: Sequence[str], has_join: bool) -> list[str]:
-    """Extracts the job's flags from a command such as `torchrun --nnodes 2 train.py`.
-
-    The result is empty for any other command. The rendezvous flags are dropped if the job has one
-    machine, or if --join names another address.
-    """
-    words = [*map(os.path.basename, command[:1]), *command[1:]]
-    if words and words[0].startswith("python"):
-        words = words[1:]
-    # Without a known launcher `head` is the whole command, which leaves no flags to read.
-    head = next((each for each in _LAUNCHERS if words[: len(each)] == each), words)
-    rest = words[len(head) :]
-    found = {}
-    while rest and rest[0].startswith("-") and rest[0] not in ("-m", "--module"):
-        flag, has_value, value = rest.pop(0).partition("=")
-        # The next word is this flag's value, unless it is another flag or the script.
-        if not has_value and rest and not rest[0].startswith("-") and not rest[0].endswith(".py"):
-            value = rest.pop(0)
-        if name := _OF_JOB.get(flag.lstrip("-").replace("-", "_")):
-            found[name] = value
-    needs_rendezvous = found.get("nnodes", "1") not in ("1", "1:1") and not has_join
-    kept = found if needs_rendezvous else found.keys() & {"nproc_per_node", "max_restarts"}
-    return [f"{_flag(name)}={found[name]}" for name in kept]
 
 
 def translate(options: argparse.Namespace, has_scheduler: bool) -> None:
