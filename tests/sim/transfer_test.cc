@@ -26,6 +26,7 @@ struct Transfer {
     sim.StartNodes();
     sim.RunFor(absl::Seconds(3));
   }
+  // Member k enters the transfer. The names count down: of two, members[0] is "member 2".
   void Begin(size_t k, uint32_t slots = transfer::kWindowSlots) {
     members[k].Begin({.run_id = "run",
                       .replica_name = absl::StrCat("member ", members.size() - k),
@@ -38,6 +39,7 @@ struct Transfer {
   // Starts a transfer of one part, with one member on each node. The `holders` have it already.
   void BeginAll(uint64_t bytes, const std::set<uint32_t>& holders = {0}) {
     for (uint32_t k = 0; k < sim.nodes(); ++k) {
+      // Its own parts, then the winner's. A part is {bytes, checksum}.
       members.emplace_back(&sim, k, Parts{{bytes, holders.contains(k) ? 0 : k}}, Parts{{bytes, 0}});
     }
     for (size_t k = 0; k < members.size(); ++k) Begin(k);

@@ -184,6 +184,9 @@ Status RoundGuard::WatchSources(const Weights& weights) {
   if (jump_round_ != previous_.round) before.clear();
   jump_round_ = newest_.round;
   std::vector<Delivery> sources(mixes_.size());
+  // Sums of squared distances. `before` is from the previous snapshot to that round's sources,
+  // `since` from the same snapshot to this round's, and `difference` from the newest to this
+  // round's.
   JumpGuard::Repeat repeat;
   for (size_t segment = 0; segment < mixes_.size(); ++segment) {
     if (mixes_[segment].outcome != Outcome::kArrived) continue;

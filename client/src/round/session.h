@@ -69,9 +69,10 @@ class Session {
   // progress.
   bool all_have_met() const { return page().all_have_met.load(std::memory_order_acquire) != 0; }
 
-  // From `end` on, progress no longer prolongs a wait. time_point::max(): it always does.
+  // The daemon's progress prolongs no wait beyond `end`. time_point::max() lifts that limit.
   void FollowProgressUntil(Clock::time_point end) { follows_until_ = end; }
-  // Waits until `is_done`: until `deadline()`, and after it while the daemon shows that it works.
+  // Returns kRung once `is_done`, kTimeout at `deadline()`, or else kGone or kInterrupted. The
+  // daemon's progress prolongs the wait if the trainer has set no deadline, or if all_have_met().
   Wake Await(const std::function<bool()>& is_done,
              const std::function<Clock::time_point()>& deadline);
   // The same, with the daemon's own time limit for a round. Adds the time to result->wait_seconds.

@@ -94,7 +94,7 @@ class Streamer {
                          std::byte* slot, Move* move) = 0;
 
   // Copies a few hundred current weights of each tensor in the last published fragment to
-  // `samples`.
+  // `samples`, which needs room for CountSamples(PartsOf(model, fragment)). It skips statistics.
   virtual Status Sample(const Weights& weights, float* samples) = 0;
 
   // Ends the round of the last Publish by the formulas above, also where nothing has arrived.

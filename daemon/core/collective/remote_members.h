@@ -50,6 +50,7 @@ class RemoteMembers {
   // By id, including absent members and those without a rank.
   const std::map<uint64_t, RemoteMember>& all() const { return others_; }
   // By node rank: the present members of this generation of the job, other than this one.
+  // Each restart of all machines begins a new generation.
   const std::map<uint32_t, const RemoteMember*>& ranked() const { return ranked_; }
   // Ranks that are taken by machines from which no message has come yet.
   const std::set<uint32_t>& expected() const { return expected_; }

@@ -46,6 +46,8 @@ void ArrivalWatch::Count(Outcome outcome, ShortfallCause why_late) {
   ++pulls_[static_cast<size_t>(is_harmless ? ShortfallCause::kNone : cause)];
 }
 
+// Judges the span that has just ended. `rate` is that of the recent transfers, in bytes a second.
+// It is only reported, and does not affect the verdict.
 void ArrivalWatch::UpdateShortfall(double rate) {
   const uint64_t all = std::accumulate(pulls_.begin(), pulls_.end(), uint64_t{0});
   // Entry 0, for the cause kNone, counts the pulls that have arrived.

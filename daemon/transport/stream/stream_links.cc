@@ -14,12 +14,8 @@
 // commands such as Connect, Handle for what it has fetched, and Flush or FlushReplies.
 // observer_.Wake schedules a pipe for the next turn. Results go to sink_, the rest of the daemon.
 //
-// ends_ has all ends. An end's `dialed` is the address that this daemon has dialed, and is empty if
-// the peer has. dialed_ counts the first kind. A link's `own` lists those, the oldest first. Its
-// `count` finds by measurement how many of them fill the link, and count.GiveUp() goes back to one.
-// has_carried says that the link has proved to work. requests_ has the pipe of each open request of
-// a peer, and pulls_ and sends_ this daemon's transfers. written_ has the pipes with frames to
-// flush, and replying_ those with only held-back confirmations.
+// An end's `dialed` is the address that this daemon has dialed, and is empty if the peer has.
+// dialed_ counts the first kind, and a link's `own` lists them, the oldest first.
 #include "daemon/transport/stream/stream_links.h"
 
 #include <algorithm>
@@ -106,6 +102,7 @@ void StreamLinks::ReportPath(const Link& link, std::string reason) {
   observer_.PathChanged(link.peer.node, std::move(path));
 }
 
+// The link has proved to work.
 void StreamLinks::MarkCarried(NodeId peer) {
   Link* link = UsableLink(peer);
   if (link != nullptr && !std::exchange(link->has_carried, true)) ReportPath(*link, "");
@@ -151,6 +148,7 @@ void StreamLinks::Accept(NodeId peer, std::shared_ptr<Pipe> pipe) {
 StreamLinks::End* StreamLinks::EndForPull(Link* link) {
   const StreamDetour* detour = DetourOf(*link);
   const std::string& target = detour == nullptr ? link->peer.address : detour->target;
+  // link->count finds by measurement how many pipes fill the link.
   // A detour gets only one pipe, because a relay carries few connections. Further pipes are dialed
   // only below half of the limit, which leaves the rest for the first pipes to other peers.
   const size_t wanted = detour == nullptr ? link->count.wanted() : 1;
@@ -196,6 +194,7 @@ StreamLinks::End* StreamLinks::Dial(Link* link, const std::string& target) {
 // (newest_request_pipe), or else an own one. `is_last`: no other answer follows, so the request is
 // forgotten.
 StreamLinks::End* StreamLinks::EndForAnswer(Link* link, RequestId request_id, bool is_last) {
+  // requests_ has the pipe of each open request of a peer.
   const auto asked = requests_.find(std::pair(link->peer.node, request_id));
   if (asked != requests_.end()) {
     End* end = FindEnd(asked->second.pipe);
@@ -258,7 +257,7 @@ void StreamLinks::OnEnded(PipeId id, const std::string& reason) {
   Link* link = UsableLink(peer);
   if (link == nullptr || !had_pulls) return;
   link->has_carried = false;
-  link->count.GiveUp();
+  link->count.GiveUp();  // back to one pipe
   ReportPath(*link, absl::StrCat("the stream broke: ", reason));
   sink_.OnLinkDown(peer, reason);
 }
@@ -290,6 +289,7 @@ void StreamLinks::Handle(Arrival arrival) {
   ContinuePushes(end);  // the pipe may have woken because it has room again
 }
 
+// Sends the queued frames, except on pipes that have only confirmations (replying_).
 void StreamLinks::Flush() {
   for (const PipeId id : std::exchange(written_, {})) {
     if (const End* end = FindEnd(id)) end->pipe->Flush();

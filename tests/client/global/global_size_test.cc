@@ -27,6 +27,7 @@ TEST(GlobalSize, TheUpdateQueueGivesWhatAScanOfAllSegmentsGives) {
   std::mt19937 random(1);
   UpdateQueue queue(kCount);
   std::vector<std::pair<UpdateQueue::Rank, PeerId>> places(kCount);
+  // Gives segment k a random rank and one of three owners. A Rank ends with the segment's number.
   const auto place = [&](uint32_t k) {
     places[k] = {{0, random() % 20, k}, random() % 3};
     queue.SetRank(k, places[k].second, places[k].first);
@@ -41,6 +42,8 @@ TEST(GlobalSize, TheUpdateQueueGivesWhatAScanOfAllSegmentsGives) {
     const size_t window = 1 + random() % 12;
     queue.Fit(window);
     const double now = time();
+    // The reference scan, in order of rank. The sync interval is 3 steps, and only the first
+    // `window` segments of each owner may send.
     std::map<PeerId, size_t> seen;
     std::set<PeerId> waiting;
     std::vector<uint32_t> due;
@@ -80,6 +83,8 @@ StepMessage StepOfOnes(const GlobalModel& model) {
           .code = EncodeSegment(segment, std::vector<float>(segment.size, 1), 2)};
 }
 
+// changes() holds the outer steps that the trainer has not applied yet. However many pile up, they
+// must keep their sum, and take no more room than one step in fp32.
 TEST(GlobalSize, APausedTrainerIsOwedAllStepsInFourBytesAWeight) {
   const Layout layout(std::vector<TensorShape>{{.parameters = 1024}}, /*replicas=*/1);
   GlobalModel model(&layout);
@@ -98,6 +103,7 @@ TEST(GlobalSize, APausedTrainerIsOwedAllStepsInFourBytesAWeight) {
   }
 }
 
+// Refine replaces a joiner's 8-bit values with exact ones, and returns whether it did.
 TEST(GlobalSize, AnExactCopyCountsAlthoughAStepHasOvertakenIt) {
   const Layout layout(std::vector<TensorShape>{{.parameters = 1024}}, /*replicas=*/1);
   GlobalModel owner(&layout);
@@ -135,6 +141,8 @@ TEST(GlobalSize, WhileMoreIsComingOnlyFullDatagramsLeave) {
   EXPECT_EQ(take(2), 3);
 }
 
+// SpareCores returns half of the smallest cgroup CPU quota, or all allowed cores (its first
+// argument) if no quota is below that. The quota "800000 100000" is 8 cores.
 TEST(GlobalSize, HalfOfTheLeastQuotaIsSpare) {
   const TemporaryFolder root;
   EXPECT_EQ(SpareCores(64, root.path()), 64);

@@ -45,8 +45,8 @@ struct CallScript {
 struct CallReport {
   uint64_t called_at = 0;  // a step
   bool has_agreed = false;
-  bool is_half = false;
-  StepModel model = {};  // after the call. Each step adds noise to `origin`.
+  bool is_half = false;  // exactly half of the run has this model
+  StepModel model = {};  // after the call. Each step adds noise to `model.origin`.
   absl::Duration longest_wait = {};
 };
 
@@ -70,13 +70,19 @@ class CallingTrainer final : public StepTrainer, private client::CourseDriver::T
   void BeginTraining() override;
   void TakeStep() override {}
   weightmesh_event EventOf(weightmesh_event_kind kind) const;
+  // Gives the event to the planner, and adopts the step of its new plan.
   void Apply(const weightmesh_event& event);
   void UpdateMembership();
+  // Acts on `script_state_`. It runs only between rounds (exchanges of weights).
   void AdvanceScript();
+  // The case kTraining: ends the script or its loop, begins a call, or takes a step.
   void FollowScript();
   void BeginValidation();
   void TrainOneStep();
   void EndRound();
+  // A call makes *attempts*, each of which alternates meetings and averaging rounds. RequestMeeting
+  // with `first` begins one. ConcludeAttempt begins another if the library's rules find this one
+  // early, and otherwise ends the call.
   void BeginCall(uint64_t stop);
   void RequestMeeting(bool first);
   void EndMeeting();

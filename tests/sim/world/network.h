@@ -66,9 +66,13 @@ class Network {
     const std::optional<uint32_t>& uplink = uplink_of_[node];
     if (uplink.has_value() && uplink != uplink_of_[other]) visit(*uplink);
   }
+  // The one-way delay of the path's links, without any queueing.
   absl::Duration Distance(uint32_t from, uint32_t to) const;
+  // Accounts for the bytes sent since `advanced_at_`, and schedules finished messages' arrival.
   void Advance();
+  // Sets each stream's rate, by max-min fairness.
   void ShareLinks();
+  // Recomputes the rates, and sets a timer for the next message that will finish.
   void Schedule();
 
   EventQueue* const queue_;

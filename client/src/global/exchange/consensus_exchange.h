@@ -34,7 +34,7 @@ class ConsensusExchange {
 
   // `key` identifies the consensus. It is not 0, and is the same on all `members`.
   void Begin(uint64_t key, uint32_t members);
-  // Leaves the consensus. If this replica has no result yet, it fails for the others, too.
+  // Leaves the consensus. If this replica still lacks a result, it fails for the others, too.
   void End();
   void Fail() { state_ = State::kFailed; }
   // Call it when the segment has a new version, which may be its result.
@@ -76,13 +76,13 @@ class ConsensusExchange {
   std::map<uint32_t, SharedCode> results_;
   std::set<uint32_t> moved_;  // the segments that have got a new version during this consensus
   uint64_t sum_ = 0;          // of the results' Version::id
-  uint64_t digest_ = 0;       // 0 until all results are there
+  uint64_t digest_ = 0;       // 0: results are missing; kGivenUp: it left without them; else odd
   Vote earlier_;  // the vote of the previous consensus, which a member may still ask for
   std::map<PeerId, uint64_t> votes_;     // each member's digest; 0 while it has none
   std::map<PeerId, uint64_t> progress_;  // each member's last VoteMessage::progress
   std::map<PeerId, Vote> early_;         // votes for a consensus that has not begun here yet
-  double began_at_ = 0;
-  double repeated_at_ = 0;
+  double began_at_ = 0;                  // Context::now at Begin, in seconds
+  double repeated_at_ = 0;  // when it last announced its vote or asked for the missing ones
 };
 
 }  // namespace weightmesh::client::global

@@ -11,13 +11,8 @@
 // - A *piece* is the part of one tensor that lies in one segment.
 // - A *code* is a segment's values in the quantized form in which they are sent.
 // - A *tag* identifies one update by its sender and a sequence number.
-// - A *site* is a group of machines behind one slow uplink. For each segment, one replica there is
-//   the *delegate*, which sends the mean of the site's updates to the owner as one *sum*.
-// - After a network partition, a segment's history has two *branches*. A *merge* is an update that
-//   adds the losing branch's training to the winning branch.
 // - A *consensus* is an exact average of all replicas' weights, as from an all-reduce. A nonzero
 //   *key* identifies it, and the key 0 means ordinary training.
-// - A *spike* is an update far larger than usual, as after a loss spike.
 // - Version::training is a segment's logical clock. It counts the optimizer steps of all updates in
 //   the segment, and is 0 while the segment has no values.
 // - An *exchange* is one cycle of a segment: the updates go in, and one outer step comes out.
@@ -59,8 +54,9 @@ struct UpdateId {
   uint64_t began_at = 0;
 };
 
-// A replica's local training of one segment, sent to the segment's owner. A site's delegate sends
-// a *sum* instead, which is the mean of its site's updates.
+// A replica's local training of one segment, sent to the segment's owner. In a *site*, a group of
+// machines behind one slow uplink, one replica sends the mean of the site's updates instead. That
+// message is called a *sum*.
 //
 // Invariants, which ReadDatagram enforces:
 // - A plain update has one tag, and no senders.
@@ -84,7 +80,8 @@ struct UpdateMessage {
   std::vector<Tag> tags = {};
   // The script has overwritten the weights. Other replicas may do the same at `run_step`.
   bool sets_weights = false;
-  // The values are the difference from `version` to a branch that has lost after a partition.
+  // A network partition splits a segment's history into two branches. A merge adds the losing
+  // branch's training to the winner: its values are the difference from `version` to the loser.
   bool is_merge = false;
   uint64_t run_step = 0;     // the run's training step at which the sender made the update
   uint64_t local_steps = 0;  // the optimizer steps in it, summed over `tags`
@@ -92,6 +89,7 @@ struct UpdateMessage {
   // The key of the consensus that it belongs to, and that one's size. Both are 0 during training.
   uint64_t consensus = 0;
   uint64_t consensus_members = 0;
+  // A *spike* is an update far larger than usual, as after a loss spike.
   // If a piece of a sum has the flag kSpike: `began_at` of the oldest update with a spike.
   uint64_t spike_began_at = 0;
   // The root mean square of the sender's largest normal update. The owner clips outliers by it.

@@ -112,7 +112,8 @@ void AddFixedMomentum(const FixedMomentum& rule, const ClippedMean& mean, std::s
 
 void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMean* mean,
                          std::span<float> step, Scratch* scratch) {
-  // a is `share` times `sums.values`.
+  // Each field of `sums` is a sum over the replicas that have trained. `share` is one replica's
+  // weight in the mean, so a is `share` times `sums.values`.
   const TrainingSums& sums = mean->training;
   const double share = mean->replica_share;
   const double local_steps = sums.steps / sums.replicas;
@@ -120,6 +121,8 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
   const double noise =
       rms_of_sum > 0 ? std::clamp(sums.rms / rms_of_sum, 1.0, std::sqrt(sums.replicas)) : 1;
 
+  // `piece.momentum` is m per local step, hence the division by `sums.steps` here and the
+  // multiplication below.
   const double rate =
       std::min(local_steps / memory_steps, kMomentumRateMax) * sums.replicas * share;
   DecayMomentum(static_cast<float>(1 - rate), piece.momentum);
@@ -138,6 +141,7 @@ void AddAdaptiveMomentum(const PieceState& piece, double memory_steps, ClippedMe
 
   // Only a is replaced in `step`. Loaded weights and most of the weight decay stay as they are.
   AddScaled(-share, sums.values, step);
+  // This overwrites `sums.values` with p / share.
   const std::span<float> direction = sums.values;
   Combine(std::sqrt(noise), sums.values,
           MomentumWeight(piece.signs, memory_steps) * (noise - 1) * sums.steps, piece.momentum,

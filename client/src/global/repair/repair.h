@@ -46,6 +46,8 @@ class Repair {
   // Closes the segment's gap if its new version fills it.
   void OnVersionChanged(uint32_t segment);
 
+  // Sets whether quantized segments may stay so (kQuantized), become exact a few at a time
+  // (kRefining), or all count as behind until they are exact (kExact).
   void SetPrecision(Precision precision);
   // Finds a source for every segment that is behind. Call it when the members or owners have
   // changed.
@@ -76,10 +78,12 @@ class Repair {
   };
 
   bool accepts_quantized() const { return precision_ == Precision::kQuantized; }
+  // Whether the segment has no values, or has quantized ones that must now become exact.
   bool NeedsCopy(uint32_t segment) const;
   void SendRequest(PeerId to, uint32_t segment);
   // Resends this replica's update if the reply says that it was lost.
   void ResendUpdateIfLost(PeerId from, uint32_t segment, const RepairStatus& status);
+  // Returns the peer to ask after that many failed attempts, or 0 if there is none.
   PeerId ChooseSource(uint32_t segment, uint32_t failures) const;
   // Gives the gap a responsive source, unless it has one.
   void FindSource(uint32_t segment);
