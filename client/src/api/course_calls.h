@@ -45,20 +45,31 @@ class CourseCalls final : private CourseDriver::Trainer {
                const weightmesh_tensor* tensors, const weightmesh_weights* weights,
                weightmesh_joined* joined);
   // Counts a training step, and syncs if that is due. `stop` is the step at which the trainer's
-  // loop ends, or 0.
+  // loop ends, or 0 if the loop has its own counter.
   Status Step(const weightmesh_weights* weights, uint64_t stop, weightmesh_round* result);
+  // Blocks until the replicas have averaged `weights` to within `epsilon`, and may move the step in
+  // either direction. `stop` is that of the loop that has just ended, or 0 at any other step.
+  // Returns NO_CONSENSUS if too few agree in time, or at once if the others have already had this
+  // consensus. With a `timeout_ms` of 0, it goes on for as long as it makes progress.
   Status Consensus(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                    uint64_t timeout_ms, weightmesh_agreement* result);
   // Asks all replicas to stop, as for early stopping. The request spreads with the next rounds.
   void RequestStop();
   // Whether any replica has called RequestStop.
   bool should_stop() const { return has_requested_stop_ || plan_.marks[MaxRegisters::kStop] != 0; }
+  // The planner's latest answer, such as the step at which the trainer continues. Enter, Step and
+  // Consensus update it in place.
   const weightmesh_plan& plan() const { return plan_; }
   weightmesh_record Record() const { return planner_.Record(); }
 
  private:
+  // Takes part in one consensus, unless the planner says that it lies in the past. If the others
+  // have called it at a step before `stop`, `result->is_early` is set, and Consensus calls again.
   Status ConsensusOnce(const weightmesh_weights* weights, uint64_t stop, double epsilon,
                        uint64_t timeout_ms, weightmesh_agreement* result);
+  // The driver's callback during Drive: does the work of `stage`, and enters the outcome in
+  // `event`. An error ends Drive. So a round's error, unless it is INVALID, waits in round_status_
+  // until the last stage, when the planner has seen that round.
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
   // Lets the CourseDriver handle `event`. The results of the rounds that it runs are added to
   // `sum`.
@@ -81,12 +92,13 @@ class CourseCalls final : private CourseDriver::Trainer {
   weightmesh_plan plan_ = {};
   // These belong to the call that is under way.
   const weightmesh_weights* weights_ = nullptr;
-  weightmesh_round* rounds_total_ = nullptr;
+  weightmesh_round* rounds_total_ = nullptr;  // Drive's `sum`
   Status round_status_;
   std::optional<weightmesh_record> record_;  // the one that came with other replicas' weights
   std::optional<weightmesh_record> fetched_record_;  // the one that the planner has asked for
-  Clock::time_point training_began_;
-  Clock::time_point share_at_;  // when the record in the blob is renewed next
+
+  Clock::time_point training_began_;  // when the last sync ended
+  Clock::time_point share_at_;        // when the record in the blob is renewed next
   bool has_requested_stop_ = false;
   std::string pending_warnings_;  // warnings for the result of the next step
   std::string warning_;           // keeps the text of the last result alive

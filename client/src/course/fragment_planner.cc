@@ -213,7 +213,7 @@ uint64_t FragmentPlanner::StepOfPublishedRound(const weightmesh_event& event,
                                                const StepTracker& tracker) const {
   // `stride_` is stale on a replica that has just joined, so that one derives it from the
   // registers.
-  const bool knows_interval = !tracker.has_joined() && event.rejoined == 0;
+  const bool knows_interval = !tracker.is_joining() && event.rejoined == 0;
   return StepAfter(event.heard_step,
                    knows_interval ? stride_ : StrideAt(event.heard_step, tracker));
 }

@@ -58,10 +58,13 @@ class FragmentPlanner {
   uint64_t last_rise() const { return last_rise_; }
 
  private:
+  // The parts of Plan: record the round's transfer time in needs_, note a rise of the learning
+  // rate, adopt the shared stride and help to choose the next, and place the next round.
   void MeasureRound(const weightmesh_event& event, double speed, uint64_t steps_taken);
   void LearnWarmUp(const weightmesh_event& event, const StepTracker& tracker, Decision* decision);
   void ChooseStride(StepTracker& tracker);
   uint64_t StepOfNextRound(const StepTracker& tracker) const;
+  // These two read the choice of the stride from the registers, and bring it up to `step`.
   IntervalChoice SharedChoice(uint64_t step, const StepTracker& tracker) const;
   void Advance(uint64_t step, IntervalChoice* choice) const;
   // How many peers' fragments one round transfers.
@@ -88,7 +91,7 @@ class FragmentPlanner {
 
   // Measurements.
   uint64_t replicas_ = 0;
-  uint64_t peers_in_flight_ = 1;
+  uint64_t peers_in_flight_ = 1;      // Peers() of the round that is under way
   std::array<double, 5> needs_ = {};  // a ring: how many steps one peer's transfer has taken lately
   uint64_t need_count_ = 0;
   double step_need_ = 0;

@@ -46,13 +46,13 @@ uint64_t SpreadStrides(uint64_t replicas) { return replicas <= 4 ? 4 : 8; }
 
 }  // namespace
 
-// The choice of a run that begins at `step`. With `is_free` (local_steps="auto"), it has a round in
+// The choice of a run that begins at `step`. With `is_auto` (local_steps="auto"), it has a round in
 // every step, and chooses again as soon as the first needs can have spread.
-IntervalChoice IntervalChoice::First(uint64_t step, bool is_free, uint64_t replicas) {
+IntervalChoice IntervalChoice::First(uint64_t step, bool is_auto, uint64_t replicas) {
   IntervalChoice first(0);
-  first.until_ = step + (is_free ? kFirstMeasuringSteps + SpreadStrides(replicas)
+  first.until_ = step + (is_auto ? kFirstMeasuringSteps + SpreadStrides(replicas)
                                  : kStridesHeld * kFirstStride);
-  first.stride_ = is_free ? 1 : kFirstStride;
+  first.stride_ = is_auto ? 1 : kFirstStride;
   return first;
 }
 

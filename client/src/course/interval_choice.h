@@ -22,9 +22,9 @@ class IntervalChoice {
   static constexpr uint64_t kStrideMax = 100;
 
   explicit IntervalChoice(uint64_t word);
-  // The choice of a run that begins at `step`. With `is_free` (local_steps="auto") it begins with a
+  // The choice of a run that begins at `step`. With `is_auto` (local_steps="auto") it begins with a
   // round in every step, and chooses again soon.
-  static IntervalChoice First(uint64_t step, bool is_free, uint64_t replicas);
+  static IntervalChoice First(uint64_t step, bool is_auto, uint64_t replicas);
 
   uint64_t word() const;
   // The step of the next choice.

@@ -10,10 +10,14 @@
 namespace weightmesh::client {
 namespace {
 
+// The values above ADAPTIVE say that the run is pretraining or fine-tuning.
 bool IsKnownRegime(uint64_t regime) { return regime > WEIGHTMESH_ADAPTIVE; }
 
 }  // namespace
 
+// Returns true if the planner must ignore the event, because this step's call does not end the
+// round (`keeps_round_`). It adds `seconds_`, the training time of the round's earlier steps, to
+// the event. `is_due_` holds from the end of a training step until its MEASURED.
 bool StepCalls::Absorb(weightmesh_event* event) {
   if (event->kind == WEIGHTMESH_EVENT_BEFORE_ROUND && is_due_)
     step_seconds_ = {step_seconds_[1], step_seconds_[2], event->train_seconds};

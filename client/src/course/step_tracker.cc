@@ -1,35 +1,19 @@
 // Keeps a replica's step counter in line with the rest of its run, so that all learning-rate
 // schedules agree and all replicas finish together.
 //
-// After each sync, Follow compares the step with the one heard from the peers. A replica that is
-// behind jumps ahead, but never past its stop, or past a consensus for which others wait.
+// A sync is the replica's entry into the run, a *round* (an exchange of weights with a few peers),
+// or a *consensus* (an exact average of all replicas). The planner calls Count for each training
+// step, AdviseOnConsensus before a consensus, and ReceiveRegisters and then Follow after each sync.
+// Answers go into its `decision`.
+//
+// For example, rounds run in the background every 10 steps, and a replica at step 100 receives
+// weights of step 140 (`event.heard_step`). The others have since published the round of step 150
+// (`round_step`), so it jumps to 150. If its loop ends at step 145 (its *stop*), it jumps to 145.
+// A *joiner*, which has just copied the others' weights, may pass its stop: see StepToCatchUp.
 //
 // A loop such as `for i in range(400)` gives no stop, and does not notice a jump. It then has a
 // *surplus* of iterations, during which the step is held at the run's end (Surplus). It also asks
 // for each consensus too late, which LateCalls recognizes.
-//
-// Terms:
-// - A *round* is one sync, in which each replica exchanges weights with a few peers.
-// - A *consensus* is an exact average of all replicas' weights, as from an all-reduce.
-// - The *stop* is the step at which the trainer's loop ends, if the trainer says so.
-// - The *registers* (`marks` in the C interface) are a few words that travel with each round. Every
-//   replica keeps the largest value that it has seen, so all come to agree without a leader.
-// - A *record* is a planner's saved state, from a checkpoint or from another replica.
-// - An *event* reports a sync to the planner. `in_mesh` says that the replica is connected to its
-//   run, and `rejoined` that the others' weights have replaced its own. `heard_step` is the highest
-//   step among the peers' weights that have arrived, or 0.
-// - The *founders* start a run together. A *joiner* copies their weights later, and its step may be
-//   too low until its first round (has_joined_).
-// - "auto" is the mode local_steps="auto", in which rounds carry no weights.
-//
-// The planner calls Count for each training step, AdviseOnConsensus before a consensus, and
-// ReceiveRegisters and then Follow after each sync. Answers go into its `decision`. State:
-// - One register has the step of the run's newest consensus, and whether that is over.
-//   `own_consensus_` is the step of the last one in which this replica took part.
-// - `equal_step_` is the last step at which all replicas had equal weights.
-// - `counts_itself_` says that the loop gives no stop. `last_` describes the last sync.
-// - `round_step` is the step of the run's newest round, and `steps_taken` counts the trainer's
-//   steps since its own last round.
 #include "client/src/course/step_tracker.h"
 
 #include <algorithm>
@@ -46,7 +30,7 @@ constexpr uint64_t kReportedSurplusMin = 16;
 // The trainer has taken one step, which stands for `steps` of the run. If a surplus holds the step
 // back, the user is told once.
 void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
-  counts_itself_ = !has_stop;
+  loop_has_own_counter_ = !has_stop;
   // A loop with a stop reads the step, and so never lags.
   late_calls_.CountIteration(step_);
   if (has_stop) {
@@ -68,14 +52,14 @@ void StepTracker::Count(uint64_t steps, bool has_stop, Decision* decision) {
 
 // Whether other replicas wait in a consensus that this one has not been in.
 bool StepTracker::ConsensusIsDue() const {
-  return !registers_.consensus_is_over() && registers_.consensus_step() > own_consensus_;
+  return !registers_.consensus_is_over() && registers_.consensus_step() > attended_consensus_step_;
 }
 
 // The trainer wants a consensus. It should wait for one (AGREE), unless the one that it means lies
 // in the past: its stop is before the current step, or its loop lags behind the run.
 void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* decision) {
   if (event.has_stop != 0 && event.stop < step_) {
-    decision->advice = equal_step_ == step_ ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
+    decision->advice = equal_weights_step_ == step_ ? WEIGHTMESH_ALREADY_EQUAL : WEIGHTMESH_MISSED;
     return;
   }
   // Call returns the step of the past consensus that a lagging loop is asking for, if there is one.
@@ -90,16 +74,19 @@ void StepTracker::AdviseOnConsensus(const weightmesh_event& event, Decision* dec
       " steps behind them. To keep up, loop over mesh.epochs or mesh.until; in C give the stop";
 }
 
-// Replaces the registers with those that the sync has brought, unless the replica is disconnected.
+// The *registers* (`event.marks`) are a few words that the replicas merge by their maximum. One has
+// the step of the newest consensus, and whether that is over. This takes them from the event if the
+// replica is connected (`in_mesh`), or if the others' weights have replaced its own (`rejoined`).
 void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
   const MaxRegisters before = registers_;
   if (event.in_mesh != 0 || event.rejoined != 0) {
     registers_ = {};
     registers_.Raise(event.marks);
   }
-  // Two values are known only here, and must survive: a consensus that was learned from another
-  // replica's record, and the sync interval that a founder has read from its checkpoint.
-  // `has_asked` marks an event that is repeated after such a record was fetched.
+  // Two values are known only here, and must survive. One is a consensus that was learned from
+  // another replica's *record*, its saved planner state. `has_asked` marks an event that is
+  // repeated after such a record was fetched. The other is the sync interval from the checkpoint
+  // of a replica that has started the run (`has_founded`).
   if (event.has_asked != 0)
     registers_.Raise(MaxRegisters::kConsensus, before[MaxRegisters::kConsensus]);
   if (event.has_founded != 0)
@@ -108,59 +95,81 @@ void StepTracker::ReceiveRegisters(const weightmesh_event& event) {
     late_calls_.NoteEnded(registers_.consensus_step());
 }
 
-// Moves the step after the replica's entry into the run, a round or a consensus:
-// - If it has taken over the others' weights (`rejoined`), it takes their step.
-// - If it has started the run with them (`has_founded`), it takes the step that they have agreed
-//   on.
-// - After a round it catches up with the step that it has heard.
-// - After a consensus it takes the agreed step, which may be lower.
+// Moves the step after a sync. `round_step` is the step of the run's newest round, and
+// `steps_taken` counts the trainer's steps since its own last round.
 void StepTracker::Follow(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
                          Decision* decision) {
-  const bool is_round = event.kind == WEIGHTMESH_EVENT_AFTER_ROUND;
   const uint64_t step_before = step_;
-  uint64_t known_round_step = 0;
+  const bool has_heard_peer = event.kind == WEIGHTMESH_EVENT_AFTER_ROUND && event.heard_step != 0;
+  bool may_trail_round = false;
   if (event.rejoined != 0) {
-    TakeOver(event);
-    step_ = std::max(step_, round_step);
+    TakeOver(event, round_step);
   } else if (event.has_founded != 0) {
-    step_ = event.step;
-    if (settings_.founders_are_equal) equal_step_ = step_;
-  } else if (is_round && event.heard_step != 0 && settings_.is_lockstep) {
-    // With "auto", a replica that nobody has passed skips nothing.
-    const bool keeps_up =
-        settings_.is_auto() && event.has_stop != 0 && !has_joined_ && event.heard_step <= step_;
-    const uint64_t target = keeps_up ? step_ : StepToCatchUp(event, round_step, steps_taken);
-    // The jump must not pass a consensus that the others have begun since their last round. Only
-    // their record shows that, so the event is repeated with one.
-    decision->wants_record = event.has_asked == 0 && target > step_;
+    StartRunAt(event.step);
+  } else if (has_heard_peer && settings_.is_lockstep) {
+    may_trail_round = is_joining_ || KeepsUp(event);
+    CatchUp(event, round_step, steps_taken, decision);
     if (decision->wants_record) return;
-    decision->skipped = target - std::min(target, step_);
-    step_ += decision->skipped;
-    if (has_joined_ || keeps_up) known_round_step = round_step;
-    has_joined_ = false;
   }
-  if (event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS && event.agreed_step != 0) {
-    if (event.rejoined == 0)
-      decision->skipped = event.agreed_step - std::min(event.agreed_step, step_);
-    step_ = event.agreed_step;
-    if (event.has_agreed != 0) {
-      equal_step_ = step_;
-      late_calls_.BeginAt(step_);
-    }
+  const bool is_consensus = event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS;
+  if (is_consensus) TakeAgreedStep(event, decision);
+  if (loop_has_own_counter_) FollowSurplus(event, step_before, round_step, steps_taken, decision);
+  // A joiner or a replica that KeepsUp may still be before the newest round, but plans from it.
+  RememberSync(event, may_trail_round ? std::max(step_, round_step) : step_);
+  if (is_consensus && event.in_mesh != 0) {
+    registers_.EndConsensus();
+    attended_consensus_step_ = registers_.consensus_step();
   }
-  // The rest notes what this sync has shown, for the planners and for the next one.
-  if (counts_itself_) FollowSurplus(event, step_before, round_step, steps_taken, decision);
+}
+
+// The replicas that start the run together (its founders) have agreed on `step`.
+void StepTracker::StartRunAt(uint64_t step) {
+  step_ = step;
+  if (settings_.founders_are_equal) equal_weights_step_ = step_;
+}
+
+// With local_steps="auto", a replica that nobody has passed skips nothing. It trains up to the
+// others' next round instead.
+bool StepTracker::KeepsUp(const weightmesh_event& event) const {
+  return settings_.is_auto() && event.has_stop != 0 && !is_joining_ && event.heard_step <= step_;
+}
+
+// After a round that has brought a peer's step, jumps ahead if necessary, and completes a join.
+// The jump must not pass a consensus that the others have begun since their last round. Only their
+// record shows that. So before a jump this only sets `wants_record`, and the event is repeated.
+void StepTracker::CatchUp(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
+                          Decision* decision) {
+  const uint64_t target = KeepsUp(event) ? step_ : StepToCatchUp(event, round_step, steps_taken);
+  decision->wants_record = event.has_asked == 0 && target > step_;
+  if (decision->wants_record) return;
+  decision->skipped = target - std::min(target, step_);
+  step_ += decision->skipped;
+  is_joining_ = false;
+}
+
+// Takes the step of a consensus, which may be lower than this replica's. The weights are equal
+// only if the consensus has succeeded (`has_agreed`).
+void StepTracker::TakeAgreedStep(const weightmesh_event& event, Decision* decision) {
+  if (event.agreed_step == 0) return;  // the consensus has reported no step
+  if (event.rejoined == 0)
+    decision->skipped = event.agreed_step - std::min(event.agreed_step, step_);
+  step_ = event.agreed_step;
+  if (event.has_agreed == 0) return;
+  equal_weights_step_ = step_;
+  late_calls_.BeginAt(step_);
+}
+
+// Fills `last_`, from which the planners compute the next round. They count from `plan_from_step`,
+// or from the step of copied weights into which no round was averaged yet (`event.round` is 0).
+void StepTracker::RememberSync(const weightmesh_event& event, uint64_t plan_from_step) {
+  const bool is_round = event.kind == WEIGHTMESH_EVENT_AFTER_ROUND;
   if (is_round) ++rounds_since_join_;
   last_ = {.kind = event.kind,
            .in_mesh = event.in_mesh != 0,
            .has_taken_over = event.rejoined != 0 && event.round == 0,
            .received_step = event.heard_step,
            .rounds_before = is_round ? 0 : std::min(event.rounds_before, kRoundsBeforeMax)};
-  last_.round_step = last_.has_taken_over ? event.step : std::max(step_, known_round_step);
-  if (event.kind == WEIGHTMESH_EVENT_AFTER_CONSENSUS && event.in_mesh != 0) {
-    registers_.EndConsensus();
-    own_consensus_ = registers_.consensus_step();
-  }
+  last_.round_step = last_.has_taken_over ? event.step : plan_from_step;
 }
 
 // For a loop with its own counter: a jump adds to its surplus, and each round shows whether the
@@ -186,20 +195,21 @@ void StepTracker::FollowSurplus(const weightmesh_event& event, uint64_t step_bef
   decision->skipped += step_ - std::min(step_, counted);
 }
 
-// The step to which the replica jumps after a round. That is normally the run's newest round, but
-// not beyond its stop. Without a stop, only a joiner jumps. It also stays one step before a
-// consensus that is due, because the trainer's loop must see the step that leads to it.
+// The step to which the replica jumps after a round that has brought a peer's step. A result at or
+// below its own step means no jump. The stop limits the jump, except on a joiner that has not
+// trained since its last round, or whose peers are already past that stop.
 uint64_t StepTracker::StepToCatchUp(const weightmesh_event& event, uint64_t round_step,
                                     uint64_t steps_taken) const {
-  const uint64_t stop = event.has_stop != 0 ? event.stop : 0;
-  uint64_t target = std::min(round_step, stop);
-  // A joiner catches up even without a stop. Before its first step, it goes only as far as it has
-  // heard.
-  if (has_joined_ && steps_taken == 0) {
+  const bool has_stop = event.has_stop != 0;
+  uint64_t target = step_;  // without a stop, only a joiner jumps
+  if (is_joining_ && steps_taken == 0) {
     target = event.heard_step;  // the others may not have reached round_step yet
-  } else if (has_joined_ && event.heard_step > stop) {
+  } else if (is_joining_ && (!has_stop || event.heard_step > event.stop)) {
     target = round_step;
+  } else if (has_stop) {
+    target = std::min(round_step, event.stop);
   }
+  // The trainer's loop must see the step that leads to a consensus in which the others wait.
   const int64_t consensus = registers_.consensus_step();
   if (ConsensusIsDue() && static_cast<int64_t>(event.heard_step) <= consensus) {
     target = std::min(target, static_cast<uint64_t>(consensus) - 1);
@@ -207,24 +217,25 @@ uint64_t StepTracker::StepToCatchUp(const weightmesh_event& event, uint64_t roun
   return target;
 }
 
-// The others' weights have replaced this replica's, so it takes their step.
-void StepTracker::TakeOver(const weightmesh_event& event) {
-  step_ = event.step;
+// The others' weights have replaced this replica's, so it takes their step (`event.step`), or a
+// later one that they are known to have reached.
+void StepTracker::TakeOver(const weightmesh_event& event, uint64_t round_step) {
+  step_ = std::max(event.step, round_step);
   // Outside of a round, the other replica's record is newer than the weights. In a round, the
   // others may have trained on since it was written.
   if (event.record != nullptr && event.kind != WEIGHTMESH_EVENT_AFTER_ROUND) {
     step_ = std::max(step_, event.record->step);
   }
   // The new registers may name an earlier consensus than this replica's last one.
-  own_consensus_ = std::min(own_consensus_, registers_.consensus_step());
+  attended_consensus_step_ = std::min(attended_consensus_step_, registers_.consensus_step());
   // The step is certain only if a round has brought a peer's step.
-  has_joined_ = event.heard_step == 0;
+  is_joining_ = event.heard_step == 0;
   rounds_since_join_ = 0;
 }
 
 // Treats the replica as a joiner, whose step may be too low until its next round.
-void StepTracker::BecomeJoined() {
-  has_joined_ = true;
+void StepTracker::BeginJoining() {
+  is_joining_ = true;
   rounds_since_join_ = 0;
 }
 

@@ -16,10 +16,10 @@
 //
 //   settled  It is connected (last_.in_mesh), and knows the run's step. All settled replicas
 //            publish a round at the same step. Founders begin here.
-//   joined   It has taken over the others' weights (has_joined_), and its step may be too low.
+//   joining  It has taken over the others' weights (is_joining_), and its step may be too low.
 //            The first round that brings another replica's step settles it.
 //   alone    It is disconnected. It skips nothing, and tries a round after each step to find the
-//            run. If the run's weights then replace its own, it is joined, and otherwise as before.
+//            run. If the run's weights then replace its own, it is joining, or else as before.
 //
 // Invariants, which tests/client/course checks:
 // - Only a resume, the start of a run, a join, a consensus and a surplus can lower the step.
@@ -59,7 +59,8 @@ class StepTracker {
     bool has_taken_over = false;
     uint64_t received_step = 0;  // the highest step among the peers' weights; 0: none came
     uint64_t rounds_before = 0;  // how many rounds the others have before a joiner's first
-    // The step of the run's last round. It equals the replica's step, except after a join.
+    // The step of the run's last round. It equals the replica's step, except after a join, or
+    // with "auto" on a replica that trains up to the others' next round.
     uint64_t round_step = 0;
 
     bool is_round() const { return kind == WEIGHTMESH_EVENT_AFTER_ROUND; }
@@ -74,10 +75,10 @@ class StepTracker {
   const MaxRegisters& registers() const { return registers_; }
   MaxRegisters& registers() { return registers_; }
   const LastSync& last() const { return last_; }
-  bool has_joined() const { return has_joined_; }
+  bool is_joining() const { return is_joining_; }
   uint64_t rounds_since_join() const { return rounds_since_join_; }
-  // The replica has joined, and its second round has not ended. So its registers may be old.
-  bool IsNew() const { return has_joined_ && rounds_since_join_ < 2; }
+  // The replica is joining, and its second round has not ended. So its registers may be old.
+  bool IsNew() const { return is_joining_ && rounds_since_join_ < 2; }
   // Whether others wait in a consensus that this replica has not been in.
   bool ConsensusIsDue() const;
   // The trainer wants a consensus. Decides whether it should wait for one, or has missed it.
@@ -85,14 +86,23 @@ class StepTracker {
 
   // Call these two after each entry, round and consensus. The first takes the event's registers,
   // and the second moves the step. `round_step` is the step of the run's newest round, and
-  // `steps_taken` is how many the trainer has taken since its last round.
+  // `steps_taken` is how many the trainer has taken since its last round. If Follow sets
+  // `wants_record`, it has changed nothing, and must be repeated with `event.has_asked`.
   void ReceiveRegisters(const weightmesh_event& event);
   void Follow(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
               Decision* decision);
-  void BecomeJoined();
+  // Enters the state "joining" without moving the step.
+  void BeginJoining();
 
  private:
-  void TakeOver(const weightmesh_event& event);
+  // The parts of Follow, which step_tracker.cc describes.
+  void TakeOver(const weightmesh_event& event, uint64_t round_step);
+  void StartRunAt(uint64_t step);
+  bool KeepsUp(const weightmesh_event& event) const;
+  void CatchUp(const weightmesh_event& event, uint64_t round_step, uint64_t steps_taken,
+               Decision* decision);
+  void TakeAgreedStep(const weightmesh_event& event, Decision* decision);
+  void RememberSync(const weightmesh_event& event, uint64_t plan_from_step);
   void FollowSurplus(const weightmesh_event& event, uint64_t step_before, uint64_t round_step,
                      uint64_t steps_taken, Decision* decision);
   uint64_t StepToCatchUp(const weightmesh_event& event, uint64_t round_step,
@@ -102,15 +112,16 @@ class StepTracker {
   uint64_t step_ = 0;
   MaxRegisters registers_;
   LastSync last_;
-  int64_t own_consensus_ = -1;          // the step of the last consensus that this replica was in
-  std::optional<uint64_t> equal_step_;  // the last step at which all replicas had equal weights
+  // The step of the last consensus that this replica was in; -1 before the first.
+  int64_t attended_consensus_step_ = -1;
+  std::optional<uint64_t> equal_weights_step_;  // when all replicas last had equal weights
   // These two compensate for a loop with its own counter, which does not notice a jump.
   Surplus surplus_;
   LateCalls late_calls_;
-  bool counts_itself_ = false;  // the trainer gives no stop, so its loop has its own counter
-  uint64_t silent_rounds_ = 0;  // rounds in a row in which no peer's step arrived
+  bool loop_has_own_counter_ = false;  // the trainer gave no stop with its last step
+  uint64_t silent_rounds_ = 0;         // rounds in a row in which no peer's step arrived
   bool has_reported_surplus_ = false;
-  bool has_joined_ = false;
+  bool is_joining_ = false;
   uint64_t rounds_since_join_ = 0;
 };
 

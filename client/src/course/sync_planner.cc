@@ -289,7 +289,7 @@ void SyncPlanner::CatchUpAfterSync(const weightmesh_event& event, Decision* deci
   } else if (event.has_founded != 0 && event.step > tracker_.step()) {
     // Another founder has brought this step, and its record is unknown here.
     Resume(event.step, nullptr);
-    tracker_.BecomeJoined();
+    tracker_.BeginJoining();
     fragments_.BecomeJoined();
   }
   tracker_.Follow(event, round_step, stride_.taken(), decision);

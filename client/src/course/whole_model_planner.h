@@ -35,6 +35,8 @@ class WholeModelPlanner {
   LossCurve& curve() { return curve_; }
 
  private:
+  void ProposeIfLossIsFlat(const weightmesh_event& event, StepTracker& tracker, Decision* decision);
+
   CourseSettings settings_;
   LossCurve curve_;
   bool has_begun_ = false;
