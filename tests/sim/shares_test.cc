@@ -30,7 +30,9 @@ constexpr absl::Duration kLimit = absl::Hours(1);
 constexpr double kUsualRate = 100e6 / 8;
 constexpr uint32_t kSlow = 1;
 
-// The link of machine kSlow is `slower` times slower than the others.
+// The link of machine kSlow is `slower` times slower than the others. Tests may also set its
+// `sending_part`, a factor on its sending rate alone. So (slower, sending_part) = (1, 0.1) only
+// sends slowly, and (10, 10) only receives slowly.
 SimOptions OneSlow(double slower, uint32_t replicas = 8, Mode mode = Mode::kLockstep,
                    double model_bytes = 2e6) {
   SimOptions options = OptionsOf({.replicas = replicas,

@@ -47,6 +47,7 @@ class Consensus {
   // The end of `limit`. When that has come, the daemon lets the replicas that are there average, so
   // the limit is extended once by TimeToEnd().
   Clock::time_point EndOf(WaitLimit* limit);
+  // The time that the replicas get to finish after the wait for the others has ended.
   Clock::duration TimeToEnd() const;
   // Whether the caller's timeout ends only the wait for the others, and TimeToEnd() follows it.
   bool MeanOutlastsTimeout() const;
@@ -83,7 +84,7 @@ class Consensus {
   bool only_receives_ = false;  // this replica is far behind, so it adds nothing to the mean
   // During the mean after a barrier.
   const Weights* weights_ = nullptr;
-  Clock::time_point hard_end_;
+  Clock::time_point hard_end_;  // EndsMeanRun is true from then on; max(): no such limit
 };
 
 }  // namespace weightmesh::client

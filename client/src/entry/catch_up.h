@@ -73,9 +73,9 @@ class CatchUp {
 
   LocalModel& model_;
   Session& session_;
-  std::vector<Delivery> deliveries_;
-  std::vector<SegmentMix> mixes_;
-  Prefaulter prefaulter_;
+  std::vector<Delivery> deliveries_;  // by segment: where its data lies, and whose it is
+  std::vector<SegmentMix> mixes_;     // by segment: whether that data was intact
+  Prefaulter prefaulter_;             // allocates the buffers' pages in the background
   std::string blob_;
   bool filled_in_ = false;
 };

@@ -67,6 +67,9 @@ Status Participation::Enter(Entry entry, const weightmesh_options* options,
 // - The run has changed or ended during the attempt.
 // - The launcher's daemon is not up yet (MustJoin).
 // - The daemons still list a dead replica of the same name (kNameInUse).
+//
+// kJoin only joins, and kFoundOnly never does. kFound joins only if the run interrupts its attempt.
+// kEither and kYielding also join a run that has begun before.
 Status Participation::EnterWithRetries(Entry entry, const Weights& weights,
                                        weightmesh_joined* joined) {
   const Clock::time_point deadline = StartLimit().end();

@@ -85,7 +85,8 @@ void OvershootWatch::BeginWindow(std::span<const float> left) {
   std::ranges::fill(local_change_, 0.0f);
 }
 
-// Returns whether a window has ended, so that the strength is new.
+// Returns whether a window has ended, so that the strength is new. A `local_steps` of 0 counts as
+// a whole window.
 bool OvershootWatch::Observe(std::span<const float> left, std::span<const float> published,
                              uint64_t local_steps) {
   if (steps_ == 0) BeginWindow(left);

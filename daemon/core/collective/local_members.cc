@@ -66,6 +66,7 @@ void LocalMembers::Tick() {
   std::erase_if(members_, [this](const auto& entry) {
     const absl::Duration kept =
         members_.size() > kMembersKeptMax ? kDepartureAnnounceTime : kDepartedMemberKept;
+    // left_at() is InfiniteFuture until the member leaves.
     return context_->now() > entry.second->left_at() + kept;
   });
   for (auto& [attach, member] : members_) member->Tick();
@@ -85,6 +86,7 @@ bool LocalMembers::HasRecentCollective() const {
   return context_->now() < gathered_at_ + kRecentCollectiveTime;
 }
 
+// The state of the script that trains that replica. Nothing unless exactly one member matches.
 std::optional<ScriptState> LocalMembers::FindScript(const std::string& replica_name) const {
   std::optional<ScriptState> found;
   for (const auto& [attach, member] : members_) {

@@ -54,9 +54,11 @@ class RankAssignment {
  private:
   // Offers to take rank 0 if its machine is lost, and this candidate has the best claim.
   void Volunteer(absl::Time now);
+  // The refusal if all ranks are held, or the one that this machine asks for. Otherwise nothing.
   std::optional<Answer> WhyNoRankIsFree() const;
   std::vector<const RemoteMember*> Candidates() const;
   bool MayStartWorld(const std::vector<const RemoteMember*>& candidates) const;
+  // Makes this machine a holder in the world of `host`, and tells the others.
   void TakeRank(const MemberPosition& host, const Grant& grant);
 
   MemberStatus& own_;
@@ -66,11 +68,11 @@ class RankAssignment {
 
   // These matter only while this machine is a candidate.
   const absl::Time entered_at_;
-  absl::Time rank_free_at_ = entered_at_;  // when a rank was last free for it
-  absl::Time rank_0_held_at_ = absl::InfinitePast();
-  absl::Time awaits_restart_since_ = entered_at_;
+  absl::Time rank_free_at_ = entered_at_;             // when a rank was last free for it
+  absl::Time rank_0_held_at_ = absl::InfinitePast();  // when last seen held; delays Volunteer
+  absl::Time awaits_restart_since_ = entered_at_;     // delays TakeNotice
   bool has_reported_wait_ = false;
-  bool has_reported_checkpoint_ = false;
+  bool has_reported_checkpoint_ = false;  // that the next rank 0 lacks the checkpoint
 };
 
 // The refusal for a machine that comes after the others have begun a plain loop.

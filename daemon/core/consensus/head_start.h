@@ -55,15 +55,17 @@ class HeadStart {
 
  private:
   ReplicaInfo& own() const { return run_->Find(replica_)->info; }
+  // The step at which the run waits in a consensus, if it does.
   std::optional<uint64_t> FindWaitingRun() const;
+  // Updates both flags of a replica that is new or ahead.
   void CompareWithRun();
-  void FollowRoundsOfOthers();
+  void FollowRoundsOfOthers();  // sets resumes_at_
   void SetAhead(bool is_ahead, uint64_t run_step);
 
   const ReplicaId replica_;
   Run* const run_;
   StepContext* const context_;
-  bool returns_ = false;
+  bool returns_ = false;     // as given to Join
   uint64_t first_step_ = 0;  // that a new replica has trained; 0: none yet
   uint64_t run_step_ = 0;
   absl::Time run_waited_at_;      // when the run was last seen waiting

@@ -46,10 +46,13 @@ class Overrun {
   };
 
   const ReplicaInfo& own() const { return run_->members().at(replica_).info; }
-  // These two ignore consensuses from round `before` on.
+  // Sets overruns_. This and FindEnd ignore consensuses from round `before` on.
   void UpdateBefore(Round before);
+  // The consensus after which the most other replicas have stopped; 0 members if there is none.
   End FindEnd(Round before) const;
+  // Whether the run still trains, so that `end` was not its end.
   bool GoesOnAfter(const End& end) const;
+  // Whether at least half of the run waits in a consensus at a step that this replica has passed.
   bool KeepsRunWaiting() const;
 
   const ReplicaId replica_;

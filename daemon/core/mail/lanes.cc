@@ -78,6 +78,7 @@ bool Lanes::Admit(Reader* reader, uint64_t bytes) {
 
 void Lanes::Confirmed(Reader* reader, uint64_t bytes, absl::Time sent_at, absl::Time now) {
   Lane& lane = LaneOf(*reader);
+  // The last argument says that the window has held a datagram back since this one left.
   lane.window.Confirmed(bytes, now - sent_at, reader->round_trip, lane.full_at >= sent_at);
   longest_delay_ -= longest_delay_ / kLongestDelayDatagrams;
   longest_delay_ = std::clamp(now - sent_at, longest_delay_, kLongestDelayMax);

@@ -64,6 +64,7 @@ Routes::Entry* Routes::FindOrAdd(absl::Time now, const Callee& callee) {
     // the only detour to it.
     if (callee.node.IsZero() && !has_proxy_(callee.address)) return nullptr;
     entry = &entries_[callee];
+    // Until then failed calls are held, so that the callee has time to connect as a guest.
     entry->first_contact_deadline = now + kFirstRouteGrace;
     next_sweep_ = std::min(next_sweep_, now + kRouteSweepInterval);
   }

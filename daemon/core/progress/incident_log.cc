@@ -21,6 +21,8 @@ constexpr size_t kFadingFindings = 12;
 
 }  // namespace
 
+// Chooses the finding that the user is shown. `is_awaited` says that other machines have waited,
+// and `is_stall` that the machine makes no steps at all.
 void IncidentLog::Entry::UpdateText(const Bottleneck& finding) {
   // A finding in which others waited is not replaced by one without waits: a slow link looks
   // harmless between two evaluations.
@@ -41,6 +43,7 @@ IncidentLog::Entry& IncidentLog::FindOrAdd(const Bottleneck& finding) {
   return incidents_.emplace_back();
 }
 
+// `found` has held for `seconds`. It must not be empty, and has the main finding first.
 void IncidentLog::Add(const std::vector<Bottleneck>& found, double seconds) {
   seconds_ += seconds;
   if (found.front().kind != Bottleneck::kUnknown) main_seconds_[found.front().kind] += seconds;
@@ -60,6 +63,7 @@ void IncidentLog::Add(const std::vector<Bottleneck>& found, double seconds) {
   std::ranges::stable_sort(incidents_, std::greater(), &Incident::seconds);
 }
 
+// The longest incident of the kind that was the main finding for longest.
 Bottleneck IncidentLog::Usual() const {
   const auto kind = std::ranges::max_element(main_seconds_) - main_seconds_.begin();
   for (const Incident& incident : incidents_) {

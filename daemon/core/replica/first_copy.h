@@ -82,10 +82,14 @@ class FirstCopy {
  private:
   ReplicaInfo& own() const { return run_->Find(replica_)->info; }
   bool IsIdle() const { return transfers_.IsIdle() && (sink_ == nullptr || sink_->IsIdle()); }
+  // The next step while some founders lack the winning weights: offer them, pull or take them, or
+  // stop waiting for the others.
   void Copy(const FirstWeights& weights);
   void BeginPass(FirstWeights weights);
   void Assign(control_page::CopyTask task);
+  // Closes the copy, and lets the replica train.
   void Finish();
+  // Sends, queues or refuses the segment. Returns false if the request must wait for it.
   bool Serve(const PullRequest& request);
   void ServeWaiting();
   void Answer(const PullRequest& request, wire::Verdict verdict);
@@ -101,16 +105,16 @@ class FirstCopy {
   ReplicaStatistics statistics_;  // required by the sink; not reported, since this is no round
   std::unique_ptr<ReplicaSink> sink_;
 
-  uint64_t tag_ = 0;               // of the weights in the arena
+  uint64_t tag_ = 0;               // of the weights in the arena; 0: none, or they are changing
   std::vector<bool> in_arena_;     // by segment
-  std::vector<uint32_t> sources_;  // by segment, of the last pass
+  std::vector<uint32_t> sources_;  // by segment: the replica that the last pass asked
   uint32_t passes_ = 0;            // for this tag
-  uint64_t task_ = 0;
+  uint64_t task_ = 0;              // a CopyTask, in a word that changes with each assignment
   bool awaits_trainer_ = false;
   bool must_join_ = false;
   bool closed_ = false;
   absl::Time began_at_;
-  absl::Time progress_at_;
+  absl::Time progress_at_;  // kTimeoutMin counts from here
   absl::Time next_pass_at_;
 };
 

@@ -16,6 +16,8 @@
 
 namespace weightmesh {
 
+// Sets the plan's alpha, and its partners at [peer · segments + segment]. A `peers_max` of 0 sets
+// no limit.
 void GossipPlanner::ChoosePartners(uint32_t peers_max, RoundPlan* plan) const {
   uint32_t peers = run_->PeersIn(*plan->view);
   // A model that is exchanged in fragments may use fewer peers in a training round.
@@ -58,6 +60,7 @@ void GossipPlanner::FollowLink(const RoundPlan& plan, uint64_t round_bytes) {
   const LinkShare before = std::exchange(own.share, run_->own_link().rule.share());
   const bool warns = own.share.is_too_slow && !warned_too_slow_;
   if (warns) warned_too_slow_ = true;
+  // `from` is the round in which the share takes effect, so it differs for a new share.
   if (own.share.from == before.from && !warns) return;
   run_->MemberChanged();
   context_->TellHosts();

@@ -55,6 +55,8 @@ class BusyTime {
 // counts. `busy` is scratch space.
 RoundRates RatesOfRound(absl::Span<const MeteredTransfer> transfers, bool of_uplink,
                         BusyTime* busy) {
+  // kNone stayed within the site. Of the transfers that left it, only kTimed ones measure this
+  // site's uplink: the other site's may have set the duration of the rest.
   const auto counts = [of_uplink](const MeteredTransfer& transfer) {
     return transfer.bytes > 0 && (!of_uplink || transfer.crossing == Crossing::kTimed);
   };
@@ -82,6 +84,7 @@ RoundRates RatesOfRound(absl::Span<const MeteredTransfer> transfers, bool of_upl
 
 }  // namespace
 
+// Returns the rates of the rounds before `end`, in order, and forgets their transfers.
 std::vector<RoundRates> LinkMeter::Take(Round end) {
   const auto by_round = [](const MeteredTransfer& a, const MeteredTransfer& b) {
     return a.round < b.round;

@@ -7,7 +7,7 @@
 // window in bytes over all sources (RateMeter::WindowBytes), and fills it in the order of the
 // round. No source can hold up the others:
 //
-// - Each may always have one pull.
+// - Each may have one pull even if the window is full, unless that would miss the deadline.
 // - None gets more than its own link carries.
 // - A pull whose source has not published its weights yet takes no room from other sources.
 //

@@ -31,6 +31,7 @@ absl::string_view WithoutShard(absl::string_view run_id) {
 
 // Returns whether the order is new, and was kept. A known one may only be prolonged.
 bool Orders::Add(absl::Time now, const Order& order) {
+  // `prolonged` is the order's age at its last Prolong, or zero. renewed_at() is that moment.
   if (order.age - order.prolonged >= kOrderSpreads) return false;
   const auto [known, is_new] = entries_.emplace(order.id, Entry{order, now - order.age});
   known->second.order.prolonged = std::max(known->second.order.prolonged, order.prolonged);

@@ -52,6 +52,7 @@ class SteerCalls {
   // Checkpoints and stops, in steer_calls.cc. The two Update methods refresh the call's result, and
   // return whether it has nothing left to wait for.
   absl::Status BeginSave(const std::string& name, Call* call);
+  // Resolves the operator's name for a run. An empty name means the only one.
   absl::StatusOr<std::string> FindRun(const std::string& name) const;
   bool Trains(const Member& member) const;
   bool HasStopped(const Member& member) const;
@@ -65,7 +66,9 @@ class SteerCalls {
   absl::Status Evict(const NamedNode& node);
   void Admit(const NamedNode& node);
   absl::Status Undrain(const NamedNode& node);
-  bool Answers(NodeId node) const;
+  bool Answers(NodeId node) const;  // it is this daemon, or a peer that is not silent
+  // Whether `action` has taken effect on `node`. A daemon that is gone confirms an eviction or an
+  // admission, but no undrain.
   bool IsConfirmed(SteerAction action, NodeId node) const;
   bool UpdateNodes(Call* call) const;
 

@@ -67,19 +67,23 @@ class CourseWorld : private CourseDriver::Trainer {
   };
 
   uint64_t Below(uint64_t end) { return random_() % end; }
+  // Starts the run anew at `step`. With a `record`, this is a resume from a checkpoint.
   void Found(uint64_t step, const std::optional<weightmesh_record>& record);
+  // Adds a replica whose weights are from `rounds_before` rounds before the last one.
   void Join(uint64_t rounds_before);
   void Disturb();
   void DisturbDaemons();
   void LoseDaemon(size_t number);
   void RestartDaemons();
   void StepAlone(Replica* replica);
+  // Like Join, for the first replica of alone_, which rejoins within its next round.
   void Return(uint64_t rounds_before);
   void Train(Replica* replica);
   void Round();
   void Consensus();
   std::vector<Published> PullFromPeers(const std::vector<Published>& published);
   void Submit(Replica* replica, weightmesh_event event);
+  // Like Submit, but first adds the run's size and round, and the replica's marks.
   void SubmitOutcome(Replica* replica, weightmesh_event event);
   Status OnStage(weightmesh_stage stage, weightmesh_event* event) override;
   void CompareSettled();
@@ -98,7 +102,7 @@ class CourseWorld : private CourseDriver::Trainer {
   // What the first replica has published in each round since the last consensus. That consensus is
   // the first entry.
   std::vector<Published> history_;
-  uint64_t local_steps_ = 0;
+  uint64_t local_steps_ = 0;       // of the first replica, at the last CompareSettled
   Replica* driven_ = nullptr;      // the replica whose event Submit is applying
   weightmesh_record record_ = {};  // the planner state that `driven_` has asked for
   uint64_t followed_step_ = 0;     // the step of `driven_`, before it skips any

@@ -363,6 +363,7 @@ TEST(StreamerTest, PrunedWeightsStayZeroWheneverTheyWerePruned) {
       std::mt19937 random(7);
       const std::vector<float> start = NoiseOf(model.parameters, 1, &random);
       StreamReplica a(&model, 1, start), b(&model, 2, start);
+      // Prunes the first `rests` of every three weights.
       const auto train_and_prune = [&](size_t rests) {
         for (StreamReplica* replica : {&a, &b}) {
           for (size_t i = 0; i < start.size(); ++i) {

@@ -57,6 +57,7 @@ class MailTrainer {
     if (hangs_ || std::holds_alternative<EndTransfer>(action)) return;
     if (const auto* shown = std::get_if<ShowMembership>(&action)) membership_ = shown->members;
     if (const auto* passed = std::get_if<PassNote>(&action)) Take(passed->note);
+    // Every peer gets its first datagram before any gets a second.
     for (uint32_t datagrams = 1; datagrams <= kDatagramsOfPeer; ++datagrams) {
       for (size_t k = 0; k < membership_.size(); ++k) {
         const uint64_t peer = membership_[(k + node_.index()) % membership_.size()].id;
@@ -93,8 +94,8 @@ class MailTrainer {
   bool hangs_ = false;
   std::vector<mail::Member> membership_;
   std::vector<uint32_t> free_slots_;
-  std::map<uint64_t, uint32_t> unsent_;
-  std::map<uint64_t, uint64_t> bytes_from_;
+  std::map<uint64_t, uint32_t> unsent_;      // by peer: the datagrams that await kSent
+  std::map<uint64_t, uint64_t> bytes_from_;  // by peer: the bytes that have arrived
 };
 
 }  // namespace weightmesh::sim

@@ -23,23 +23,25 @@ namespace weightmesh::sim {
 // The command and the script of one launch. Machine 0 opens the job, and the others join it.
 struct Line {
   uint32_t machine = 0;
-  uint32_t replicas = 1;
+  uint32_t replicas = 1;        // how many the run needs to start
   uint64_t steps = UINT64_MAX;  // the trainer finishes at this step
   StepModel model = {};         // with origin 0 each launch gets initial weights of its own
   absl::Duration before = {};   // from the trainer's start to its entry into the run
   absl::Duration after = {};    // from its last step to its end
   bool fails = false;           // the trainer fails instead of entering the run
-  bool is_fixed = false;
+  bool is_fixed = false;        // a fixed set of machines, as under Slurm
   std::string run_id = "run";
-  uint32_t joins_at = 0;   // the machine in --join
-  MachineId identity = 0;  // 0: the same as in all other launches of this machine
-  uint64_t schema = 2;     // stands for the shapes of the model
-  bool is_steerable = false;
+  uint32_t joins_at = 0;        // the machine in --join
+  MachineId identity = 0;       // 0: the same as in all other launches of this machine
+  uint64_t schema = 2;          // stands for the shapes of the model
+  bool is_steerable = false;    // the trainer polls for operators' requests
   std::string disk_error = {};  // if set, each save that an operator asks for fails with it
 };
 
 class SimLaunch {
  public:
+  // kFinished: its trainer has reached Line::steps. kOver: the job has ended without it, or it was
+  // evicted. kStopped: by an operator. kHopeless: the run can never start.
   enum class End : uint8_t { kNone, kFinished, kOver, kStopped, kFailed, kHopeless, kKilled };
 
   SimLaunch(SimNode* node, Line line, FoundingRecord founding);

@@ -25,7 +25,7 @@ namespace weightmesh::collective {
 // What the simulated training script does.
 struct Script {
   uint64_t machines = 4;
-  uint64_t ranks = 1;
+  uint64_t ranks = 1;  // --nproc-per-node
   uint64_t steps = 40;
   absl::Duration step_time = absl::Milliseconds(100);
   uint64_t gathers_every = 1;  // steps; 0: never
@@ -33,12 +33,12 @@ struct Script {
   uint64_t averages_every = 0;          // steps; there is also an average at the end
   absl::Duration evaluation_time = {};  // after each of its own averages
   absl::Duration load_time = {};
-  size_t padding_bytes = 0;
-  uint64_t source = kNone;
-  uint64_t timeout_ms = 0;
+  size_t padding_bytes = 0;  // added to each value of ValueOf
+  uint64_t source = kNone;   // for a broadcast: the node rank whose value is required
+  uint64_t timeout_ms = 0;   // how long the others wait for this script; 0: forever
   bool is_joinable = false;
-  bool restarts = false;
-  uint64_t saved_step = 0;
+  bool restarts = false;           // its loop is restartable
+  uint64_t saved_step = 0;         // of its last checkpoint; 0: none
   absl::Duration setup_time = {};  // between the first gather and the training
   // Each collective reserves `block` counts, and is sent as `pieces` gathers under the first ones.
   uint64_t block = 1;
@@ -59,6 +59,7 @@ class ScriptedAgent {
         sim_(*sim),
         node_(sim->node(node)) {
     then_ = [this] {
+      // Only a late machine does not know yet where it begins.
       if (position.first_barrier == kNone) return Join();
       Sleep(script.load_time, [this] { Gather([this] { SetUp(); }); });
     };
@@ -95,11 +96,11 @@ class ScriptedAgent {
   std::vector<uint32_t> present;
   uint64_t step = 0;
   std::map<Key, Values> results;
-  std::vector<Key> averages;  // in their order
-  std::vector<absl::Duration> waits;
+  std::vector<Key> averages;          // in their order
+  std::vector<absl::Duration> waits;  // how long each collective of Gather took
   std::vector<std::string> notices;
-  Answer last;
-  bool is_over = false;
+  Answer last;           // the newest that was no notice
+  bool is_over = false;  // it has finished, or was killed or refused
   bool has_finished = false;
 
  private:

@@ -35,12 +35,14 @@ class RequestWindow {
   void Open(uint32_t segment) { requested_at_[segment] = context_.now; }
   // Reopens a request that has timed out, so that its reply counts as slow.
   void ReopenIfExpired(uint32_t segment) { requested_at_.try_emplace(segment, -INFINITY); }
-  // These end an open request, and adapt the limit to its duration. The reply was a copy of the
-  // whole segment, or outer steps. `demand` is how many segments need a request.
+  // Ends a request whose reply was a copy of the segment, and adapts the limit to its duration.
   void CloseWithCopy(uint32_t segment) { Close(segment, /*adapts_limit=*/true); }
+  // The same for a reply with outer steps. Those are small, so they adapt the limit only outside a
+  // join, and if `demand`, the number of segments that need a request, fills the window.
   void CloseWithSteps(uint32_t segment, size_t demand);
-  // These end requests without measuring them.
+  // This and CancelOverdue end requests without measuring them.
   void Cancel(uint32_t segment) { requested_at_.erase(segment); }
+  // Checks only one batch of the open requests in each call.
   void CancelOverdue();
 
   void ShrinkToMinimum() { adaptive_limit_ = kRequestsMin; }
@@ -48,8 +50,9 @@ class RequestWindow {
   void BackOff();
 
  private:
+  // A replica that is left out for its slow link takes quantized values, too, but is no joiner.
   bool is_joining() const { return precision_ != Precision::kExact && !context_.is_left_out(); }
-  double FastReplySeconds() const;
+  double FastReplySeconds() const;  // a reply that takes this long or longer is slow
   void Close(uint32_t segment, bool adapts_limit);
 
   const Context& context_;
