@@ -16,9 +16,6 @@
 //   *check* of the high bits lets the receiver verify that it has restored them correctly.
 //
 // `call` holds the addresses of all tables, and ReadElement and WriteElement copy one entry.
-// RangeTotals collects a thread's sums and extremes, and TotalsOfThreads reduces them over the CUDA
-// block. Extremes are held as integers that sort like the floats (OrderedBits, MagnitudeBits). A
-// *grid* is the quantization step of a modulo wire.
 #pragma once
 
 #include "cuda/block_checksum.h"
@@ -33,6 +30,8 @@ __device__ __forceinline__ void MeasurePiece(const StreamCall& call) {
   const StreamPiece piece = ReadElement(call.pieces + blockIdx.x);
   const uint64_t first = ReadElement(&call.blocks[piece.block].first) + piece.first;
   const float* const x = WeightsOf(call, piece);
+  // RangeTotals collects a thread's sums and extremes, and TotalsOfThreads reduces them over the
+  // CUDA block. Extremes are held as integers that sort like the floats.
   RangeTotals totals = NoTotals();
 #pragma unroll 4
   for (uint32_t i = threadIdx.x; i < piece.parameters; i += kRangeThreads) {
@@ -65,6 +64,7 @@ __device__ __forceinline__ void CheckRange(const StreamCall& call) {
   OwnRange* const own = call.own_ranges + blockIdx.x;
   // A range with NaN or infinity has no valid codes, and so no check.
   if (__ldcs(&own->is_finite) == 0) return;
+  // The grid is the range's quantization step.
   const ModuloGrid grid = GridOfScale(__ldcs(&own->header.scale));
   const float* const y = call.y + ReadElement(&call.blocks[range.block].first);
   RangeTotals totals = NoTotals();
@@ -178,7 +178,7 @@ __device__ __forceinline__ void EncodeStreamBlock(const StreamCall& call) {
     ranges.own[threadIdx.x] = ReadElement(call.own_ranges + block.first_range + threadIdx.x);
   }
   __syncthreads();
-  // Each thread produces kWords pieces of 16 bytes, in the order in which Checksum wants them.
+  // Each thread produces kWords times 16 bytes, in the order in which Checksum wants them.
   BlockEncoder encoder(call, block, &ranges);
   uint4 words[kWords];
 #pragma unroll

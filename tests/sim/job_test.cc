@@ -6,6 +6,9 @@
 // the *first* machine, which opens the job. The *token* is the job's secret, and a *seed* is an
 // address by which a daemon finds the mesh. A restarted daemon is a new *node*. A model's `origin`
 // shows from which initial weights it descends.
+//
+// For example, the Line {.replicas = 2, .steps = 20, .before = 5 s, .after = 9 s} is a script that
+// sets up for 5 s, waits for a second replica, trains to step 20, and exits 9 s later.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
@@ -41,6 +44,7 @@ std::function<bool()> AreGone(std::vector<SimLaunch*> launches) {
 std::vector<SimLaunch*> Train(LaunchedMachines* machines, uint32_t count, Line line) {
   std::vector<SimLaunch*> all;
   for (; line.machine < count; ++line.machine) all.push_back(&machines->Start(line));
+  // Mix runs until all count each other as replicas, and each has averaged with a peer.
   EXPECT_TRUE(machines->Mix(all, 15 * kSecond));
   return all;
 }
@@ -143,6 +147,7 @@ TEST(Job, AMachineThatComesAsTheJobEndsNeverTrainsAlone) {
       SimLaunch& late = machines.Start(
           {.machine = 1, .steps = 30, .model = checkpoint, .before = tenths * kSecond / 10});
       ASSERT_TRUE(machines.Run(20 * kSecond, AreGone({&first, &late})));
+      // kOver: the launcher has found that the job had already ended.
       EXPECT_EQ(late.end(), late.has_trained() ? End::kFinished : End::kOver);
       EXPECT_TRUE(!late.has_trained() || late.trainer()->model().training >= 15);
       too_late += late.end() == End::kOver;
@@ -248,6 +253,7 @@ TEST(Job, TheMachinesThatAreLeftResumeFromACheckpointButNotFromNothing) {
   EXPECT_EQ(OriginOf(*all[1]), 1024);
 }
 
+// With is_fixed no machine replaces a lost one, as under Slurm. kHopeless: the job can never start.
 TEST(Job, ATrainerThatFailsBeforeTheStartEndsTheWaitOfFixedMachines) {
   for (uint32_t failing = 0; failing < 4; ++failing) {
     LaunchedMachines machines(failing + 1);

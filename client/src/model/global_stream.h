@@ -82,6 +82,7 @@ class GlobalStream {
   // Call it after each training step. It applies outer steps, sends updates, and waits for the
   // network if the schedule asks for that. It adds the waiting time to `result`. `is_behind` says
   // whether another replica is further in the training.
+  // `found` gets the work done, and any problem to warn of.
   Status Step(const Weights& weights, global::StepInputs inputs,
               const std::function<bool()>& is_behind, const EndsWait& ends_wait,
               global::Progress* found, weightmesh_round* result);
@@ -96,6 +97,7 @@ class GlobalStream {
     bool is_outdated = false;  // this replica is far behind, so it only receives the mean
   };
   // Averages the members' weights. Also returns ALONE if a member has left or has another result.
+  // `anomaly` says whether x was unusable, as after a NaN, and was replaced by g.
   Status RunConsensus(const Weights& weights, const ConsensusPlan& plan, WaitLimit* limit,
                       const EndsWait& ends_wait, Anomaly* anomaly);
 
@@ -127,6 +129,9 @@ class GlobalStream {
   std::unique_lock<std::mutex> LockIfOpen();
   // Returns a function that runs its argument with `lock` released.
   global::Unlocked Unlocking(std::unique_lock<std::mutex>& lock);
+  // Completes `inputs`, and starts the step in updater_ and budget_. `measured_seconds` is the time
+  // since the last Step ended, and `waited_seconds` the wait that Step's caller has already
+  // counted.
   void BeginStep(const Weights& weights, global::StepInputs inputs, double measured_seconds,
                  double waited_seconds);
   // Applies the outer steps that have arrived to x, and submits the updates that are due.

@@ -37,6 +37,7 @@ uint32_t Reducers::CountFor(const global::Layout& layout) {
 
 void Reducers::Wake() {
   if (!protocol_.MayReduce()) return;
+  // The woken thread counts its busy time from here.
   if (!woken_at_.has_value()) woken_at_ = std::chrono::steady_clock::now();
   has_work_.notify_one();
 }
@@ -61,7 +62,7 @@ void Reducers::Run(const std::function<void()>& on_result) {
   auto busy_since = std::chrono::steady_clock::now();
   for (std::unique_lock lock(mutex_); !is_stopped_;) {
     std::optional<global::Reduction> reduction = protocol_.TakeReduction();
-    if (reduction.has_value()) ++busy_;
+    if (reduction.has_value()) ++busy_;  // the number of threads that compute
     // The previous result is announced only now, when busy_ shows whether another one will follow.
     if (has_result) on_result();
     has_result = reduction.has_value();

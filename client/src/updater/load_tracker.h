@@ -48,6 +48,7 @@ class LoadTracker {
                   Passes* passes);
   // Turns a load into a reset if the outer steps in `change` bring a spike from before it. Call it
   // before applying them.
+  // A *spike* is an abnormally large update. `record` says when the run last reset each piece.
   void KeepOutSpikes(uint32_t segment, const Change& change, const Record& record);
   // Call it when the segment's update has been submitted.
   void Sent(uint32_t segment);
@@ -81,9 +82,12 @@ class LoadTracker {
     uint8_t recent_for = 0;  // its last load is recent for so many more updates
     bool is_habit = false;   // that load came while the one before was recent
     uint64_t reset_at = 0;   // when the run had last reset the piece, as of that load
-    std::optional<uint64_t> loaded_at = {};  // the segment's Version::training at that load
+    std::optional<uint64_t> loaded_at = {};  // the segment's logical time at that load
   };
 
+  // The two halves of Classify. The first samples the new loads in `segments`, and finds the
+  // tensors that have moved much further than `typical`. The second fills in each loaded piece's
+  // State.
   Status FindResetTensors(const std::set<uint32_t>& segments, Protocol& protocol,
                           const Weights& weights, const Typical& typical, Passes* passes,
                           std::set<uint32_t>* reset_tensors) const;

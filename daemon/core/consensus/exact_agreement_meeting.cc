@@ -19,10 +19,6 @@
 //   once it has given up on them, and *running* in both states. It is kNone if the trainer needs
 //   all replicas, as older ones do. is_repeat says that its weights are still the last result.
 // - record.round: the last round that it has published.
-//
-// agreed_at_ and agreed_key_ are the last round and the key of this replica's last successful tree.
-// called_from_ is the round at which its trainer has called. needs_all_ says that nobody may be
-// left out. Setting next_ lets the trainer publish that round.
 #include <algorithm>
 #include <utility>
 
@@ -44,6 +40,7 @@ constexpr uint64_t kFirstRoundAheadMax = 8;
 // Whether that replica has called this consensus. The difficulty is that its last report may be
 // old, and still describe the previous consensus. It may also be so new that it has already
 // finished this one, if that is only a barrier.
+// agreed_at_ and agreed_key_ are the last round and the key of this replica's last successful tree.
 bool ExactAgreement::IsReady(const ReplicaInfo& info) const {
   const ConsensusCall& theirs = info.attendance.call;
   // Without a key, only its round numbers tell which consensus it means.
@@ -83,7 +80,7 @@ void ExactAgreement::AwaitOthers() {
   std::vector<Attendee> attendees;
   // The earliest round that another replica has trained in, and this one has not published.
   Round idle_round = Next(run_->newest_round());
-  needs_all_ = !call().is_running();
+  needs_all_ = !call().is_running();  // true: nobody may be left out
   for (uint32_t number : numbers) {
     const ReplicaInfo& other = run_->MemberAt(number).info;
     // knows_tree and knows_meetings are false for a daemon whose software is too old to have the
@@ -91,7 +88,7 @@ void ExactAgreement::AwaitOthers() {
     if (!other.knows_tree) return Withdraw(absl::StrCat("update the daemon of ", other.name));
     const bool is_ready = IsReady(other);
     // gossips_in is the last round in which it has gossiped for a consensus. It will not come to a
-    // tree.
+    // tree. called_from_ is the round at which this replica's trainer has called.
     if (!is_ready && other.gossips_in >= called_from_) {
       return Withdraw(
           absl::StrCat("replica ", other.name,
@@ -113,6 +110,7 @@ void ExactAgreement::AwaitOthers() {
   }
   const bool has_closed = call().state == ConsensusCall::State::kClosed;
   // No idle round is taken once the tree has begun, or once this replica's first round is final.
+  // Setting next_ lets the trainer publish that round.
   if (is_ready() && !has_closed && idle_round <= run_->newest_round()) next_ = idle_round;
 }
 

@@ -36,6 +36,7 @@ bool IsOfLaterJob(const JobRecord& next, const JobRecord& job) {
   return job.finished.contains(next.machine) || job.finished.contains(next.first_node);
 }
 
+// launch.known is the last record of this launch's previous daemon, if that has died.
 ReplicatedJobRecord::ReplicatedJobRecord(const Launch& launch, uint64_t new_id, absl::Time now)
     : started_at_(now),
       record_(launch.known),
@@ -76,6 +77,7 @@ void ReplicatedJobRecord::LaunchChanged(const Launch& before, const Launch& laun
 
 void ReplicatedJobRecord::AddStartedRun(RunKey run) { AddUpTo(kJobRunsMax, {run}, &record_.runs); }
 
+// `uptime` is how long the sender of `theirs` has been running.
 void ReplicatedJobRecord::Merge(const JobRecord& theirs, absl::Duration uptime, absl::Time now) {
   if (theirs.id != record_.id) MergeIdentity(theirs);
   AddUpTo(kJobRunsMax, theirs.runs, &record_.runs);
@@ -133,6 +135,8 @@ void ReplicatedJobRecord::ForgetFailure() {
   forgotten_failure_at_ = failed_at_;
 }
 
+// Called when the job has trained on beyond its recorded end. outdated_end_ keeps other daemons'
+// records from bringing that end back.
 void ReplicatedJobRecord::ForgetEnd() {
   outdated_end_ = std::exchange(record_.ends_at, 0);
   record_.finished.clear();

@@ -2,6 +2,8 @@
 // transports only know *pulls*, in which the receiver (the *reader*) asks for data. So readers ask
 // in advance, and their requests are *held* here. Each datagram leaves as the answer to one of
 // them, as far as congestion control allows.
+//
+// Each On returns whether this sender has taken the event, which may be for another mailbox.
 #include "daemon/core/mail/mail_sender.h"
 
 #include <utility>

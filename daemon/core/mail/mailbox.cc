@@ -79,7 +79,8 @@ void Mailbox::UpdateMembers() {
     membership.push_back(
         {id.low, site_id, /*round_trip_ms=*/0, is_joining, info.attendance.is_ahead});
     if (id == shared_.replica->replica()) {
-      // The replica has no round trip to itself, so its own entry carries the backlog.
+      // The replica has no round trip to itself, so its own entry carries the *backlog*: the
+      // delay that overload adds to the calls between daemons.
       membership.back().round_trip_ms = BacklogToReport(context_->mesh().Backlog());
       continue;
     }

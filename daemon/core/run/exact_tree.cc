@@ -8,6 +8,9 @@
 // copied back along the same edges. The holders are chosen so that all fast replicas send about the
 // same number of bytes.
 //
+// For example, the row A B C splits into (A B) and C. For a segment that A holds, A mixes in 1/2 of
+// B, and then 1/3 of C. Then C copies the mean from A, and in the fourth round B does.
+//
 // In a round each replica mixes own += alpha * (pulled - own) for each segment, and a replica that
 // is its own source pulls nothing. `sites` has one value for each replica, equal within a site. The
 // sorted lists `slow` and `receivers` have indexes into it. *Slow* replicas have slow links, and

@@ -5,7 +5,8 @@
 // The daemon calls Judge with the link rates of every few rounds (a *window*). They are compared
 // with the *usual rate*, about the median of the other machines' rates. The *load* of a share is
 // the time that this link needs for it, divided by the time that the usual link needs for a whole
-// round. So a load above 1 means that the others wait for this machine.
+// round. So a load above 1 means that the others wait for this machine. For example, a link with a
+// quarter of the usual rate has the load 4 at the full share, and 1 after two halvings.
 //
 // - The share falls if even the best rounds of two windows in a row had a high load.
 // - Every 16th round is a *probe*, in which a reduced share is twice as large. The share doubles
@@ -16,11 +17,7 @@
 // A round's *mean* rate covers all its transfers, so a slow peer lowers it. Its *peak* rate leaves
 // out the transfers that ended last, and so shows whether this machine's own link is the slow one.
 //
-// share_ is what the other daemons are told. Its `halvings` holds from the round `from` on, and
-// halvings_before until then. loaded_since_ is the first round of the present series of windows
-// with a high load, or kNoRound. best_rate_ is the best rate of the last window. The share rises
-// when probes_passed_, the good probes in a row, reaches probes_needed_. Rates are in bytes a
-// second, and a window's round_bytes is what a round moves at the full share.
+// share_ is what the other daemons are told. Rates are in bytes a second.
 #include "daemon/core/run/share_rule.h"
 
 #include <utility>
@@ -99,6 +96,7 @@ double UsualRate(const ShareWindow& window, uint64_t LinkShare::*field, Round si
 
 // How long a link of `rate` needs for one round's bytes at that share. SharePeriod is 2^halvings,
 // but at most the number of segments.
+// round_bytes is what a round moves at the full share.
 absl::Duration TimeOfShare(uint32_t halvings, double rate, const ShareWindow& window) {
   return absl::Seconds(static_cast<double>(window.round_bytes) / rate /
                        SharePeriod(halvings, window.segments));
@@ -139,7 +137,7 @@ void ShareRule::Judge(const ShareWindow& window) {
 // stays.
 bool ShareRule::JudgeLoad(const ShareWindow& window) {
   const double best = SlowerDirectionRate(kMaximum, window, &RoundRates::peak);
-  const double best_before = std::exchange(best_rate_, best);
+  const double best_before = std::exchange(best_rate_, best);  // of the previous window
   const double load_max = share_.halvings == 0 ? kFullShareLoadMax : kReducedShareLoadMax;
   const auto is_overloaded = [&](double rate, double usual_rate) {
     return LoadOfShare(share_.halvings, rate, usual_rate, window) > load_max;
@@ -152,6 +150,7 @@ bool ShareRule::JudgeLoad(const ShareWindow& window) {
     return false;
   }
   probes_passed_ = 0;
+  // loaded_since_ is the first round of the present series of windows with a high load.
   if (loaded_since_ == kNoRound) {  // this is the first such window
     loaded_since_ = window.first;
     return true;
@@ -212,6 +211,7 @@ void ShareRule::JudgeProbes(const ShareWindow& window) {
 }
 
 // Announces a new share for a future round, so that all daemons switch in the same one.
+// `halvings` holds from the round `from` on, and halvings_before until then.
 void ShareRule::Change(uint32_t halvings, const ShareWindow& window) {
   share_.halvings_before = std::exchange(share_.halvings, halvings);
   share_.from = window.announced;

@@ -10,17 +10,7 @@
 // Merge takes in another one's. After each change, Follow applies them here.
 //
 // Give and Change start an action for an operator who has called this daemon. On takes a local
-// trainer's report, and Tick runs on a timer. The state is:
-//
-// - orders_: the known orders, until they expire. failed_stops_ has those for which some trainer
-//   could not save.
-// - evictions_: a row for each node that was ever evicted. Find returns one that currently bans a
-//   node or its machine. is_evicted_ is whether this daemon is banned, as of the last Follow.
-// - trainers_: passes the orders to the local trainers, and keeps their answers.
-// - peer_reports_: each other daemon's last report, with its trainers' answers, and when it came.
-// - draining_: this daemon's drain. Its *readiness* says whether it accepts trainers, and is
-//   kDraining while replicas are still leaving.
-// - job_: the job of the `weightmesh run` launcher that has started this daemon, if any.
+// trainer's report, and Tick runs on a timer.
 #include "daemon/core/steering/steering.h"
 
 #include <algorithm>
@@ -83,6 +73,8 @@ void Steering::SpreadToAll() {
 
 // --- other daemons, trainers and time ---
 
+// The *readiness* says whether this daemon accepts trainers, and is kDraining while replicas are
+// still leaving. is_evicted_ is as of the last Follow.
 SteeringRecord Steering::Record() const {
   return {.host_name = host_name_,
           .readiness = draining_->readiness(),
@@ -153,6 +145,8 @@ std::string Steering::Describe(NodeId node) const {
 }
 
 // Applies the orders and evictions to the local trainers, the drain and the launcher's job.
+// trainers_ passes the orders on, and keeps the answers. job_ is that of the `weightmesh run`
+// launcher that has started this daemon, if any.
 void Steering::Follow() {
   // A trainer that attaches while its job or its run is being stopped gets the stop, too.
   trainers_.Follow([this](const Run& run) { return job_->is_told_to_stop() || IsStopping(run); });
@@ -222,6 +216,8 @@ NodeSteeringState Steering::SteeringStateOf(NodeId node) const {
   return found == peer_reports_.end() ? NodeSteeringState{} : found->second.state;
 }
 
+// evictions_ has a row for each node that was ever evicted. Find returns one that currently bans
+// the node or its machine.
 bool Steering::IsEvicted(NodeId node) const {
   return !evictions_.all().empty() &&
          evictions_.Find(node, SteeringStateOf(node).machine) != nullptr;

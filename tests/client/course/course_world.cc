@@ -228,6 +228,7 @@ void CourseWorld::Train(Replica* replica) {
     replica->train_seconds += replica->step_seconds;
     Submit(replica, step);
     tally_->skipped_steps += replica->plan.skipped;
+    // With "auto", the planner may ask for a sync call that neither ends a round nor begins one.
     if ((replica->course.Streaming().chosen & WEIGHTMESH_KEEP_ROUND) == 0) continue;
     weightmesh_event call = EventOfKind(WEIGHTMESH_EVENT_BEFORE_ROUND);
     call.train_seconds = std::exchange(replica->train_seconds, 0);
@@ -242,6 +243,7 @@ void CourseWorld::Train(Replica* replica) {
 // no round due has reached the stop, and takes part from within its consensus.
 void CourseWorld::Round() {
   ++round_;
+  // With fragments, what arrives waits in Replica::received, and is mixed one round later.
   const bool is_delayed = settings_.fragments != 0;
   std::vector<Published> published;
   std::vector<bool> exchanges;
@@ -253,6 +255,7 @@ void CourseWorld::Round() {
     Submit(&replica, event);
     replica.marks.Raise(replica.plan.marks);
     if (replica.received.has_value()) replica.marks.Raise(replica.received->marks.values());
+    // A replica that returns publishes the run's weights that it takes over (returns_to).
     published.push_back(replica.returns_to.value_or(Published{replica.plan.step, replica.marks}));
     replica.marks = published.back().marks;
   }
@@ -289,6 +292,7 @@ void CourseWorld::Round() {
     event.train_seconds = std::exchange(replica.train_seconds, 0);
     const uint64_t step_before = replica.plan.step;
     SubmitOutcome(&replica, event);
+    // followed_step_ is its step after the round, before it skips any for being slow.
     Require(!replica.IsSettled() || followed_step_ == step_before,
             "a join makes no other replica skip");
     ++replica.rounds;
@@ -366,6 +370,7 @@ Status CourseWorld::OnStage(weightmesh_stage stage, weightmesh_event* event) {
   return {};
 }
 
+// Like Submit, for the AFTER events, which also carry the state of the run.
 void CourseWorld::SubmitOutcome(Replica* replica, weightmesh_event event) {
   event.in_mesh = !replica->is_alone;
   event.replicas = replicas_.size();

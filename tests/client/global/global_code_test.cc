@@ -62,6 +62,8 @@ TEST(GlobalCode, IsNearTheBestUniformCodeWithEqualBitsOnEveryCpu) {
 }
 
 // Runs the encode and the apply pass over a band of 8 rows. Returns all bytes that they write.
+// A *band* is tiles that lie side by side in a matrix, here one for each entry of `bits`. `x` is
+// the trainer's weights, and `g` the global model.
 std::vector<Code> PassOverBand(const CodeKernels& kernels, std::vector<float> x,
                                std::vector<float> g, const std::vector<uint32_t>& bits) {
   const auto count = static_cast<uint32_t>(x.size() / bits.size());
@@ -289,6 +291,8 @@ TEST(GlobalCode, TheMomentumBacksOffWhereTheDecayOutrunsIt) {
     for (int k = 0; k < 50; ++k) reduction.Compute(&scratch);
     return DecodeSegment(*reduction.segment, *reduction.result.code)[0];
   };
+  // The momentum adds kMomentumWeight = 1.5 (momentum.cc). That halves if the decay removes
+  // kHalvingDecay = 0.25 of a weight within the momentum's memory.
   EXPECT_NEAR(gain(0.001F), std::sqrt(2) + 1.5, 0.01);
   EXPECT_NEAR(gain(0.25F / 6), std::sqrt(2) + 0.75, 0.01);
 }
@@ -332,6 +336,7 @@ TEST(GlobalCode, TheSpectrumsFilterIsRightForAnyShapeOnEveryCpu) {
         norm = std::hypot(norm, std::pow(values[k], 2));
       }
       const std::vector<float> before = WithSingularValues(rows, columns, values);
+      // What the filter does to each singular value, with the gain 90 and the damping 1900.
       for (double& value : values) value += 90 * value / (1 + 1900 * value * value / norm);
       for (const Kernels* cpu : RunnableKernels()) {
         std::vector<float> matrix = before;

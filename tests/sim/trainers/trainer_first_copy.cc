@@ -11,6 +11,7 @@
 
 namespace weightmesh::sim {
 
+// The tag takes the place of the round in each seal, so it lies between 1 and kRoundMax.
 uint64_t SimTrainer::WeightsTag() const {
   uint64_t hash = 0;
   for (double weight : weights_) hash = Hash64({hash, std::bit_cast<uint64_t>(weight)});
@@ -59,6 +60,7 @@ std::vector<MixedSegmentResult> SimTrainer::TakeFirstWeights(Round tag) {
   }
   if (good.size() == weights_.size()) {
     weights_ = good;
+    // unmixed_ is the initial weights plus all own updates, so it starts again from these.
     unmixed_.assign(good.begin(), good.end());
   }
   return results;

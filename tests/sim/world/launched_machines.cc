@@ -53,14 +53,17 @@ void SimLaunch::Poll(absl::Duration now) {
   now_ = now;
   if (end_ != End::kNone) return;
   const JobState& job = node_->job();
+  // An operator's stop waits for a script that still trains, or that works on after its last step.
   if (job.is_stopped && (!has_trained() || (!trains() && !ends_at_.has_value()))) {
     launch_.trainers_finished = 1;
     return Leave(End::kStopped);
   }
   if (job.is_evicted) return Leave(End::kOver);
+  // This machine is too late: it has never trained, or its daemon has refused its trainer.
   if (job.is_over && (!job.record.has_trained || job.has_refused)) return Leave(End::kOver);
   hopeless_ = job.hopeless;
   if (!hopeless_.empty()) return Leave(End::kHopeless);
+  // has_met: another daemon of the job answers. The script then sets up until enters_at_.
   if (!enters_at_.has_value() && (launch_.opens || job.has_met)) enters_at_ = now + line_.before;
   if (!enters_at_.has_value() || now < *enters_at_) return;
   if (line_.fails || (trainer_ != nullptr && trainer_->has_mismatched)) {
@@ -76,6 +79,7 @@ void SimLaunch::Poll(absl::Duration now) {
     trainer_->disk_error = line_.disk_error;
   }
   trainer_->Poll(now);
+  // After its last step, the script works on until ends_at_.
   if (!ends_at_.has_value() && has_trained() && trainer_->model().step >= line_.steps) {
     trainer_->Kill();
     ends_at_ = now + line_.after;
@@ -101,6 +105,8 @@ void SimLaunch::Kill() {
   if (trainer_ != nullptr) trainer_->Kill();
 }
 
+// The new trainer enters after `before`. A checkpoint of step 0 means none: it then starts from the
+// same model as the previous trainer did.
 void SimLaunch::RestartTrainer(StepModel checkpoint, absl::Duration before) {
   if (trainer_ != nullptr) std::exchange(trainer_, nullptr)->Kill();
   if (checkpoint.step > 0) line_.model = checkpoint;
@@ -114,6 +120,7 @@ LaunchedMachines::LaunchedMachines(uint64_t seed) : sim_(OptionsForLaunches(seed
 // machines. Each launch takes a fresh node after those.
 SimLaunch& LaunchedMachines::Start(Line line) {
   const auto number = static_cast<uint32_t>(launches_.size());
+  // Origin 0 asks for initial weights that are unique to this launch.
   if (line.model.origin == 0) line.model.origin = std::ldexp(1, static_cast<int>(number));
   FoundingRecord founding{.config = sim_.options().run,
                           .schema_digest = Digest{1, line.schema},

@@ -28,6 +28,7 @@ class SteeredTrainer final : public StepTrainer {
   using StepTrainer::StepTrainer;
 
   void Poll(absl::Duration now) override {
+    // arena_ is the memory shared with the daemon, which names there the round at which to leave.
     if (phase_ == Phase::kComputing && arena_->leaves_at != kNoRound &&
         arena_->next_round >= arena_->leaves_at) {
       PostToDaemon(LeaveRequested{attach_});
@@ -58,15 +59,16 @@ class SteeredTrainer final : public StepTrainer {
     StepTrainer::OnRefused(code, message);
   }
 
-  bool is_steerable = true;
-  bool has_mismatched = false;
-  std::string disk_error;
+  bool is_steerable = true;     // false: it ignores all requests
+  bool has_mismatched = false;  // the daemon has refused it with kMismatch
+  std::string disk_error;       // if set, each save fails with it, and a stop is ignored
   uint32_t saves = 0;
   absl::Duration next_save_at;  // when its script would next save by itself
+  // Set if its saves have only weights: the step of the script's own checkpoint, or 0 without one.
   std::optional<uint64_t> resume_step;
 
  private:
-  AttachId reported_in_{};
+  AttachId reported_in_{};  // the last connection on which it has sent its initial report
   steering::Report report_{.is_steerable = true};
 };
 

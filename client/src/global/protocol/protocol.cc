@@ -61,14 +61,16 @@ void Protocol::CheckOwnSpeed() {
   Peer* const own = context_.membership.Find(context_.membership.self());
   if (own == nullptr) return;
   const bool should_keep_up = !own->is_slow && own->member.is_joining == 0;
+  // If most segments have been outdated for too long, all updates count as late.
   if (slow_link_.TrackBacklog(context_.now, should_keep_up && repair_.IsBehindInMost()))
     updates_.CountAllAsLate();
   slow_link_.Update(context_.now, updates_.lateness(), own->is_slow);
+  // is_late() is the new verdict, and is_slow the one that the others have been told.
   if (slow_link_.is_late() == own->is_slow) return;
   if (own->is_slow && !MayOwnAgain()) return;
   own->is_slow = slow_link_.is_late();
   if (own->is_slow) {
-    slow_link_.BackOff(context_.now);
+    slow_link_.BackOff(context_.now);  // it stays slow for longer after each relapse
     repair_.WithdrawRequests();
   }
   SendHelloToAll();
@@ -252,6 +254,7 @@ void Protocol::Handle(PeerId from, const VoteMessage& vote) { consensus_.OnVote(
 // serves.
 void Protocol::AddStep(const StepMessage& step) {
   WEIGHTMESH_INVARIANT(!pins_.IsPinned(step.segment));
+  // A replica that gathers the segment's updates keeps more past steps, to serve late replicas.
   context_.model.AddStep(step, context_.membership.Gathers(step.segment));
   owner_.SendStep(step);
   updates_.FollowStep(step);
