@@ -13,6 +13,8 @@
 //
 // The source sends the codes. The reader takes, for each code, the integer with these low bits that
 // is nearest to its own y / unit. That is the source's n(y) if Q(y) is less than the reach away.
+// For example, with b = 4 and unit = 1, the weight 35 has the code 3. A reader at 30 decodes 35,
+// but one at 25 decodes 19.
 //
 // A range's *check* shows whether it is. That is the sum, mod 2^32, of the high bits of each n(y)
 // times an odd key that depends on the parameter's place. One wrong integer always changes the sum.

@@ -71,6 +71,7 @@ class Participation {
   bool PauseBeforeRetry(Clock::duration pause, Clock::time_point deadline);
   Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, EntryAttempt* last,
               weightmesh_joined* joined);
+  // The deadline of Enter. Progress restarts it, unless the user has given the timeout.
   WaitLimit StartLimit() const;
   void Disconnect(State state, std::string why);
   // Later calls look for the daemon, and join the run again.

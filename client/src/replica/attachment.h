@@ -1,5 +1,8 @@
 // Attachment: the replica behind a weightmesh_handle. It checks each call, and passes it to its
 // parts. Used by one thread at a time, except for Cut.
+//
+// In a sync *round*, the replica publishes its weights, and then *mixes* (averages) its peers' into
+// them. The *blob* is the small state that the trainer offers to replicas that join.
 #pragma once
 
 #include <cstdint>
@@ -91,6 +94,7 @@ class Attachment {
   // The transfer in which a joiner waits for the state of options.open_state; 0: none.
   uint64_t StateInvitation() const;
   void ReportRound();
+  // Sends the state and the weights that a joining replica has asked for, if any.
   Status ServeJoiner(const Weights& weights);
   RoundDriver* rounds() const { return participation_.rounds(); }
 
@@ -99,15 +103,15 @@ class Attachment {
   Session session_;
   Participation participation_{&model_, &session_};
   OperatorLink operators_{&participation_, &session_, &model_};
-  uint64_t entry_step_ = 0;
+  uint64_t entry_step_ = 0;         // the step at which it entered the run, for DataSeed
   std::optional<Watches> watches_;  // unless the entry was refused
   std::unique_ptr<Donor> weights_donor_ = std::make_unique<Donor>();
   std::unique_ptr<Donor> state_donor_ = std::make_unique<Donor>();
-  std::string blob_tail_;     // the end of this replica's blob, unless that is empty
-  std::string fetched_blob_;  // of another replica, received by FetchBlob
-  std::vector<std::string> scalar_names_;
+  std::string blob_tail_;                  // the end of this replica's blob, unless that is empty
+  std::string fetched_blob_;               // of another replica, received by FetchBlob
+  std::vector<std::string> scalar_names_;  // given to Report in this session
   weightmesh_totals totals_ = {};
-  weightmesh_streaming next_step_ = {};  // of a global model
+  weightmesh_streaming next_step_ = {};  // with a global model: for the next Step only
 
   // The last consensus, if it has succeeded and the trainer has not replaced the weights since.
   struct Agreed {

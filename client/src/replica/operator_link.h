@@ -45,6 +45,7 @@ class OperatorLink {
  private:
   // Whether the replica is attached to a daemon that takes reports.
   bool CanReport() const;
+  // Whether a stop is in force. One that was answered with a failed write is void.
   bool IsStopped(const steering::Request& request) const;
   // Sends the report if it has changed, or if the present daemon has not had one yet.
   void Send();

@@ -4,7 +4,8 @@
 //
 // Publish and Mix alternate. Between them one round is *pending*: it was published or skipped. Its
 // slot keeps `own` for the mix, x += alpha · (peer - own). From Agree to EndAgreement the rounds
-// belong to an *agreement*: a consensus, in which the replicas average without training.
+// belong to an *agreement*: a consensus, in which the replicas average without training. The
+// *tree* is the series of rounds in it that computes the exact mean (proto/exact_mean.h).
 #pragma once
 
 #include <algorithm>
@@ -119,9 +120,10 @@ class RoundDriver {
   void WriteMixed(uint32_t nth, size_t segment) {
     session_.WriteMixed(nth * mixes_.size() + segment, mixes_[segment]);
   }
-  // In a round of the tree every segment counts. Sets tree_. `*wake` is that of the last wait for a
-  // delivery.
+  // Has damaged segments pulled again, because the tree needs all. Sets tree_. `*wake` is that of
+  // the last wait for a delivery.
   Status PullCorruptAgain(Wake* wake, weightmesh_round* result);
+  // Overwrites the weights with the segments that have arrived, on the way down the tree.
   Status CopyArrived(const Weights& weights);
 
   LocalModel& model_;

@@ -90,7 +90,7 @@ class RoundGuard {
   JumpGuard jump_guard_;
   // By segment: the distance at which this replica took the peer's values after its own jump, or 0.
   std::vector<double> jump_distances_;
-  uint64_t jump_round_ = 0;
+  uint64_t jump_round_ = 0;  // the round to which jump_distances_ belongs
   // What the current round has shown.
   JumpGuard::Finding finding_ = JumpGuard::Finding::kCalm;
   Anomaly anomaly_ = Anomaly::kNone;

@@ -66,7 +66,9 @@ class Transfer {
  private:
   class PartHash;
 
+  // Connects to the daemon, sends the request, and maps window_.
   Status Open();
+  // Does the daemon's tasks until its final reply.
   Status DoTasks();
   // Reads all own parts once, to compute own_manifest_.
   Status ComputeManifest(PartHash* hash);
@@ -78,6 +80,7 @@ class Transfer {
   // Reads the piece that begins at `offset` into piece_.
   Status ReadPiece(uint64_t part, uint64_t offset);
   Status Send(const transfer::Report& report);
+  // Decodes the daemon's final reply. An empty one stands for a violation of the protocol.
   Status StatusOfEnd(const std::string& reply) const;
 
   const std::string socket_path_;
@@ -89,7 +92,7 @@ class Transfer {
   std::vector<transfer::ManifestEntry> own_manifest_;
   std::vector<transfer::ManifestEntry> winner_manifest_;
   std::vector<std::byte> piece_;  // the result of the last read
-  size_t piece_used_ = 0;
+  size_t piece_used_ = 0;         // how many of its bytes have been put into chunks
   uint64_t bytes_wanted_ = 0;
   uint64_t bytes_taken_ = 0;
   Clock::time_point heartbeat_at_;

@@ -77,8 +77,9 @@ class Passes {
                     const std::function<bool(uint32_t segment)>& is_due = {});
 
  private:
-  using Ranges = std::vector<std::pair<uint64_t, uint64_t>>;  // of the flattened model
+  using Ranges = std::vector<std::pair<uint64_t, uint64_t>>;  // [first, end), flattened model
 
+  // Where the piece lies in x. It also adds the piece's range to `touched`.
   update_code::Tile TileOf(const Piece& piece, Ranges* touched) const;
   void Touch(Ranges ranges, bool writes) const;
 

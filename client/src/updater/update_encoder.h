@@ -49,11 +49,14 @@ class UpdateEncoder {
   // Counts the weight decay from now on. Call it when the weights equal the shared model.
   void Restart(const Weights& weights);
 
+  // Sets the flags that are known before the values have been measured.
   Draft Begin(uint32_t segment, const UpdateMonitor::Span& training, Occasion occasion,
               const Weights& weights) const;
   // Also runs the work that is queued in `passes`. With 0 `bits` the updates carry no values.
   Status Encode(const Weights& weights, uint32_t bits, Passes* passes,
                 std::span<Draft> drafts) const;
+  // Sets the flags that depend on the size of each piece's change. An unusual one gets no momentum,
+  // and a large one also gets 32 bits.
   Verdict Classify(Draft* draft) const;
   // Completes `draft.code`, which the caller must then send.
   Summary Finish(const Draft& draft, const Weights& weights);

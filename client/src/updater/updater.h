@@ -114,7 +114,9 @@ class Updater {
                         Progress* progress);
   // The segments that must send an update now, by the Schedule or for the consensus.
   std::vector<uint32_t> TakeDue(Protocol& protocol);
+  // NaN is always an anomaly. A jump that repeats several times is let through.
   Anomaly CheckForAnomaly(uint32_t segment, const UpdateEncoder::Verdict& verdict);
+  // Sets x = g, except in segments that already hold the result of a consensus.
   Status DiscardLocalTraining(Protocol& protocol, Passes* passes);
   // Hands a classified draft to the protocol, and begins the segment's next update.
   void Submit(const Draft& draft, const Weights& weights, Protocol& protocol);

@@ -293,6 +293,7 @@ std::optional<Answer> LocalMember::TryAnswerEnter() {
   if (request_.type == RequestType::kEnter) {
     if (position().has_rank()) return Answer{.text = assignment_.join_info};
     if (auto refusal = assignment_.Refusal(now)) return refusal;
+    // The start does not time out while the others' scripts run.
     if (assignment_.IsRestartable() || assignment_.IsLoading()) others_ran_at_ = now;
     if (std::string notice = assignment_.TakeNotice(now); !notice.empty()) {
       has_reported_awaited_ = true;

@@ -181,6 +181,8 @@ std::optional<Answer> RankAssignment::WhyNoRankIsFree() const {
 // If the machine of rank 0 is lost, nobody would start the next world. The candidate with the best
 // claim then volunteers for rank 0. It keeps its claim while the others restart, and yields only to
 // a better one.
+// Here `host` is the machine whose --nnodes and --nproc-per-node the next world takes. It may be a
+// candidate.
 void RankAssignment::Volunteer(absl::Time now) {
   const MemberPosition* const host = FindHost(own_, membership_);
   if (host == nullptr) return;

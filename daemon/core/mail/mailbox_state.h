@@ -39,7 +39,7 @@ struct MailPeer {
   std::deque<PullRequest> held = {};               // its requests, which wait for a datagram
   Lanes::Reader lane_state = {};                   // for congestion control
   uint32_t reported_round_trip_ms = 0;             // what the trainer was last told
-  bool was_pulled = false;
+  bool was_pulled = false;  // first pulls open connections, and are spaced out
 };
 
 // An open pull or send.
@@ -59,8 +59,8 @@ struct MailTransfer {
     if (node != context->self().node_id) hung->insert(node);
   }
 
-  // A pull has no bytes until its data begins. If the peer goes, `peer` becomes 0, so that the
-  // transfer does not count for a later replica with the same id.
+  // A pull has no bytes until its data begins. If the peer goes, `datagram.peer` becomes 0, so that
+  // the transfer does not count for a later replica with the same id.
   mail::Note datagram;
   NodeId node;
   absl::Time since;

@@ -54,7 +54,7 @@ Bottleneck BlameTrainer(const PacedReplica& culprit, const std::string& evidence
   return BlameMachine(Bottleneck::kSlowTrainer, culprit, "a slow trainer on ", evidence, advice);
 }
 
-// Null if no trainer's own work takes clearly longer than the others'.
+// Null if no trainer's own work takes more than `factor` times the median.
 const PacedReplica* SlowestTrainer(const PacedReplicas& replicas, double factor = kOutlierFactor) {
   const PacedReplica* slowest = Outlier(replicas, OwnStepSeconds, factor);
   const bool matters =

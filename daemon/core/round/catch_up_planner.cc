@@ -88,6 +88,7 @@ std::vector<uint32_t> CatchUpPlanner::DonorsAtOwnSite() const {
   return PreferFast(*run_, std::move(donors));
 }
 
+// Returns the low half of the donor's replica id, or 0 if there is no donor.
 // The hash spreads joiners over the donors. Every kDonorTime of waiting moves on to the next donor.
 uint64_t CatchUpPlanner::ChooseDonor(AttachId attach, absl::Time waits_since) const {
   std::vector<uint32_t> holders;

@@ -59,6 +59,7 @@ class SteeredTrainers {
 
   // Finds or creates the record of the replica's trainer.
   Trainer& Adopt(const LocalReplica& replica);
+  // Keeps a stop from expiring while the trainer waits for its script's next checkpoint.
   void ProlongWaitingStop(const Trainer& trainer);
   void NoteAnswer(uint64_t ticket, LocalReplica* replica, Trainer* trainer);
   TrainerRow RowOf(ReplicaId replica, const Trainer& trainer) const;

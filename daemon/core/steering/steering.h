@@ -82,9 +82,11 @@ class Steering {
   // Whether a reachable trainer of the run is obeying a stop.
   bool IsStopping(const Run& run) const;
   void NoteFailedStops(const std::vector<TrainerRow>& rows);
+  // The runs with a stop order that is not in failed_stops_.
   std::set<std::string> StoppedRuns() const;
   // Applies the orders and evictions to this daemon's trainers, its drain and its job.
   void Follow();
+  // Drains this daemon when it is evicted, and ends that drain when it is admitted.
   void FollowEviction();
   void SpreadToAll();
 

@@ -25,11 +25,13 @@ class CourseTest : public testing::Test {
 
   weightmesh_status Init() { return weightmesh_course_init(&course_, &given_, &options_); }
 
+  // Chooses fixed local steps and fragments instead of "auto".
   void GiveNumbers() {
     given_.local_steps = 100;
     options_.fragments = 10;
   }
 
+  // Creates the planner, and enters the run as one of the replicas that start it.
   void Found() {
     options_.settings = nullptr;
     ASSERT_EQ(Init(), WEIGHTMESH_OK) << weightmesh_message(nullptr);
@@ -107,7 +109,7 @@ class CourseTest : public testing::Test {
   weightmesh_course course_ = {};
   double transfer_seconds_ = 0.1;
   uint64_t warm_up_steps_ = 0;
-  uint64_t run_steps_ = 0;
+  uint64_t run_steps_ = 0;  // 0: the planner is not told the run's length
   uint64_t rounds_ = 0;
   std::string notices_;
 };

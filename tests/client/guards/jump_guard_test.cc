@@ -22,6 +22,9 @@ class JumpGuardTest : public testing::Test {
   using Finding = JumpGuard::Finding;
 
   static constexpr double kJump = 1e8;
+  // In a Repeat, `before` and `since` are measured from the replica's previous weights to the
+  // previous and the present sources, and `difference` from its present weights to the latter.
+  //
   // The sources take steps as long as the replica's own, in other directions.
   static constexpr JumpGuard::Repeat kAllMove = {
       .before = 2 * kJump, .since = 3 * kJump, .difference = 2 * kJump, .largest = 2 * kJump};

@@ -26,20 +26,20 @@ constexpr size_t kTensors = 8;
 // One test case. Each step of the replicas has a common part, and a part of their own.
 struct Scenario {
   SameDataOptions options;
-  double own_share = 1e-6;  // the replica's own part of a step; tiny means the same batches
-  double step = 1e-3;       // the weights have the size 0.1
-  float drift = 0;          // a common step that is the same in all rounds
-  size_t weights = 512;     // in each tensor
-  int idle_rounds = 0;      // first rounds without a move, as in a warm-up
-  size_t noisy_tensors = 0;
+  double own_share = 1e-6;      // the replica's own part of a step; tiny means the same batches
+  double step = 1e-3;           // the weights have the size 0.1
+  float drift = 0;              // a common step that is the same in all rounds
+  size_t weights = 512;         // in each tensor
+  int idle_rounds = 0;          // first rounds without a move, as in a warm-up
+  size_t noisy_tensors = 0;     // tensors whose own_share is 1
   size_t common_tensors = 0;    // tensors whose steps are entirely common
   size_t decaying_tensors = 0;  // tensors that no gradient reaches
   double first_jump = 0;        // the same on both, as when they load a checkpoint
   int own_share_from = 1;       // earlier rounds have only common steps
   bool starts_in_bf16 = false;
   float momentum = 0;
-  int different_rounds = 0;  // first rounds, whose steps have no common part
-  double echo = 0;
+  int different_rounds = 0;     // first rounds, whose steps have no common part
+  double echo = 0;              // the share of the own move that the peer may have averaged in
   bool is_often_ahead = false;  // in every other round, whose steps have no common part
   int rounds = 100;             // at least; the first session always runs to its end
 };

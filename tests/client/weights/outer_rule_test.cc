@@ -28,6 +28,7 @@ constexpr OuterOptions kGiven = {
     .has_begun = true, .local_steps = 30, .rate = 0.55, .momentum = 0.85};
 constexpr OuterOptions kNone = {.has_begun = true, .local_steps = 30, .rate = 1, .momentum = 0};
 
+// With e = w - s, a step is s += rate · e, and x moves to w + lead · e.
 double GainOf(const OuterStep& step) { return step.rate / (step.rate - step.lead); }
 
 // A tensor that an optimizer pulls to `best`, with noise. It has no peers, so the average w is y.
@@ -201,6 +202,7 @@ TEST(OuterRuleTest, MoreLocalStepsAreNoJumpWhateverTheFirstTurnHad) {
 }
 
 // After the change the tensor must stay as near to it as its own noise allows.
+// Only the first `checked` weights are compared.
 void ExpectChangeToStay(const Training::Script& change, size_t checked) {
   for (uint32_t seed = 0; seed < 4 * kSeeds; ++seed) {
     SCOPED_TRACE(seed);

@@ -31,6 +31,7 @@ class StreamingTrainer final : public AttachedTrainer {
   bool has_started() const { return has_started_; }
   bool was_cut_off() const { return was_cut_off_; }
   uint64_t rounds() const { return rounds_; }
+  // How many of the peers' segments it has averaged in, over all rounds.
   uint64_t arrived() const { return arrived_; }
 
   // The daemon's callbacks, from AttachedTrainer.
@@ -47,6 +48,7 @@ class StreamingTrainer final : public AttachedTrainer {
  private:
   void Publish();
   void Mix();
+  // The weight of `segment` in the fragment that round_ syncs.
   double& Weight(uint32_t segment);
   void PostToDaemon(Event event) { node_->Post(absl::ZeroDuration(), std::move(event)); }
 
@@ -57,8 +59,8 @@ class StreamingTrainer final : public AttachedTrainer {
   std::shared_ptr<SimArena> arena_;
   bool has_started_ = false;
   bool was_cut_off_ = false;
-  bool is_in_flight_ = false;
-  bool is_collecting_ = false;
+  bool is_in_flight_ = false;   // round_ is published in slot_, and not yet averaged
+  bool is_collecting_ = false;  // the daemon has been asked for the peers' data of round_
   uint32_t peers_max_ = 0;
   uint32_t slot_ = 0;
   Round round_{};

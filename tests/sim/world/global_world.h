@@ -151,6 +151,8 @@ struct GlobalWorld {
     }
   }
 
+  // With `interleaves`, half a tick of messages arrives whenever the trainer releases the
+  // protocol's lock.
   Unlocked UnlockedOf(Replica& replica) {
     if (!interleaves) return {};
     return [this, &replica, until = now()](const std::function<void()>& work) mutable {
@@ -161,6 +163,7 @@ struct GlobalWorld {
     };
   }
 
+  // One tick of one replica: it receives, trains if a step is due, reduces, and sends.
   void Run(PeerId id, Replica& replica) {
     Protocol& protocol = replica.protocol;
     protocol.SetTime(now());
@@ -302,7 +305,7 @@ struct GlobalWorld {
   const Layout layout;
   const std::vector<uint64_t> sites;  // the replicas take them in turn
   size_t datagram_bytes = 4096;
-  double uplink_delay = 0;
+  double uplink_delay = 0;  // seconds added to each datagram between sites
   uint64_t codes_between_sites = 0;
   std::map<uint32_t, uint64_t> copies;  // counts the copies of segments sent, by bits per weight
   // A joiner's downlink rate; 0: it copies the exact model at once.
@@ -327,6 +330,7 @@ struct GlobalWorld {
   std::function<void(PeerId, std::vector<float>&)> learn = [](PeerId, std::vector<float>& x) {
     for (float& weight : x) ++weight;
   };
+  // A hook for tests. It runs after Updater::Advance, and with `interleaves` also within it.
   std::function<void(PeerId)> advanced = [](PeerId) {};
   std::set<std::pair<PeerId, SyncProblem>> problems;
   uint64_t anomalies = 0;

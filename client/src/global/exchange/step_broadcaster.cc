@@ -40,6 +40,8 @@ void StepBroadcaster::Unsubscribe(PeerId peer) {
   for (const VersionMessage& notice : notices) context_.outbox.Post(peer, notice);
 }
 
+// Serves the peers that get this segment's steps from this replica, and those with an update in
+// `pending`. A `since_epoch` of 0 means that the peer is not subscribed.
 void StepBroadcaster::Broadcast(const StepMessage& step, const PendingUpdates& pending,
                                 Subscribers* subscribers) {
   Membership& membership = context_.membership;

@@ -83,6 +83,8 @@ void DropNonFinite(uint32_t size, Contributions* contributions) {
   });
 }
 
+// Except for a statistic, the mean is over at least options.replicas_min replicas, of which the
+// missing ones count as 0. `global` is the piece's weights in the shared model.
 ClippedMean ComputeClippedMean(const Contributions& contributions, std::span<const float> global,
                                const MeanOptions& options, Scratch* scratch) {
   ClippedMean mean = {.values = scratch->Take(global.size()),

@@ -39,6 +39,7 @@ void CopyScaled(double factor, std::span<const float> from, float* to) {
 
 }  // namespace
 
+// Returns each trained row's offset in `update`, or nothing if too few rows were trained.
 std::vector<size_t> FindTrainedRows(std::span<const float> update, std::span<const float> weights,
                                     const Piece::Rows& grid) {
   const double usual = Rms(update);
@@ -51,6 +52,7 @@ std::vector<size_t> FindTrainedRows(std::span<const float> update, std::span<con
   return rows;
 }
 
+// `rows` holds offsets into `step`. The norm of those rows as a whole is preserved.
 void PreconditionRows(std::span<float> step, std::span<const size_t> rows, size_t width,
                       Scratch* scratch) {
   const double usual = Rms(step);

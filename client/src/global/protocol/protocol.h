@@ -122,9 +122,10 @@ class Protocol {
   // copies for the segments that it lacks.
   void Tick();
   void CheckOwnSpeed();
-  bool MayOwnAgain() const;
   void AdvanceJoin();
   void ChoosePrecision();
+  // Whether g is exact and current, and no consensus is under way.
+  bool MayOwnAgain() const;
   // Sends an empty message, so that all peers learn this replica's new flags.
   void SendHelloToAll();
 
