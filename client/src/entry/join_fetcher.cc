@@ -38,7 +38,7 @@ Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
   if (lineage != 0 && lineage == state_lineage_ && Clock::now() < state_at_ + kStateAgeMax)
     return {};
   state_lineage_ = 0;
-  const auto run = [&](Transfer* transfer) {
+  const auto try_once = [&](Transfer* transfer) {
     Parts parts;
     Status status = OpenState(model_.plan, /*sends=*/false, is_brief, &parts);
     // Without sizes, the trainer has declined to take any state.
@@ -50,7 +50,7 @@ Status JoinFetcher::FetchState(WaitLimit* limit, bool is_brief) {
   };
   return Fetch({.transfer_id = is_brief ? kBriefState : 0,
                 .parts = static_cast<uint32_t>(model_.plan.state_parts)},
-               "waits for the run's state", run, limit);
+               "waits for the run's state", try_once, limit);
 }
 
 // Fetches the model into `stage` in several parts, so that the donor copies only one at a time.
@@ -59,7 +59,7 @@ Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
   Status status;
   for (uint32_t k = 0; status.ok() && k < ranges; ++k) {
     const ParameterRange range = model_.flat->Part(k, ranges);
-    const auto run = [&](Transfer* transfer) {
+    const auto try_once = [&](Transfer* transfer) {
       // PartInto accepts the donor's part only if it has the expected size, and then sets this.
       bool has_come = false;
       Status ended = transfer->Run(PartInto(stage.subspan(range.first, range.count), &has_come));
@@ -68,7 +68,7 @@ Status JoinFetcher::FetchWeights(std::span<float> stage, WaitLimit* limit) {
     status = Fetch({.transfer_id = k, .is_for_weights = 1},
                    "waits for the weights of the other replicas, to join them, part " +
                        std::to_string(k + 1) + " of " + std::to_string(ranges),
-                   run, limit);
+                   try_once, limit);
   }
   return status;
 }
@@ -81,16 +81,18 @@ Status JoinFetcher::Fetch(transfer::Request request, const std::string& waits_fo
   const bool is_state = request.is_for_weights == 0;
   // Exact weights are optional if the rounds carry the whole model, because the quantized ones will
   // do.
-  // streams() is true if the rounds do not carry the whole model.
-  const bool is_optional = !is_state && !model_.plan.streams();
+  const bool rounds_carry_whole_model = !model_.plan.streams();
+  const bool is_optional = !is_state && rounds_carry_whole_model;
   const weightmesh_setback reason = is_optional ? WEIGHTMESH_NO_EXACT_WEIGHTS : WEIGHTMESH_NO_DONOR;
-  // Polled during the transfer. `done` is empty until data arrives. A transfer of state that has
-  // begun survives the end of the session, since the next attempt to join can use its result.
-  const auto ends_wait = [&](const std::string& done) {
-    session_.progress().SetText(waits_for + done);
-    if (!done.empty()) limit->NoteProgress();
+  // Polled during the transfer. `progress_text` is empty until data arrives. A transfer of state
+  // that has begun survives the end of the session, since the next attempt to join can use its
+  // result.
+  const auto ends_wait = [&](const std::string& progress_text) {
+    session_.progress().SetText(waits_for + progress_text);
+    if (!progress_text.empty()) limit->NoteProgress();
     // WasCut says that another thread has ended all waits on purpose.
-    const bool outlasts_session = is_state && !done.empty() && !session_.channel().WasCut();
+    const bool outlasts_session =
+        is_state && !progress_text.empty() && !session_.channel().WasCut();
     return session_.progress().EndsWait() || Clock::now() >= limit->hard_end() ||
            (!outlasts_session && session_.link().IsGone());
   };

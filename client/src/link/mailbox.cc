@@ -57,11 +57,11 @@ Status Mailbox::ReceiveOne(News* news) {
   if (type == attach::MessageType::kArena && descriptors.size() == 1 && window_ == nullptr) {
     return MapHostMemory("mailbox bytes", descriptors[0].get(), request_.window_bytes(), &window_);
   }
-  if (attach::AttachReply end;
-      type == attach::MessageType::kAttachReply && attach::Decode(payload, &end)) {
+  if (attach::AttachReply refusal;
+      type == attach::MessageType::kAttachReply && attach::Decode(payload, &refusal)) {
     const std::string text = "weightmeshd at " + channel_.socket_path() +
-                             " gives the global model no mailbox: " + end.message;
-    return end.code == attach::ReplyCode::kUnavailable ? Alone(text) : Refused(text);
+                             " gives the global model no mailbox: " + refusal.message;
+    return refusal.code == attach::ReplyCode::kUnavailable ? Alone(text) : Refused(text);
   }
   if (type == attach::MessageType::kMailMembership)
     news->membership = mail::Decode<mail::Member>(payload);

@@ -100,17 +100,19 @@ Status ReadOuterOptions(const weightmesh_streaming& settings, OuterOptions* opti
 OuterStep OuterStepFor(const OuterOptions& options, double strength) {
   if (!options.has_begun) return {};
   if (IsGiven(options)) {
-    const double usual = options.local_steps <= kFewSteps ? kMomentumOfFewSteps : kUsualMomentum;
+    const double usual_momentum =
+        options.local_steps <= kFewSteps ? kMomentumOfFewSteps : kUsualMomentum;
     const double rate = options.rate.value_or(kUsualRate);
-    const double momentum = options.momentum.value_or(usual);
+    const double momentum = options.momentum.value_or(usual_momentum);
     return MakeStep(rate, momentum + rate - 1, /*replaces=*/rate != 1 || momentum != 0);
   }
   if (options.local_steps <= 1) return {};
   // With more frequent syncs the rate is lower, so that s trails the weights by equally many steps.
   const auto steps = static_cast<double>(std::min(options.local_steps, kUsualSteps));
   const double rate = 1 - std::pow(1 - kUsualRate, steps / kUsualSteps);
-  const double share = std::min(std::log(steps) / std::log(double{kFewSteps}), 1.0);
-  const double gain = 1 + strength * share * (kUsualRate / (1 - kUsualMomentum) - 1);
+  const double ramp = std::min(std::log(steps) / std::log(double{kFewSteps}), 1.0);
+  constexpr double kFullGain = kUsualRate / (1 - kUsualMomentum);
+  const double gain = 1 + strength * ramp * (kFullGain - 1);
   return MakeStep(rate, rate - rate / gain, /*replaces=*/gain >= kReplacingGainMin);
 }
 

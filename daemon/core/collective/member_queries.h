@@ -47,8 +47,8 @@ inline bool HasLoop(const RemoteMembers& others, Loop loop) {
 // The node ranks that train at the step of `own`, in ascending order. They include `own` itself,
 // and the ranks that have not been heard from yet.
 inline std::vector<uint32_t> TrainingRanks(const MemberPosition& own, const RemoteMembers& others) {
-  std::set<uint32_t> present = others.expected();
-  if (own.has_rank()) present.insert(own.node_rank);
+  std::set<uint32_t> training = others.expected();
+  if (own.has_rank()) training.insert(own.node_rank);
   for (const auto& [id, other] : others.all()) {
     const MemberPosition& theirs = other.position();
     if (!theirs.has_rank() || theirs.generation != own.generation) continue;
@@ -56,9 +56,9 @@ inline std::vector<uint32_t> TrainingRanks(const MemberPosition& own, const Remo
     const bool is_there = other.status.has_finished ? theirs.step >= own.step
                                                     : other.is_present() && !other.status.hangs;
     const bool has_begun = theirs.first_barrier <= std::max(own.passed_barrier, own.first_barrier);
-    if (is_there && has_begun) present.insert(theirs.node_rank);
+    if (is_there && has_begun) training.insert(theirs.node_rank);
   }
-  return {present.begin(), present.end()};
+  return {training.begin(), training.end()};
 }
 
 }  // namespace weightmesh::collective

@@ -97,23 +97,23 @@ std::string Job::Obstacle(const Run& run, const std::vector<ReplicaId>& waiting)
   const bool awaits_untried_launches = context_->now() < waits_since_ + kTrainerAwaited;
   // Look for a trainer of the first machine, and for machines whose trainers are still missing. A
   // daemon without a launcher (machine 0) counts as a first machine.
-  bool has_first_node = launch_.opens && IsOn(run, waiting, context_->self().node_id);
+  bool has_first_machine = launch_.opens && IsOn(run, waiting, context_->self().node_id);
   std::string awaited_address;
   for (const auto& [node, other] : present) {
     if (IsOn(run, waiting, node)) {
-      has_first_node |= other != nullptr && (other->opens || other->machine == 0);
+      has_first_machine |= other != nullptr && (other->opens || other->machine == 0);
     } else if (other == nullptr ||
                (other->trainers > 0 && (other->has_trained || awaits_untried_launches))) {
       awaited_address = context_->mesh().Find(node)->info.control_address;
     } else if (other->opens && other->trainers > 0) {
       // The first machine is there, but its command has brought no trainer, so it only connects the
       // others. That is enough for a new job of several replicas.
-      has_first_node |= !has_begun() && run.config().replicas_min > 1;
+      has_first_machine |= !has_begun() && run.config().replicas_min > 1;
     }
   }
-  if (has_first_node && !has_started_before) return "";
+  if (has_first_machine && !has_started_before) return "";
   const bool is_later_run = has_begun() && !has_started_before;
-  if (!has_first_node && !is_later_run && !HasTrainedWeights(run, waiting)) {
+  if (!has_first_machine && !is_later_run && !HasTrainedWeights(run, waiting)) {
     return "waits for a trainer of the job's first machine, or for one with a checkpoint: a "
            "machine that joins does not begin from untrained weights";
   }
@@ -181,7 +181,7 @@ std::string Job::WhyHopeless() const {
   std::string loss = DescribeLoss();
   if (loss.empty() || record_.ends_at != 0) return "";  // a finished job awaits nobody
   // A daemon whose launch is unknown, or that has no launcher, may be the first machine.
-  const bool has_first_node =
+  const bool has_first_machine =
       (launch_.opens && launch_.trainers > 0) ||
       std::ranges::any_of(Present(), [](const auto& entry) {
         const RemoteLaunch* other = entry.second;
@@ -193,7 +193,7 @@ std::string Job::WhyHopeless() const {
     if (waiting.empty()) continue;
     const size_t may_come = std::max(waiting.size(), TrainersPresent());
     const bool is_later_run = has_begun() && !record_.runs.contains(run->key());
-    const bool may_begin = has_first_node || is_later_run || HasTrainedWeights(*run, waiting);
+    const bool may_begin = has_first_machine || is_later_run || HasTrainedWeights(*run, waiting);
     if (!may_begin || may_come < FoundersNeeded(*run, waiting)) return loss;
   }
   return "";
@@ -203,24 +203,27 @@ std::string Job::WhyHopeless() const {
 // usually means that the machines were given different run ids.
 void Job::WarnOfOtherRuns() {
   const NodeId self = context_->self().node_id;
-  const auto waits = std::ranges::find_if(runs_, [&](const auto& entry) {
+  const auto waiting_entry = std::ranges::find_if(runs_, [&](const auto& entry) {
     const Run& run = *entry.second;
     return AwaitsStart(run) && IsOn(run, context_->ReachableWaiting(run), self);
   });
   const absl::Time now = context_->now();
-  waits_since_ = waits == runs_.end() ? absl::InfiniteFuture() : std::min(waits_since_, now);
+  waits_since_ =
+      waiting_entry == runs_.end() ? absl::InfiniteFuture() : std::min(waits_since_, now);
   if (now < waits_since_ + kWarnsAfter) return;
-  const Run& own = *waits->second;
+  const Run& waiting_run = *waiting_entry->second;
   // The ranks of a sharded replica have a run each, so a machine may rightly be in several runs. A
   // machine that is also in the waiting run is therefore ignored, unless the job has only this one.
-  const bool is_alone = launch_.opens && launch_.replicas == 0;  // a job of one machine
+  const bool is_only_machine = launch_.opens && launch_.replicas == 0;
   for (const auto& [run_id, run] : runs_) {
     const bool has_left_it = run->started() && run->HasMemberOn(self);
-    if (run.get() == &own || run->config().is_transfer || has_left_it) continue;
+    if (run.get() == &waiting_run || run->config().is_transfer || has_left_it) continue;
     for (const auto& [id, member] : run->members()) {
-      if (!context_->IsReachable(member) || (own.HasMemberOn(member.node) && !is_alone)) continue;
-      if (warned_.size() >= kJobRunsMax || !warned_.insert(own.key()).second) return;
-      context_->Warn(absl::StrCat("a trainer here waits in run ", own.run_id(), ", but ",
+      if (!context_->IsReachable(member) ||
+          (waiting_run.HasMemberOn(member.node) && !is_only_machine))
+        continue;
+      if (warned_.size() >= kJobRunsMax || !warned_.insert(waiting_run.key()).second) return;
+      context_->Warn(absl::StrCat("a trainer here waits in run ", waiting_run.run_id(), ", but ",
                                   member.info.name, " is in run ", run_id,
                                   ": give all trainers of the job the same run_id and the same "
                                   "WEIGHTMESH_RUN_ID, or none"));

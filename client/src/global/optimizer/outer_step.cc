@@ -30,17 +30,17 @@ void AlignResets(const Reduction& reduction, size_t k, Contributions* contributi
     return std::pair(each.is_reset(), began_at(each));
   });
   const std::vector<StepMessage>& steps = reduction.last_steps;
-  const uint64_t known_from =
+  const uint64_t history_begins_at =
       (steps.empty() ? reduction.result.version : steps.front().parent).training;
   for (Contribution& each : *contributions) {
-    uint64_t from = began_at(each);
-    if (!each.is_reset() || from < std::min(known_from, began_at(newest))) {
+    uint64_t undo_from = began_at(each);
+    if (!each.is_reset() || undo_from < std::min(history_begins_at, began_at(newest))) {
       each.code = newest.code;
-      from = began_at(newest);
+      undo_from = began_at(newest);
     }
     if (reduction.segment->pieces[k].is_statistic) continue;  // its codes are no differences
     for (const StepMessage& step : steps) {
-      if (step.parent.training >= from)
+      if (step.parent.training >= undo_from)
         each.steps_to_undo.push_back(PiecesOf(*reduction.segment, *step.code)[k]);
     }
   }

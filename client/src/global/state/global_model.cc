@@ -30,8 +30,7 @@
 //   and the trainer erases each entry that it has applied.
 // - `quantized_` lists the segments that have only 8-bit values.
 // - `changed_segments_` lists the segments that TakeChangedSegments returns next, and
-// `has_changed_` keeps
-//   duplicates out of it.
+//   `has_changed_` keeps duplicates out of it.
 #include "client/src/global/state/global_model.h"
 
 #include <cmath>
