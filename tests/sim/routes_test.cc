@@ -58,7 +58,7 @@ class RouteWorld {
       }
       for (size_t k = 0; k < size(); ++k) {
         if (now_ < routes_[k].next_deadline()) continue;
-        With(k, [this](Routes& routes, RouteActions* out) { routes.Tick(now_, out); });
+        RunAndDispatch(k, [this](Routes& routes, RouteActions* out) { routes.Tick(now_, out); });
       }
     }
   }
@@ -92,7 +92,7 @@ class RouteWorld {
     return arrives || random_.Below(2) == 0 ? kHop * (1 + random_.Unit()) : kUnanswered;
   }
 
-  void With(size_t k, const std::function<void(Routes&, RouteActions*)>& step) {
+  void RunAndDispatch(size_t k, const std::function<void(Routes&, RouteActions*)>& step) {
     if (!lives_[k]) return;
     RouteActions actions;
     step(routes_[k], &actions);
@@ -106,7 +106,7 @@ class RouteWorld {
     ++trials;
     const bool arrives = Carries(a, IndexOf(trial.callee), trial.route);
     After(TimeOf(arrives), [=, this] {
-      With(a, [&](Routes& routes, RouteActions* out) {
+      RunAndDispatch(a, [&](Routes& routes, RouteActions* out) {
         routes.TrialEnded(now_, trial.callee, trial.route, arrives, out);
       });
     });
@@ -119,7 +119,7 @@ class RouteWorld {
       After(is_taken ? absl::Seconds(5) : kHop, [=, this] {
         --waits_open;
         routes_[host].GuestStopped(now_, CalleeOf(guest));
-        With(guest, [&](Routes& routes, RouteActions* out) {
+        RunAndDispatch(guest, [&](Routes& routes, RouteActions* out) {
           routes.WaitEnded(CalleeOf(host), is_taken && lives_[host], out);
         });
       });
@@ -127,7 +127,7 @@ class RouteWorld {
   }
 
   void Hint(size_t from, size_t to) {
-    With(to, [&](Routes& routes, RouteActions* out) {
+    RunAndDispatch(to, [&](Routes& routes, RouteActions* out) {
       routes.Hinted(now_, CalleeOf(from), routes_[from].HintsFor(CalleeOf(to)), out);
     });
   }
@@ -138,7 +138,7 @@ class RouteWorld {
     const bool arrives = Carries(a, b, route);
     After(TimeOf(arrives), [=, this] {
       if (arrives) Hint(a, b);
-      With(a, [&](Routes& routes, RouteActions* out) {
+      RunAndDispatch(a, [&](Routes& routes, RouteActions* out) {
         if (arrives) return routes.Answered(CalleeOf(b), route, out);
         held += routes.Failed(now_, CalleeOf(b), route, out) ? 1 : 0;
       });
@@ -168,9 +168,9 @@ std::vector<std::vector<bool>> RandomSites(size_t count, size_t open, CounterRng
   return dials;
 }
 
-void ExpectAllReachEachOther(const RouteWorld& world, size_t first) {
-  for (size_t a = first; a < world.size(); ++a) {
-    for (size_t b = first; b < world.size(); ++b) {
+void ExpectAllReachEachOther(const RouteWorld& world, size_t first_living) {
+  for (size_t a = first_living; a < world.size(); ++a) {
+    for (size_t b = first_living; b < world.size(); ++b) {
       if (a == b) continue;
       ASSERT_NE(world.Working(a, b), nullptr) << a << " to " << b;
       EXPECT_TRUE(world.Carries(a, b, *world.Working(a, b))) << a << " to " << b;

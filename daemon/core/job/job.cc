@@ -36,7 +36,7 @@ constexpr absl::Duration kLingerAfterFailure = absl::Seconds(3);
 constexpr absl::Duration kLostMachineAwaited = absl::Seconds(15);
 
 // Whether the run has started and trains a model. Some runs only serve to copy data.
-bool IsTraining(const Run& run) { return run.started() && !run.config().is_transfer; }
+bool HasStartedTraining(const Run& run) { return run.started() && !run.config().is_transfer; }
 
 // The highest step of the replicas of `run`, or only of those on `node`. For a run that counts no
 // steps it is the newest gossip round.
@@ -52,7 +52,7 @@ uint64_t Progress(const Run& run, NodeId node) {
 uint64_t JobProgress(const RunTable& runs, NodeId node = {}) {
   uint64_t progress = 0;
   for (const auto& [run_id, run] : runs) {
-    if (IsTraining(*run)) progress = std::max(progress, Progress(*run, node));
+    if (HasStartedTraining(*run)) progress = std::max(progress, Progress(*run, node));
   }
   return progress;
 }
@@ -242,7 +242,7 @@ std::map<NodeId, const Job::RemoteLaunch*> Job::Present() const {
 // Records the runs that have started, and whether a replica of this machine has been in one.
 void Job::RecordStartedRuns() {
   for (const auto& [run_id, run] : runs_) {
-    if (!IsTraining(*run)) continue;
+    if (!HasStartedTraining(*run)) continue;
     replicated_.AddStartedRun(run->key());
     if (!record_.has_trained && HasTrainedOn(*run, context_->self().node_id))
       replicated_.MarkTrained();
@@ -253,7 +253,7 @@ void Job::RecordStartedRuns() {
 
 // Whether a reachable replica trains in `run`.
 bool Job::Trains(const Run& run) const {
-  return IsTraining(run) && std::ranges::any_of(run.members(), [this](const auto& member) {
+  return HasStartedTraining(run) && std::ranges::any_of(run.members(), [this](const auto& member) {
            return member.second.info.state != ReplicaState::kJoining &&
                   context_->IsReachable(member.second);
          });

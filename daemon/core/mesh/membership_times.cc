@@ -76,11 +76,11 @@ absl::Duration Membership::RoutineSpacing(absl::Time now) const {
   if (answering_ <= kQuietPeersMin || now < stirred_at_ + kQuietAfterIntervals * interval)
     return SyncSpacing(interval, answering_);
   if (now < watched_until_) return Spread(interval, answering_, kWatchedSyncsPerInterval);
-  const size_t with_datagrams =
+  const size_t intervals_with_datagrams =
       datagram_delay_ > absl::ZeroDuration()
           ? std::min(kDatagramsSlowdown * answering_, kDatagramsSpacingMax)
           : 0;
-  return interval * std::max(answering_, with_datagrams);
+  return interval * std::max(answering_, intervals_with_datagrams);
 }
 
 // The round trip to `peer`, or that of the mesh in general until it has been measured. In a large
@@ -97,13 +97,15 @@ absl::Duration Membership::CallTimeout(NodeId node) const {
   // which may still be busy with the others' handshakes.
   const bool is_new = !peer->round_trip.is_measured() || peer->synced_at < peer->excused_until;
   // After a failed sync the long timeout is over, or a dead peer would always get it.
-  const bool is_first = is_new && !peer->sync_has_failed && peers_not_lost() <= kPatientPeersMax;
+  const bool gets_long_timeout =
+      is_new && !peer->sync_has_failed && peers_not_lost() <= kPatientPeersMax;
   // The peer's measured round trip may be from a time when all was quick, so the present load sets
   // a lower limit.
   const absl::Duration time_under_load =
       std::min(std::max(kBacklogsPerCall * Backlog(), kDatagramDelaysPerCall * datagram_delay_),
                RoundTrip::kTimeoutMax);
-  if (is_first) return std::min(kFirstCallTimeout + time_under_load, RoundTrip::kTimeoutMax);
+  if (gets_long_timeout)
+    return std::min(kFirstCallTimeout + time_under_load, RoundTrip::kTimeoutMax);
   // If messages of the peer still come, but not the answer to the last sync, a queue has filled.
   const absl::Duration overdue = peer->sync_is_unanswered && peer->heard_at > peer->synced_at
                                      ? peer->heard_at - peer->synced_at

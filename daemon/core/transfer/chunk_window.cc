@@ -212,16 +212,16 @@ bool ChunkWindow::TaskEnded(bool is_done) {
 void ChunkWindow::On(const PullRequested& event) {
   const PullRequest& request = event.request;
   const auto chunk = chunks_.find(request.round);
-  const bool is_there = chunk != chunks_.end() && chunk->second.state >= State::kVerified &&
-                        IsFrom(request, chunk->second.neighbors.reader);
+  const bool can_serve = chunk != chunks_.end() && chunk->second.state >= State::kVerified &&
+                         IsFrom(request, chunk->second.neighbors.reader);
   if (request.oldest_round == Round{wire::kChunkAcknowledged}) {
-    if (is_there) chunk->second.neighbors.reader = nullptr;
+    if (can_serve) chunk->second.neighbors.reader = nullptr;
     return Answer(request, wire::Verdict::kGone);  // any final answer ends that pull
   }
-  if (!is_there && held_.size() >= kHeldRequestsMax) return Answer(request, wire::Verdict::kBusy);
+  if (!can_serve && held_.size() >= kHeldRequestsMax) return Answer(request, wire::Verdict::kBusy);
   // The reader has given up any earlier request for this chunk.
   held_.insert_or_assign(request.round, HeldRequest{request, context_->now() + kHoldTime});
-  if (!is_there) Answer(request, wire::Verdict::kWaiting);
+  if (!can_serve) Answer(request, wire::Verdict::kWaiting);
 }
 
 // Sends the chunk if its reader has asked for it. The reader may ask again while a send hangs, so a

@@ -38,23 +38,23 @@ void Network::Send(uint32_t from, uint32_t to, uint64_t bytes, EventQueue::Task 
   bytes_sent_ += bytes;
   VisitLeg(from, to, [&](uint32_t link) { bytes_up_[link] += bytes; });
   VisitLeg(to, from, [&](uint32_t link) { bytes_down_[link] += bytes; });
-  const bool begins = !streams_.contains({from, to});
-  if (begins && bytes == 0) return queue_->After(Distance(from, to), std::move(arrive));
-  if (begins) Advance();
+  const bool is_new_stream = !streams_.contains({from, to});
+  if (is_new_stream && bytes == 0) return queue_->After(Distance(from, to), std::move(arrive));
+  if (is_new_stream) Advance();
   Stream& stream = streams_[{from, to}];
   // A socket buffers about two round trips of data. A control frame (0 bytes) overtakes the data
   // that is queued beyond that, but never another frame.
   const double socket_bytes = 64e3 + 4 * stream.rate * absl::ToDoubleSeconds(Distance(from, to));
   auto place = stream.messages.end();
-  for (double before = stream.bytes_left; bytes == 0 && place - stream.messages.begin() > 1;
+  for (double bytes_ahead = stream.bytes_left; bytes == 0 && place - stream.messages.begin() > 1;
        --place) {
-    before -= std::prev(place)->bytes_left;
-    if (std::prev(place)->bytes_left == 0 || before < socket_bytes) break;
+    bytes_ahead -= std::prev(place)->bytes_left;
+    if (std::prev(place)->bytes_left == 0 || bytes_ahead < socket_bytes) break;
   }
   stream.messages.insert(place,
                          {static_cast<double>(bytes), std::move(arrive), std::move(is_cancelled)});
   stream.bytes_left += static_cast<double>(bytes);
-  if (begins) Schedule();
+  if (is_new_stream) Schedule();
 }
 
 void Network::Drop(uint32_t a, uint32_t b) {
