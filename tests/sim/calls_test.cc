@@ -156,15 +156,15 @@ void ExpectMajorityLosesNothing(uint64_t seed) {
   if (rng.Below(3) == 0) script.local_steps = 4;
   if (rng.Below(4) == 0) script.validation = absl::Seconds(rng.Below(30));
   if (rng.Below(4) == 0) script.writing = absl::Seconds(rng.Below(4));
-  const uint64_t odd = 1 + rng.Below(2);
-  const uint64_t steady = odd + 1 + rng.Below(2);
+  const uint64_t minority = 1 + rng.Below(2);
+  const uint64_t majority = minority + 1 + rng.Below(2);
   CallingJob job(seed);
-  for (uint64_t k = 0; k < steady; ++k) job.Add(script);
+  for (uint64_t k = 0; k < majority; ++k) job.Add(script);
   std::string habits = absl::StrCat("local steps ", script.local_steps, ", validation ",
                                     absl::FormatDuration(script.validation), ", habits");
   // Beside a machine that pauses alone, those that wait for it skip steps, with or without calls.
   bool pauses_alone = false;
-  for (uint64_t k = 0; k < odd; ++k) {
+  for (uint64_t k = 0; k < minority; ++k) {
     const auto deviation = static_cast<Deviation>(rng.Below(kDeviations));
     absl::StrAppend(&habits, " ", deviation);
     pauses_alone |= deviation == kLate ||
@@ -175,7 +175,7 @@ void ExpectMajorityLosesNothing(uint64_t seed) {
   SCOPED_TRACE(habits + "; " + job.Describe());
   ASSERT_TRUE(has_ended);
   ExpectOneModelForEachStep(job);
-  for (uint64_t k = 0; k < steady; ++k) {
+  for (uint64_t k = 0; k < majority; ++k) {
     const CallingTrainer& trainer = job.trainer(k);
     for (const CallReport& call : trainer.calls()) {
       EXPECT_TRUE(call.has_agreed && call.model.step == call.called_at) << call.called_at;

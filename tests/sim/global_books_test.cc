@@ -52,7 +52,7 @@ class Audit {
     for (auto& [id, replica] : world_.replicas) {
       EXPECT_TRUE(replica.x == world_.replicas.begin()->second.x) << id;
       const uint64_t dropped = replica.protocol.context().counts.dropped_updates;
-      EXPECT_EQ(found[id] + dropped, made_[id]) << "updates of replica " << id;
+      EXPECT_EQ(found[id] + dropped, sent_updates_[id]) << "updates of replica " << id;
       EXPECT_EQ(sent_steps_[id], trained_[id] * world_.layout.count()) << id;
       all_dropped += dropped;
     }
@@ -98,7 +98,7 @@ class Audit {
       const Segment& segment = world_.layout.segments[k];
       std::vector<float> values = DecodeSegment(segment, *update->code);
       values.resize(kReplicasMax);
-      ++made_[id];
+      ++sent_updates_[id];
       sent_steps_[id] += update->local_steps;
       // Only the difference from a branch that has lost may hold more than the sender's new steps.
       const bool is_merge = (PiecesOf(segment, *update->code)[0].flags() & kTrusted) != 0;
@@ -121,7 +121,7 @@ class Audit {
     std::map<PeerId, uint32_t> found;
     for (const auto& [step, replicas] : steps) {
       EXPECT_LE(replicas, world_.last_id);
-      const size_t count =
+      const size_t divisor =
           std::max<size_t>(step.tags.size() - std::ranges::count(step.tags, 0, &Tag::count),
                            step.consensus != 0 ? 0 : replicas);
       for (const Tag& tag : step.tags) {
@@ -130,7 +130,7 @@ class Audit {
         const Update& update = updates_.at(NameOf(k, tag));
         found[update.sender] = std::max(found[update.sender] + 1, tag.count);
         for (PeerId i = 0; i < kReplicasMax; ++i)
-          sums[i] += update.values[i] / static_cast<double>(count);
+          sums[i] += update.values[i] / static_cast<double>(divisor);
       }
     }
     CheckMissingUpdates(k, steps);
@@ -190,7 +190,7 @@ class Audit {
   std::map<Name, Update> updates_;
   std::map<PeerId, uint64_t> trained_;     // steps
   std::map<PeerId, uint64_t> sent_steps_;  // summed over the segments
-  std::map<PeerId, uint64_t> made_;        // updates
+  std::map<PeerId, uint64_t> sent_updates_;
 };
 
 TEST(SimGlobalBooks, AfterAnyFaultsEachUpdateIsInTheModelOnceOrCountsAsDropped) {

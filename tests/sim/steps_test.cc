@@ -56,11 +56,13 @@ class Machines {
     StartTrainerOn(k, k, checkpoint, step_time);
   }
   void StartTrainerOn(uint32_t node, uint32_t k, StepModel checkpoint, absl::Duration step_time) {
-    if (checkpoint.step == 0) checkpoint.origin = std::ldexp(1, static_cast<int>(all_.size()));
-    trainers_[k] = all_.emplace_back(std::make_unique<StepTrainer>(
-                                         &sim_.node(node), absl::StrCat("machine ", k), founding_,
-                                         checkpoint, step_time))
-                       .get();
+    if (checkpoint.step == 0)
+      checkpoint.origin = std::ldexp(1, static_cast<int>(ever_started_.size()));
+    trainers_[k] =
+        ever_started_
+            .emplace_back(std::make_unique<StepTrainer>(
+                &sim_.node(node), absl::StrCat("machine ", k), founding_, checkpoint, step_time))
+            .get();
   }
   void StartTrainers() {
     for (uint32_t k = 0; k < size(); ++k) StartTrainer(k);
@@ -123,7 +125,7 @@ class Machines {
       fault_ = absl::StrCat("after ", absl::FormatDuration(sim_.elapsed()), ": ", what);
   }
 
-  std::vector<std::unique_ptr<StepTrainer>> all_;
+  std::vector<std::unique_ptr<StepTrainer>> ever_started_;
   Simulator sim_;
   FoundingRecord founding_;
   std::vector<StepTrainer*> trainers_;
@@ -177,14 +179,15 @@ TEST(Steps, OnlyAPartWithLessThanHalfIsApart) {
     const auto count = static_cast<uint32_t>(2 + seed % 5);
     const uint64_t far = 1 + Hash64({seed, seed}) % ((1U << count) - 2);  // a bit for each machine
     const auto is_far = [far](uint32_t k) { return (far >> k & 1) != 0; };
-    const auto twice = static_cast<uint32_t>(2 * std::popcount(far));
+    const auto twice_far_count = static_cast<uint32_t>(2 * std::popcount(far));
     Machines machines(seed, count, count);
     machines.StartTrainers();
     machines.Run(absl::Seconds(5));
     machines.sim().Part([is_far](uint32_t a, uint32_t b) { return is_far(a) != is_far(b); });
     machines.Run(absl::Seconds(40));
     for (uint32_t k = 0; k < count; ++k) {
-      EXPECT_EQ(machines.trainer(k).is_apart(), is_far(k) ? twice < count : twice > count)
+      EXPECT_EQ(machines.trainer(k).is_apart(),
+                is_far(k) ? twice_far_count < count : twice_far_count > count)
           << "seed " << seed;
     }
     machines.sim().Part(nullptr);

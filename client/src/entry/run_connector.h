@@ -31,7 +31,8 @@ class RunConnector {
       : model_(*model), session_(*session), on_attached_(std::move(on_attached)) {}
 
   // Both may overwrite `weights`, and fill in `attempt` even if they fail. The caller then closes
-  // the session. `joined->blob` is valid until the next Join.
+  // the session. `joined->blob`, the data that a running trainer has left for joiners, is valid
+  // until the next Join.
   Status Found(const Weights& weights, WaitLimit limit, EntryAttempt* attempt,
                weightmesh_joined* joined);
   Status Join(AttachPlan plan, const Weights& weights, WaitLimit limit, EntryAttempt* attempt,

@@ -92,7 +92,7 @@ class JumpGuard {
   }
 
   // Notes a far segment that is skipped. Its source has published it in `round`.
-  void SeeFarSource(uint64_t round) { newest_far_ = std::max(newest_far_, round); }
+  void SeeFarSource(uint64_t round) { newest_far_round_ = std::max(newest_far_round_, round); }
 
   // What a round has shown: nothing far, a jump of this replica, or a far source that it has
   // skipped.
@@ -104,11 +104,11 @@ class JumpGuard {
     // series.
     if (finding == Finding::kOtherIsFar) {
       // A slow source may deliver the same weights in several rounds, and those count only once.
-      if (newest_far_ == 0 || counted_far_ < newest_far_) ++far_rounds_;
-      if (newest_far_ != 0) counted_far_ = newest_far_;
+      if (newest_far_round_ == 0 || counted_far_round_ < newest_far_round_) ++far_rounds_;
+      if (newest_far_round_ != 0) counted_far_round_ = newest_far_round_;
     } else if (finding == Finding::kOwnJump || largest > 0) {
       far_rounds_ = 0;
-      newest_far_ = counted_far_ = 0;
+      newest_far_round_ = counted_far_round_ = 0;
     }
     if (finding == Finding::kOwnJump) {
       quarantine_rounds_ = kRoundsKeptOut;
@@ -149,9 +149,9 @@ class JumpGuard {
   double stride_ = 1;          // the longest since a difference was accepted
   bool has_measured_ = false;  // a difference was accepted since BeginRound
   uint32_t rounds_seen_ = 0;
-  uint32_t far_rounds_ = 0;   // rounds in which another replica was far
-  uint64_t newest_far_ = 0;   // the newest round given to SeeFarSource; 0: none
-  uint64_t counted_far_ = 0;  // the same, when far_rounds_ last grew
+  uint32_t far_rounds_ = 0;         // rounds in which another replica was far
+  uint64_t newest_far_round_ = 0;   // the newest round given to SeeFarSource; 0: none
+  uint64_t counted_far_round_ = 0;  // the same, when far_rounds_ last grew
   uint32_t quarantine_rounds_ = 0;
   uint32_t alike_rounds_ = 0;  // evidence that the sources move as far as this replica
 };

@@ -76,12 +76,12 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledSync& sync, d
   const std::span<float> path = row(1);   // reuses that row for the sum of the earlier moves
   std::ranges::fill(path, 0.0f);
   for (size_t k = 2; k < kRows; k += 2) AddMultiple(1, row(k), path);
-  const float move = SquaredLength(noise);
-  const float lengths = std::sqrt(move) * std::sqrt(SquaredLength(path));
+  const float move_squared = SquaredLength(noise);
+  const float lengths = std::sqrt(move_squared) * std::sqrt(SquaredLength(path));
   const bool keeps_direction = InnerProduct(noise, path) > kOnwardCosineMin * lengths;
 
   // Projects each earlier row out of the later ones and out of the move.
-  float innovation = move;  // the squared residual after the previous move alone
+  float residual_after_last_move = move_squared;
   for (size_t k = 2; k < kRows; ++k) {
     const float squared = SquaredLength(row(k));
     if (!std::isnormal(squared)) continue;
@@ -89,11 +89,11 @@ std::optional<SharedNoise::Estimate> SharedNoise::See(const SampledSync& sync, d
       AddMultiple(-InnerProduct(row(k), row(later)) / squared, row(k), row(later));
     }
     AddMultiple(-InnerProduct(row(k), noise) / squared, row(k), noise);
-    if (k == 2) innovation = SquaredLength(noise);
+    if (k == 2) residual_after_last_move = SquaredLength(noise);
   }
   const float residual = SquaredLength(noise);
-  const bool has_noise =
-      residual > kUnpredictedShareMin * innovation && residual > kResidualShareMin * move;
+  const bool has_noise = residual > kUnpredictedShareMin * residual_after_last_move &&
+                         residual > kResidualShareMin * move_squared;
   if (!has_noise) return Estimate{};
   const double share = 1 + InnerProduct(noise, sync.pulls) / (alpha * residual);
   return std::isfinite(share)

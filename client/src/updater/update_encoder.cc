@@ -49,13 +49,13 @@ UpdateEncoder::Draft UpdateEncoder::Begin(uint32_t segment, const UpdateMonitor:
   for (size_t k = 0; k < pieces.size(); ++k) {
     const Piece& piece = pieces[k];
     // The change comes from a load or a healed network partition, and not from the optimizer.
-    const bool is_set = loads_.Holds(piece) || occasion.is_merge;
+    const bool is_load_or_merge = loads_.Holds(piece) || occasion.is_merge;
     const auto [low, high] = monitor_.BoundsOf(piece.number);
     const bool is_clamped = low != -INFINITY || high != INFINITY;
     uint8_t flags = 0;
     // IsTrained is false for buffers and frozen tensors.
-    if (is_set || !IsTrained(piece, weights)) flags |= kPlain | kTrusted;
-    if (is_set && !monitor_.is_calibrated()) flags |= kExact;
+    if (is_load_or_merge || !IsTrained(piece, weights)) flags |= kPlain | kTrusted;
+    if (is_load_or_merge && !monitor_.is_calibrated()) flags |= kExact;
     // Quantization would take weights that the script clamps beyond their bounds.
     if (occasion.is_consensus && is_clamped) flags |= kExact;
     if (loads_.IsReset(piece)) flags |= kReset;
@@ -76,11 +76,11 @@ Status UpdateEncoder::Encode(const Weights& weights, uint32_t bits, Passes* pass
       draft.code = std::make_shared<Code>();
       const uint8_t* flags = draft.flags.data();
       for (const Piece& piece : layout_.segments[draft.segment].pieces) {
-        const double decay =
+        const double new_decay =
             weights.decay != nullptr ? weights.decay[piece.tensor] - decays_[piece.number] : 0;
-        const bool is_plausible = decay > 0 && decay <= kDecayShareMax;
+        const bool is_plausible = new_decay > 0 && new_decay <= kDecayShareMax;
         AddPiece(piece, BitsOfPiece(*flags++, bits), /*flags=*/0,
-                 is_plausible ? static_cast<float>(decay) : 0, draft.code.get());
+                 is_plausible ? static_cast<float>(new_decay) : 0, draft.code.get());
       }
       passes->Encode(draft.segment, draft.code.get());
     }

@@ -73,6 +73,7 @@ class UpdateQueue {
     bool is_in_window = false;
   };
 
+  // free_at + interval. First updates are instead spread over one interval, by segment number.
   double DueAt(uint32_t segment, double interval) const;
   // These two add the segment to the indexes below with 1, and remove it with -1.
   void CountTimes(uint32_t segment, int change);

@@ -135,7 +135,7 @@ bool ReliableSender::Send(const Address& address, Channel& channel, const Member
 void ReliableSender::Ended(uint64_t call, bool has_arrived) {
   const auto ended = calls_.extract(call);
   if (ended.empty()) return;
-  const auto& [message, number, bytes, sent_at] = ended.mapped();
+  const auto& [message, channel_number, bytes, sent_at] = ended.mapped();
   const NodeId node = message->meant_for;
   const absl::Duration delay = context_->now() - sent_at;
   if (bytes != 0) {
@@ -145,7 +145,7 @@ void ReliableSender::Ended(uint64_t call, bool has_arrived) {
   }
   const auto found = channels_.find({node, message->to});
   // The channel may have been closed or reopened since, which has discarded its notes.
-  if (found == channels_.end() || found->second.number != number) return;
+  if (found == channels_.end() || found->second.number != channel_number) return;
   Channel& channel = found->second;
   WEIGHTMESH_INVARIANT(channel.calls >= 1 && channel.calls <= kChannelCallsMax);
   --channel.calls;

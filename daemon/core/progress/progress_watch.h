@@ -68,6 +68,7 @@ class ProgressWatch {
   void SampleWaits(AttachId attach, const LocalReplica& replica);
   // Writes the replica's Pace into its entry.
   void Measure(const LocalReplica& replica, const Meters& meters);
+  // Writes the best outbound rate into `pace`, and any daemon whose link is by far the slowest.
   void CompareLinks(const Run& run, Pace* pace);
   // Adds the run's present loss, bottlenecks and lost machines to its History.
   void AddToHistory(const Run& run);

@@ -100,7 +100,7 @@ RunProgress ProgressWatch::Describe(const Run& run) const {
 RunPhase ProgressWatch::PhaseOf(const Run& run) const {
   if (!run.started()) return RunPhase::kWaiting;
   if (context_.HasReachableMember(run)) return RunPhase::kTraining;
-  const Member* last = nullptr;  // the furthest of those that have left cleanly
+  const Member* furthest_clean_exit = nullptr;
   bool has_lost_replicas = false;
   const auto step_of = [&run](const Member& member) { return StepReachedBy(run, member.info); };
   for (const auto& [replica, member] : run.members()) {
@@ -108,11 +108,15 @@ RunPhase ProgressWatch::PhaseOf(const Run& run) const {
     if (steering_.RowOf(member).value_or(TrainerRow{}).has_stopped) return RunPhase::kStopped;
     const bool is_lost = member.info.state != ReplicaState::kLeft || member.info.pace.has_failed;
     has_lost_replicas |= is_lost;
-    if (!is_lost && (last == nullptr || step_of(member) > step_of(*last))) last = &member;
+    if (!is_lost &&
+        (furthest_clean_exit == nullptr || step_of(member) > step_of(*furthest_clean_exit)))
+      furthest_clean_exit = &member;
   }
-  if (last == nullptr) return RunPhase::kCrashed;
-  const uint64_t last_step = steering_.RowOf(*last).value_or(TrainerRow{}).status.run_steps;
-  if (last_step != 0 && step_of(*last) >= last_step) return RunPhase::kFinished;
+  if (furthest_clean_exit == nullptr) return RunPhase::kCrashed;
+  const uint64_t planned_steps =
+      steering_.RowOf(*furthest_clean_exit).value_or(TrainerRow{}).status.run_steps;
+  if (planned_steps != 0 && step_of(*furthest_clean_exit) >= planned_steps)
+    return RunPhase::kFinished;
   // If the run went on after the last clean exit, its last replicas have died. Their own reports
   // may be old, so the run's newest round is compared instead.
   const auto ends_with_run = [&run](const auto& each) {
@@ -123,7 +127,7 @@ RunPhase ProgressWatch::PhaseOf(const Run& run) const {
   };
   if (has_lost_replicas && !std::ranges::any_of(run.members(), ends_with_run))
     return RunPhase::kCrashed;
-  return last_step != 0 ? RunPhase::kStopped : RunPhase::kFinished;
+  return planned_steps != 0 ? RunPhase::kStopped : RunPhase::kFinished;
 }
 
 // A unique name for each machine of the run: its host name, or its address if that name is missing

@@ -44,7 +44,7 @@ void LocalReplica::UpdateTrainer() {
   // In lockstep a replica takes every round, unless it was left behind. In the other modes it jumps
   // to the run's newest round, because nobody keeps the weights of older ones.
   const bool jumps_to_newest = !lockstep || sink_->left_behind() || joining;
-  // Otherwise the trainer overlaps the exchange with its steps, and waits only briefly for weights.
+  // A trainer that overlaps the exchange with its steps waits only briefly for weights.
   const bool waits_for_all = lockstep || joining || agreement_.is_wanted();
   UpdatePage page = page_;
   page.next_round =

@@ -68,7 +68,7 @@ class TransferTrainer {
 
   void On(const Action& action) {
     if (const auto* assigned = std::get_if<AssignTask>(&action)) {
-      if (!hangs_) Do(assigned->task);
+      if (!hangs_) SendOrReceiveChunk(assigned->task);
       return;
     }
     Require(!end_.has_value(), "a transfer ends once");
@@ -79,7 +79,7 @@ class TransferTrainer {
             "success means all bytes");
   }
 
-  void Do(const transfer::Task& task) {
+  void SendOrReceiveChunk(const transfer::Task& task) {
     SimArena::InboxBuffer& slot = window_->window.at(task.slot);
     const bool is_arrival = task.arrival != 0;
     if (!is_arrival) slot = {ChunkOf(own_, task)};
@@ -89,8 +89,8 @@ class TransferTrainer {
     Require(slot.blocks == ChunkOf(winner_, task), "a slot holds the winner's chunk");
     arrivals_ += is_arrival ? 1 : 0;
     node_.Post(kDelay, TransferReported{attach_, {Kind::kDone}});
-    if (task.part == 0) return Compare();
-    transfer::Task& last = is_arrival ? last_taken_ : last_read_;
+    if (task.part == 0) return CompareWithManifest();
+    transfer::Task& last = is_arrival ? last_received_ : last_sent_;
     Require(task.part >= last.part &&
                 task.offset == (task.part == last.part ? last.offset + last.bytes : 0),
             "each byte passes once, in order");
@@ -98,7 +98,7 @@ class TransferTrainer {
     (is_arrival ? bytes_taken_ : bytes_read_) += task.bytes;
   }
 
-  void Compare() {
+  void CompareWithManifest() {
     has_compared_ = true;
     std::vector<uint64_t> sizes;
     for (uint32_t part = 1; part <= own_.size(); ++part) {
@@ -117,8 +117,8 @@ class TransferTrainer {
   std::shared_ptr<SimArena> window_;
   AttachId attach_{};
   std::optional<EndTransfer> end_;
-  transfer::Task last_read_;
-  transfer::Task last_taken_;
+  transfer::Task last_sent_;
+  transfer::Task last_received_;
   uint64_t arrivals_ = 0;
   uint64_t bytes_read_ = 0;
   uint64_t bytes_taken_ = 0;
