@@ -15,8 +15,9 @@ _USER = re.compile(r"(?<=://)(?:[^/\s]*:[^?\s]*|[^/\s]*)@")
 # A URL up to its "?", as group 1, and then its query.
 _QUERY = re.compile(r"(://[^?\s]*\?)[^\s'\"]+")
 # Options such as --hub_token and wandb.api_key, but not --pad_token or --text_key.
+_SECRET_KINDS = "access|api|auth|hf|hub|huggingface|openai|secret|wandb"
 _SECRET_OPTION = re.compile(
-    r"(password|secret|(^-+|\.)token|(access|api|auth|hf|hub|secret|wandb)[-_.]?(token|key))$", re.I
+    rf"(password|secret|(^-*|\.)token|({_SECRET_KINDS})[-_.]?(token|key))$", re.IGNORECASE
 )
 
 
