@@ -99,6 +99,14 @@ class Flags(unittest.TestCase):
         requests = [self.request("accelerate launch --main_process_port 31 a.py") for _ in "ab"]
         self.assertEqual([each.is_first for each in requests], [True, False])
 
+    def test_the_scheduler_and_our_own_flags_outrank_the_file_of_accelerate(self):
+        for backend in "static", "c10d":
+            self.write_config("default_config.yaml", ACCELERATE_CONFIG.replace("static", backend))
+            task = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "3", "SLURM_PROCID": "2"}
+            self.assertEqual(self.request("accelerate launch a.py", **task).ddp.node_rank, 2)
+            own = self.request("--node-rank 1 --master-addr b --master-port 5 accelerate launch a")
+            self.assertEqual(list(map(str, own.members)), ["b:5"])
+
     def test_the_printed_line_does_not_repeat_the_first_machines_rank(self):
         joiner = self.request("--join a torchrun --nnodes 3 --node-rank 0 a.py")
         self.assertEqual((joiner.replicas, joiner.ddp.node_rank), (None, None))

@@ -234,7 +234,9 @@ def parse(arguments: Sequence[str], version: str) -> argparse.Namespace:
     if options.action == "run" and options.ddp:
         # The command may itself be `torchrun --nnodes 2 ...`. Parse again with its flags in front
         # of the user's own, which then win.
-        inner = inner_flags.find(read_command(options), bool(options.join))
+        inner = inner_flags.find(
+            read_command(options), bool(options.join), has_master_addr=bool(options.master_addr)
+        )
         return parser.parse_args(["run", *inner, *arguments[1:]])
     return options
 

@@ -30,10 +30,11 @@ _TORCHRUN_NAME_OF = {
 _YAML_SETTING = re.compile(r"""^(\w+): +["']?([^\s"'#]+)""", re.MULTILINE)
 
 
-def find(command: Sequence[str], has_join: bool) -> list[str]:
+def find(command: Sequence[str], has_join: bool, has_master_addr: bool) -> list[str]:
     """Returns flags such as "--nnodes=2", or none for a command without a known launcher.
 
     The rendezvous flags are dropped if the job has one machine, or if --join names another address.
+    `has_master_addr` says that weightmesh has got that flag itself, which then wins.
     """
     words = [*map(os.path.basename, command[:1]), *command[1:]]
     if words and words[0].startswith("python"):
@@ -46,6 +47,8 @@ def find(command: Sequence[str], has_join: bool) -> list[str]:
     settings = _read_flags(words[len(head) :])
     if head in _ACCELERATE:
         settings = _translate_accelerate(settings)
+    if has_master_addr:
+        settings.pop("rdzv_endpoint", None)
     needs_rendezvous = settings.get("nnodes", "1") not in ("1", "1:1") and not has_join
     wanted = _OF_MACHINE + _OF_RENDEZVOUS if needs_rendezvous else _OF_MACHINE
     return [f"--{name.replace('_', '-')}={settings[name]}" for name in wanted if name in settings]
@@ -67,12 +70,12 @@ def _translate_accelerate(flags: dict[str, str]) -> dict[str, str]:
     """Completes accelerate's flags from its configuration file, and gives them torchrun's names."""
     given = {**_read_config(flags.get("config_file")), **flags}
     settings = {_TORCHRUN_NAME_OF.get(name, name): value for name, value in given.items()}
-    # A dynamic rendezvous assigns the ranks, so all machines may have a file that says rank 0.
-    if settings.get("rdzv_backend", "static") != "static" and "machine_rank" not in flags:
-        settings.pop("node_rank", None)
+    # All machines may have a file that says rank 0, if a scheduler or the rendezvous assigns ranks.
+    if "machine_rank" not in flags and settings.get("node_rank") == "0":
+        del settings["node_rank"]
+    if settings.get("rdzv_backend", "static") != "static" and "master_addr" in settings:
         parts = [settings.pop(name) for name in ("master_addr", "master_port") if name in settings]
-        if parts:
-            settings["rdzv_endpoint"] = ":".join(parts)
+        settings["rdzv_endpoint"] = ":".join(parts)
     return settings
 
 
