@@ -28,6 +28,9 @@ class LinkLoadMeter {
   // Call it several times a second, with the state of the sends to all other daemons of the run.
   // `is_waiting`: the trainer now waits for other machines.
   void Sample(absl::Time now, bool is_waiting, const std::map<NodeId, collective::Sends>& sends);
+  // Returns the share of all time in which any link is busy. After some seconds of waiting it adds
+  // the fastest link's rate and the busiest link's share of the waits. Its `slow_node` names that
+  // link's peer if both thresholds above are met, and is otherwise 0.
   LinkLoad Read() const;
 
  private:
@@ -49,7 +52,8 @@ class LinkLoadMeter {
   std::map<NodeId, Link> links_;
   std::optional<absl::Time> sampled_at_;
   WaitSum waited_seconds_;
-  // These two cover all time, and older samples count less.
+  // All recent time, also outside waits, and the part of it in which any link was busy. Their
+  // quotient shows whether the links can explain rare syncs. Samples fade within seconds.
   double seconds_ = 0;
   double busy_seconds_ = 0;
 };

@@ -5,7 +5,12 @@ others *estimate* the results of collectives without it. Where that is impossibl
 must save the model to the file RESCUED and fail.
 
 The script "lasts" trains until the file `end` exists. Every fifth step it all-reduces 10**RANK, and
-records the result as the note "sum". So 11 is the exact sum of two ranks.
+records the result as the note "sum". So 11 is the exact sum of two ranks. It resumes from
+own.pt if that exists. "broadcasts" also broadcasts from rank 0. In "dies_in_last_save", rank 0
+exits with the code 9 in place of its final save.
+
+The notes "begun" and "last" are digests of the first and the final weights, and saved(path) is that
+of a file. `assert_equal_on` returns the values that the ranks have noted.
 """
 
 import os
@@ -33,7 +38,8 @@ class Faults(DdpTest):
         first.process.terminate()
         self.assertEqual((first.wait(), second.wait()), (128 + signal.SIGTERM, 1))
         self.assertRegex(second.errors(), error)
-        # Only rank 0 has seen the first input, so the file must hold the lost machine's training.
+        # Only rank k learns to map row k of these inputs to (-1) ** k. So the first output shows
+        # that the file holds the lost machine's training.
         net = new_net(ranks=2)
         net.load_state_dict(torch.load(self.folder / "disk1" / RESCUED))
         outputs = net(3 * torch.eye(2)).flatten()

@@ -42,7 +42,10 @@ def find_start(
     models: Models,
     files: ScriptFiles,
 ) -> RunStart:
-    """All ranks call it together, and follow the files of the lowest one in the present world()."""
+    """All ranks call it together, and follow the files of the lowest one in the present world().
+
+    For a script's own loop it also sets `agent.saved_step`, the step of the newest checkpoint.
+    """
     point = ResumePoint(loop.step())
     length = agent.plan.steps or loop.length()
     is_first_run = agent.run_count == 0
@@ -56,8 +59,10 @@ def find_start(
     step = point.loop_step
     may_restart = int(os.environ["TORCHELASTIC_MAX_RESTARTS"]) > 0
     if is_first_run and not loop.is_framework:
-        step = agent.saved_step = world().on_first(lambda: _resumed_step(agent, files, point))
-        # We have restarted a script that cannot resume. Further restarts would not help.
+        step = world().on_first(lambda: _resumed_step(agent, files, point))
+        agent.saved_step = step
+        # We have restarted the script so that it resumes from `expected_step`, but it cannot. It
+        # would overwrite that checkpoint, so a copy is kept. Further restarts would not help.
         if files.info.expected_step and not step:
             world().on_first(files.keep_unread_checkpoint)
             may_restart = False
@@ -88,7 +93,10 @@ def _trained_steps(point: ResumePoint) -> int:
 
 
 def _warn_of_lost_regime(files: ScriptFiles, has_trained: bool) -> None:
-    """Tells the user if the outer optimizer may no longer treat a pretraining as one."""
+    """Tells the user if the outer optimizer may no longer treat a pretraining as one.
+
+    That choice is the run's *regime*. Only fresh weights or a checkpoint's record reveal it.
+    """
     if os.environ.get(_regime.VARIABLE):
         return
     if has_trained:

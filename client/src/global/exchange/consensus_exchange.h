@@ -1,6 +1,6 @@
 // ConsensusExchange: this replica's part in a *consensus*, which is an exact average of all
 // replicas' weights. Afterwards all members have bitwise equal weights. A script asks for one
-// before it saves or evaluates. This class has no clock or I/O.
+// before it saves or evaluates. This class gets its time, peers and outbox from a Context.
 //
 // Background: with local_steps="auto", every replica keeps a copy of one *global model*, which is
 // split into *segments*. A replica sends its *update* of a segment (its own weights minus the
@@ -11,8 +11,11 @@
 // 1. Each member sends one update of every segment, and the owner waits for all of them.
 // 2. The segment's values after that outer step are its *result*, and replace the trainer's
 //    weights.
-// 3. A member with all results sends the others a *vote*, which is a digest of those results.
-// 4. The consensus succeeds only if all digests are equal. So it stays correct if owners change.
+// 3. Each member sends the others *votes*. The first has no digest, and only says that it takes
+//    part. Once it has all results, it sends their digest: the sum of their version ids, which
+//    hash each segment's history. If it leaves before that, it votes that it has given up.
+// 4. The consensus succeeds only if all digests are equal, so it stays correct if owners change.
+//    It fails if a member gives up, is lost before its digest, or sends no first vote in time.
 #pragma once
 
 #include <cstdint>
@@ -74,14 +77,16 @@ class ConsensusExchange {
   uint32_t members_ = 0;
   std::set<uint32_t> missing_;
   std::map<uint32_t, SharedCode> results_;
-  std::set<uint32_t> moved_;  // the segments that have got a new version during this consensus
-  uint64_t sum_ = 0;          // of the results' Version::id
-  uint64_t digest_ = 0;       // 0: results are missing; kGivenUp: it left without them; else odd
-  Vote earlier_;  // the vote of the previous consensus, which a member may still ask for
+  // The segments that have changed during this consensus. Votes carry their number as a sign of
+  // progress, because the others wait for a slow member only while that rises.
+  std::set<uint32_t> moved_;
+  uint64_t sum_ = 0;     // of the results' version ids
+  uint64_t digest_ = 0;  // 0: results are missing; 2: it has given up; a real one is odd
+  Vote earlier_;         // the vote of the previous consensus, which a member may still ask for
   std::map<PeerId, uint64_t> votes_;     // each member's digest; 0 while it has none
-  std::map<PeerId, uint64_t> progress_;  // each member's last VoteMessage::progress
+  std::map<PeerId, uint64_t> progress_;  // the highest progress in each member's votes
   std::map<PeerId, Vote> early_;         // votes for a consensus that has not begun here yet
-  double began_at_ = 0;                  // Context::now at Begin, in seconds
+  double began_at_ = 0;                  // in seconds; the timeout for first votes counts from here
   double repeated_at_ = 0;  // when it last announced its vote or asked for the missing ones
 };
 
