@@ -237,7 +237,8 @@ class Voter:
             self.on_proposals({rank: each.proposal for rank, each in votes.items()}, next_step)
             obstacle = self._act_on(key, votes, request)
         if request is not None and request.access == Access.HINT:
-            if any(each.expects_save and each.site == request.site.id for each in votes.values()):
+            saving_sites = {each.site for each in votes.values() if each.expects_save}
+            if request.site.id in saving_sites:
                 self._patterns.on_expected_save(request.site.frames)
         # A vote for another step says nothing about this rank's own request. Only the requesters
         # have a `site`.

@@ -6,8 +6,8 @@ job it prints a few lines on each run, and then a table of the machines.
 
 - A *run* is the training of one model, and a *replica* is one copy of that model.
 - A *trainer* is the process that trains a replica, and a *node* is one machine's daemon.
-- With local_steps="auto", each replica *owns* a slice of the global model. It applies the updates that
-  all replicas send for that slice. The messages call the slice `global_part`.
+- With local_steps="auto", each replica *owns* a slice of the global model. It applies the updates
+  that all replicas send for that slice. The messages call the slice `global_part`.
 """
 
 from __future__ import annotations
