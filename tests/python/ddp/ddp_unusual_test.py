@@ -6,6 +6,7 @@ the machines' weights before a script evaluates or saves. A *backup* is a copy o
 the script restores later, which must not undo such an average.
 """
 
+import errno
 import sys
 import unittest
 from unittest import mock
@@ -14,7 +15,7 @@ import torch
 from ddp.ddp_jobs import PLAIN, RESCUED, DdpTest
 from ddp.differential.installed import HAS_DISTRIBUTED_CHECKPOINT
 
-from weightmesh.ddp import backups
+from weightmesh.ddp import backups, rescue_file
 from weightmesh.ddp.module_sync import Fingerprint
 
 UNUSUAL = PLAIN.with_name("unusual_scripts.py")
@@ -49,6 +50,19 @@ class Unusual(DdpTest):
                 kept.before_average(None)
                 kept.redo_average(None)
         warn.assert_called_once()
+
+    def test_an_emergency_file_that_fills_the_disk_fails_with_the_true_cause(self):
+        def write(draft, data):
+            if len(data) > 1000:
+                raise OSError(errno.ENOSPC, "No space left")
+            return len(data)
+
+        self.enterContext(mock.patch.object(rescue_file.Draft, "write", write))
+        self.enterContext(mock.patch.object(rescue_file, "local_folders", lambda: [self.folder]))
+        file = rescue_file.RescueFile(self.folder / RESCUED)
+        with self.assertRaisesRegex(RuntimeError, "No space left"):
+            file.write({"weight": torch.ones(9999)}, 1, rescue_file.Cancellation())
+        self.assertFalse((self.folder / RESCUED).exists())
 
     def test_a_save_without_an_average_is_reported(self):
         names = "saves_an_early_copy", "saves_on_a_thread", "waits_for_a_file"

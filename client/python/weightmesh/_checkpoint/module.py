@@ -15,19 +15,18 @@ weights that the file leaves out.
 from __future__ import annotations
 
 import collections
-import contextlib
 import io
 import pickle
 import threading
 import types
 import zipfile
-from typing import IO, Any, Hashable, Mapping, cast
+from typing import IO, Any, Hashable, Mapping
 
 import torch
 
 from .._model.entries import with_versions
 from .._state.values import tensors_in
-from .cancellation import Cancelled
+from . import torch_writer
 from .contents import Contents
 from .entries import Checkpoint, foreign
 from .files import ZipCheckpoint
@@ -53,21 +52,6 @@ _TENSOR_PARTS = {
     ("torch.storage", "UntypedStorage"),
 }
 _safe_globals_lock = threading.Lock()  # PyTorch has one list for the process
-_dumping: set[int] = set()  # the threads that write a checkpoint
-_TAG_PRIORITY = -7473  # before PyTorch's own, and unlike that of any other package
-
-
-def _tag_device(_storage: object) -> str | None:
-    """Labels all storages as "cpu" while this thread writes a checkpoint.
-
-    torch.save then still fetches one tensor at a time from the GPU, but the file can be opened on a
-    machine without one.
-    """
-    return "cpu" if threading.get_ident() in _dumping else None
-
-
-with contextlib.suppress(TypeError):  # a reloaded module has the priority of its first import
-    torch.serialization.register_package(_TAG_PRIORITY, _tag_device, lambda *_: None)
 
 
 class ModuleFile(ZipCheckpoint):
@@ -91,22 +75,7 @@ class ModuleFile(ZipCheckpoint):
         return {**entries, "model": with_versions(entries["model"], self._module)}
 
     def _dump(self, entries: dict[str, Any], file: IO[bytes]) -> None:
-        """Calls torch.save with checksums turned on, and all tensors labelled as on the CPU."""
-        _dumping.add(threading.get_ident())
-        # A program can turn the checksums off for all of its files, from PyTorch 2.6 on.
-        lacks_checksums = not getattr(torch.serialization, "get_crc32_options", lambda: True)()
-        if lacks_checksums:
-            torch.serialization.set_crc32_options(True)
-        writer = _DeferredErrorWriter(file)
-        try:
-            torch.save(entries, cast(IO[bytes], writer))
-        finally:
-            _dumping.discard(threading.get_ident())
-            # The setting is global, so only the last writing thread restores it.
-            if lacks_checksums and not _dumping:
-                torch.serialization.set_crc32_options(False)
-        if writer.error is not None:
-            raise writer.error
+        torch_writer.save(entries, file.write)
 
     @staticmethod
     def _peek(path: Location, archive: zipfile.ZipFile) -> Any:
@@ -168,28 +137,6 @@ def _load(file: IO[bytes], own: object) -> Any:
     # Not torch.load: that of PyTorch 1.13.0 ignores its argument pickle_module.
     with torch.serialization._open_zipfile_reader(file) as archive:
         return torch.serialization._load(archive, "cpu", reader)
-
-
-class _DeferredErrorWriter:
-    """A file wrapper that stores the first write error in `error` instead of raising it.
-
-    torch.save would lose an exception from `write`, or abort the process.
-    """
-
-    def __init__(self, file: IO[bytes]) -> None:
-        self._file = file
-        self.error: BaseException | None = None
-
-    def write(self, data: bytes) -> int:
-        try:
-            if self.error is None:
-                self._file.write(data)
-        except (OSError, MemoryError, KeyboardInterrupt, Cancelled) as error:
-            self.error = error
-        return len(data)
-
-    def flush(self) -> None:
-        """The owner of the file closes it."""
 
 
 class _Placeholder:

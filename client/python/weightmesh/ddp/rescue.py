@@ -13,29 +13,30 @@ its shards in a temporary file, and the writer joins them.
 `agent` is this rank's connection to the process that replaces torchrun on its machine. It knows the
 rank's place in the job, and reaches the other machines.
 
-`watch` comes first. A periodic write then takes `request_shards`, under FSDP2 `offer_shards` at the
-next step, and `prepare_in_background`. For an immediate write, the writer calls `write` while the
-other ranks of its machine call `help_writer`. `outlast_rank_0` comes last, at the exit.
+All ranks first call `watch`. Then each occasion has its own calls:
+
+- Periodically, the writer calls `request_shards` until that returns True, and then
+  `prepare_in_background`. The step barrier passes its `wants_shards` on to the other local ranks,
+  and all answer with `offer_shards`.
+- For an operator, all ranks call `help_writer`, and then the writer alone calls `write`.
+- All ranks call `save_before_error`, `stand_in_for_rank_0` at the end of the training, and
+  `outlast_rank_0` at the exit. These three find out the rank's role themselves.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import json
 import os
 import pickle
-import types
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from .. import _trainer_events
 from .._checkpoint.cancellation import Cancellation
 from .._checkpoint.capture import NoRoom, check_room
-from .._checkpoint.draft import Draft
 from .._checkpoint.entries import Saved
 from .._folder import local_folders
 from .._lifecycle.writes import Save, Writes
@@ -43,17 +44,19 @@ from .._state.values import local_part
 from ..launcher.messages import say
 from .agent_client import AgentClient
 from .daemon_client import Op
+from .rescue_file import RescueFile
 from .shard_files import ShardFiles
 
 NAME = "weightmesh-model.pt"
 
 
 class Rescue:
-    """One rank's part. All ranks call its methods, and the writer writes into `folder`."""
+    """One rank's part. The writer writes into `folder`."""
 
     def __init__(self, agent: AgentClient, folder: str) -> None:
         self._agent = agent
         self.path = Path(folder, NAME)
+        self._file = RescueFile(self.path)
         self.writes: Writes | None = None  # the run's background writes of this file
         self.has_stood_in = False  # this rank has begun to write in place of rank 0
         self.wants_shards = False  # all ranks of the machine must call offer_shards
@@ -62,7 +65,6 @@ class Rescue:
         self._model: torch.nn.Module | None = None
         self._trained: dict[str, torch.Tensor] = {}  # the parameters that are checked for NaN
         self._step_offset = 0  # the job's step, minus the steps that this process has counted
-        self._own_files: set[Path] = set()  # written by this process, so they may be replaced
         self._final_step: int | None = None  # of the last write at the end of the training
 
     def watch(
@@ -137,6 +139,7 @@ class Rescue:
             agent.send(agent.make_request(Op.FINISH))
         # Only local rank 0 has learnt who is present, and the other shards must know it too.
         if self._is_sharded:
+            # LOCAL_STEP is an all-gather among the ranks of this machine.
             reply = agent.request(Op.LOCAL_STEP, value=json.dumps(agent.present_nodes).encode())
             if values := agent.values_by_rank(reply):
                 agent.present_nodes = tuple(json.loads(values[min(values)]))
@@ -218,37 +221,10 @@ class Rescue:
             return None
 
     def _write(self, state: dict[str, Any], step: int, cancellation: Cancellation) -> Saved:
-        """Writes the file atomically into the script's folder, or else into a local fallback.
-
-        It raises RuntimeError for a model with NaN, which must not replace a good file.
-        """
+        """Raises RuntimeError for a model with NaN, which must not replace a good file."""
         values = (state.get(name, local_part(each)) for name, each in self._trained.items())
         if not all(each.cpu().isfinite().all() for each in values):
             raise RuntimeError(
                 f"{self.path} is not written, because the weights hold NaN or infinity"
             )
-        errors = []
-        for path in self.path, local_folders()[-1] / NAME:
-            try:
-                # A Draft is a temporary file, which replaces `path` on `commit`.
-                with contextlib.closing(Draft(path)) as draft:
-                    file: Any = types.SimpleNamespace(write=draft.write, flush=lambda: None)
-                    torch.save(state, file)
-                    # From here on the write cannot be cancelled. It raises if it has been.
-                    cancellation.commit()
-                    draft.commit(functools.partial(self._make_room, path))
-            except (OSError, RuntimeError) as error:
-                errors.append(error)
-            else:
-                _trainer_events.publish_save(str(path), step)
-                return Saved(step, str(path))
-        raise RuntimeError(f"{self.path} is not written: {errors[0]}. Check the disk")
-
-    def _make_room(self, path: Path) -> bool:
-        """Moves aside a file that this job has not written, which may be another job's model."""
-        if path not in self._own_files and path.exists():
-            names = (path.with_suffix(f".{k}.pt") for k in itertools.count(1))
-            kept = path.rename(next(each for each in names if not each.exists()))
-            say(f"the earlier {NAME} is kept as {kept.name}")
-        self._own_files.add(path)
-        return True
+        return self._file.write(state, step, cancellation)
