@@ -72,11 +72,15 @@ spec:
             - {name: daemon-started, mountPath: /run/daemon-started, readOnly: true}
             - {name: script, mountPath: /job, readOnly: true}
             - {name: scratch, mountPath: /tmp}
+            - {name: shared-memory, mountPath: /dev/shm}
             - {name: checkpoints, mountPath: /checkpoints}
       volumes:
         # To keep the model, name a persistentVolumeClaim that is ReadWriteMany, and that user 10001 may write to.
         - name: checkpoints
           emptyDir: {sizeLimit: 1Gi}
+        # NCCL and the workers of a DataLoader need more than a container's usual 64 MiB.
+        - name: shared-memory
+          emptyDir: {medium: Memory, sizeLimit: 1Gi}
         - name: script
           configMap: {name: spirals}
         - name: scratch
