@@ -28,7 +28,7 @@ constexpr uint64_t kSources = 2;
 // choice is rebuilt from its word in every step, so the word must hold all of its state.
 std::vector<uint64_t> IntervalsOf(const std::function<double(uint64_t step)>& need,
                                   uint64_t steps) {
-  uint64_t word = IntervalChoice::First(0, /*is_free=*/true, kReplicas).word();
+  uint64_t word = IntervalChoice::First(0, /*is_auto=*/true, kReplicas).word();
   std::vector<uint64_t> intervals;
   for (uint64_t step = 0; step < steps; ++step) {
     IntervalChoice choice(word);
@@ -78,7 +78,7 @@ TEST(IntervalChoiceTest, NoiseDoesNotChangeTheIntervalAgainAndAgain) {
 }
 
 TEST(IntervalChoiceTest, AReplicaThatChoosesLateMakesTheSameWord) {
-  IntervalChoice early = IntervalChoice::First(0, /*is_free=*/false, kReplicas);
+  IntervalChoice early = IntervalChoice::First(0, /*is_auto=*/false, kReplicas);
   early.ReportNeed(0.7, 15, kReplicas);
   IntervalChoice late = early;
   for (uint64_t step = 30; step <= 95; ++step)
@@ -89,7 +89,7 @@ TEST(IntervalChoiceTest, AReplicaThatChoosesLateMakesTheSameWord) {
 }
 
 TEST(IntervalChoiceTest, TheWordKeepsItsEncoding) {
-  IntervalChoice choice = IntervalChoice::First(100, /*is_free=*/false, kReplicas);
+  IntervalChoice choice = IntervalChoice::First(100, /*is_auto=*/false, kReplicas);
   choice.ReportNeed(1, 115, kReplicas);
   EXPECT_EQ(choice.word(), uint64_t{130} << 24 | 3 << 13 | 320);
 }
