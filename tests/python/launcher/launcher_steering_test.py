@@ -157,7 +157,10 @@ class Steering(LauncherTest):
         eventually(lambda: len(re.findall(pace, status.output())) >= 2, status.__str__)
         status.process.send_signal(signal.SIGINT)
         self.assert_ends(status, 0)
-        self.assertRegex(status.output(), r"  loss 0.5, .*\n  last checkpoint: step \d+, \d+ s ago")
+        self.assertRegex(
+            status.output(),
+            r"  loss 0.5, .*\n.*regime is adaptive.*\n  last checkpoint: step \d+, \d+ s ago",
+        )
         self.assertRegex(status.output(), rf"{PRIVATE}:7485 +host-5 +[0-9a-f]{{8}} +host-5-")
 
     def refuse_other_roles(self):
