@@ -79,8 +79,8 @@ class Reports:
         """A gather of TRL's training metrics has stayed within this machine."""
         self.say_once(
             "TRL's training metrics are estimated from this machine's batches, so that no step "
-            "waits for the link. The loss and all evaluations are exact, and with "
-            "--exact-collectives the metrics are too"
+            "waits for the link. All evaluations are exact, and with --exact-collectives the "
+            "metrics are too"
         )
 
     def say_once(self, text: str) -> None:
