@@ -25,7 +25,7 @@ class Frameworks(FrameworkTest):
         self.stop(launch)
         self.assert_ends(launch, JOB_IS_OVER)
         (self.folder / "hurry").touch()
-        path = re.search(r"the job stops after step \d+: see (\S+)", launch.errors())[1]
+        path = re.search(r"stops after step \d+\. Its checkpoint is (\S+)", launch.errors())[1]
         self.assert_ends(self.ddp("--local=2", FRAMEWORKS, framework, path), 0)
         self.assert_has_learned()
         self.assertEqual([each[0] for each in self.notes(1, "step")], list(range(STEPS)))
