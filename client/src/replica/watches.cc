@@ -10,13 +10,11 @@
 // A call can return only one warning, so further ones are queued for the following calls.
 //
 // A round calls BeforePublish, AfterPublish, BeforeMix and AfterMix. With local_steps="auto",
-// AfterGlobalStep also follows each training step. Warn puts a text into the call's result, and
-// WarnLater into `queued_`. The helpers:
-// - `rounding_watch_` exists only with int8. It compares the weights before and after training.
-// - `same_data_watch_` detects identical batches. It gets samples of each *turn*, which is the
-//   training between two syncs of a weight. They come from `turn_sampler_` if rounds carry the
-//   whole model, and otherwise from `model_.stream`. samples_turns() says that the first of those
-//   is needed now.
+// AfterGlobalStep also follows each training step.
+//
+// Identical batches show in samples of each *turn*, the training between two syncs of a weight. If
+// each round carries the whole model, `turn_sampler_` takes these samples, while samples_turns()
+// says that the detector wants them. A model that is synced in fragments keeps its own samples.
 #include "client/src/replica/watches.h"
 
 #include <algorithm>
@@ -35,6 +33,11 @@ constexpr std::chrono::seconds kAnomalyQuiet{10};
 constexpr uint32_t kReachExchanges = 4;
 constexpr uint32_t kReachRoundsMin = 10;
 constexpr double kOutOfReachMax = 0.5;
+// Weights that were not mixed would seem to equal the peer's. So the detector of identical batches
+// gets only rounds that have mixed this share of the model. It takes more rounds at the start of a
+// run, where it must find the mistake quickly, than in its later spot checks.
+constexpr double kMixedShareAtStartMin = 0.75;
+constexpr double kMixedShareMin = 0.95;
 
 constexpr char kSameBatches[] =
     "the replicas take almost equal steps, so they seem to train on the same batches, and gain "
@@ -127,18 +130,20 @@ void Watches::AfterPublish(const Weights& weights, const RoundDriver& rounds,
 // Runs most checks. An anomaly or a shortfall is reported first, then a waiter, and then the queue.
 void Watches::AfterMix(const Weights& weights, const RoundDriver& rounds,
                        weightmesh_round* result) {
-  // The round is 0 if this call has ended none. `segments` counts its pulls from peers.
-  if (result->round != 0) ++rounds_mixed_;
+  const bool has_ended_round = result->round != 0;
+  const bool has_pulled = result->segments != 0;  // the round has asked peers for weights
+  const bool is_auto = model_.global != nullptr;  // which has its own detector of identical batches
+  if (has_ended_round) ++rounds_mixed_;
   Warn(rounds.anomaly() == Anomaly::kNone ? NewShortfall() : NewAnomaly(rounds.anomaly()), result);
   if (rounding_watch_.has_value()) rounding_watch_->After(weights, rounds_mixed_);
-  if (samples_turns() && result->round != 0) turn_sampler_->AfterMix(weights);
+  if (samples_turns() && has_ended_round) turn_sampler_->AfterMix(weights);
   WarnLater(model_.processor->TakeWarning());
-  if (rounds.is_agreeing()) return;  // a consensus has no place for a warning
-  if (result->round != 0 && result->segments != 0 && model_.global == nullptr)
-    WatchData(weights, *result, rounds.anomaly());
+  // The remaining checks concern training. Within a consensus, the caller queues the warning above.
+  if (rounds.is_agreeing()) return;
+  if (has_ended_round && has_pulled && !is_auto) WatchData(weights, *result, rounds.anomaly());
   if (result->pulls[WEIGHTMESH_ARRIVED] != 0) WatchReach(result->out_of_reach);
   if (result->warning == nullptr && plan_.counts_steps()) Warn(NewWaiter(), result);
-  if (result->warning != nullptr || queued_.empty() || result->segments == 0) return;
+  if (result->warning != nullptr || queued_.empty() || !has_pulled) return;
   Warn(std::move(queued_.front()), result);
   queued_.erase(queued_.begin());
 }
@@ -221,15 +226,18 @@ void Watches::WatchReach(double out_of_reach) {
             (plan_.request.wire == WireFormat::kMod4 ? "mod8" : "bf16"));
 }
 
-// Feeds the detector of identical batches. It skips a round in which many weights were not mixed,
-// because those would seem to equal the peer's. The detector pauses at times, and is stricter after
-// its first session.
+// Feeds the detector of identical batches. Different batches drive two replicas apart between their
+// syncs, so the detector looks for replicas that move but stay together. To save time, it watches
+// the start of a run (its *first session*), and afterwards only a few rounds now and then.
 void Watches::WatchData(const Weights& weights, const weightmesh_round& round, Anomaly anomaly) {
   const bool has_watched = same_data_watch_.is_watching();
-  const double mixed = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
-  const double mixed_min = (same_data_watch_.is_first_session() ? 0.75 : 0.95) * round.segments;
-  // `uneven` marks segments that a slow link syncs less often, whose distances would mislead.
-  if (has_watched && mixed > mixed_min && round.uneven == nullptr && anomaly == Anomaly::kNone) {
+  const double mixed_pulls = round.pulls[WEIGHTMESH_ARRIVED] * (1 - round.out_of_reach);
+  const double share_min =
+      same_data_watch_.is_first_session() ? kMixedShareAtStartMin : kMixedShareMin;
+  const bool has_mixed_enough = mixed_pulls > share_min * round.segments;
+  // A slow link syncs some parts of the model less often, and their distances would mislead.
+  const bool is_even = round.uneven == nullptr;
+  if (has_watched && has_mixed_enough && is_even && anomaly == Anomaly::kNone) {
     if (turn_sampler_.has_value()) {
       turn_sampler_->ShowTurn(weights, &same_data_watch_);
     } else {
@@ -238,8 +246,9 @@ void Watches::WatchData(const Weights& weights, const weightmesh_round& round, A
   }
   weightmesh_totals totals = {};
   model_.steps.Describe(&totals);
-  // In async mode, the peers may already have averaged in the share `echo` of this replica's move.
-  // `is_ahead` says that they had not reached its step, and so not its batch.
+  // The detector must allow for two effects of timing. In async mode, a peer's weights may already
+  // contain the share `alpha` of this replica's own move. And if the newest step that was heard
+  // from the peers is below the one that this replica has shared, they have yet to see its batch.
   const bool is_async = plan_.request.mode == attach::Mode::kAsync;
   const bool has_found =
       same_data_watch_.EndRound({.step = totals.step,

@@ -61,6 +61,8 @@ _SAME_END_SECONDS = 2
 # A *false start* is a restart before the first step. Each machine that the user restarts costs one,
 # so the limit is generous. It only ends a loop in which one machine always fails.
 _FALSE_STARTS_MAX = 16
+# As --nproc-per-node, this lets the daemon choose the number of ranks that the other machines have.
+_AS_THE_OTHERS = "0"
 # The agent forwards these signals to its ranks. Others reach the whole process group anyway.
 _FORWARDED_SIGNALS = signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
 
@@ -173,8 +175,7 @@ class Agent:
             raise ValueError(
                 f"the node rank is {plan.node_rank}: it must be below --nnodes {nnodes}"
             )
-        # With 0 the daemon takes the number of ranks that the other machines have.
-        wanted = plan.nproc_per_node or ("1" if plan.node_rank == 0 else "0")
+        wanted = plan.nproc_per_node or ("1" if plan.node_rank == 0 else _AS_THE_OTHERS)
         self._daemon.enter(
             nnodes, _count_ranks(wanted), plan.node_rank, self._checkpoints.saved_step()
         )
@@ -219,8 +220,12 @@ class Agent:
         return info
 
     def _run_command(self, node: NodeInfo) -> None:
-        """Runs the user's command until all its ranks have ended."""
-        # A command that is itself torchrun runs only once. It then hands its ranks over.
+        """Runs the user's command until all its ranks have ended.
+
+        Usually each copy of the command is one rank. But a command may start its ranks through
+        torchrun. That torchrun then connects to the hub, which raises Handover with the connection.
+        """
+        # If the command is visibly torchrun, one copy is enough.
         size = 1 if torchrun.is_in(self._command[:3]) else node.local_world_size
         try:
             return self._run_ranks(Workers(self._command, os.environ, size), node)
@@ -230,7 +235,7 @@ class Agent:
 
     def _take_over(self, handover: Handover, node: NodeInfo) -> None:
         """Starts the ranks in the place of the command's own torchrun."""
-        # The agent has started the command once for each rank, and only the first copy is needed.
+        # A command that hides its torchrun has been started once for each rank. One copy is enough.
         workers = handover.workers
         command = self._ranks.kill_all_but_first()
         self._ranks = WorkerGroup()

@@ -254,12 +254,16 @@ class FsdpHooks:
         rank.end_run()  # its last average needs the parameters with which it began
         for each in thawed:
             each.requires_grad_()
-        rank.compare_module(root)
+        rank.compare_module(root)  # with the model of the other machines
         unit.wrapper = InPlaceWrapper(root, shards)
         rank.on_new_model(unit.wrapper)
 
     def _hook_gathers(self) -> None:
-        """A script gathers its weights before it saves them, so the average must come here."""
+        """A script gathers its weights before it saves them, so the average must come here.
+
+        A gather is reported only as a HINT. That gets no average if the same line of the script
+        gathers every few steps, as for logging a norm.
+        """
         rank = self._rank
 
         def is_between_passes() -> bool:
@@ -269,8 +273,7 @@ class FsdpHooks:
         def redistribute(
             inner: Function, value: DTensor, /, *rest: object, **named: object
         ) -> object:
-            # The shape is a cheap first test of whether `value` is a trained parameter. A hint
-            # causes an average, unless the script's line runs every few steps.
+            # The shape is a cheap first test of whether `value` is a trained parameter.
             if is_between_passes() and rank.run is not None and value.shape in rank.trained_sizes:
                 if share_memory([value], rank.run.trained):
                     rank.on_access(Access.HINT)
@@ -288,8 +291,9 @@ class FsdpHooks:
             return inner(*arguments, **named)
 
         functional = importlib.import_module(internals.FUNCTIONAL_COLLECTIVES)
-        for name in filter(vars(functional).__contains__, _FUNCTIONAL_COLLECTIVES):
-            around(functional, name)(functools.partial(_call_functional, rank))
+        for name in _FUNCTIONAL_COLLECTIVES:
+            if name in vars(functional):
+                around(functional, name)(functools.partial(_call_functional, rank))
 
 
 def _call_functional(rank: Rank, inner: Function, /, *arguments: Any, **named: Any) -> object:
@@ -299,11 +303,17 @@ def _call_functional(rank: Rank, inner: Function, /, *arguments: Any, **named: A
     """
     if not is_compiling() and rank.is_in_script():
         for each in (*arguments, *named.values()):
-            # The group may be a process group, a DeviceMesh, or a tuple (mesh, dimension).
-            mesh, *dimension = each if isinstance(each, tuple) and each else (each,)
-            group = mesh.get_group(*dimension) if isinstance(mesh, DeviceMesh) else each
-            _wait_for_group(rank, group)
+            _wait_for_group(rank, _as_group(each))
     return inner(*arguments, **named)
+
+
+def _as_group(argument: object) -> object:
+    """The process group of a DeviceMesh or of a tuple (mesh, dimension); otherwise `argument`."""
+    if isinstance(argument, DeviceMesh):
+        return argument.get_group()
+    if isinstance(argument, tuple) and argument and isinstance(argument[0], DeviceMesh):
+        return argument[0].get_group(*argument[1:])
+    return argument
 
 
 def _wait_for_group(rank: Rank, group: object) -> None:

@@ -42,7 +42,7 @@ _SAVE_LINE_SECONDS = 60.0
 # smooths out single syncs.
 _REPORTS_MAX = 100
 _STALE_SECONDS = 10.0  # without a report for this long, the speed is no longer shown
-_STEPS_MAX = 2**46  # a larger total means that the run has no end, as in the callbacks
+_STEPS_MAX = 2**46  # a larger total means that the run has no end
 _NO_MESH = (
     "no trainer on this machine has joined the run, so the script has shared nothing with other "
     "replicas. It must create a weightmesh.Mesh (in C++ a weightmesh::Replica) and call step() "
@@ -82,7 +82,8 @@ class Reporter:
 
     def follow(self, has_trained: bool) -> None:
         """Prints the new events, and redraws the progress line. Call it a few times a second."""
-        save = self._read(_trainer_events.SAVE)  # first, so that the start before it is not missed
+        # Read the save before the start, so that "saved" is never printed before "training begins".
+        save = self._read(_trainer_events.SAVE)
         self._report_start(has_trained)
         if time.monotonic() > self._reported_save_at + _SAVE_LINE_SECONDS:
             self._report_save(save)
@@ -92,7 +93,7 @@ class Reporter:
     def conclude(self, has_trained: bool, should_have_trained: bool, is_ddp: bool = False) -> None:
         """Prints the last events once the trainers have ended, and warns if nothing was trained."""
         self._console.show_progress("")
-        self._report_start(has_trained=False)  # it is too late to say "training begins" now
+        self._report_start(has_trained=False)  # only the trainers' own event counts at the end
         self._report_save(self._read(_trainer_events.SAVE))
         step = self._read(_trainer_events.FINISHED)
         if should_have_trained and not self._has_reported_start and step is not None:
@@ -148,12 +149,11 @@ class Reporter:
         report, reports = self._read(_trainer_events.PROGRESS), self._reports
         if report is None:
             return ""
-        if not reports or report != reports[-1]:
-            reports.append(report)
         step, total, replicas, reported_at = report
-        oldest_step = reports[0][0]
-        if step < oldest_step:  # the script has begun another training
+        # This machine's replicas may report different steps, so a small step back means nothing.
+        if reports and step < reports[0][0]:  # the script has begun another training
             reports.clear()
+        if not reports or report != reports[-1]:
             reports.append(report)
         first_step, _, _, began = reports[0]
         speed = (step - first_step) / (reported_at - began) if reported_at > began else 0

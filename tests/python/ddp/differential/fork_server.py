@@ -20,6 +20,7 @@ import signal
 import socket
 import sys
 import threading
+import traceback
 import types
 
 PRELOADED = (
@@ -49,7 +50,8 @@ def imitate_stub(request, streams):
     paths = environment["PYTHONPATH"].split(os.pathsep)
     sys.path[:1] = os.path.dirname(sys.argv[0]), *paths
     sys.pycache_prefix, sys.dont_write_bytecode = environment["PYTHONPYCACHEPREFIX"], False
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    # A server that was started in the background has inherited SIG_IGN.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     faulthandler.enable()
 
 
@@ -58,7 +60,7 @@ def run_script():
     script = sys.modules["__main__"] = types.ModuleType("__main__")
     script.__file__ = path = sys.argv[0]
     try:
-        if "WEIGHTMESH_DDP_FOLDER" in os.environ:
+        if "WEIGHTMESH_DDP_FOLDER" in os.environ:  # a new interpreter does this in sitecustomize.py
             importlib.import_module("weightmesh.ddp.hooks").install()
         exec(compile(pathlib.Path(path).read_text(), path, "exec"), vars(script))
     except SystemExit as error:
@@ -84,6 +86,8 @@ def live_as_fork(request, streams):
         atexit._run_exitfuncs()
         sys.stdout.flush()
         sys.stderr.flush()
+    except Exception:
+        traceback.print_exc()
     finally:
         os._exit(code)
 
@@ -119,6 +123,7 @@ class Server:
             os.close(stream)
 
     def _forward_signal(self, stub):
+        """A byte from the stub is a signal's number. The end of the stream means that it died."""
         if number := stub.recv(1):
             os.kill(self._pids[stub], number[0])
         else:
